@@ -26,19 +26,19 @@ class PrivateAlgorithm(SyncAlgorithm):
     """
 
     on_device: ClassVar[bool] = False  # the noise, its generator and the privacy ledger are on the CPU
-    unit: ClassVar[Literal["record", "user"]] = "record"
+    unit: ClassVar[Literal["record", "user"]] = "record"  # what the algorithm protects: one record, or one worker
     only_sums: ClassVar[bool] = False  # whether workers do nothing but add to releases, so that they may be absent
     radii: ClassVar[tuple[str, ...]] = ()  # options that bound the norm of the released values
     _common: bool = field(default=True, init=False, repr=False)
 
     @property
     def min_clients(self) -> int:
-        """0: every round makes its releases, because even a round without sampled clients must stay secret."""
+        """0, because a round without sampled clients must still publish noise: skipping it would reveal the sample."""
         return 0
 
     @property
     def tolerates_faults(self) -> bool:
-        """Whether workers may miss rounds. They then add 0 to a release, whose noise stays the same."""
+        """Whether workers may miss rounds. If they only add to noisy sums, an absent one adds 0 to the same noise."""
         return self.only_sums or super().tolerates_faults
 
     @abstractmethod
@@ -46,10 +46,7 @@ class PrivateAlgorithm(SyncAlgorithm):
         """Return the kinds of releases and the number of releases of each kind (call it on a resolved instance)."""
 
     def resolve(self, setting: Setting) -> Any:
-        """Raise an error for settings that cannot be private. Store in `_common` whether all nodes have one start.
-
-        `self.unit` is what the algorithm protects: single records, or whole users. `privacy.unit` is what the scenario
-        asks for.
+        """Raise an error for settings that cannot be private. Note for `begin` whether all nodes start at one point.
 
         Raises:
             InputError: a clipping radius is missing, `privacy.unit` does not fit the algorithm, the problem has no
@@ -111,7 +108,7 @@ class PrivateAlgorithm(SyncAlgorithm):
         return (*notes, *self._large_delta_notes(setting.privacy.delta, setting))
 
     def _large_delta_notes(self, delta: float, setting: Setting) -> tuple[str, ...]:
-        """Return a note if delta is so large that it would allow publishing one random unit."""
+        """Return a warning if delta is at least 1 / (number of protected records or workers), and otherwise nothing."""
         if self.unit == "user":
             n_units, one_unit = setting.n, "all data of one worker"
         else:

@@ -47,7 +47,7 @@ class DPGD(PrivateAlgorithm):
 
     @property
     def charge(self) -> Charge:
-        """The release of every round, which covers all records."""
+        """Privacy cost of a round: one noisy sum over all records. `refresh` is DIFF2's name for this kind of sum."""
         return Charge("refresh")
 
     def plan(self, setting: Setting) -> tuple[Planned, ...]:
@@ -169,23 +169,21 @@ class DPSRM(PrivateAlgorithm):
         return MomentumState(x=x, x_before=x, v=torch.zeros_like(x))
 
     async def round(self, s: MomentumState, k: int, f: Oracle, rng: Draws) -> MomentumState:
-        """Correct the gradient estimate v, then take one step along it plus the gradient of the l2 penalty.
-
-        `Spend` books the privacy cost of the round, the charge, before any record is used. `radius` returns a clipping
-        radius, times a distance if one is given, or infinity if the option is not set.
-        """
+        """Correct the gradient estimate v, then take one step along it plus the gradient of the l2 penalty."""
         charge = Charge("gradient", rate=self.batch_rate)
-        new_weight = 1.0 if k == 0 else self.momentum
-        await Spend(k, (charge,))
+        new_weight = 1.0 if k == 0 else self.momentum  # a in the formula; round 0 has no old estimate
+        await Spend(k, (charge,))  # books the privacy cost before any record is used
         record_weights = await Subsample(k, charge)
         per_layer = self.clipping == "per_layer"
 
-        # The update mixes a gradient with a gradient difference. `max_norm` bounds one record's part of it.
+        # `update` is a * gradient + (1 - a) * gradient difference, both clipped for each record.
+        # `max_norm` bounds one record's part of it, and so determines the noise that `Release` adds.
         gradient_radius = radius(self.clip_grad)
         max_norm = new_weight * gradient_radius
         update = new_weight * f.clipped(s.x, Clip(gradient_radius, per_layer), weights=record_weights)
         if new_weight < 1:
-            difference_radius = radius(self.clip_diff, float(torch.linalg.vector_norm(s.x - s.x_before)))
+            last_step_length = float(torch.linalg.vector_norm(s.x - s.x_before))
+            difference_radius = radius(self.clip_diff, distance=last_step_length)
             max_norm += (1 - new_weight) * difference_radius
             difference_clip = Clip(difference_radius, per_layer)
             # With `before`, `clipped` clips each record's gradient at x minus its gradient at the previous point.

@@ -23,7 +23,7 @@ FAR = 1e4  # distance from the prototype of a class that no client has sent
 
 def _check_has_layer(problem: Problem, head: str) -> None:
     """Raise an error unless the problem is a network with a layer of this name."""
-    # Only networks have masks, so this call raises the error for other problems.
+    # This call only serves as a check: `mask` raises an error if the problem is no network.
     problem.mask(["*"], "algorithm.head")
     layers = [] if problem.module is None else [name for name, _ in problem.module.named_modules()]
     if head not in layers:
@@ -46,7 +46,8 @@ class OnFeatures(Personalised):
         """Find the head. Raise an error if the problem is no network, or if it has no such layer."""
         head = self.head
         if head is None:
-            head, _, _ = setting.problem.tensor_names[-1].rpartition(".")  # the layer of the last tensor
+            last_tensor = setting.problem.tensor_names[-1]
+            head, _, _ = last_tensor.rpartition(".")  # "fc2.bias" belongs to the layer "fc2"
         _check_has_layer(setting.problem, head)
         return super().resolve(setting).derived(head=head)
 
@@ -85,22 +86,26 @@ class MOON(OnFeatures):
     temperature: Positive = 0.5
 
     def loss(self, model: Any, inputs: torch.Tensor, labels: torch.Tensor, *others: torch.Tensor) -> torch.Tensor:
-        """Return the losses of the records. `others` are the server's model and the client's last one."""
+        """Return each record's loss plus gamma times its contrastive loss.
+
+        `others` are the parameters of two frozen models: first the server's, then the client's last one.
+        """
         outputs, features = model(inputs, layer=self.head)
         cosines = []
         for other_model in others:
-            _, other_features = model(inputs, other_model, self.head)
+            _, other_features = model(inputs, other_model, self.head)  # runs the network with these parameters
             cosines.append(cosine_similarity(features.flatten(1), other_features.flatten(1)))
         losses = model.loss(outputs, labels)
-        log_probabilities = (torch.stack(cosines) / self.temperature).log_softmax(0)
+        log_probabilities = (torch.stack(cosines) / self.temperature).log_softmax(0)  # `[2, records]`
         agreement_with_server = log_probabilities[0]
         return losses - self.gamma * agreement_with_server
 
     def given(self, s: PersonalState, f: Oracle) -> tuple[torch.Tensor, ...]:
-        """Return the two models that the loss compares with: the server's, and each client's last one."""
+        """Return the arguments `others` of `loss`: the server's model, and each client's last one (`s.own`)."""
         return f.whole(f.with_layers(s.x)), s.own
 
     def train_clients(self, s: PersonalState, k: int, f: Oracle, rng: Draws) -> Update:
+        """Train as in FedAvg. Each client keeps its result, with its running statistics, as its last model `own`."""
         x = super().train_clients(s, k, f, rng).x
         return Update(x, kept={"own": f.whole(x)})
 
@@ -111,8 +116,12 @@ class MOON(OnFeatures):
 def _nearest_centre_layer(centres: torch.Tensor, is_known: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     """Return the flat weights and the biases of a linear layer whose largest output marks the nearest centre.
 
-    The score of features z for a centre c is `-mean((z - c)^2)`. Apart from a term that all classes share, it is linear
-    in z: `2 mean(c z) - mean(c^2)`. A class without a known centre gets the huge distance `FAR`.
+    For features z, the centre c with the smallest `mean((z - c)^2)` has the largest `2 mean(c z) - mean(c^2)`.
+    This is linear in z, with the weights `2 c / features` and the bias `-mean(c^2)`.
+
+    Args:
+        centres: one centre for each class, `[classes, features]`.
+        is_known: whether each class has a centre, `[classes]`. The others get the very low bias `-FAR`.
     """
     mean_squares = torch.where(is_known, centres.square().mean(1), FAR)
     return 2 * centres.flatten() / centres.shape[1], -mean_squares
@@ -121,7 +130,8 @@ def _nearest_centre_layer(centres: torch.Tensor, is_known: torch.Tensor) -> tupl
 def _linear_layer(problem: Problem, head: str) -> str:
     """Return the name of the linear layer that gets the features: the head, or the layer after its dropout.
 
-    `predict: nearest` overwrites its weight and bias, so an error is raised unless both are trained parameters.
+    Raises:
+        InputError: the layer has no trained weight and bias, which `predict: nearest` needs to overwrite.
     """
     assert problem.module is not None
     name = _first_active_layer(problem.module, head)
@@ -145,7 +155,8 @@ def _first_active_layer(module: torch.nn.Module, head: str) -> str:
         is_container = bool(list(layer.children()))
         if is_container:
             continue
-        if f"{name}.".startswith(prefix):
+        is_head_or_inside_it = f"{name}.".startswith(prefix)
+        if is_head_or_inside_it:
             has_reached_head = True
         if has_reached_head and not isinstance(layer, passive_types):
             return name
@@ -153,7 +164,10 @@ def _first_active_layer(module: torch.nn.Module, head: str) -> str:
 
 
 def _class_means(sums_and_counts: torch.Tensor) -> torch.Tensor:
-    """Divide each class's sum of features by its count, the last column. That becomes 1, or stays 0 if it is 0."""
+    """Turn each class's `[sum of features, count]` into `[mean features, 1]`, along the last axis.
+
+    A class with the count 0 keeps its zeros.
+    """
     return sums_and_counts / sums_and_counts[..., -1:].clamp(min=1)
 
 
@@ -227,10 +241,11 @@ class FedProto(OnFeatures):
 
     @property
     def vectors(self) -> float:
+        """Number of vectors of the model's length that a client sends: none, because it only sends prototypes."""
         return 0
 
     def of_head(self, *names: str) -> list[str]:
-        """Return the full names of tensors of the linear layer that predicts."""
+        """Return the full names of tensors of the linear head: "bias" gives "fc.bias" if that layer is called "fc"."""
         return [f"{self._linear}.{name}".lstrip(".") for name in names]
 
     def loss(self, model: Any, inputs: torch.Tensor, labels: torch.Tensor, prototypes: torch.Tensor) -> torch.Tensor:
@@ -257,7 +272,7 @@ class FedProto(OnFeatures):
         return PrototypeState(x0)
 
     def with_loss(self, s: PrototypeState, f: Oracle) -> Self:
-        """Return the method that takes the local steps. Before there are prototypes, it has the problem's loss."""
+        """Return the method for the local steps: with the penalty of `loss`, or without if no prototypes exist yet."""
         return self if s.prototypes is None else super().with_loss(s, f)
 
     def given(self, s: PrototypeState, f: Oracle) -> Parts:
@@ -269,7 +284,7 @@ class FedProto(OnFeatures):
         return Update(client_models, kept={"own": client_models})
 
     def message(self, s: PrototypeState, update: Update, f: Oracle) -> Parts:
-        """Return the clients' mean features of each class, followed by 1 for the classes that they have."""
+        """Return `[clients, classes, features + 1]`: each class's mean features, then 1 if the client has the class."""
         return (_class_means(f.statistic(self.sums, update.x)),)
 
     async def exchange(self, s: PrototypeState, message: Parts, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
@@ -287,9 +302,10 @@ class FedProto(OnFeatures):
         return received_parts, changed_state_fields
 
     async def _with_forged_features(self, means: torch.Tensor, s: PrototypeState) -> torch.Tensor:
-        """Apply the attack to the differences between the mean features and the prototypes.
+        """Return the message `means [rows, classes, features + 1]` after the Byzantine clients have forged theirs.
 
-        `means` is `[rows, classes, features + 1]`. The last number says whether the client has the class.
+        Attacks work on changes. Here, the change is a client's mean features minus the server's prototypes. The last
+        column, which is 1 if the client has the class, is not forged.
         """
         features, has_class = means[..., :-1], means[..., -1:]
         prototypes = 0.0 if s.prototypes is None else s.prototypes[..., :-1]
@@ -298,10 +314,14 @@ class FedProto(OnFeatures):
         return torch.cat([has_class * (prototypes + forged_change), has_class], dim=2)
 
     def target(self, s: PrototypeState, received: Parts, f: Oracle) -> tuple[torch.Tensor, dict[str, Any]]:
+        """Return each class's mean over the prototypes that clients have sent, and no further fields of the state."""
         return _class_means(received[0]), {}
 
     async def server_fields(self, s: PrototypeState, k: int, to: torch.Tensor, f: Oracle) -> dict[str, Any]:
-        """Replace the prototypes of the classes that a participant has."""
+        """Return the server's new prototypes. A class that no participant has sent keeps its old one.
+
+        `to [1, classes, features + 1]` has this round's mean features of each class, followed by 1 if it was sent.
+        """
         if s.prototypes is None:
             return {"prototypes": to}
         was_sent = to[..., -1:] > 0
@@ -320,7 +340,11 @@ class FedProto(OnFeatures):
         return x.expand_as(s.own)
 
     def _replaced_columns(self, s: PrototypeState, f: Oracle) -> list[tuple[slice, torch.Tensor]]:
-        """Return the weights and the biases of the head that picks the nearest prototype, if clients use it."""
+        """Return the changes that make a model predict the nearest prototype, as pairs (columns of x, new values).
+
+        There is one pair for the weights of the linear head, and one for its biases. The list is empty with
+        `predict: head`, and before there are prototypes.
+        """
         if self.predict == "head" or s.prototypes is None:
             return []
 

@@ -49,6 +49,7 @@ class Adaptive:
     def __call__(self, x: torch.Tensor, g: torch.Tensor, moments: Moments, k: int) -> tuple[torch.Tensor, Moments]:
         """Return the server's next point `[1, dim]` and the new moments. g is x minus the mean of the clients."""
         assert moments is not None
+        # g is -D in the formulas above. So m has the opposite sign here, and the step is subtracted.
         m, v = moments[:, 0], moments[:, 1]
         square = g * g
         m = self.beta1 * m + (1.0 - self.beta1) * g
@@ -67,11 +68,11 @@ def moved_towards(
     """Return the server's next point and the new moments, after step k from x towards `to`, both `[1, dim]`."""
     if x.shape[1] <= PART:
         return optimiser(x, x - to, moments, k)
-    # Every part needs little memory for intermediate results.
+    # A large model takes the same step in slices of columns, so that intermediate results need little memory.
     new_x = torch.empty_like(x)
     new_moments = None if moments is None else torch.empty_like(moments)
     for part in parts(x):
-        part_moments = None if moments is None else moments[..., part]
+        part_moments = None if moments is None else moments[..., part]  # plain SGD has no moments
         new_x[:, part], part_moments = optimiser(x[:, part], x[:, part] - to[:, part], part_moments, k)
         if new_moments is not None and part_moments is not None:
             new_moments[..., part] = part_moments

@@ -71,7 +71,7 @@ class AllReduceSGD(Aggregating):
     _common: bool = field(default=True, init=False, repr=False)
 
     def resolve(self, setting: Setting) -> Self:
-        """Find the matrices and biases that the optimiser treats differently."""
+        """Tell the optimiser where the model's matrices and biases are, and note whether nodes start at one point."""
         optimiser = fitted(self.optimiser, setting.problem)
         return super().resolve(setting).derived(optimiser=optimiser, _common=setting.common_start)
 
@@ -113,7 +113,7 @@ class AllReduceSGD(Aggregating):
     async def _mean_gradient(
         self, g: torch.Tensor, s: ModelState, f: Oracle
     ) -> tuple[torch.Tensor, torch.Tensor | None]:
-        """Return the aggregate of the gradients, and the result that a robust rule remembers.
+        """Return the aggregate of the gradients, and the next `s.change` (None without a robust rule).
 
         Attacks, compressors and robust rules work on changes of the model. If there are any, the gradients are turned
         into changes, and the aggregate is turned back into a gradient.
@@ -121,6 +121,7 @@ class AllReduceSGD(Aggregating):
         if not self._sends_changes:
             return await Mean(g), None
         # Robust rules and compressors depend on the norm, so they get the real step `-eta g`. Attacks only need `-g`.
+        # A step size of 0 also gives `-g`, because the aggregate is divided by the factor.
         length_matters = self.robust is not None or self.compress is not None
         factor = -self.eta if length_matters and self.eta != 0 else -1.0
         mean_change, robust_rule_memory = await self._mean_change(factor * g, s, f)
@@ -129,16 +130,13 @@ class AllReduceSGD(Aggregating):
     def _common_step(
         self, s: ModelState, mean_gradient: torch.Tensor, k: int
     ) -> tuple[torch.Tensor, torch.Tensor | None]:
-        """Return the models and moments of all nodes after the optimiser's step along the mean gradient.
-
-        The mean usually has one row, and all nodes take the same step. Personal (local) layers are not averaged. With
-        them, the mean has a row for each node, and the nodes' steps differ in these layers.
-        """
+        """Return the models and moments of all nodes after the optimiser's step along the mean gradient."""
+        # Personal layers are not averaged. With them, the mean has a row for each node, and the steps differ.
         has_local_layers = len(mean_gradient) > 1
         if has_local_layers:
             return self.optimiser(s.x, mean_gradient, s.moments, k, self.eta)
 
-        # All rows are equal, so the optimiser computes only the first one.
+        # All nodes take the same step, so compute it for the first row, and repeat the result for the others.
         moments_of_first_row = None if s.moments is None else s.moments[:1]
         x, moments = self.optimiser(s.x[:1], mean_gradient, moments_of_first_row, k, self.eta)
         n_rows = len(s.x)
@@ -211,22 +209,23 @@ class DecentralizedSGD(WithUpdateRule):
     async def round(self, s: HalfState, k: int, f: Oracle, rng: Draws) -> HalfState:
         """Take a proximal gradient step, and mix the models with the neighbours before or after it."""
         g = clipped(f.gradient(s.x, self.batch, rng), self.clip)
-        # Computing a gradient may change a network's parameters (`applied`), and skip some tensors (`missing`).
+        # A network may change its own parameters while it computes g, and may leave some tensors without a gradient.
         side_effects = f.take_pass()
         x = side_effects.applied(s.x)
         if self.order == "mix_first":
             x = await Mix(x)
         x, moments = self.optimiser(x, g, s.moments, k, self.eta, missing=side_effects.missing)
-        del g  # large models need the memory of this tensor and the following ones for the mixing
+        del g  # g, x and the old state are freed early, because mixing a large model needs their memory
         after_prox = f.prox(x, self.eta)
         del x
         self._free_old_state(s)
         x = await Mix(after_prox) if self.order == "step_first" else after_prox
-        return HalfState(x=x, half=after_prox, moments=moments)  # metrics count the exact zeros of `half`
+        return HalfState(x=x, half=after_prox, moments=moments)  # `half` is kept for the metrics of sparsity
 
     def _free_old_state(self, s: HalfState) -> None:
         """Free the memory of the old models, unless a subclass overrides `round` and may still read them."""
-        if type(self).round is DecentralizedSGD.round:
+        is_round_overridden = type(self).round is not DecentralizedSGD.round
+        if not is_round_overridden:
             del s.x, s.half
 
 
@@ -308,4 +307,5 @@ class Deepstorm(SyncAlgorithm):
         return DeepstormState(x, await Mix(s.y + d - s.d), d)
 
     def state_metrics(self, s: DeepstormState, f: Oracle) -> Mapping[str, torch.Tensor]:
-        return nonzeros(s.x, s.x, f)
+        """Return the numbers of nonzero coordinates. The prox comes last, so `half`, the point after it, is x."""
+        return nonzeros(half=s.x, x=s.x, f=f)

@@ -23,12 +23,21 @@ class State:
 
 def signs(v: torch.Tensor) -> Packed:
     """Return the signs of rows as a message with one bit for each number. 0 counts as positive."""
-    return Packed(lambda negative: 1 - 2 * negative.to(v.dtype), v < 0)
+
+    def decode(is_negative: torch.Tensor) -> torch.Tensor:
+        return 1 - 2 * is_negative.to(v.dtype)  # -1 or +1
+
+    return Packed(decode, v < 0)
 
 
 def majority(votes: torch.Tensor, _: Any) -> tuple[Packed, None]:
-    """Return the majority of each coordinate. A forged vote has no more weight than an honest one."""
-    return signs(signs(votes).dense.sum(dim=0, keepdim=True)), None
+    """Return the server's reply, the majority sign of each coordinate of `votes [clients, dim]`, and no memory.
+
+    `Serve` calls this function. Its second argument, the numbers of the clients, is not needed.
+    """
+    # Taking the signs again gives a forged vote no more weight than an honest one.
+    tally = signs(votes).dense.sum(dim=0, keepdim=True)
+    return signs(tally), None
 
 
 @dataclass(frozen=True)

@@ -134,7 +134,7 @@ def space_of(cls: Any, scales: Scales, name: str = "") -> Space:
 
     - all step sizes, which start at 1/L;
     - the options that are listed for this built-in method, or for the one that the class inherits from;
-    - all other real numbers that have no default. If the space is still empty, the first counts as a step size.
+    - all other real-valued options without a default.
 
     Args:
         cls: the class of the method.
@@ -152,7 +152,7 @@ def space_of(cls: Any, scales: Scales, name: str = "") -> Space:
     space: dict[str, Any] = {key: usual_step for key in _step_keys(cls) if key not in tuned_options}
     space.update(tuned_options)
     for key in _required_real_keys(cls):
-        if not space:  # no step size was found, so this first number is taken for one
+        if not space:  # the method has nothing else to tune, so its first such option counts as the step size
             space[key] = usual_step
         elif key not in space:
             space[key] = Around(0.5)  # nothing is known about its scale
@@ -201,8 +201,13 @@ def step_key(cls: type) -> str | None:
         return PLAIN_STEPS[_builtin_kind(cls)]
     if _step_fields(cls):
         return _step_fields(cls)[0]
+    return "optimiser.step" if _optimiser_has_step(cls) else None
+
+
+def _optimiser_has_step(cls: type) -> bool:
+    """Return whether a method has the key `optimiser`, and one of the classes that it accepts has the key `step`."""
     optimisers = filter(is_dataclass, _types_of(cls, "optimiser"))
-    return "optimiser.step" if any("step" in keys_of(optimiser) for optimiser in optimisers) else None
+    return any("step" in keys_of(optimiser) for optimiser in optimisers)
 
 
 def is_real(cls: type, key: str) -> bool:
@@ -212,7 +217,7 @@ def is_real(cls: type, key: str) -> bool:
         return False
     if StepSize in types:  # a step size is a number, although its schedule may be a list
         return True
-    origins = [getattr(hint, "__origin__", hint) for hint in types]
+    origins = [getattr(hint, "__origin__", hint) for hint in types]  # turns `list[float]` into `list`
     return list not in origins
 
 
@@ -230,12 +235,16 @@ def keys_of(cls: Any) -> dict[str, Any]:
 
 
 def _step_fields(cls: type) -> list[str]:
+    """Return the keys of a class whose annotation contains `StepSize`."""
     return [key for key in keys_of(cls) if StepSize in _types_of(cls, key)]
 
 
 @lru_cache(maxsize=4096)
 def _types_of(cls: type, key: str) -> list[Any]:
-    """Return the annotation of a key, and all types that occur in it."""
+    """Return the annotation of a key, and all types that are nested in it.
+
+    For example, `list[float] | None` gives `[list[float] | None, list[float], float, NoneType]`.
+    """
 
     def parts(hint: Any) -> Iterator[Any]:
         yield hint
@@ -251,6 +260,6 @@ def _hints(cls: type) -> dict[str, Any]:
     try:
         return get_type_hints(cls)
     except NameError:
-        # A class in a function may use names that its module lacks. The search finds a method's step sizes by the type
-        # `StepSize`, so this one annotation is recovered from its text.
+        # A class that is defined inside a function may use local names, which `get_type_hints` cannot find.
+        # Recognise at least `StepSize` by its text, because the search finds the step sizes by this type.
         return {key: StepSize if "StepSize" in str(field.type) else field.type for key, field in keys_of(cls).items()}

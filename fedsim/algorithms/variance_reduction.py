@@ -22,7 +22,7 @@ from fedsim.api.ranges import Count, Share
 from fedsim.errors import InputError
 
 Memory = torch.Tensor | None
-ONE = Sampling(1)
+ONE = Sampling(1)  # a single record: the batch of SAGA, SVRG and SARAH if the user sets none
 
 
 @dataclass(frozen=True)
@@ -81,12 +81,16 @@ class SAGA(_Estimator):
         return with_fields(self, _longest=int(setting.records.max()))
 
     def start(self, f: Oracle, x: torch.Tensor) -> Memory:
-        """Return every record's gradient, followed by their mean, `[rows, longest + 1, dim]`."""
+        """Return each node's table, `[rows, most records + 1, dim]`: every record's gradient at x, then their mean.
+
+        A node with fewer records has zeros in the remaining places.
+        """
         memory = x.new_zeros(len(x), self._longest + 1, x.shape[1])
         for record in range(self._longest):
             has_record = (f.records > record)[:, None]
-            # Nodes with fewer records use their record 0 with the weight 0.
-            g = f.gradient(x, Minibatch(np.where(has_record, record, 0), has_record.astype(np.float64)))
+            # A node that lacks this record uses its record 0 with the weight 0, and stores zeros.
+            single_record = Minibatch(indices=np.where(has_record, record, 0), weights=has_record.astype(np.float64))
+            g = f.gradient(x, single_record)
             memory[:, record] = torch.where(torch.from_numpy(has_record).to(x.device), g, torch.zeros_like(g))
         memory[:, -1] = memory.sum(dim=1) / _column(f.records, x)
         return memory
@@ -94,11 +98,13 @@ class SAGA(_Estimator):
     def __call__(
         self, f: Oracle, x: torch.Tensor, memory: Memory, k: int, batch: Sampling | None, rng: Draws
     ) -> tuple[torch.Tensor, Memory]:
-        """Sample records, and replace their gradients in the table."""
+        """Return the estimate on a sampled minibatch, and the table with the new gradients of its records.
+
+        `memory` is each node's table, `[rows, most records + 1, dim]`: every record's last gradient, then their mean.
+        """
         assert memory is not None
         minibatch = f.sample(batch or ONE, rng)
         assert minibatch is not None
-        # A node's table has the last gradient of every record, followed by their mean.
         old_table = memory
         new_table = old_table.clone()
         mean_slot = -1
@@ -106,10 +112,11 @@ class SAGA(_Estimator):
         batch_size = minibatch.indices.shape[1]
         rows = torch.arange(len(x), device=x.device)
         for place in range(batch_size):
-            indices = minibatch.indices[:, place : place + 1]
-            g = f.gradient(x, Minibatch(indices, np.ones(indices.shape)))
+            indices = minibatch.indices[:, place : place + 1]  # one record of each node, `[rows, 1]`
+            g = f.gradient(x, Minibatch(indices, weights=np.ones(indices.shape)))
             record = torch.from_numpy(indices[:, 0]).to(x.device)
-            # The estimate uses the old table. The mean uses the new one, since a record may be drawn twice.
+            # The estimate compares with the old table. The stored mean must follow the new table, in which this record
+            # has already changed if it was sampled twice.
             estimate += (g - old_table[rows, record]) / batch_size
             new_table[:, mean_slot] += (g - new_table[rows, record]) / _column(f.records, x)
             new_table[rows, record] = g
@@ -146,10 +153,11 @@ class SVRG(_Estimator):
         minibatch = f.sample(batch or ONE, rng)
         reference_point, reference_gradient = memory.unbind(dim=1)
         v = f.gradient(x, minibatch) - f.gradient(reference_point.contiguous(), minibatch) + reference_gradient
+        # The random choice covers all n nodes, of which this block has the rows `f.nodes`.
         renews_by_node = rng.shared(f"snapshot {k}").random(f.n) < self.probability
-        new_memory = torch.stack([x, f.gradient(x, batch=None, rng=rng, rows=renews_by_node)], dim=1)
+        renewed_memory = torch.stack([x, f.gradient(x, batch=None, rng=rng, rows=renews_by_node)], dim=1)
         renews_by_row = torch.from_numpy(renews_by_node[f.nodes]).to(x.device)
-        return v, torch.where(renews_by_row[:, None, None], new_memory, memory)
+        return v, torch.where(renews_by_row[:, None, None], renewed_memory, memory)
 
 
 @dataclass(frozen=True)
@@ -179,7 +187,7 @@ class SARAH(_Estimator):
         return self
 
     def start(self, f: Oracle, x: torch.Tensor) -> Memory:
-        """Return zeros, because round 0 uses all records."""
+        """Return zeros for the last point and the last estimate, `[rows, 2, dim]`. Round 0 does not read them."""
         return x.new_zeros(len(x), 2, x.shape[1])
 
     def __call__(
@@ -197,6 +205,7 @@ class SARAH(_Estimator):
 
 
 def _column(records: np.ndarray, like: torch.Tensor) -> torch.Tensor:
+    """Return the nodes' numbers of records as `[rows, 1]`, with the type and the device of `like`."""
     return torch.from_numpy(records).to(like)[:, None]
 
 

@@ -20,7 +20,11 @@ class State:
 
 
 def _weights_of_directions(ranks: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
-    """Return for each point the number of better points minus that of worse ones, over the pairs without a tie."""
+    """Return the weight of each point's direction in g, `[rows, points]`, with the type and the device of `like`.
+
+    g is the mean of `xi_worse - xi_better` over the pairs without a tie. So a point gets +1 for each better point and
+    -1 for each worse one, divided by the number of these pairs. The ranks `[0, 1, 2]` give `[-2/3, 0, 2/3]`.
+    """
     # `is_worse[row, i, j]` is 1 if point i ranks worse than j, -1 if it ranks better, and 0 for a tie.
     is_worse = (ranks[:, :, None] - ranks[:, None]).sign()
     n_ordered_pairs = (is_worse > 0).sum(dim=(1, 2)).clamp(min=1)
@@ -68,6 +72,7 @@ class ZORankSGD(SyncAlgorithm):
     batch: Sampling | None = None
 
     def resolve(self, setting: Setting) -> Self:
+        """Raise an error for an impossible ranking, or for a `batch` if the problem has no values on minibatches."""
         if self.k > self.m or self.m < 2:
             raise InputError(f"algorithm.m: got {self.m}, and k = {self.k}. Use at least 2 points, and at least k")
         needs = ["sampled values"] if self.batch else []
