@@ -69,8 +69,7 @@ class Dynamics:
     def _expected_shapes(self) -> dict[str, tuple[int, ...]]:
         """Return the shape that each array of coefficients must have, by its name."""
         n_variables = self.k
-        # `gradient_jump` and `gradient_map` say how a gradient changes a node's variables. With a schedule of step
-        # sizes, they have a leading axis with one entry per gradient. Otherwise, `schedule_shape` is `()`.
+        # This is `(counts,)` if a schedule gives each gradient of a node its own jump, and otherwise `()`.
         schedule_shape = np.shape(self.gradient_jump)[:-1]
         vector_names = ("point", "residual", "message", "gossip_jump", "output", "edge_jump")
         shapes = {

@@ -65,10 +65,13 @@ class Explicit(Gradients):
         return torch.stack([part.sum(dim=1) for part in parts], dim=1)
 
     def sum(self, weights: torch.Tensor) -> torch.Tensor:
-        parts = self.gradients.split(self._sizes, dim=1)
-        return torch.cat([w @ part for w, part in zip(weights.to(self.gradients.dtype).T, parts, strict=True)])
+        """Return the weighted sum over the records, `[dim]`. Each group has its own column of `weights [m, groups]`."""
+        parts = self.gradients.split(self._sizes, dim=1)  # `[m, size]` for each group
+        weights_by_group = weights.to(self.gradients.dtype).T  # `[groups, m]`
+        return torch.cat([w @ part for w, part in zip(weights_by_group, parts, strict=True)])
 
     def scaled(self, factors: torch.Tensor) -> Explicit:
+        """Return the gradients times `factors [m, groups]`. A group's factor applies to all of its parameters."""
         factor_by_parameter = torch.repeat_interleave(
             factors.to(self.gradients.dtype), torch.tensor(self._sizes), dim=1
         )
@@ -107,10 +110,12 @@ class ModuleRecords:
         self._sizes = sizes
         record_gradient = grad(loss)
         if together:
+            # All records share x, whereas features and labels are mapped over their first axis.
             self._compute_gradients = vmap(record_gradient, in_dims=(None, 0, 0), randomness="error")
         else:
             self._compute_gradients = _record_by_record(record_gradient)
-        self.chunk = max(1, CHUNK_BYTES // (sum(sizes) * dtype.itemsize))
+        bytes_per_gradient = sum(sizes) * dtype.itemsize
+        self.chunk = max(1, CHUNK_BYTES // bytes_per_gradient)
 
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> Explicit:
         """Return the gradients of these records."""

@@ -16,9 +16,10 @@ from numba.extending import intrinsic
 
 
 def function_at(signature: Any) -> Any:
-    """Return a function for compiled code that converts an address to a function of this signature.
+    """Return `convert`, with which compiled code turns an address into a callable function of this signature.
 
-    To pass the function itself as an argument would take 2.5 us per call.
+    Compiled code gets the result of `address_of` as an integer, and calls `convert(address)(...)`. To pass the function
+    itself as an argument would take 2.5 us per call.
     """
     function_type = types.FunctionType(signature)
 
@@ -35,6 +36,7 @@ def function_at(signature: Any) -> Any:
             empty_struct = ir.Constant(context.get_value_type(function_type), None)
             return builder.insert_value(empty_struct, pointer, 0)
 
+        # In numba's notation, `result_type(argument_type)` is a signature.
         return function_type(types.int64), code
 
     return convert

@@ -46,18 +46,19 @@ def moved(rows: torch.Tensor, device: torch.device | str) -> torch.Tensor:
 
 
 def empty_rows(like: torch.Tensor) -> torch.Tensor:
-    """Return uninitialised contiguous rows with the shape, the type and the device of others.
+    """Return an uninitialised contiguous tensor with the shape, the type and the device of `like`.
 
-    torch aligns its memory, and so glibc cannot put a tensor into the gap that one of the same size has left. Large
-    rows that are created in every step would then take several times their memory.
+    A large CPU tensor gets its memory from NumPy. torch asks for aligned memory, for which glibc cannot reuse the gap
+    that a freed tensor of the same size has left. Creating one in every step would then take several times its memory.
     """
     if not like.is_cpu or like.numel() < PART:
         return torch.empty_like(like, memory_format=torch.contiguous_format)
-    return torch.from_numpy(np.empty(like.nbytes, np.uint8)).view(like.dtype).view(like.shape)
+    raw_bytes = torch.from_numpy(np.empty(like.nbytes, np.uint8))
+    return raw_bytes.view(like.dtype).view(like.shape)
 
 
 def elementwise(operation: Callable[..., torch.Tensor], a: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
-    """Return `operation(a, b)` for a function such as `torch.add`. A large result has the memory of `empty_rows`."""
+    """Return `operation(a, b)` for a function such as `torch.add`. `empty_rows` allocates a large result."""
     if a.numel() < PART or not _can_use_out((a, b)):
         return operation(a, b)
     like_result, _ = torch.broadcast_tensors(a, b)
@@ -65,15 +66,16 @@ def elementwise(operation: Callable[..., torch.Tensor], a: torch.Tensor, b: torc
 
 
 def concatenated(blocks: Sequence[torch.Tensor]) -> torch.Tensor:
-    """Return a copy of the rows of all blocks. A large result has the memory of `empty_rows`."""
+    """Return `torch.cat(blocks)`. `empty_rows` allocates a large result, because it reuses freed memory better."""
     if blocks[0].numel() * len(blocks) < PART or not _can_use_out(blocks):
         return torch.cat(list(blocks))
-    like_result = repeated(blocks[0][:1], sum(map(len, blocks)))
+    n_rows = sum(map(len, blocks))
+    like_result = repeated(blocks[0][:1], n_rows)  # a view with the shape of the result, which needs no memory
     return torch.cat(list(blocks), out=empty_rows(like_result))
 
 
 def _can_use_out(operands: Sequence[torch.Tensor]) -> bool:
-    """Return whether a result needs no autograd, and has the type of the first operand, as torch's `out` requires."""
+    """Return whether torch can write the result to `out=`: the operands have one float type, and need no autograd."""
     dtype = operands[0].dtype
     return dtype.is_floating_point and all(
         isinstance(operand, torch.Tensor) and operand.dtype == dtype and not operand.requires_grad
@@ -102,7 +104,7 @@ def parts(rows: torch.Tensor) -> Iterator[slice]:
 def joined(blocks: Sequence[torch.Tensor]) -> torch.Tensor:
     """Return the rows of all blocks, `[rows, ...]`. This is a view if they are already next to each other in memory.
 
-    A row stride of 0 marks one stored row that stands for all nodes (`alike`). The result never has this mark.
+    Every row of the result is stored separately, so `alike` is false for it.
     """
     first = blocks[0]
     if len(blocks) == 1 and first.is_contiguous() and not alike(first):
@@ -164,16 +166,19 @@ def _square(values, point, row, k):  # pragma: no cover - compiled
 
 @njit(cache=True)
 def _square_sums(values, points):  # pragma: no cover - compiled
-    """Return `sums((values - points) ** 2)` in double precision. Points without columns are the origin."""
+    """Return the squared distance of each row i of `values` from `points[i % len(points)]`, in double precision.
+
+    If `points` has no columns (`ORIGIN`), the result is the squared norms.
+    """
     out = np.empty(values.shape[0], np.float64)
-    dim = points.shape[1] or values.shape[1]
+    dim = points.shape[1] or values.shape[1]  # `values` may have further columns, which are left out
     for row in range(values.shape[0]):
+        # These are four interleaved partial sums, as in `sums`.
         a = 0.0
         b = 0.0
         c = 0.0
         d = 0.0
         k = 0
-        # There is one point for all rows, or one for each. The sum has four lanes, as in `sums`.
         point = points[row % len(points)]
         while k + 4 <= dim:
             a += _square(values, point, row, k)
@@ -188,7 +193,7 @@ def _square_sums(values, points):  # pragma: no cover - compiled
     return out
 
 
-ORIGIN = np.empty((1, 0))
+ORIGIN = np.empty((1, 0))  # one point without columns, which `_square_sums` takes for the origin
 
 
 def squared_distances(values: NDArray, points: NDArray) -> NDArray[np.float64]:
@@ -243,7 +248,7 @@ def descended(x: torch.Tensor, g: torch.Tensor, step: float, reuse: bool = False
         return _descended_by_kernel(x, g, step, reuse)
     change = step * g
     if change.shape == x.shape:
-        return torch.sub(x, change, out=change)
+        return torch.sub(x, change, out=change)  # overwrites the temporary, instead of allocating another tensor
     return x - change
 
 

@@ -65,7 +65,10 @@ class Scales:
 
     @property
     def penalty(self) -> float:
-        """The penalty of ADMM at which the functions and the edges have the same geometric mean of curvatures."""
+        """First penalty to try for ADMM: `sqrt(L mu / (lambda_min lambda_max))`, with the values of `laplacian`.
+
+        It gives the penalty on the edges the same geometric mean of curvatures as the functions, `sqrt(L mu)`.
+        """
         return math.sqrt(self.L * self.mu / math.prod(self.laplacian))
 
 

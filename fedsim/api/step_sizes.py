@@ -140,9 +140,12 @@ class Listed:
 
 
 def _as_round_number(rounds_or_share: float, rounds: int) -> float:
-    """Return the round for a number of rounds, or for a share of the run."""
-    # Without rounding, 0.07 * 100 would be above 7.
-    return round(rounds_or_share * rounds, 7) if rounds_or_share < 1 else rounds_or_share
+    """Return a position in a run of `rounds` rounds as a round. A value below 1 is a share of the run."""
+    is_share = rounds_or_share < 1
+    if not is_share:
+        return rounds_or_share
+    # Remove the floating-point error: 0.07 * 100 is 7.000000000000001, which would count as round 8.
+    return round(rounds_or_share * rounds, ndigits=7)
 
 
 def _form(given: Any) -> str:
@@ -181,13 +184,13 @@ def by_round(part: Any, rounds: int) -> dict[str, Callable[[int], Any]]:
         return {}
     functions: dict[str, Callable[[int], Any]] = {}
     for option in fields(part):
-        value = getattr(part, option.name, None)
-        if isinstance(value, Schedule | Listed):
-            functions[option.name] = partial(value.value, rounds=rounds)
+        content = getattr(part, option.name, None)
+        if isinstance(content, Schedule | Listed):
+            functions[option.name] = partial(content.value, rounds=rounds)
             continue
-        inner_schedules = by_round(value, rounds)  # of a component such as an optimiser
+        inner_schedules = by_round(content, rounds)  # empty unless it is a nested dataclass with schedules
         if inner_schedules:
-            functions[option.name] = partial(_in_round, value, inner_schedules)
+            functions[option.name] = partial(_in_round, content, inner_schedules)
     return functions
 
 

@@ -50,7 +50,7 @@ class Answer:
 
         `file` is the file with the problem and the network on which the method is slowest.
         """
-        where = self._instance_phrase(file)
+        where = self._instance_phrase(file)  # such as " on 4 nodes, written to worst.yaml"
         proved_speed = self.speed
         worst_growth = self.worst_growth  # factor by which a round changes the distance on that problem
         if proved_speed is None and worst_growth is not None and worst_growth > 1:
@@ -64,7 +64,7 @@ class Answer:
         return "\n".join(lines)
 
     def _instance_phrase(self, file: Path | None) -> str:
-        """Return the end of a sentence that names the size of the slowest instance and its file, if there are any."""
+        """Return " on N nodes, written to FILE" for the slowest problem found, or "" if there is none."""
         if self.worst_scenario is None:
             return ""
         written = f", written to {file}" if file else ""
@@ -85,7 +85,10 @@ class Answer:
         return f"{speed_in_words[0].upper()}{speed_in_words[1:]}, {for_every_problem} (proved in exact arithmetic)"
 
     def scope_text(self, which: str) -> str:
-        """Return a description of the problems, networks and starting points: `for every ...` or `for some ...`."""
+        """Return the problems, networks and starting points that the verdict is about, as a phrase.
+
+        `which` is "every" or "some", and the phrase is "for WHICH problem and WHICH network, from ...".
+        """
         if self.case.networks:
             networks = f" and {which} {self.case.networks}"
         else:
@@ -120,8 +123,7 @@ class Answer:
 def certify(case: Case) -> Answer:
     """Search for a proof of convergence, and for the problem and network on which the method is slowest.
 
-    The speed is the best rate of convergence that can be proved. The growth is the factor by which a round changes the
-    distance on the slowest problem found. Without a proof, the advice lists changes that have one.
+    If there is no proof, the answer also suggests similar settings that have one.
     """
     proved_speed = case.speed()  # searches for the proof
     worst_growth, worst_scenario = _slowest_instance(case)
@@ -147,17 +149,19 @@ def try_quick_proof(p: Prepared) -> Answer | None:
     """Try quickly to prove the convergence of a run's method, without a search for its slowest problem.
 
     Returns:
-        An answer with the proved `speed`, which is None if a complete search has found no proof. The whole result
-        is None if the question stays open, because the method is not supported or the search would take too long.
+        - An answer with a `speed`, if there is a proof.
+        - An answer with `speed=None`, if there is none, and a full search has no other kind of proof to try.
+        - None if the question stays open: the method is not supported, or the search would take too long.
     """
     try:
         case = read(p)
-    except InputError:
+    except InputError:  # certificates do not support this method or problem
         return None
     if _takes_too_long(case):
         return None
 
-    digits = DIGITS if isinstance(case, RoundCase) else 2  # proofs for asynchronous methods take ten times as long
+    # The speed of an asynchronous method gets fewer digits, because its proofs take ten times as long.
+    digits = DIGITS if isinstance(case, RoundCase) else 2
     try:
         inequalities = case.proof_inequalities()
         speed = fastest(inequalities, digits=digits)
@@ -178,7 +182,10 @@ def _takes_too_long(case: Case) -> bool:
 
 
 def _has_untried_proofs(case: Case) -> bool:
-    """Return whether a full search would also try a proof with another number of past rounds than the quick one."""
+    """Return whether a full search has a second kind of proof to try, which uses more past rounds.
+
+    The quick search only tries the first of `history_lengths`.
+    """
     return isinstance(case, RoundCase) and len(case.history_lengths) > 1
 
 
@@ -220,9 +227,14 @@ def write(answer: Answer, file: Path) -> Path | None:
 
 
 def _format_factor(rate: float) -> str:
-    """Return a rate as text, with four significant digits of its distance from 1."""
-    digits = 3 - math.floor(math.log10(max(abs(1 - rate), 1e-9)))
-    return f"{rate:.{max(digits, 3)}f}".rstrip("0").rstrip(".")
+    """Return a factor near 1 as text, with four significant digits of its distance from 1.
+
+    For example, 0.99912347 gives "0.9991235", and 1.5 gives "1.5".
+    """
+    distance_from_one = max(abs(1 - rate), 1e-9)  # the logarithm needs a positive number
+    first_significant_decimal = -math.floor(math.log10(distance_from_one))
+    n_decimals = max(first_significant_decimal + 3, 3)
+    return f"{rate:.{n_decimals}f}".rstrip("0").rstrip(".")
 
 
 def _scenario_of_instance(case: RoundCase, growth: float, curvatures: Any, mixing: Any) -> dict[str, Any]:
@@ -232,9 +244,9 @@ def _scenario_of_instance(case: RoundCase, growth: float, curvatures: Any, mixin
     """
     uses_mixing = "W" in case.assumptions.spectrum
     sections = quadratics(case.method, curvatures, mixing if uses_mixing else None)
-    # The bounds keep the horizon finite for rates near 0 and near 1.
-    change_per_round = max(abs(math.log(max(growth, 1e-9))), 1e-3)
-    rounds = math.ceil(TARGET_LOG_CHANGE / change_per_round)
+    log_growth = math.log(max(growth, 1e-9))  # the growth may be 0
+    log_change_per_round = max(abs(log_growth), 1e-3)  # limits the number of rounds for a growth near 1
+    rounds = math.ceil(TARGET_LOG_CHANGE / log_change_per_round)
     verb = "grows" if growth > 1 else "contracts"
     claim = f"{case.name} {verb} by {_format_factor(growth)} a round here"
     return {"name": "worst", "claim": claim, **sections, "schedule": {"horizon": rounds}}
@@ -246,16 +258,16 @@ def _certified_instead(case: Case) -> Iterator[str]:
     if lazy_speed is not None:
         yield f"{case.contraction(float(lazy_speed))} with mixing: {{lazy: true}}"
     for key in ("eta", "optimiser.step"):
-        # Most methods have only one of these keys.
+        # A key that the method lacks raises an InputError. Most methods have only one of the two.
         with suppress(InputError):
-            shorter, speed = halved_until_proved(case, key)
+            with_smaller_step, speed = halved_until_proved(case, key)
             if speed is not None:
-                yield f"{case.contraction(float(speed))} with {key} = {shorter.value(key):.3g}"
+                yield f"{case.contraction(float(speed))} with {key} = {with_smaller_step.value(key):.3g}"
 
 
 def _speed_with_lazy_mixing(case: RoundCase) -> Fraction | None:
     """Return the proved speed with `(I + W) / 2`, or None if there is no proof or W has no negative eigenvalue."""
-    low, high = case.assumptions.spectrum.get("W", (0, 0))
+    low, high = case.assumptions.spectrum.get("W", (0, 0))  # bounds of W's eigenvalues; a method may not use W
     if low >= 0:
         return None
     spectrum = {**case.assumptions.spectrum, "W": ((1 + low) / 2, (1 + high) / 2)}
