@@ -50,8 +50,9 @@ class Text(Source):
 
         The options for numeric features must keep their defaults: `normalise: none`, `target: given` and `bias: false`.
         """
-        for key in ("normalise", "target", "bias"):
-            if field_values(self)[key] not in ("none", "given", False):
+        defaults = {"normalise": "none", "target": "given", "bias": False}
+        for key in defaults:
+            if field_values(self)[key] not in defaults.values():
                 raise InputError(f"data.{key}: features of text are codes of characters, not quantities; leave it out")
         return records(self.sections(around), self.sequence, self.kind)
 
@@ -170,13 +171,14 @@ class KingJames(Text, KnownSource):
         """
         (path,) = catalogue.files(self.kind).values()
         source = path.read_text(encoding="utf-8")
-        begin = source.index('"""') + 3
-        end = source.index('"""', begin)
-        book_starts = _book_starts(source[end:])
-        # The file lists all short names first, then all long names.
-        names = re.findall(r'Book\.\w+: "([^"]+)"', source[end:])
-        cuts = [begin + book_starts[book] for book in sorted(book_starts)] + [end]
-        return {name: source[cuts[k] : cuts[k + 1]] for k, name in enumerate(names[: len(book_starts)])}
+        quotes = '"""'
+        text_begin = source.index(quotes) + len(quotes)
+        text_end = source.index(quotes, text_begin)
+        book_starts = _book_starts(source[text_end:])
+        # The file lists the short names of all books first, then their long names.
+        short_names = re.findall(r'Book\.\w+: "([^"]+)"', source[text_end:])[: len(book_starts)]
+        cuts = [text_begin + book_starts[book] for book in sorted(book_starts)] + [text_end]
+        return {name: source[cuts[k] : cuts[k + 1]] for k, name in enumerate(short_names)}
 
 
 @dataclass(frozen=True, kw_only=True)

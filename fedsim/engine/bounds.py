@@ -7,8 +7,9 @@ from fedsim.errors import InputError
 
 
 class Spent(Exception):
-    """A budget does not allow the algorithm's next request. The round is cancelled, and the run ends with the one
-    before.
+    """A budget does not allow the algorithm's next request.
+
+    The current round is cancelled, and the run ends with the previous round.
 
     Args:
         bound: the key of `stop` that is used up, or the name of a feature with a separate limit.

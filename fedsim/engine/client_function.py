@@ -86,18 +86,19 @@ def delegate(
     """
     new_rows = rows.clone()
     samples = torch.zeros(len(rows), dtype=torch.float64)
-    metric_rows = []
+    metrics_by_client = []
     for row, node in enumerate(nodes.tolist()):
         answer = _train_client(work, problem, node, rows[row], seed=int(seeds[row]))
-        model, count, metrics = _as_triple(answer, node)
+        model, n_samples, metrics = _as_triple(answer, node)
+        # The user's function may have returned anything, so each conversion can fail.
         try:
             new_rows[row] = _model_as_row(problem, model, rows[row])
-            samples[row] = _checked_sample_count(count)
-            metric_rows.append([float(metrics[name]) for name in metric_names])
+            samples[row] = _checked_sample_count(n_samples)
+            metrics_by_client.append([float(metrics[name]) for name in metric_names])
         except Exception as error:
             hint = f". Return {EXPECTED_RESULT}" if isinstance(error, TypeError) else ""
             raise _client_error(node, f"{type(error).__name__}: {error}{hint}") from error
-    metric_table = torch.tensor(metric_rows, dtype=torch.float64).reshape(len(rows), len(metric_names))
+    metric_table = torch.tensor(metrics_by_client, dtype=torch.float64).reshape(len(rows), len(metric_names))
     return Worked(rows=new_rows, samples=samples, metrics=metric_table)
 
 
@@ -140,17 +141,23 @@ def _client_error(node: int, reason: str) -> RunError:
 
 
 def _copy_of_model(problem: Problem, row: torch.Tensor) -> Any:
-    """Return a row as the user's function gets it: a copy of the module with these values, or else a vector."""
+    """Convert a flat model `row [dim + buffers]` to the form that the user's function receives.
+
+    This is a copy of the problem's module with the values of `row`, or a copy of `row` if the problem has no module.
+    """
     if problem.module is None:
         return row.clone()
     module, _ = copied(problem.module)
-    layout, _ = problem.tensors()  # a dictionary that describes each tensor of the module
+    descriptions, _ = problem.tensors()  # a dictionary for each tensor of the module
     state_dict = {}
-    for entry in layout:
-        has_place_in_row = "begin" in entry  # The other tensors are the same for all nodes, so the copy has them.
-        if has_place_in_row:
-            numbers = row[entry["begin"] : entry["end"]]
-            state_dict[entry["name"]] = from_row(numbers, entry["shape"], getattr(torch, entry["dtype"]))
+    for description in descriptions:
+        # Tensors without columns are the same for all nodes, so the copy already has their values.
+        has_columns_in_row = "begin" in description
+        if has_columns_in_row:
+            numbers = row[description["begin"] : description["end"]]
+            state_dict[description["name"]] = from_row(
+                numbers, description["shape"], getattr(torch, description["dtype"])
+            )
     module.load_state_dict(state_dict, strict=False)
     return module
 
@@ -176,18 +183,16 @@ def _row_of_state_dict(problem: Problem, state_dict: Mapping[str, Any], like: to
 
 
 def _client_data(problem: Any, node: int) -> ClientData | None:
-    """Return the records of a node as arrays, or None if the problem has none.
-
-    If the problem has `client_records`, that method prepares the records as its model gets them. Text data, and the
-    data of other problems, are selected from the data set itself.
-    """
+    """Return the records of a node as NumPy arrays, or None if the problem has no data set."""
     data = getattr(problem, "data", None)
     if data is None:
         return None
-    if hasattr(problem, "client_records") and not data.vocabulary:  # Only text data have a vocabulary.
+    if hasattr(problem, "client_records") and not data.vocabulary:
+        # The problem prepares the records as its model gets them.
         records = problem.client_records(node)
         features, labels = tree_map_only(torch.Tensor, lambda values: values.numpy(force=True), records)
     else:
+        # Text (the only data with a vocabulary) and the data of other problems come straight from the data set.
         indices = problem.parts[node]
         features = _selected_records(data.features, indices, problem.dtype)
         labels = _selected_records(data.labels, indices, problem.dtype)

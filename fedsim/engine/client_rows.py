@@ -56,10 +56,15 @@ class Kept(NamedTuple):
 
     @classmethod
     def of_rank(cls, saved: Mapping[str, NDArray], name: str, begin: int, end: int) -> Kept:
-        """Return the part of a saved field that belongs to the rows `begin` to `end` of all clients."""
-        at = saved[f"clients.{name}"]
-        part = slice(*np.searchsorted(at, [begin, end]))
-        return cls(at[part] - begin, saved[f"state.{name}"][part], saved[f"others.{name}"])
+        """Read the field `name` from a checkpoint, and keep only the rows `begin:end`, which belong to one rank.
+
+        In the result, row numbers count from `begin`.
+        """
+        written_rows = saved[f"clients.{name}"]
+        first, stop = np.searchsorted(written_rows, [begin, end])
+        return cls(
+            at=written_rows[first:stop] - begin, rows=saved[f"state.{name}"][first:stop], others=saved[f"others.{name}"]
+        )
 
     def whole(self, count: int) -> NDArray:
         """Return the full array of `count` rows.
@@ -118,26 +123,27 @@ class ClientRows:
 
     @staticmethod
     def restored(kept: Kept, nodes: int, device: torch.device) -> ClientRows:
-        """Return the field of all nodes from which `kept` was computed."""
+        """Rebuild a field from its saved rows `kept`. `nodes` is the number of rows, written or not."""
         store = Store(nodes, torch.from_numpy(kept.others).to(device))
         store.write(kept.at, [torch.from_numpy(kept.rows)])
-        return ClientRows(store, 0, kept.at, [])
+        return ClientRows(store, version=0, rows=kept.at, latest=[])
 
     @property
     def device(self) -> torch.device:
         return self._store.device
 
     def with_rows(self, rows: Ints, latest: Sequence[torch.Tensor]) -> ClientRows:
-        """Return the clients' rows after a round that set the rows `rows` to `latest` (a tensor per block).
+        """Return the field after the next round, which has set the row numbers `rows` to `latest` (a tensor per block).
 
-        Successive states share one store, whose version counts the rounds written to it. The new rows are only written
-        when they are needed. Until then, this older state stays readable, so that the round can be undone.
+        The new values are only written to the store when they are needed. Until then `self` stays readable, so that the
+        round can be undone.
         """
         replaces_all_rows = len(rows) == self._store.nodes
         if replaces_all_rows and self._store.is_in_memory:
             # No old row is needed any more. A new store is at version 0, and this round is its first change.
             return ClientRows(self._store.emptied(), version=1, rows=rows, latest=latest)
-        store_before_round = self._store_with_latest_rows()  # This writes the old `self.latest`, not the new `latest`.
+        # Both fields share one store. It must contain all rounds before the new one.
+        store_before_round = self._store_with_latest_rows()
         return ClientRows(store_before_round, version=self._version + 1, rows=rows, latest=latest)
 
     def take(self, rows: Ints) -> torch.Tensor:
@@ -145,10 +151,10 @@ class ClientRows:
         return self.by_block(rows, [slice(None)])[0]
 
     def by_block(self, rows: Ints, blocks: Sequence[slice]) -> list[torch.Tensor]:
-        """Return the values of the row numbers `rows`, as a read-only tensor for each slice in `blocks`.
+        """Return the values of `rows[block]` for each slice in `blocks`, as tensors that must not be changed.
 
-        The last round's results wait in `self.latest` until they are written to the store. They answer a request for
-        exactly the same rows. Any other request writes them to the store, and then reads from there.
+        `rows` are row numbers. The values come from the store, unless the last round's results (`self.latest`) are
+        exactly these rows and have not been stored yet.
         """
         if not self._are_unstored_rows(rows):
             store = self._store_with_latest_rows()
@@ -197,11 +203,14 @@ class ClientRows:
 
     @property
     def row_bytes(self) -> int:
-        """The size of a row."""
-        return self.latest[0][:1].nbytes if self.latest and len(self.latest[0]) else self._store.row_bytes
+        """The size of a row in bytes. The last round's rows take precedence, because a round can change the size."""
+        if self.latest and len(self.latest[0]):
+            return self.latest[0][:1].nbytes
+        return self._store.row_bytes
 
     @property
     def _is_latest_unstored(self) -> bool:
+        """Whether the last round's rows (`self.latest`) have yet to be written to the store."""
         return self._store.version != self._version
 
     def _store_with_latest_rows(self) -> Store:
@@ -220,7 +229,7 @@ class ClientRows:
 
 
 def _frugal_copy(row: torch.Tensor) -> torch.Tensor:
-    """Return a copy of a tensor, which takes no memory if it is large and 0."""
+    """Return a copy of a tensor. If it is large and all zero, the copy takes no memory until it is written."""
     is_worth_mapping = row.device.type == "cpu" and row.nbytes > MIN_MAPPED_BYTES
     if sys.platform == "win32" or not is_worth_mapping or row.any():
         return row.clone()
@@ -317,14 +326,14 @@ class Store:
         return torch.from_numpy(values).to(self.device)
 
     def as_saved(self) -> Kept:
-        """Return the rows that a checkpoint must list: the written ones, or the only row of a store for one node.
+        """Return the written rows and the default row, for a checkpoint.
 
-        If all rows were written, the result is the store's own memory. Otherwise the written rows are copied.
+        If all rows were written, the result is a view of the store's memory. Otherwise the written rows are copied.
         """
         rank_has_one_node = self.nodes == 1
         if rank_has_one_node and not self._is_written[0]:
-            # The initial row is then this node's own value, which may differ between ranks. A checkpoint keeps only
-            # one default row (`others`) for all ranks. So list the value as a written row, with the index (`at`) 0.
+            # A checkpoint has one default row for all ranks. With a single node, however, the initial row is that
+            # node's value, which may differ between ranks. So it is saved as if it had been written.
             return Kept(at=np.zeros(1, np.int64), rows=self._initial_row, others=self._initial_row)
         written = np.flatnonzero(self._is_written)
         rows = self._all_rows if len(written) == self.nodes else self._copy_of_rows(written)
@@ -348,18 +357,22 @@ class Store:
         return self._space.array[(slice(None), *self._without_spare_capacity)]
 
     def blocks(self) -> list[torch.Tensor]:
-        """Return views of all rows on the CPU. Consecutive rows that were never written are one expanded row."""
-        first = torch.from_numpy(self._initial_row)
+        """Return all rows on the CPU, without a copy, as consecutive tensors.
+
+        Each tensor is a range of written rows, or the initial row expanded over a range of unwritten ones.
+        """
+        initial_row = torch.from_numpy(self._initial_row)
         rows = torch.from_numpy(self._all_rows)
-        changes = np.flatnonzero(np.diff(self._is_written)) + 1
+        # A new range starts wherever a written row follows an unwritten one, or vice versa.
+        range_starts = np.flatnonzero(np.diff(self._is_written)) + 1
         blocks = []
-        for begin, end in pairwise([0, *changes.tolist(), self.nodes]):
-            blocks.append(rows[begin:end] if self._is_written[begin] else repeated(first, end - begin))
+        for begin, end in pairwise([0, *range_starts.tolist(), self.nodes]):
+            blocks.append(rows[begin:end] if self._is_written[begin] else repeated(initial_row, end - begin))
         return blocks
 
     @property
     def _without_spare_capacity(self) -> tuple[slice, ...]:
-        """A slice for each axis of a row, which leaves out the room that the row has to grow."""
+        """A slice for each axis of a row, which selects the part in use. The rest is room for the row to grow."""
         return tuple(slice(0, size) for size in self._shape)
 
     def _widen_type(self, dtype: np.dtype) -> None:
@@ -378,10 +391,12 @@ class Store:
     def _reshape(self, shape: tuple[int, ...]) -> None:
         """Give all rows a new shape, and allocate more space for them if necessary."""
         capacity = self._space.array.shape[1:]
-        # The capacity at least doubles, so that growing rows are not copied every time.
-        needed = tuple(old if new <= old else max(new, 2 * old) for new, old in zip(shape, capacity, strict=True))
-        if needed != capacity:
-            self._reallocate(needed)
+        # An axis without enough room at least doubles, so that growing rows are not copied every time.
+        new_capacity = tuple(
+            room if size <= room else max(size, 2 * room) for size, room in zip(shape, capacity, strict=True)
+        )
+        if new_capacity != capacity:
+            self._reallocate(new_capacity)
         self._initial_row = self._resized_initial_row(shape)
         self._shape = shape
 
@@ -397,7 +412,8 @@ class Store:
         """Return the initial row as `[1, *shape]`. Axes that grow are padded with zeros, and the others are cut."""
         padding = [(0, max(0, new - old)) for new, old in zip(shape, self._shape, strict=True)]
         padded = np.pad(self._initial_row, [(0, 0), *padding])
-        return padded[(slice(None), *(slice(0, size) for size in shape))]
+        within_shape = [slice(0, size) for size in shape]
+        return padded[(slice(None), *within_shape)]
 
 
 class Space:

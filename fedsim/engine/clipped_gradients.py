@@ -40,7 +40,7 @@ def clipped_means(
     Terms of the objective that do not depend on a record (l2) are left out.
 
     Args:
-        clip: radii; `clip.radius` may hold one per node of the block, `[nodes, 1]`.
+        clip: how to clip. `clip.radius` may have a separate radius for each node of the block, `[nodes, 1]`.
         before: `[nodes, dim]`; if given, differences of gradients between `x` and `before` are clipped.
         weights: the weight of each record in its node's mean, `[nodes, most records of a node]`. Records of weight 0
             are skipped. None: all records of a node have the same weight.
@@ -50,23 +50,24 @@ def clipped_means(
         Unsupported: the problem has no gradients of single records.
     """
     gradients = _required_record_gradients(oracle)
-    evaluations = 1 if before is None else 2
+    evaluations = 1 if before is None else 2  # A difference needs each record's gradient at two points.
     means = torch.zeros_like(x)
     for row, node in enumerate(oracle.nodes.tolist()):
         if computing_nodes is not None and not computing_nodes[node]:
             continue
-        if weights is None:
-            node_weights = np.full(oracle.records[row], 1.0 / oracle.records[row])
-        else:
-            node_weights = weights[row]
-        used_records = np.flatnonzero(node_weights)
+        record_weights = _equal_weights(oracle.records[row]) if weights is None else weights[row]
+        used_records = np.flatnonzero(record_weights)
         earlier_point = None if before is None else before[row]
         with oracle.computing(evaluations):
             means[row] = clipped_sum(
-                gradients, node, used_records, node_weights[used_records], x[row], clip.of_row(row), earlier_point
+                gradients, node, used_records, record_weights[used_records], x[row], clip.of_row(row), earlier_point
             )
         _count_gradients(oracle, row, evaluations, n_records=len(used_records))
     return means
+
+
+def _equal_weights(n_records: int) -> NDArray[np.float64]:
+    return np.full(n_records, 1.0 / n_records)
 
 
 def _count_gradients(oracle: Block, row: int, evaluations: int, n_records: int) -> None:

@@ -104,9 +104,11 @@ class Cohort:
     def _assign_members_to_ranks(self, sorted_work: Ints | None, balance_work: bool) -> None:
         """Find which members (participating clients) each rank stores, and which it runs.
 
-        The two differ only if work is balanced. Each rank gets a range of positions in the order of all nodes. The
-        `member_bounds` give these ranges as indices into the members, sorted by position: rank r has those from
-        `bounds[r]` to `bounds[r + 1]`. `sorted_work` is the amount of work of each of these sorted members, if known.
+        The two differ only if work is balanced. With the members sorted by position, as in `sorted_work`, this sets:
+
+            _stored_member_bounds     rank r stores the members `bounds[r] : bounds[r + 1]`
+            _running_member_bounds    rank r runs the members `bounds[r] : bounds[r + 1]`
+            _position_ranges          rank r runs the members whose positions are in `ranges[r] : ranges[r + 1]`
         """
         layout = self._layout
         self._position_ranges = layout.ranges
@@ -136,12 +138,17 @@ class Cohort:
         return len(self.members) == self._layout.n
 
     def fetched(self, rows: torch.Tensor) -> torch.Tensor:
-        """Return the rows of the clients that this rank runs, given those that it holds (`self.rows`)."""
+        """Send the clients' rows from the ranks that store them to the ranks that run them. `returned` is the reverse.
+
+        `rows` has the values at the row numbers `self.rows`. The result has a row for each client in `self.nodes`.
+        """
         if not self.has_moved_clients:
             return rows
-        return self._redistributed(rows, self._stored_member_bounds, self._running_member_bounds)[
-            torch.from_numpy(self._work_order)
-        ]
+        sorted_rows = self._redistributed(
+            rows, old_bounds=self._stored_member_bounds, new_bounds=self._running_member_bounds
+        )
+        # Rows arrive sorted by position, but clients run in the order of descending work.
+        return sorted_rows[torch.from_numpy(self._work_order)]
 
     def returned(self, parts: Sequence[torch.Tensor]) -> Sequence[torch.Tensor]:
         """Send the clients' new rows back from the ranks that ran them to the ranks that store their state.
@@ -200,18 +207,19 @@ class Cohort:
 
     @cached_property
     def additions(self) -> _Additions:
-        """The plan for summing the rows of this rank's clients in a fixed binary tree.
+        """The plan for summing the rows of this rank's clients within each tile (a complete subtree on this rank).
 
-        Every node has a leaf of the tree, numbered by its position. The plan sums each tile: a complete subtree that
-        lies on this rank. For example, clients at the positions 1, 4 and 6 of one tile are summed as `c1 + (c4 + c6)`.
+        A client's position is its leaf in the fixed binary tree. For example, clients at the positions 1, 4 and 6 of
+        one tile are summed as `c1 + (c4 + c6)`.
         """
-        # The arrays `..._of_client` are sorted by position. The rows to sum are in `_work_order`, so invert that order.
-        row_of_client = np.empty(len(self.nodes), np.int64)
-        row_of_client[self._work_order] = np.arange(len(self.nodes))
-        position_of_client = self._member_positions[self._first_member : self._first_member + len(row_of_client)]
+        # Each array `..._of_client` lists this rank's clients by ascending position.
+        n_clients = len(self.nodes)
+        position_of_client = self._member_positions[self._first_member : self._first_member + n_clients]
+        # Row i belongs to the client `_work_order[i]`. This is the inverse of that order.
+        row_of_client = np.empty(n_clients, np.int64)
+        row_of_client[self._work_order] = np.arange(n_clients)
 
         tiles = self._tiles[self._layout.rank]
-        # `begin` and `end` are indices into the sorted list of participating clients.
         n_clients_by_tile = [tile.end - tile.begin for tile in tiles]
         tile_height_of_client = np.repeat([tile.height for tile in tiles], n_clients_by_tile)
         return _additions_by_level(row_of_client, position_of_client, tile_height_of_client)
@@ -247,7 +255,7 @@ class Cohort:
         return values[rows_with_sums]
 
     def whole(self, sums: torch.Tensor) -> torch.Tensor:
-        """Return the sum `[d]`, given the sums of all ranks' tiles that have clients, `[tiles, d]`."""
+        """Add up the partial sums `[tiles, d]` of all ranks (see `partial_sums`), and return the total `[d]`."""
         if not len(self.members):
             return sums.new_zeros(sums.shape[1])
         return self._total_of_tile_sums(sums)
@@ -291,7 +299,8 @@ def _overlaps(bounds: Ints, rank: int, other_bounds: Ints) -> Ints:
 def _additions_by_level(rows: Ints, positions: Ints, heights: Ints) -> _Additions:
     """Plan how to sum clients' rows in a binary tree whose leaves are the positions of all nodes.
 
-    Summing stops at the root of each tile, which is a complete subtree that lies on this rank.
+    Summing stops at the root of each tile, which is a complete subtree on this rank. In each pair, the left row
+    receives the sum. With clients at the leaves 1, 4 and 6, level 1 adds 6 to 4, and level 2 adds 4 to 1.
 
     Args:
         rows: for each client, the index of its row in the array that will be summed.
@@ -299,19 +308,18 @@ def _additions_by_level(rows: Ints, positions: Ints, heights: Ints) -> _Addition
         heights: for each client, the number of levels in its tile.
     """
     levels = []
-    # `remaining` are the clients whose rows still hold a partial sum. The left row of a pair receives the sum.
-    # With clients at the leaves 1, 4 and 6: level 0 has no pair, level 1 adds 6 to 4, and level 2 adds 4 to 1.
-    remaining = np.arange(len(rows))
+    remaining = np.arange(len(rows))  # the clients whose rows still hold a partial sum
     for level in range(int(heights.max(initial=0))):
+        # Each level of the tree halves the positions. Two clients with the same parent form a pair.
         parents = positions[remaining] >> (level + 1)
         is_sibling_of_next = parents[1:] == parents[:-1]
         has_parent_in_tile = heights[remaining[:-1]] > level
-        left = np.flatnonzero(is_sibling_of_next & has_parent_in_tile)
-        if len(left):
-            left_clients = remaining[left]
-            right_clients = remaining[left + 1]
+        pair_starts = np.flatnonzero(is_sibling_of_next & has_parent_in_tile)  # indices into `remaining`
+        if len(pair_starts):
+            left_clients = remaining[pair_starts]
+            right_clients = remaining[pair_starts + 1]
             levels.append((rows[left_clients], rows[right_clients]))
-            remaining = np.delete(remaining, left + 1)
+            remaining = np.delete(remaining, pair_starts + 1)
     return _Additions(levels, roots=rows[remaining])
 
 

@@ -44,6 +44,16 @@ def _empty_tally(n_nodes: int) -> _Tally:
     return _Tally(*zeros_by_field)
 
 
+def _finished_amounts(name: str, tally: _Tally) -> Ints:
+    """Return the part of the cost `name` that belongs to the passes that each node has finished, `[n]`."""
+    if name not in AVERAGED_COSTS:
+        return tally.amounts - tally.cancelled_amounts
+    # Averaged costs (samples) are spread evenly over all passes of a node, whichever pass caused them.
+    finished_passes = tally.passes - tally.cancelled_passes
+    all_passes = np.maximum(tally.passes, 1)  # An idle node must not cause a division by 0.
+    return tally.amounts * finished_passes // all_passes
+
+
 class RoundCosts(Account):
     """The costs of this rank's nodes since the last commit."""
 
@@ -71,7 +81,7 @@ class RoundCosts(Account):
             self._counted_names = before
 
     def has_computed(self, name: str) -> bool:
-        """Return whether a computation of this round has a cost of this name."""
+        """Return whether any computation recorded in this round has a nonzero cost `name`, such as `gradients`."""
         return any(sum_over(nodes, costs.get(name, 0)) for nodes, _, costs in self._computations)
 
     def cut_off(self, unfinished: Ints) -> dict[str, Ints]:
@@ -84,13 +94,7 @@ class RoundCosts(Account):
         self._computations = []
         cancelled = {}
         for name, tally in tallies.items():
-            if name in AVERAGED_COSTS:
-                # Such costs (samples) are spread evenly over all passes of a node, whichever pass caused them.
-                finished_passes = tally.passes - tally.cancelled_passes
-                all_passes = np.maximum(tally.passes, 1)  # An idle node must not cause a division by 0.
-                finished = tally.amounts * finished_passes // all_passes
-            else:
-                finished = tally.amounts - tally.cancelled_amounts
+            finished = _finished_amounts(name, tally)
             self.charge(**{name: int(finished.sum())})
             cancelled[name] = tally.amounts - finished
         return cancelled
@@ -102,6 +106,7 @@ class RoundCosts(Account):
         """
         still_to_cancel = unfinished.copy()
         tallies: dict[str, _Tally] = {}
+        # The deadline cancels a node's latest computations first.
         for nodes, passes, costs in reversed(self._computations):
             cancelled_passes = np.minimum(still_to_cancel[nodes], passes)
             still_to_cancel[nodes] -= cancelled_passes
@@ -117,7 +122,7 @@ class RoundCosts(Account):
         return tallies
 
     def cancel(self, kept: Collection[str]) -> None:
-        """Leave out all costs, apart from those of the counts `kept`."""
+        """Discard the costs of a cancelled round, except those whose names are in `kept`."""
         self._settled_costs = {name: amount for name, amount in self._settle().items() if name in kept}
 
     def after(self, counts: Counts) -> Counts:
