@@ -91,17 +91,20 @@ class Clocks:
         edges = np.sort(edges[rates[edges] > 0.0])
         self._seed = np.uint64(seed)
         self._n_node_clocks = len(nodes)
-        # The clocks of nodes come first, and then those of edges (u, v). `_mean_gap` is the mean time between ticks.
+
+        # These arrays have an entry for each clock: first those of nodes, and then those of edges.
         self._first_node = np.concatenate([nodes, ends[edges, 0]])
         no_second_node = np.zeros(len(nodes), np.int64)  # placeholders for the clocks of nodes
         self._second_node = np.concatenate([no_second_node, ends[edges, 1]])
-        self._mean_gap = np.concatenate([1.0 / rate_of_node[nodes], 1.0 / rates[edges]])
+        self._mean_gap = np.concatenate([1.0 / rate_of_node[nodes], 1.0 / rates[edges]])  # between two ticks
+
         self._edges_with_clocks = edges
         self._n_edges = len(rates)
         self._row_of_node = row
         self._total_rate = float(rate_of_node[nodes].sum() + rates[edges].sum())
-        # This is the length of time for which ticks are sampled at once.
-        self._window = _window_length(rate_of_node if node_clocks else np.empty(0), rates)
+        # The window must be the same on all ranks, so it uses the rates of the whole graph.
+        rates_of_all_node_clocks = rate_of_node if node_clocks else np.empty(0)
+        self._window = _window_length(rates_of_all_node_clocks, edge_rates=rates)
         self.now = 0.0
         self._sample_first_ticks()
 
@@ -132,7 +135,8 @@ class Clocks:
     def _all_ticks_until(self, end: float) -> tuple[Reals, Ints]:
         """Advance the clocks to the time `end`, and return the time and the clock of each tick, unsorted."""
         expected = self._total_rate * max(end - self.now, 0.0)
-        # The number of ticks is Poisson distributed. There is space for six standard deviations above its mean.
+        # The number of ticks is Poisson distributed. Leave room for six standard deviations above its mean, and for 64
+        # more ticks, which matter if the mean is small.
         capacity = int(expected + 6.0 * math.sqrt(expected)) + 64
         while True:
             clocks_before = self.next_tick_time.copy(), self.next_tick_index.copy()
@@ -177,10 +181,10 @@ class Clocks:
         return n_ticks, out_time, out_clock
 
     def save(self) -> dict[str, np.ndarray]:
-        """Return the time and the number of the next tick of every clock.
+        """Return the current time, and the time (`..._next`) and the index (`..._count`) of every clock's next tick.
 
-        `node_next` and `node_count` are `[rows]`. `edge_next` and `edge_count` are `[m]`, with 0 for edges of other
-        ranks.
+        `node_next` and `node_count` have an entry for each row of this rank. `edge_next` and `edge_count` have one
+        for each edge of the graph. Entries without a clock on this rank are 0.
         """
         node_clocks = slice(None, self._n_node_clocks)
         edge_clocks = slice(self._n_node_clocks, None)
@@ -212,7 +216,10 @@ class Clocks:
 
 
 def _window_length(node_rates: Reals, edge_rates: Reals) -> float:
-    """Return the time in which one tick per clock is expected, or `LEAST_WINDOW` ticks if these are more."""
+    """Return the length of time whose ticks are sampled at once. It is infinite if no clock ticks.
+
+    The expected number of ticks in that time is the number of clocks, but at least `LEAST_WINDOW`.
+    """
     n_clocks = len(node_rates) + int(np.count_nonzero(edge_rates > 0.0))
     total_rate = float(node_rates.sum()) + float(edge_rates.sum())
     return max(LEAST_WINDOW, n_clocks) / total_rate if total_rate > 0.0 else math.inf
@@ -220,10 +227,13 @@ def _window_length(node_rates: Reals, edge_rates: Reals) -> float:
 
 @njit(inline="always")
 def _draw_gap(seed, n_node_clocks, first_node, second_node, mean_gap, clock, tick):  # pragma: no cover - compiled
-    """Sample the time between two ticks from an exponential distribution."""
+    """Return the time that `clock` waits before its tick number `tick`, sampled from an exponential distribution.
+
+    The other arguments describe all clocks; see `_ticks`.
+    """
     stream = NODE_CLOCK if clock < n_node_clocks else EDGE_CLOCK
-    first, _ = pair(seed, stream, first_node[clock], second_node[clock], tick)
-    return -math.log(1.0 - first) * mean_gap[clock]
+    uniform, _ = pair(seed, stream, first_node[clock], second_node[clock], tick)
+    return -math.log(1.0 - uniform) * mean_gap[clock]
 
 
 @njit(cache=True)
@@ -272,33 +282,37 @@ def _sorted(time: Reals, clock: Ints, start: float, end: float) -> tuple[Reals, 
 
 @njit(cache=True)
 def _bucket_sort(time, clock, start, end) -> None:  # pragma: no cover - compiled
-    """Sort by (time, clock) in place, with buckets of about one event each, followed by insertion sort."""
+    """Sort ticks by (time, clock) in place. All times must lie between `start` and `end`.
+
+    The n ticks are first distributed over n buckets, which are equal intervals of time. Insertion sort does the rest.
+    """
     n = len(time)
     if n < 2:
         return
-    scale = n / (end - start) if end > start else 0.0
-    # Count the events of each bucket, which gives the place at which the bucket begins.
-    offset = np.zeros(n + 1, np.int64)
+    buckets_per_time = n / (end - start) if end > start else 0.0
+    # 1. Count the ticks of bucket b in `next_place[b + 1]`. The cumulative sums are the buckets' first places.
+    next_place = np.zeros(n + 1, np.int64)
     for i in range(n):
-        offset[min(int((time[i] - start) * scale), n - 1) + 1] += 1
+        next_place[min(int((time[i] - start) * buckets_per_time), n - 1) + 1] += 1
     for i in range(n):
-        offset[i + 1] += offset[i]
-    times = time.copy()
-    clocks = clock.copy()
+        next_place[i + 1] += next_place[i]
+    # 2. Move each tick to the next free place of its bucket.
+    unsorted_time = time.copy()
+    unsorted_clock = clock.copy()
     for i in range(n):
-        bucket = min(int((times[i] - start) * scale), n - 1)
-        place = offset[bucket]
-        offset[bucket] += 1
-        time[place] = times[i]
-        clock[place] = clocks[i]
-    # Only events within a bucket can still be out of order, so this takes few steps.
+        bucket = min(int((unsorted_time[i] - start) * buckets_per_time), n - 1)
+        place = next_place[bucket]
+        next_place[bucket] += 1
+        time[place] = unsorted_time[i]
+        clock[place] = unsorted_clock[i]
+    # 3. Insertion sort takes few steps, because only the ticks within a bucket can still be out of order.
     for i in range(1, n):
-        t = time[i]
-        c = clock[i]
+        moved_time = time[i]
+        moved_clock = clock[i]
         j = i - 1
-        while j >= 0 and (time[j] > t or (time[j] == t and clock[j] > c)):
+        while j >= 0 and (time[j] > moved_time or (time[j] == moved_time and clock[j] > moved_clock)):
             time[j + 1] = time[j]
             clock[j + 1] = clock[j]
             j -= 1
-        time[j + 1] = t
-        clock[j + 1] = c
+        time[j + 1] = moved_time
+        clock[j + 1] = moved_clock

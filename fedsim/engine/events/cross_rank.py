@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 Ints = NDArray[np.int64]
 # Number of int64 words in the header that two ranks exchange in each pass; see `_exchange_headers`.
 N_HEADER_WORDS = 3
+_WORD_BYTES = 8  # size of an int64
 
 
 @dataclass
@@ -55,7 +56,11 @@ class LocalExecutor(Protocol):
         ...
 
     def started_exchanges(self, batch: Batch) -> tuple[Ints, NDArray, Ints]:
-        """Return the exchanges with other ranks that the last step started: events, messages `[., dim]`, depths."""
+        """Return the exchanges with other ranks that the last pass started.
+
+        The arrays have an entry for each exchange: its index in the batch, its message `[dim]`, and the length of the
+        sender's longest chain of exchanges so far (its depth).
+        """
         ...
 
     def complete_exchanges(self, batch: Batch, events: Ints, inbox: Inbox, slots: Ints) -> int:
@@ -165,17 +170,17 @@ class CrossRankExchanges:
     def _send_and_receive(self, events: Ints, messages: NDArray, depths: Ints) -> None:
         """Send the messages of started exchanges to the ranks that need them, and receive theirs.
 
-        Each of the `events` has a row of `messages` and one of the `depths`: its sender's longest chain of exchanges so
-        far.
+        The three arguments have an entry for each exchange: its index in the batch, its message, and the length of the
+        sender's longest chain of exchanges so far.
         """
         unfinished_peers = self._open_messages.keys()  # the ranks with messages left to send or to receive
-        outgoing = {peer: np.flatnonzero(self._peer_of_event[events] == peer) for peer in unfinished_peers}
-        sent_counts = {peer: len(indices) for peer, indices in outgoing.items()}
+        entries_by_peer = {peer: np.flatnonzero(self._peer_of_event[events] == peer) for peer in unfinished_peers}
+        sent_counts = {peer: len(entries) for peer, entries in entries_by_peer.items()}
         received_counts = self._exchange_headers(sent_counts)
         bodies = {
-            peer: self._pack(events[indices], messages[indices], depths[indices])
-            for peer, indices in outgoing.items()
-            if len(indices)
+            peer: self._pack(events[entries], messages[entries], depths[entries])
+            for peer, entries in entries_by_peer.items()
+            if len(entries)
         }
         self._exchange_packed_messages(bodies, received_counts)
         self._subtract_from_open_messages(sent_counts, received_counts)
@@ -190,7 +195,7 @@ class CrossRankExchanges:
             peer: np.array([open_messages.total, sent_counts[peer], self._dim], np.int64)
             for peer, open_messages in self._open_messages.items()
         }
-        received = {peer: np.empty(N_HEADER_WORDS * 8, np.uint8) for peer in self._open_messages}
+        received = {peer: np.empty(N_HEADER_WORDS * _WORD_BYTES, np.uint8) for peer in self._open_messages}
         self._layout.transport.exchange({peer: as_bytes(header) for peer, header in own_headers.items()}, received)
         return {
             peer: self._announced_count(peer, own_headers[peer], received[peer].view(np.int64))
@@ -203,7 +208,7 @@ class CrossRankExchanges:
         `received_counts` has the number of messages that each peer has announced.
         """
         # Two int64 come with a message: the index of its exchange, and the longest chain of exchanges before it.
-        message_bytes = 16 + self._dim * self._dtype.itemsize
+        message_bytes = 2 * _WORD_BYTES + self._dim * self._dtype.itemsize
         received = {peer: np.empty(count * message_bytes, np.uint8) for peer, count in received_counts.items() if count}
         self._layout.transport.exchange(bodies, received)
         for peer, body in received.items():
@@ -218,7 +223,10 @@ class CrossRankExchanges:
                 del self._open_messages[peer]
 
     def _announced_count(self, peer: int, own_header: Ints, peer_header: Ints) -> int:
-        """Return the number of messages that a peer announces. Raise RunError if the two headers do not agree."""
+        """Return the number of messages that a peer rank is about to send, according to its header.
+
+        Raise RunError if the two ranks disagree on the number of messages still open between them, or on their length.
+        """
         own_open, _, own_dim = own_header
         peer_open, announced, peer_dim = peer_header
         if peer_open != own_open or peer_dim != own_dim:
@@ -230,6 +238,7 @@ class CrossRankExchanges:
         return int(announced)
 
     def _pack(self, events: Ints, messages: NDArray, depths: Ints) -> NDArray[np.uint8]:
+        """Join the exchange numbers, the depths and the messages into the bytes that `_unpack_into_inbox` reads."""
         parts = self._exchange_number[events], depths, np.ascontiguousarray(messages)
         return np.concatenate([as_bytes(part) for part in parts])
 
@@ -239,9 +248,12 @@ class CrossRankExchanges:
         `body` has three arrays, each with an entry per message: the index among the exchanges with this peer (int64),
         the sender's depth (int64, its longest chain of exchanges so far), and the message itself.
         """
-        exchange_numbers = body[: 8 * count].view(np.int64)
-        depths = body[8 * count : 16 * count].view(np.int64)
-        messages = body[16 * count :].view(self._dtype).reshape(count, self._dim)
+        depths_begin = _WORD_BYTES * count
+        messages_begin = 2 * _WORD_BYTES * count
+        exchange_numbers = body[:depths_begin].view(np.int64)
+        depths = body[depths_begin:messages_begin].view(np.int64)
+        messages = body[messages_begin:].view(self._dtype).reshape(count, self._dim)
+
         if len(self._free_slots) < count:
             self._grow_inbox(count)
         slots = self._free_slots[:count]

@@ -39,6 +39,9 @@ SQUARING_ACCURACY = 1e-9
 _CHECKED_TIMES = (1e-6, 1e-2, 0.3, 1.0, 3.0, 10.0, 30.0)
 _CLUSTER_TOLERANCES = (1e-12, 1e-10, 1e-8, 1e-6, 1e-4)
 _TAYLOR_TERMS = 14
+# Up to these relative sizes, the imaginary part of an eigenvalue and a power of a matrix count as rounding errors.
+_NEGLIGIBLE_IMAGINARY_PART = 1e-14
+_NEGLIGIBLE_POWER = 1e-13
 _unsigned = np.uint64
 
 
@@ -136,7 +139,7 @@ class Flow:
         return cls(matrix, is_still, pattern, table)
 
     def at(self, t: float) -> Matrix:
-        """Return `exp(A t)`, `[k, k]`, the very numbers that the players use."""
+        """Return `exp(A t)`, `[k, k]`, identical bit for bit to the matrix that compiled events use."""
         return _evaluate(self.compiled, t)
 
     @cached_property
@@ -199,7 +202,10 @@ def _table_for_squaring(balanced: Matrix, scale: NDArray[np.float64]) -> FlowTab
 
 
 def _nonzero_pattern(generator: Matrix) -> NDArray[np.bool_]:
-    """Return the entries at which some power of A can be non-zero: the transitive closure of the entries of A."""
+    """Return a mask `[k, k]` of the entries at which some power of A, and hence `exp(A t)`, can differ from 0.
+
+    These are the diagonal, and each (i, j) for which nonzero entries of A form a path from i to j.
+    """
     reached = np.eye(len(generator), dtype=bool) | (generator != 0.0)
     for _ in range(len(generator)):
         reached = reached | ((reached.astype(int) @ reached.astype(int)) > 0)
@@ -207,11 +213,10 @@ def _nonzero_pattern(generator: Matrix) -> NDArray[np.bool_]:
 
 
 def _table_of_modes(table: FlowTable, pattern: NDArray[np.bool_], tolerance: float) -> FlowTable | None:
-    """Write `exp(A t)` as a sum of terms `exp(eigenvalue t) t^j M`, with constant matrices M (modes).
+    """Return a copy of `table` that computes `exp(A t)` as a sum of terms `exp(eigenvalue t) t^j M`.
 
-    Close eigenvalues count as one (a cluster). The result is None if the clusters' subspaces cannot be separated.
-    Otherwise it is a copy of `table` with the eigenvalues, the number of powers of t for each, and the flattened modes,
-    ordered by eigenvalue and then by power.
+    The constant matrices M (modes) are ordered by eigenvalue, and then by j. Close eigenvalues count as one cluster.
+    The result is None if the clusters' subspaces cannot be separated.
 
     Args:
         table: supplies the rescaled matrix `D^-1 A D` (`balanced`) and the diagonal of D (`scale`).
@@ -219,8 +224,8 @@ def _table_of_modes(table: FlowTable, pattern: NDArray[np.bool_], tolerance: flo
         tolerance: the distance within a cluster, relative to the largest eigenvalue.
     """
     eigenvalues = np.linalg.eigvals(table.balanced).astype(np.complex128)
-    # The weights undo the rescaling, and set the entries outside the pattern to 0.
-    weight = np.where(pattern, table.scale[:, None] / table.scale[None, :], 0.0)
+    # These factors turn a mode M of the rescaled matrix into `D M D^-1`, with zeros outside the pattern.
+    entry_factors = np.where(pattern, table.scale[:, None] / table.scale[None, :], 0.0)
     terms_by_eigenvalue = _terms_by_eigenvalue(table.balanced, eigenvalues, tolerance)
     if terms_by_eigenvalue is None:
         return None
@@ -231,7 +236,7 @@ def _table_of_modes(table: FlowTable, pattern: NDArray[np.bool_], tolerance: flo
     for eigenvalue, terms in terms_by_eigenvalue:
         eigenvalue_parts.append((eigenvalue.real, eigenvalue.imag))
         n_powers_of_t.append(len(terms))
-        modes += [mode * weight for mode in _real_modes(terms, eigenvalue)]
+        modes += [mode * entry_factors for mode in _real_modes(terms, eigenvalue)]
     return table._replace(
         eigenvalue_parts=np.array(eigenvalue_parts, dtype=np.float64).reshape(-1, 2),
         n_powers=np.array(n_powers_of_t, dtype=np.int64),
@@ -281,7 +286,11 @@ def _refined_centre(estimate: complex, block: Any) -> complex:
 
 
 def _real_modes(terms: list[Any], eigenvalue: complex) -> list[Any]:
-    """Return the real matrices that stand for the complex terms of an eigenvalue and of its conjugate."""
+    """Return real matrices that replace the complex `terms` of an eigenvalue.
+
+    A real eigenvalue gets one matrix per term. A complex one also stands for its conjugate, and gets two per term: the
+    coefficients of the cosine and of the sine of `eigenvalue.imag * t`.
+    """
     if eigenvalue.imag == 0.0:
         return [term.real for term in terms]
     modes = []
@@ -321,7 +330,7 @@ def _without_rounding_errors(centre: complex, reach: float, largest: float) -> c
     Eigenvalues within the distance `reach` belong to one cluster. `largest` is the largest absolute eigenvalue.
     """
     is_in_cluster_of_conjugate = abs(centre.imag) <= reach / 2
-    is_imaginary_part_rounding = abs(centre.imag) <= 1e-14 * abs(centre)
+    is_imaginary_part_rounding = abs(centre.imag) <= _NEGLIGIBLE_IMAGINARY_PART * abs(centre)
     if is_in_cluster_of_conjugate or is_imaginary_part_rounding:
         centre = complex(centre.real, 0.0)
     # Computed eigenvalues have errors of a few roundings of the largest one.
@@ -348,17 +357,24 @@ def _invariant_spaces(matrix: Matrix, eigenvalues: NDArray[np.complex128], clust
 
 
 def _bases_of_cluster(matrix: Matrix, eigenvalues: NDArray[np.complex128], members: list[int]) -> tuple[Any, Any]:
-    """Return a basis and its dual, whose product is the spectral projector of the eigenvalues `members`."""
+    """Return `basis [k, size]` and `dual_basis [size, k]` for the cluster `eigenvalues[members]` of a matrix `[k, k]`.
+
+    `basis` spans the cluster's invariant subspace, and `basis @ dual_basis` is the spectral projector onto it.
+
+    Raises:
+        LinAlgError: the cluster cannot be separated from the other eigenvalues.
+    """
     from scipy.linalg import schur, solve_sylvester
 
     outside = np.delete(eigenvalues, members)
     inside = eigenvalues[members]
 
-    def belongs(value: complex) -> bool:
+    def is_in_cluster(value: complex) -> bool:
+        """Return whether the nearest of the known eigenvalues is in the cluster. `schur` rounds them differently."""
         return len(outside) == 0 or np.abs(inside - value).min() < np.abs(outside - value).min()
 
-    # The Schur form is sorted so that this cluster comes first.
-    upper, schur_vectors, size = schur(matrix.astype(complex), output="complex", sort=belongs)  # pyright: ignore
+    # `matrix = schur_vectors @ upper @ schur_vectors^H`, where the block `upper[:size, :size]` belongs to the cluster.
+    upper, schur_vectors, size = schur(matrix.astype(complex), output="complex", sort=is_in_cluster)  # pyright: ignore
     if size != len(members):
         raise np.linalg.LinAlgError("clusters overlap")
     off_diagonal_block = upper[:size, size:]
@@ -378,8 +394,6 @@ def _refined(balanced: Matrix, basis: Any, dual_basis: Any, clusters: list[slice
     `dual_basis` should be the inverse of `basis`, and the product should be block diagonal, with a block for each of
     the `clusters` of eigenvalues. Both start as good approximations, so two steps of each iteration are enough.
     """
-    from scipy.linalg import solve_sylvester
-
     matrix = balanced.astype(np.clongdouble)
     identity = np.eye(len(balanced))
     basis = basis.astype(np.clongdouble)
@@ -389,18 +403,31 @@ def _refined(balanced: Matrix, basis: Any, dual_basis: Any, clusters: list[slice
         for _newton_step in range(2):
             dual_basis = dual_basis @ (2 * identity - basis @ dual_basis)
         transformed = dual_basis @ matrix @ basis
-        # To first order, this change of basis removes the blocks between different clusters.
-        correction = np.zeros(transformed.shape, np.clongdouble)
-        for a, b in permutations(clusters, 2):
-            parts = transformed[a, a], -transformed[b, b], -transformed[a, b]
-            blocks = [np.asarray(part, np.complex128) for part in parts]
-            if not all(np.isfinite(part).all() for part in blocks):
-                # The solver would raise an error. The later test of accuracy rejects this result instead.
-                return basis, dual_basis, transformed
-            correction[a, b] = solve_sylvester(*blocks)
+        correction = _decoupling_correction(transformed, clusters)
+        if correction is None:
+            # Some numbers are not finite. The test of accuracy in `_best_table` rejects this result.
+            return basis, dual_basis, transformed
         basis = basis @ (identity + correction)
         dual_basis = (identity - correction) @ dual_basis
     return basis, dual_basis, dual_basis @ matrix @ basis
+
+
+def _decoupling_correction(matrix: Any, clusters: list[slice]) -> Any:
+    """Return C such that `(I - C) @ matrix @ (I + C)` has no blocks between different clusters, to first order.
+
+    Return None if a block is not finite, because the solver would raise an error.
+    """
+    from scipy.linalg import solve_sylvester
+
+    correction = np.zeros(matrix.shape, np.clongdouble)
+    for a, b in permutations(clusters, 2):
+        # With M = matrix, the block C_ab solves M_aa C_ab - C_ab M_bb = -M_ab.
+        coefficients = matrix[a, a], -matrix[b, b], -matrix[a, b]
+        in_double_precision = [np.asarray(block, np.complex128) for block in coefficients]
+        if not all(np.isfinite(block).all() for block in in_double_precision):
+            return None
+        correction[a, b] = solve_sylvester(*in_double_precision)
+    return correction
 
 
 def _terms(basis: Any, dual_basis: Any, block: Any, centre: complex, spectral_radius: float) -> list[Any]:
@@ -417,7 +444,7 @@ def _terms(basis: Any, dual_basis: Any, block: Any, centre: complex, spectral_ra
     for j in range(1, len(block)):
         power_over_factorial = power_over_factorial @ (block - centre * identity) / j
         # Once a power is as small as a rounding error, it and all higher powers count as 0.
-        if np.abs(power_over_factorial).max() <= 1e-13 * nonzero_radius**j:
+        if np.abs(power_over_factorial).max() <= _NEGLIGIBLE_POWER * nonzero_radius**j:
             break
         terms.append(basis @ power_over_factorial @ dual_basis)
     return terms
@@ -449,23 +476,22 @@ def _write_flow(sizes, numbers, t, out, at):  # pragma: no cover - compiled
     for i in range(size):
         out[_unsigned(at) + _unsigned(i)] = 0.0
     next_mode_offset = 2 * n_eigenvalues
-    for eigenvalue in range(n_eigenvalues):
-        real = numbers[2 * eigenvalue]
-        imaginary = numbers[2 * eigenvalue + 1]
+    for index in range(n_eigenvalues):
+        real = numbers[2 * index]
+        imaginary = numbers[2 * index + 1]
         real_factor = math.expm1(real * t) if real != 0.0 else 0.0  # exp(real * t) - 1, for the power t^0
         growth = 1.0 + real_factor
         half_angle = imaginary * t / 2.0
         if half_angle != 0.0:
-            sine = math.sin(half_angle)
-            cosine = math.cos(half_angle)
+            sin_of_half = math.sin(half_angle)
+            cos_of_half = math.cos(half_angle)
         else:
-            sine, cosine = 0.0, 1.0
-        # A real eigenvalue has one mode for each power of t, with the factor `real_factor`.
-        # A complex eigenvalue has two modes, with the factors `growth cos(angle) - 1` and `growth sin(angle)`.
-        # They follow from cos(angle) = 1 - 2 sin^2(half_angle) and sin(angle) = 2 sin(half_angle) cos(half_angle).
-        cosine_factor = real_factor - 2.0 * sine * sine * growth
-        sine_factor = 2.0 * sine * cosine * growth
-        for _ in range(sizes[2 + eigenvalue]):
+            sin_of_half, cos_of_half = 0.0, 1.0
+        # These are the real and the imaginary part of exp(e t) - 1, by the formulas for a doubled angle.
+        cosine_factor = real_factor - 2.0 * sin_of_half * sin_of_half * growth
+        sine_factor = 2.0 * sin_of_half * cos_of_half * growth
+        # Each power of t has one mode if the eigenvalue is real, and two if it is complex.
+        for _ in range(sizes[2 + index]):
             if imaginary == 0.0:
                 add_scaled(out, at, real_factor, numbers, next_mode_offset, size)
                 next_mode_offset += size
@@ -473,10 +499,10 @@ def _write_flow(sizes, numbers, t, out, at):  # pragma: no cover - compiled
                 add_scaled(out, at, cosine_factor, numbers, next_mode_offset, size)
                 add_scaled(out, at, sine_factor, numbers, next_mode_offset + size, size)
                 next_mode_offset += 2 * size
-            # Prepare the factors of the next power j of t. `growth` becomes `exp(real t) t^j`, and no 1 is subtracted.
+            # The factors of the next power j are the parts of exp(e t) t^j, and `growth` becomes exp(real t) t^j.
             growth *= t
             real_factor = growth
-            cosine_factor = growth * (cosine * cosine - sine * sine)
+            cosine_factor = growth * (cos_of_half * cos_of_half - sin_of_half * sin_of_half)
             sine_factor = sine_factor * t
     for i in range(k):
         out[_unsigned(at) + _unsigned(i * k + i)] += 1.0  # the I of the formula
@@ -484,24 +510,23 @@ def _write_flow(sizes, numbers, t, out, at):  # pragma: no cover - compiled
 
 @lean
 def add_scaled(out, at, factor, values, start, size):  # pragma: no cover - compiled
-    """Add `factor` times `size` values, from place `start` on, to `out[at:]`."""
+    """Compute `out[at : at + size] += factor * values[start : start + size]`."""
     for i in range(size):
         out[_unsigned(at) + _unsigned(i)] += factor * values[_unsigned(start) + _unsigned(i)]
 
 
 @lean
 def _write_by_squaring(numbers, k, t, out, at):  # pragma: no cover - compiled
-    """Write `exp(A t)` to `out[at:]` by scaling and squaring. All matrices `[k, k]` lie at offsets in `numbers`.
+    """Write `exp(A t)` to `out[at:]` by scaling and squaring.
 
-    `numbers` begins with the balanced matrix `B = D^-1 A D` and the diagonal of D (the scales). The code keeps `F =
-    exp(X) - I` for a small step X, because `exp(X)` itself would lose digits. Its two helpers take offsets:
+    The code works with `F = exp(X) - I` for a small step X, because `exp(X)` itself would lose digits. Its two helpers
+    take the offsets of matrices `[k, k]` in the flat array `numbers`:
 
         _combine(numbers, k, C, p, P, q, Q)         C = p P + q Q
         _multiply_matrices(numbers, k, P, Q, C)     C = P Q
     """
-    # A plain 0 has a type of its own, for which numba would compile the functions below again.
-    balanced_at = np.int64(0)
-    # These are the places of matrices in `numbers`: the balanced A, its scales, and three for the calculation.
+    # `numbers` is `[B | diagonal of D | X | F | a product]`, where B = D^-1 A D is the balanced matrix.
+    balanced_at = np.int64(0)  # For a plain 0, which has another type, numba would compile the helpers again.
     scale_at = balanced_at + k * k
     step_at = scale_at + k
     f_at = step_at + k * k
@@ -509,10 +534,10 @@ def _write_by_squaring(numbers, k, t, out, at):  # pragma: no cover - compiled
     # 1. Choose the step X from the norm of B t, which is its largest sum of absolute values in a row.
     norm = 0.0
     for i in range(k):
-        row = 0.0
+        row_sum = 0.0
         for j in range(k):
-            row += abs(numbers[balanced_at + i * k + j] * t)
-        norm = max(norm, row)
+            row_sum += abs(numbers[balanced_at + i * k + j] * t)
+        norm = max(norm, row_sum)
     # The step is halved until its norm is at most 1/2, where the series converges quickly.
     if norm > 0.0:
         doublings = max(0, math.ceil(math.log2(2.0 * norm)))
@@ -536,10 +561,10 @@ def _write_by_squaring(numbers, k, t, out, at):  # pragma: no cover - compiled
 
 
 @lean
-def _combine(numbers, k, out, p, a, q, b):  # pragma: no cover - compiled
-    """Write `p a + q b` for matrices `[k, k]` that start at these places in `numbers`."""
+def _combine(numbers, k, out_at, p, a_at, q, b_at):  # pragma: no cover - compiled
+    """Compute `out = p a + q b` for matrices `[k, k]` at the offsets `out_at`, `a_at` and `b_at` of `numbers`."""
     for i in range(k * k):
-        numbers[out + i] = p * numbers[a + i] + q * numbers[b + i]
+        numbers[out_at + i] = p * numbers[a_at + i] + q * numbers[b_at + i]
 
 
 @lean

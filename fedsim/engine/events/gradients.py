@@ -83,12 +83,12 @@ class RowGradients:
         return gradients
 
     def own(self, rows: Ints, x: torch.Tensor, n_earlier_gradients: Ints) -> torch.Tensor:
-        """Return the gradients of the nodes' mean losses, without their weights in the objective."""
+        """Return the gradients of the nodes' mean losses: those of `primal`, divided by the nodes' weights."""
         return self._oracle(rows).own(self.primal(rows, x, n_earlier_gradients))
 
     def exact(self, rows: Ints, x: torch.Tensor) -> torch.Tensor:
         """Return `grad f_i(x_i)` `[rows, dim]` over all records."""
-        return self._torch_gradients(rows, x, None, np.zeros(len(rows), np.int64))
+        return self._torch_gradients(rows, x, batch=None, n_earlier_gradients=np.zeros(len(rows), np.int64))
 
     def _torch_gradients(
         self, rows: Ints, x: torch.Tensor, batch: Minibatch | None, n_earlier_gradients: Ints
@@ -134,13 +134,19 @@ class RowGradients:
         return draw(self._sampling, self._streams.seed, self._nodes[rows], n_earlier_gradients, self._problem.records)
 
     def _write_compiled_gradient(self, row: int, x: NDArray, batch: Minibatch | None, place: int, out: NDArray) -> None:
-        """Write the compiled gradient of one row to `out`. `place` is its row in the minibatch."""
+        """Write the compiled gradient of one node at the point `x [dim]` to `out [dim]`.
+
+        Args:
+            row: the node's index in `self._nodes`.
+            batch: the minibatches of several nodes, or None to use all records.
+            place: the node's index in `batch`.
+        """
         assert self._compiled is not None
         if batch is None:
             indices = np.empty(0, np.int64)
             weights = np.empty(0)
         else:
-            # No records would mean all of them, so an empty minibatch keeps one record of weight 0.
+            # Compiled gradients read empty arrays as "all records". So an empty minibatch keeps one record of weight 0.
             n_records = max(int(np.count_nonzero(batch.weights[place])), 1)
             indices = batch.indices[place, :n_records]
             weights = batch.weights[place, :n_records]

@@ -205,7 +205,10 @@ def table(dynamics: Dynamics, flow: Flow, n_sent_coordinates: int) -> Table:
 
 
 def _pattern(used: NDArray[np.bool_]) -> Pattern:
-    """Return the entries in a mask `[k, k]`, in the form that compiled code reads."""
+    """Convert a mask `[k, k]` to a `Pattern`, which lists the used columns of each row.
+
+    The row `[False, True, True]` gets the columns `[1, 2, 0]` and the count 2. Columns beyond the count are padding.
+    """
     used_columns_first = np.argsort(~used, axis=1, kind="stable")
     return Pattern(columns=used_columns_first.ravel().astype(np.int64), counts=used.sum(axis=1).astype(np.int64))
 
@@ -274,12 +277,12 @@ def compiled(function: Callable[..., Any]) -> Any:
 
 
 def _compile(kernel: Any, signature: tuple[types.Type, ...]) -> None:
-    """Compile a function once per machine; afterwards it is read from numba's cache."""
+    """Compile `kernel` for the types in `signature`, or load it from numba's cache if this machine has done so."""
     argument_types = signature[1:]  # The first type, that of the gradient function, is always the same.
-    what = f"{kernel.py_func.__code__.co_filename} {kernel.py_func.__qualname__} {argument_types}"
-    lock = f"compile-{hashlib.sha256(what.encode()).hexdigest()[:16]}"
+    description = f"{kernel.py_func.__code__.co_filename} {kernel.py_func.__qualname__} {argument_types}"
+    lock_name = f"compile-{hashlib.sha256(description.encode()).hexdigest()[:16]}"
     # The first rank of a machine compiles, and the others wait and read the cache.
-    with COMPILATION.counted(), one_at_a_time(lock):
+    with COMPILATION.counted(), one_at_a_time(lock_name):
         kernel.disable_compile(False)  # Allow compilation, which an earlier call may have switched off.
         kernel.compile(signature)
         # Switch it off, or numba would specialise the kernel for each gradient function that it is called with.
@@ -292,6 +295,7 @@ inlined: Any = njit(inline="always")
 
 @lean
 def _copy(out, out_at, values, values_at, size):  # pragma: no cover - compiled
+    """Compute `out[out_at : out_at + size] = values[values_at : values_at + size]`."""
     for c in range(size):
         out[_unsigned(out_at) + _unsigned(c)] = values[_unsigned(values_at) + _unsigned(c)]
 
@@ -304,7 +308,10 @@ def _zero(out, out_at, size):  # pragma: no cover - compiled
 
 @lean
 def _zero_local_coordinates(difference, first, size):  # pragma: no cover - compiled
-    """Set the difference to zero from coordinate `first` of a tile on: local coordinates are not exchanged."""
+    """Set `difference[first:size]` to zero, because these coordinates of a tile are not sent (personal layers).
+
+    `first` counts from the start of the tile. It is negative if the personal layers begin in an earlier tile.
+    """
     for c in range(max(first, 0), size):
         difference[_unsigned(c)] = 0.0
 
@@ -323,12 +330,14 @@ def _all_finite(values, start, size):  # pragma: no cover - compiled
 
 @lean
 def _scale_row(out, out_at, v, at, weight, size):  # pragma: no cover - compiled
+    """Compute `out[out_at : out_at + size] = weight * v[at : at + size]`."""
     for c in range(size):
         out[_unsigned(out_at) + _unsigned(c)] = weight * v[_unsigned(at) + _unsigned(c)]
 
 
 @lean
 def _sum_two_rows(out, out_at, v, at0, weight0, at1, weight1, size):  # pragma: no cover - compiled
+    """Write `weight0 * v[at0:] + weight1 * v[at1:]` to `out[out_at:]`, for `size` numbers."""
     for c in range(size):
         out[_unsigned(out_at) + _unsigned(c)] = (
             weight0 * v[_unsigned(at0) + _unsigned(c)] + weight1 * v[_unsigned(at1) + _unsigned(c)]
@@ -385,7 +394,7 @@ def _sum_six_rows(out, out_at, values, first_at, stride, weights, weights_at, si
 
 @lean
 def _write_row_of_product(
-    out, out_at, buffer, v, at, dim, m, row_at, pattern, row_index, size
+    out, out_at, running_sum, v, at, dim, m, row_at, pattern, row_index, size
 ):  # pragma: no cover - compiled
     """Compute one row of the product of a sparse matrix `[k, k]` and a node's k variables, for `size` coordinates.
 
@@ -394,15 +403,15 @@ def _write_row_of_product(
 
     Args:
         out, out_at: the result goes to `out[out_at : out_at + size]`.
-        buffer: working memory for sums of more than three terms.
+        running_sum: working memory for sums of more than three terms.
         v, at, dim: the coordinates of variable j start at `v[at + j * dim]`.
         m, row_at: the array that holds the matrix, and the offset of the wanted row in it.
         pattern, row_index: `pattern` lists the columns of each row that can differ from 0. `row_index` picks the row.
     """
     k = len(pattern.counts)
     n_terms = pattern.counts[row_index]
-    column_list_offset = row_index * k
-    j0 = pattern.columns[column_list_offset]
+    columns_at = row_index * k
+    j0 = pattern.columns[columns_at]  # j0, j1 and j2 are the columns of the first three terms.
     # The usual numbers of terms have their own loops, which write the result only once.
     if k == 6 and n_terms == 6:  # a full row of an algorithm with six variables, such as DADAO
         _sum_six_rows(out, out_at, v, at, dim, m, row_at, size)
@@ -410,11 +419,11 @@ def _write_row_of_product(
     if n_terms == 1:
         _scale_row(out, out_at, v, at + j0 * dim, m[row_at + j0], size)
         return
-    j1 = pattern.columns[column_list_offset + 1]
+    j1 = pattern.columns[columns_at + 1]
     if n_terms == 2:
         _sum_two_rows(out, out_at, v, at + j0 * dim, m[row_at + j0], at + j1 * dim, m[row_at + j1], size)
         return
-    j2 = pattern.columns[column_list_offset + 2]
+    j2 = pattern.columns[columns_at + 2]
     if n_terms == 3:
         _sum_three_rows(
             out,
@@ -429,9 +438,9 @@ def _write_row_of_product(
             size,
         )
         return
-    # The general case: sum the first three terms into the buffer, add the others one by one, and copy the result.
+    # The general case: write three terms to `running_sum`, add the others one by one, and copy the result.
     _sum_three_rows(
-        buffer,
+        running_sum,
         NO_OFFSET,
         v,
         at + j0 * dim,
@@ -442,10 +451,10 @@ def _write_row_of_product(
         m[row_at + j2],
         size,
     )
-    for column_place in range(column_list_offset + 3, column_list_offset + n_terms):
+    for column_place in range(columns_at + 3, columns_at + n_terms):
         j = pattern.columns[column_place]
-        add_scaled(buffer, NO_OFFSET, m[row_at + j], v, at + j * dim, size)
-    _copy(out, out_at, buffer, NO_OFFSET, size)
+        add_scaled(running_sum, NO_OFFSET, m[row_at + j], v, at + j * dim, size)
+    _copy(out, out_at, running_sum, NO_OFFSET, size)
 
 
 @lean
@@ -491,7 +500,11 @@ def _load_tile(
 
 @inlined
 def _multiply_part(v, at, dim, matrix, matrix_at, pattern, tile, running_sum, size):  # pragma: no cover - compiled
-    """Compute `v <- matrix v` for `size` coordinates of a node, from the offset `at` on."""
+    """Compute `v <- matrix v` in place, for `size` coordinates of a node's k variables.
+
+    Variable a starts at `v[at + a * dim]`, and the matrix `[k, k]` at `matrix[matrix_at]`. `pattern` lists its entries
+    that can differ from 0. The product is built in the buffer `tile`, and then copied back.
+    """
     _load_tile(tile, running_sum, v, at, dim, matrix, matrix_at, pattern, ALWAYS, size)
     for a in range(len(pattern.counts)):
         _copy(v, at + a * dim, tile, a * TILE, size)
@@ -499,7 +512,7 @@ def _multiply_part(v, at, dim, matrix, matrix_at, pattern, tile, running_sum, si
 
 @lean
 def _multiply(v, at, dim, matrix, pattern, tile, running_sum):  # pragma: no cover - compiled
-    """Compute `v <- matrix v` for one node, in place."""
+    """Compute `v <- matrix v` in place for the node whose variables start at `v[at]`, one tile at a time."""
     for tile_start in range(0, dim, TILE):
         _multiply_part(
             v, at + tile_start, dim, matrix, NO_OFFSET, pattern, tile, running_sum, min(TILE, dim - tile_start)
@@ -526,6 +539,7 @@ def _store_tile(v, v_at, dim, tile, factors, sign, difference, size):  # pragma:
 
 @lean
 def _copy_plus(out, out_at, values, values_at, factor, difference, size):  # pragma: no cover - compiled
+    """Write `values[values_at:] + factor * difference` to `out[out_at:]`, for `size` numbers."""
     for c in range(size):
         out[_unsigned(out_at) + _unsigned(c)] = (
             values[_unsigned(values_at) + _unsigned(c)] + factor * difference[_unsigned(c)]
@@ -533,17 +547,16 @@ def _copy_plus(out, out_at, values, values_at, factor, difference, size):  # pra
 
 
 @inlined
-def _advance_time(state, table, i, t, flow, at):  # pragma: no cover - compiled
-    """Set the time of node i to t, and return whether its variables must evolve to that time.
+def _advance_time(state, table, i, t, out, out_at):  # pragma: no cover - compiled
+    """Set the time of row i's last event to t, and return whether its variables must evolve to that time.
 
-    If so, write the matrix `exp(A elapsed)` that evolves them to `flow[at:]`. `table.flow` holds the algorithm's matrix
-    A, and `table.is_still` says that A is 0.
+    If so, write the matrix `exp(A elapsed)` to `out[out_at:]`. The caller must multiply the variables by it.
     """
     elapsed = t - state.last[i]
     state.last[i] = t
-    if table.is_still or elapsed == 0.0:
+    if table.is_still or elapsed == 0.0:  # `is_still` means that A is 0.
         return False
-    write_flow(table.flow, elapsed, flow, at)
+    write_flow(table.flow, elapsed, out, out_at)
     return True
 
 
@@ -685,7 +698,7 @@ def read(state, table, buffers, i, t):  # pragma: no cover - compiled
 
 @lean
 def advance_row_to_time(state, table, buffers, i, t):  # pragma: no cover - compiled
-    """Update row i to the time t."""
+    """Evolve the variables of row i to the time t: `v_i <- exp(A elapsed) v_i`. `state.v` is flat."""
     dim = len(buffers.x)
     if _advance_time(state, table, i, t, buffers.flow_matrices, NO_OFFSET):
         _multiply(
@@ -858,9 +871,10 @@ def play(gradient, state, table, buffers, data, batch):  # pragma: no cover - co
 def _outputs(v, last, now, compiled_flow, weights, out):  # pragma: no cover - compiled
     """Write a weighted sum of each node's k variables at the time `now` to `out`, without changing the state.
 
-    `v [nodes, k, dim]` has the variables at each node's last event, whose time is `last [nodes]`. Between events they
-    follow `dv/dt = A v`, and `compiled_flow` computes `exp(A t)`. So `out[i] = weights @ exp(A (now - last[i])) @
-    v[i]`.
+        out[i] = weights @ exp(A (now - last[i])) @ v[i]
+
+    `v [nodes, k, dim]` has the variables at each node's last event, and `last [nodes]` has the time of that event.
+    `compiled_flow` computes `exp(A t)`.
     """
     k = len(weights)
     exponential = np.empty(k * k)

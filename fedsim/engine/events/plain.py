@@ -33,7 +33,7 @@ class Rules(Protocol):
     """Effects of events on the state of one node, `v [k, dim]`, in place."""
 
     def after(self, n_earlier_gradients: int) -> Rules:
-        """Return the rules of a node that has computed this many gradients."""
+        """Return the rules, such as step sizes from a schedule, for a node that has computed this many gradients."""
         ...
 
     def flow(self, v: Reals, elapsed: float) -> None:
@@ -45,7 +45,7 @@ class Rules(Protocol):
         ...
 
     def apply_gradient(self, v: Reals, g: Reals, n_earlier_gradients: int) -> Reals:
-        """Apply the gradient g, and return the values that must be finite."""
+        """Apply the gradient g. Return an array that the caller tests for finite values, to detect divergence."""
         ...
 
     def message(self, v: Reals, row: int) -> Reals:
@@ -60,9 +60,8 @@ class Rules(Protocol):
 def play(rules: Rules, gradients: RowGradients, state: State, batch: Batch) -> int:
     """Run a batch of events. Return the first one with a value that is not finite, or -1."""
     with np.errstate(all="ignore"):
-        for event, (t, row, peer, edge) in enumerate(
-            zip(batch.time, batch.first_row, batch.second_row, batch.edge, strict=True)
-        ):
+        events = zip(batch.time, batch.first_row, batch.second_row, batch.edge, strict=True)
+        for event, (t, row, peer, edge) in enumerate(events):
             if peer == NO_PEER:
                 is_finite = _run_gradient_event(rules, gradients, state, int(row), t)
             else:
@@ -186,6 +185,7 @@ def _rules_of_node(rules: Rules, state: State, i: int) -> Rules:
 
 
 def _advance_to(rules: Rules, state: State, i: int, t: float) -> None:
+    """Let the variables of row i evolve from its last event to the time t."""
     _rules_of_node(rules, state, i).flow(state.v[i], t - state.last[i])
     state.last[i] = t
 
@@ -226,11 +226,16 @@ class TableRules:
     """The rules of a table of coefficients. Every result is rounded to the type of the state when it is stored."""
 
     def __init__(self, table: Dynamics, flow: Flow, gradients: RowGradients, n_sent_coordinates: int) -> None:
+        """Store an algorithm's coefficients, and the `flow` that evolves a node's variables between events.
+
+        `gradients` is only used for the messages of dual methods. Nodes exchange the first `n_sent_coordinates` of
+        a model.
+        """
         self._coefficients = table
         self._flow = flow
         self._gradients = gradients
         self._n_sent_coordinates = n_sent_coordinates
-        # A node has k variables. The first axis below has the coefficients for its first, second, ... gradient.
+        # Entry j of these arrays has the coefficients for a node with j earlier gradients. A node has k variables.
         self._gradient_factors = table.gradient_jump.reshape(-1, table.k)
         if table.gradient_map is None:
             self._gradient_matrices = None
@@ -247,7 +252,7 @@ class TableRules:
             v[:] = _ordered_product(self._flow.at(elapsed), self._flow.pattern, v)
 
     def point(self, v: Reals) -> Reals:
-        """`point . v`."""
+        """Return the point of the next gradient: the sum of the variables `v [k, dim]` with the weights `point [k]`."""
         return _weighted_sum(self._coefficients.point, v)
 
     def apply_gradient(self, v: Reals, g: Reals, n_earlier_gradients: int) -> Reals:
@@ -271,15 +276,14 @@ class TableRules:
         return corrected
 
     def message(self, v: Reals, row: int) -> Reals:
-        """Return what a node sends: the sum of its variables `v [k, dim]` with the weights `message [k]`.
+        """Return the message `[dim]` of the node in `row`, a weighted sum of its variables `v [k, dim]`.
 
-        Dual methods take the sum with the weights `point [k]`, and send the gradient of the node's conjugate function
-        there.
+        A dual method instead sends the gradient of the node's conjugate function, at the point that `self.point` gives.
         """
         if not self._coefficients.dual:
             return _weighted_sum(self._coefficients.message, v)
-        s = torch.from_numpy(_weighted_sum(self._coefficients.point, v)[None])
-        return self._gradients.dual(np.array([row]), s)[0].numpy()
+        dual_point = torch.from_numpy(_weighted_sum(self._coefficients.point, v)[None])
+        return self._gradients.dual(np.array([row]), dual_point)[0].numpy()
 
     def gossip(self, v: Reals, own: Reals, other: Reals, edge: int) -> None:
         """Update a node's variables `v [k, dim]` in place: `v[a] += factors[a] * (own - other)`.
@@ -303,14 +307,15 @@ def _ordered_product(matrix: Reals, used: NDArray[np.bool_], v: Reals) -> Reals:
     """
     out = np.empty(v.shape)
     for a, row in enumerate(matrix):
-        first, *others = np.flatnonzero(used[a])
-        out[a] = row[first] * v[first]
-        for b in others:
-            out[a] += row[b] * v[b]
+        first_column, *other_columns = np.flatnonzero(used[a])
+        out[a] = row[first_column] * v[first_column]
+        for column in other_columns:
+            out[a] += row[column] * v[column]
     return out
 
 
 def _add_weighted_sum(out: Reals, weights: Reals, v: Reals) -> None:
+    """Add `weights . v` to `out`, term by term. Variables of weight 0 are not read."""
     for weight, row in zip(weights, v, strict=True):
         if weight != 0.0:
             out += weight * row
@@ -327,6 +332,7 @@ def _weighted_sum(weights: Reals, v: Reals) -> Reals:
 
 
 def _add_multiples(v: Reals, factors: Reals, direction: Reals) -> None:
+    """Add `factors[a] * direction` to each variable `v[a]`. Variables with the factor 0 are not touched."""
     for a, factor in enumerate(factors):
         if factor != 0.0:
             v[a] += factor * direction
@@ -376,7 +382,7 @@ class FunctionRules:
 
         `edge` is unused here. It is a part of the interface `Rules`.
         """
-        # Personal layers are not sent, so the node sees its own in their place.
+        # The last coordinates are personal layers, which are not sent. The node sees its own in their place.
         other = np.concatenate([other[: self._n_sent_coordinates], own[self._n_sent_coordinates :]])
         sent = torch.from_numpy(own[None])
         received = torch.from_numpy(other[None])

@@ -52,6 +52,7 @@ class PlainFirst:
         n_events = len(batch.time)
         while begin < n_events:
             if self._compiled is None:
+                # Run only a few events, because `_play_plainly` may then switch to compiled code.
                 end = min(begin + EVENTS, n_events)
                 first_non_finite = self._play_plainly(batch.part(begin, end))
             else:
@@ -101,13 +102,14 @@ def plain_first(kernel: Any, plain: Callable[[], Play], compiled: Callable[[], P
     """
     if kernel.stats.cache_path is None:  # There is no cache that a later run could use.
         return compiled()
+    # An earlier run that proved to be long has left a marker file in numba's cache, to request compilation at once.
     code = kernel.py_func.__code__
     marker_file = Path(kernel.stats.cache_path) / f"{code.co_name}-{code.co_firstlineno}.wanted"
     is_requested = _has_run_requested_compilation(marker_file, source_file=Path(code.co_filename))
-    is_in_memory = bool(kernel.signatures)
-    if is_in_memory or is_requested or is_saved(kernel):
+    is_compiled_in_this_process = bool(kernel.signatures)
+    if is_compiled_in_this_process or is_requested or is_saved(kernel):
         return compiled()
-    return PlainFirst(plain(), compiled, marker_file)
+    return PlainFirst(plain(), make_compiled=compiled, marker_file=marker_file)
 
 
 def _has_run_requested_compilation(marker_file: Path, source_file: Path) -> bool:

@@ -174,6 +174,7 @@ class Events(Runner):
 
     @property
     def row_names(self) -> frozenset[str]:
+        """Names of the arrays of `final` and `save` that have one row per node. The last two are the nodes' clocks."""
         return frozenset([*self.final(), *self.state._fields, "node_next", "node_count"])
 
     def start(self) -> None:
@@ -200,14 +201,14 @@ class Events(Runner):
 
     def clocks(self) -> Clocks:
         """Return the clocks of this rank's nodes and edges, at time 0."""
-        edges_here = np.flatnonzero((self._row_of_node[self._ends] >= 0).any(axis=1))
+        is_end_here = self._row_of_node[self._ends] >= 0  # `[edges, 2]`. Nodes on other ranks have negative rows.
         return Clocks(
-            self._seed,
-            self._layout.nodes,
-            edges_here,
-            self._ends,
-            self._rates,
-            self._row_of_node,
+            seed=self._seed,
+            nodes=self._layout.nodes,
+            edges=np.flatnonzero(is_end_here.any(axis=1)),
+            ends=self._ends,
+            rates=self._rates,
+            row=self._row_of_node,
             node_clocks=self._has_gradient_events,
             node_rates=self._node_rates,
         )
@@ -256,9 +257,8 @@ class Events(Runner):
         """
         n_rows = self._layout.rows
         # Each node uploads its gradient, and downloads a mean of the same size. These are two exchanges.
-        n_messages_each_way = n_rows
         bytes_each_way = gradient[:, : self._n_sent_coordinates].nbytes
-        self.counts.charge_sum(n_messages_each_way, n_messages_each_way, bytes_each_way, bytes_each_way)
+        self.counts.charge_sum(up=n_rows, down=n_rows, bytes_up=bytes_each_way, bytes_down=bytes_each_way)
         self.counts.exchanges += 2
 
         mean = (total(gradient, self._layout) / self._layout.n)[None]
@@ -337,6 +337,7 @@ class Events(Runner):
         )
 
     def _compiled_gradient(self) -> Compiled:
+        """Return the problem's compiled gradient function, with the data and the working memory that it needs."""
         assert self._compiled is not None
         data = kernel.data(self._compiled, self._problem.records, self._layout.nodes, self._sampling, self._seed)
         return Compiled(self._compiled.gradient, data)
@@ -383,12 +384,13 @@ class Events(Runner):
         if not self._budget.could_be_reached(self.counts, self._upper_bound_of_costs(counted)):
             return batch, end
         costs = self._costs(counted, samples_of=self._exact_samples)
-        limit = self._budget.last_allowed(self.counts, counted.time, costs)
-        if limit is None:
+        end_of_budget = self._budget.last_allowed(self.counts, counted.time, costs)
+        if end_of_budget is None:  # The budget allows all events.
             return batch, end
-        last_time, name_of_budget = limit
+        last_time, name_of_budget = end_of_budget
         self.reached_limit = name_of_budget
         n_allowed = int(np.searchsorted(batch.time, last_time, side="right"))
+        # `last_time` is -inf if the budget was already used up, but the time must not go back.
         return batch.part(0, n_allowed), max(last_time, self._now)
 
     def _upper_bound_of_costs(self, events: Batch) -> dict[str, int]:
@@ -397,12 +399,12 @@ class Events(Runner):
         return {name: int(amounts.sum()) for name, amounts in costs.items()}
 
     def _costs(self, events: Batch, samples_of: Callable[[Ints], Ints]) -> dict[str, Any]:
-        """Return an array of the cost of each event, for each kind of cost.
+        """Return the cost of each event, as an array `[events]` for each count that can have a budget.
 
-        `samples_of(rows)` returns how many data records each gradient uses, given the rows of their nodes.
+        `samples_of(rows)` returns the number of records in a gradient of each of these rows. It is only called if
+        samples have a budget. Otherwise their costs stay 0.
         """
-        rows, peers = events.first_row, events.second_row
-        is_gradient = peers == NO_PEER
+        is_gradient = events.second_row == NO_PEER
         is_exchange = ~is_gradient
         message_bytes = self._n_sent_coordinates * self.state.v.itemsize
         dual_gradients_per_exchange = 2 if self._uses_dual_gradients else 0
@@ -413,7 +415,7 @@ class Events(Runner):
         costs["messages"] = 2 * is_exchange
         costs["bytes"] = 2 * message_bytes * is_exchange
         if "samples" in self._budget.bounds:
-            costs["samples"][is_gradient] = samples_of(rows[is_gradient])
+            costs["samples"][is_gradient] = samples_of(events.first_row[is_gradient])
         return costs
 
     def _exact_samples(self, rows: Ints) -> Ints:
@@ -479,7 +481,7 @@ class Events(Runner):
         return edges
 
     def _play(self, batch: Batch) -> None:
-        """Run the events of a batch, and count those up to the first one that diverges."""
+        """Run a batch and count its exchanges, up to the first event with a non-finite value, which raises Diverged."""
         first_non_finite = self._player(batch)
         played = slice(None) if first_non_finite < 0 else slice(first_non_finite + 1)
         first_ends = batch.first_row[played]
@@ -591,11 +593,11 @@ class Events(Runner):
         for count in np.unique(gradient_counts).tolist():
             is_in_group = gradient_counts == count
             algorithm_at_count = algorithm.in_round(count)  # Schedules treat each gradient of a node as one round.
-            rows = plain.rows_by_name(algorithm.variables, self.state.v[is_in_group])
+            variables = plain.rows_by_name(algorithm.variables, self.state.v[is_in_group])
             if now is not None:
                 time_since_last_event = torch.from_numpy(now - self.state.last[is_in_group])
-                rows = algorithm_at_count.flow(rows, time_since_last_event[:, None])
-            models.append(algorithm_at_count.local_model(rows))
+                variables = algorithm_at_count.flow(variables, time_since_last_event[:, None])
+            models.append(algorithm_at_count.local_model(variables))
         # The models are in the order of their groups. The inverse permutation restores the order of the rows.
         row_of_model = np.argsort(gradient_counts, kind="stable")
         model_of_row = np.argsort(row_of_model)
@@ -620,15 +622,15 @@ class Events(Runner):
         }
 
     def _gather_edge_clocks(self, saved: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
-        """Fill in the clocks of other ranks' edges in this rank's `saved` clocks, in place, and return `saved`.
+        """Complete the result of `Clocks.save` with the clocks of other ranks' edges, in place, and return it.
 
-        Every rank contributes the edges whose first node it holds.
+        Every rank contributes the edges whose first node it holds. All ranks must call this together.
         """
-        edges = self._own_edges()
+        own_edges = self._own_edges()
         gather = self._layout.transport.gather
-        places = np.concatenate(gather(edges))
+        edges_of_all_ranks = np.concatenate(gather(own_edges))
         for name in ("edge_next", "edge_count"):
-            saved[name][places] = np.concatenate(gather(saved[name][edges]))
+            saved[name][edges_of_all_ranks] = np.concatenate(gather(saved[name][own_edges]))
         return saved
 
     def _own_edges(self) -> Ints:
@@ -647,7 +649,8 @@ class Events(Runner):
         if BUFFERS_FIELD in saved:
             self._gradients.buffers = torch.from_numpy(np.array(saved[BUFFERS_FIELD]))
         self._now = float(saved["now"])
-        # The checkpoint has the totals of all ranks. Rank 0 takes them, and the others start at 0, so the sum is right.
+        # "numbers" has the number of events, and then the costs in the order of `COUNTS`. These are totals of all
+        # ranks, so rank 0 takes them and the others start at 0.
         numbers = saved["numbers"] if self._layout.rank == 0 else np.zeros_like(saved["numbers"])
         n_events, *counts = numbers.tolist()
         self._n_events = int(n_events)
@@ -684,18 +687,18 @@ def _checked_table(algorithm: DynamicsAlgorithm | EventAlgorithm, setting: Setti
 def _start_of_table(table: Dynamics, x0: torch.Tensor, gradient: torch.Tensor, mean: torch.Tensor) -> NDArray:
     """Return the variables `[rows, variables, dim]`, each a weighted sum of x0, its gradient and the mean gradient."""
     n_rows, dim = x0.shape
-    n_variables = table.k
-    weights_by_variable = table.start  # a weight for each of the three inputs
-    v = np.empty((n_rows, n_variables, dim), x0.numpy().dtype)
+    v = np.empty((n_rows, table.k, dim), x0.numpy().dtype)
     inputs = [repeated(values, n_rows) if len(values) == 1 else values for values in (x0, gradient, mean)]
 
-    # A few rows at a time, since each sum needs temporary copies.
-    rows_at_once = max(1, START_CHUNK_BYTES // v[:1].nbytes)
+    # Each sum needs temporary copies, so only a few rows are computed at a time.
+    row_bytes = v[:1].nbytes
+    rows_at_once = max(1, START_CHUNK_BYTES // row_bytes)
     for begin in range(0, n_rows, rows_at_once):
         rows = slice(begin, begin + rows_at_once)
-        for variable, weights in enumerate(weights_by_variable):
-            pairs = zip(weights, inputs, strict=True)
-            v[rows, variable] = sum(weight * values[rows].numpy() for weight, values in pairs if weight != 0.0)
+        # `table.start [variables, 3]` has a weight for each of the three inputs.
+        for variable, weights in enumerate(table.start):
+            used_inputs = [(weight, values) for weight, values in zip(weights, inputs, strict=True) if weight != 0.0]
+            v[rows, variable] = sum(weight * values[rows].numpy() for weight, values in used_inputs)
     return v
 
 
@@ -707,7 +710,7 @@ def _start_of_functions(algorithm: EventAlgorithm, x0: torch.Tensor, gradients: 
 
 
 def _n_events_before(batch: Batch, time: float) -> int:
-    """Return the number of events before a time whose first end is on this rank."""
+    """Count the batch's events before `time`. An event only counts on the rank that has its first node."""
     return int(np.count_nonzero((batch.first_row >= 0) & (batch.time < time)))
 
 

@@ -78,7 +78,11 @@ class Compiled(NamedTuple):
 
 
 class _PassResult(NamedTuple):
-    """The numbers that `_pass` returns. Its docstring explains them."""
+    """The numbers that `_pass` returns.
+
+    Requested gradients are left to torch. Computed gradients come from compiled code, and have used `n_samples`
+    records. `first_non_finite` is the first event with a non-finite value, or else the number of events in the batch.
+    """
 
     n_postponed: int
     n_requested_gradients: int
@@ -139,9 +143,9 @@ class Waves:
         first_non_finite = len(batch.time)
         while len(remaining):
             remaining, non_finite_in_pass = self.run_ready_events(batch, remaining)
-            # Continue with the earlier events, because one of them may not be finite either.
             if non_finite_in_pass < first_non_finite:
                 first_non_finite = non_finite_in_pass
+                # Drop the later events. The earlier ones must still run, because one of them may diverge, too.
                 remaining = remaining[remaining < non_finite_in_pass]
         return first_non_finite if first_non_finite < len(batch.time) else -1
 
@@ -151,8 +155,9 @@ class Waves:
         Return the events that are postponed because a node waits, and the first event with a value that is not finite
         (or else the number of events in the batch).
         """
-        postponed_first = remaining.copy()
-        result = self._run_pass(batch, postponed_first)  # This moves the postponed events to the front.
+        events = remaining.copy()
+        result = self._run_pass(batch, events)  # This moves the postponed events to the front of `events`.
+        postponed = events[: result.n_postponed]
         self._counts.gradients += result.n_computed_gradients
         self._counts.samples += result.n_samples
         # The messages of these exchanges must now be sent to other ranks.
@@ -162,7 +167,7 @@ class Waves:
         if result.n_requested_gradients:
             # The pass has left these gradients to torch, which computes them in one batch.
             first_non_finite = min(first_non_finite, self._complete_awaited_events(batch, result.n_requested_gradients))
-        return postponed_first[: result.n_postponed], first_non_finite
+        return postponed, first_non_finite
 
     def _run_pass(self, batch: Batch, remaining: Ints) -> _PassResult:
         """Go once through the `remaining` events in compiled code, and run those whose nodes are not waiting.
@@ -179,12 +184,22 @@ class Waves:
         )
 
     def started_exchanges(self, batch: Batch) -> tuple[Ints, NDArray, Ints]:
+        """Return the exchanges with other ranks that the last pass started.
+
+        The arrays have an entry for each exchange: its index in the batch, its message `[dim]`, and the length of the
+        sender's longest chain of exchanges so far (its depth).
+        """
         # `REMOTE` is negative, so the larger row of an exchange is the one on this rank.
         rows = np.maximum(batch.first_row[self._started_events], batch.second_row[self._started_events])
-        messages = self._wave.message.reshape(-1, len(self._nodes.buffers.x))
-        return self._started_events, messages[rows], self._state.depth[rows]
+        dim = len(self._nodes.buffers.x)
+        message_of_row = self._wave.message.reshape(-1, dim)
+        return self._started_events, message_of_row[rows], self._state.depth[rows]
 
     def complete_exchanges(self, batch: Batch, events: Ints, inbox: Inbox, slots: Ints) -> int:
+        """Complete the exchanges `events` with other ranks, whose replies are in the `slots` of the inbox.
+
+        Return the first event with a value that is not finite, or else the number of events in the batch.
+        """
         return _complete_remote_exchanges(
             self._nodes, batch, events, self._wave, inbox.message.reshape(-1), inbox.depth, slots
         )
@@ -238,8 +253,7 @@ def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no co
         dual: whether messages are dual gradients, which torch computes.
 
     Returns:
-        The numbers of postponed events, of requested gradients, of started exchanges with other ranks, of computed
-        gradients and of their records. Last, the first event with a non-finite value, or else the number of events.
+        The fields of `_PassResult`, as a plain tuple.
     """
     state, table, buffers = nodes
     n_postponed = 0
@@ -257,7 +271,7 @@ def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no co
         second_row = batch.second_row[event]
         t = batch.time[event]
         is_finite = True
-        blocks_rows = True
+        is_unfinished = True  # An unfinished event blocks its rows for the rest of this pass.
         if (first_row >= 0 and wave.is_blocked[first_row]) or (second_row >= 0 and wave.is_blocked[second_row]):
             # A node plays its events in order, so both ends wait for the next pass.
             remaining[n_postponed] = event
@@ -267,9 +281,9 @@ def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no co
             is_finite, n_event_records = gradient_event(gradient, state, table, data, buffers, first_row, t)
             n_gradients = n_gradients + 1
             n_records = n_records + n_event_records
-            blocks_rows = False
+            is_unfinished = False
         elif (first_row == REMOTE or second_row == REMOTE) and not dual:
-            # This is an exchange with another rank. `REMOTE` is negative, so the larger row is the one on this rank.
+            # This is an exchange with another rank. `max(first_row, second_row)` is the row on this rank.
             start_remote_exchange(
                 state,
                 table,
@@ -285,9 +299,10 @@ def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no co
         elif second_row != NO_PEER and not dual:
             # This is an exchange between two nodes of this rank.
             is_finite = gossip(state, table, buffers, first_row, second_row, batch.edge[event], t)
-            blocks_rows = False
+            is_unfinished = False
         else:
-            # This is a gradient that torch computes, or an exchange of two dual gradients.
+            # This is a gradient that torch computes, or an exchange of two dual gradients. Request a gradient for each
+            # row on this rank, at the point that `read` writes to `buffers.x`.
             for row in (first_row, second_row):
                 if row >= 0:
                     read(state, table, buffers, row, t)
@@ -296,9 +311,9 @@ def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no co
                     for c in range(len(buffers.x)):
                         wave.point[n_requested, c] = buffers.x[c]
                     n_requested += 1
-        if blocks_rows and first_row >= 0:
+        if is_unfinished and first_row >= 0:
             wave.is_blocked[first_row] = True
-        if blocks_rows and second_row >= 0:
+        if is_unfinished and second_row >= 0:
             wave.is_blocked[second_row] = True
         if not is_finite:
             first_non_finite = min(first_non_finite, event)
