@@ -93,13 +93,13 @@ def as_columns(rows: dict[str, dict[str, str]]) -> str:
 
 
 def describe(section: str, kind: str) -> str:
-    """Return the description of a kind and of its keys. For a cluster, return its file.
+    """Return the description of a kind and of its keys. For a cluster or a scenario, return its file.
 
     Raises:
         InputError: there is no such kind.
     """
-    if section == "cluster":
-        return _cluster_file(kind)
+    if section in ("cluster", "scenario"):
+        return _shipped_file(section, kind)
     from fedsim.cli.keys import text_of
 
     if section == "topology":
@@ -115,13 +115,16 @@ def describe(section: str, kind: str) -> str:
     return "\n".join([text, "", "keys", *key_lines]) if key_lines else text
 
 
-def _cluster_file(name: str) -> str:
-    """Return the text of a shipped cluster, or raise an InputError if there is none of this name."""
-    from fedsim.cluster.files import shipped
+def _shipped_file(section: str, name: str) -> str:
+    """Return the text of a shipped cluster or scenario, or raise an InputError if there is none of this name."""
+    if section == "cluster":
+        from fedsim.cluster.files import shipped
+    else:
+        from fedsim.scenario.shipped import shipped
 
     known = shipped()
     if name not in known:
-        raise InputError(f"cluster: {name!r} is unknown{did_you_mean(name, known)}; known: {', '.join(known)}")
+        raise InputError(f"{section}: {name!r} is unknown{did_you_mean(name, known)}; known: {', '.join(known)}")
     return known[name].read_text(encoding="utf-8").rstrip()
 
 

@@ -90,7 +90,8 @@ def certify(
         case_name = answer.case.name if len(all_cases) > 1 else None
         worst_file = write(answer, _worst_instance_file(out, case_name))  # None if there is no worst instance
         if as_json:
-            print(to_json(answer.as_dict(worst_file)))
+            best_value = {"tuned": {tune: case.value(tune)}} if tune else {}
+            print(to_json(answer.as_dict(worst_file) | best_value))
             continue
         _print_certificate(answer, worst_file, heading=case_name)
         if tune:
@@ -99,7 +100,7 @@ def certify(
         from fedsim.certify.pictures import draw
 
         for figure_file in draw(all_cases, varied_key, plot):
-            print(f"figure   {figure_file}")
+            print(f"figure   {figure_file}", file=sys.stderr if as_json else sys.stdout)
 
 
 def _print_certificate(answer: Any, worst_instance_file: Path | None, heading: str | None) -> None:

@@ -42,7 +42,8 @@ def list_(
             f"list: there is no section {section!r}{did_you_mean(section, names)}. Use one of {', '.join(names)}"
         )
     if kind is not None:
-        print(describe(str(section), kind))
+        description = describe(str(section), kind)
+        print(to_json({section: {kind: description}}) if as_json else description)
         return
     chosen = names if section is None else {section: names[section]}
     if as_json:

@@ -1,5 +1,6 @@
 """Certificates: proofs hold, failures come with an example, and errors name what is not supported."""
 
+import json
 from dataclasses import dataclass, replace
 from fractions import Fraction
 
@@ -287,6 +288,20 @@ def test_the_best_step_is_found():
     best, speed = tuned(case("extra", eta=0.3), "eta")
     assert best.value("eta") == pytest.approx(0.06, rel=0.05)
     assert float(speed) == pytest.approx(0.06, abs=1e-3)
+
+
+def test_json_has_the_tuned_value_and_nothing_else_follows_it(tmp_path, monkeypatch, capsys):
+    """The name of a figure goes to stderr. The search and the drawing, which take seconds, have their own tests."""
+    from fedsim.cli.main import app
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("fedsim.certify.tuning.tuned", lambda given, key: (case("extra", eta=0.05), None))
+    monkeypatch.setattr("fedsim.certify.pictures.draw", lambda cases, key, file: [file])
+    numbers = ["--L", "10", "--mu", "1", "--sigma", "0.8"]
+    app(["certify", "extra", *numbers, "--tune", "eta", "--plot", "rate.png", "--json"], standalone_mode=False)
+    printed = capsys.readouterr()
+    assert json.loads(printed.out)["tuned"] == {"eta": 0.05}
+    assert "rate.png" in printed.err
 
 
 def test_check_and_pictures_show_the_certified_rate(tmp_path):

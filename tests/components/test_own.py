@@ -1,6 +1,7 @@
 """Custom components in a file next to the scenario: they work, and errors explain what is wrong."""
 
 import ast
+import json
 import re
 import sys
 import time
@@ -20,6 +21,7 @@ import fedsim.testing
 from fedsim.algorithms.fedavg import FedAvg
 from fedsim.algorithms.optimisers import SGD
 from fedsim.cli.describe import describe, kinds_by_section
+from fedsim.cli.listing import list_
 from fedsim.errors import FedsimError, InputError, RunError
 from fedsim.problems.analytic.quadratic import Quadratic
 from fedsim.scenario.load import load_study
@@ -378,6 +380,13 @@ def test_every_kind_describes_itself():
     for section, kind, meant in (("data", "cvs", "csv"), ("adversary", "alei", "alie")):
         with pytest.raises(InputError, match=f"did you mean '{meant}'"):
             describe(section, kind)
+
+
+def test_a_shipped_scenario_is_described_by_its_file(capsys):
+    """With --json, the description stands where the summary stands in the list of a section."""
+    list_("scenario", "quickstart", as_json=True)
+    text = (Path(__file__).parents[2] / "scenarios" / "quickstart.yaml").read_text()
+    assert json.loads(capsys.readouterr().out) == {"scenario": {"quickstart": text.rstrip()}}
 
 
 def test_what_is_sent_is_not_warned_of():
