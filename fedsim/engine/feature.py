@@ -91,14 +91,15 @@ class Run:
     features: Lookup = field(init=False)
 
     def total(self, numbers: NDArray) -> NDArray:
-        """Return the sum of an array over all ranks. All ranks call this.
+        """Return the entrywise sum of the arrays that all ranks pass in. All ranks call this.
 
-        Each node belongs to one rank. So an array `[n]` in which every rank fills in its own nodes becomes complete.
+        For example, if each rank fills in its own nodes in an array of n zeros, the sum has the values of all nodes.
         """
         if self.layout.size == 1:
             return numbers
         parts = self.layout.transport.all_gather(as_bytes(np.ascontiguousarray(numbers)))
-        return np.sum([part.view(numbers.dtype).reshape(numbers.shape) for part in parts], axis=0, dtype=numbers.dtype)
+        numbers_by_rank = [part.view(numbers.dtype).reshape(numbers.shape) for part in parts]
+        return np.sum(numbers_by_rank, axis=0, dtype=numbers.dtype)
 
 
 class Feature:
@@ -148,15 +149,21 @@ class Feature:
         """
 
     def summed(self, up: Ints, sizes: Ints, down: Ints, size: int, behind: int) -> None:
-        """Record a sum at the server: nodes `up` send `sizes` bytes, then nodes `down` receive `size` bytes each.
+        """Record a sum at the server: some nodes upload a message, and then some download the result.
 
-        Nodes compute `behind` gradients before they wait for the result.
+        Args:
+            up, sizes: the nodes that upload, and the bytes of each one's message.
+            down, size: the nodes that download, and the bytes of the result.
+            behind: the number of gradients that a node computes before it waits for the result.
         """
 
     def served(self, up: Ints | None, down: Ints | None, nodes: Ints) -> None:
-        """Record an exchange of `nodes` with the server, which has separate messages for each of them.
+        """Record an exchange in which the server has separate messages for each client.
 
-        `up` and `down` are their bytes, and 0 for a node without a message. None: there is no step in this direction.
+        Args:
+            up, down: the bytes that each client sends and receives (0: no message). None if the exchange has no step in
+                this direction.
+            nodes: the node numbers of these clients.
         """
 
     def compressed(self, sent: int, dense: int) -> None:
@@ -171,7 +178,10 @@ class Feature:
     # Rounds
 
     def advancing(self) -> AbstractContextManager[None]:
-        """Return a context for the start, or for some rounds. It may include the observations between them."""
+        """Return a context in which the engine runs the algorithm's start or several rounds.
+
+        The context may stay open while metrics are recorded between these rounds.
+        """
         return nullcontext()
 
     def playing(self, step: int) -> AbstractContextManager[None]:

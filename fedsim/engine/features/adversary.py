@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 
 Nodes = NDArray[np.int64]
 CHECKPOINT_PREFIX = "adversary."  # prefix of the last honest messages in a checkpoint
+# Uploads count as whole models if they are more than this many times nearer to the server's model than to 0.
+_NEARNESS_OF_MODELS = 4
 
 
 class _Forgery(NamedTuple):
@@ -65,7 +67,10 @@ def _mixed_with(forgeries: Iterator[_Forgery], honest_mixture: torch.Tensor, edg
 
 
 def _with_values(requests: list[Any], values: Sequence[Any], **changes: Any) -> list[Any]:
-    """Return the requests with other values. If they had packets, the new values keep the lengths of these."""
+    """Return each block's request with its new `values`, and with the `changes` of other fields.
+
+    If the requests send compressed packets, the new values cost as many bytes as these packets.
+    """
     if not isinstance(requests[0].v, torch.Tensor):
         values = [Decoded(v, request.v.lengths()) for v, request in zip(values, requests, strict=True)]
     return [replace(request, v=v, **changes) for request, v in zip(requests, values, strict=True)]
@@ -79,16 +84,18 @@ def _check_forged_shape(forged: Any, byzantine: torch.Tensor) -> None:
 
 
 def _places_among(all_senders: Nodes, senders: Nodes) -> NDArray[np.int64]:
-    """Return the place of each item of this rank among those of all ranks, which are sorted by sender.
+    """Return the index of each of this rank's messages in the list of all ranks' messages.
 
-    The items of a node keep their order. With `all_senders = [0, 2, 5, 5]`, the `senders = [5, 2, 5]` have the places
-    `[2, 1, 3]`.
+    The arguments have the sender of each message. `all_senders` is sorted, and the messages of one sender keep their
+    order. With `all_senders = [0, 2, 5, 5]` and `senders = [5, 2, 5]`, the result is `[2, 1, 3]`.
     """
     order = np.argsort(senders, kind="stable")
-    # For each item in sorted order, this is the number of earlier items of the same sender.
-    n_earlier_of_sender = np.arange(len(senders)) - senders[order].searchsorted(senders[order])
+    sorted_senders = senders[order]
+    # Count the earlier messages of the same sender: [0, 0, 1] for the sorted senders [2, 5, 5].
+    n_earlier_when_sorted = np.arange(len(senders)) - sorted_senders.searchsorted(sorted_senders)
     first_place_of_sender = all_senders.searchsorted(senders)
-    return first_place_of_sender + n_earlier_of_sender[np.argsort(order)]
+    undo_sorting = np.argsort(order)
+    return first_place_of_sender + n_earlier_when_sorted[undo_sorting]
 
 
 def _requested_facts(custom_attack: Callable[..., torch.Tensor]) -> list[str]:
@@ -138,13 +145,15 @@ class Adversary(Feature):
         self._honest_of_this_round = {}
 
     def begin_blocks(self, oracles: Sequence[Any], cohort: Any) -> None:
+        """Keep the server's model if the algorithm is a custom one, to notice when clients upload whole models."""
         self._server_model = oracles[0].server if self._custom_algorithm_name else None
 
     def _look_like_models(self, uploads: torch.Tensor) -> bool:
         """Return whether uploads are much nearer to the server's model than to 0. This only leads to a note."""
         if self._server_model is None or uploads.shape[1] != self._sent_dim:
             return False
-        return bool(4 * (uploads - self._server_model[:, : self._sent_dim]).norm() < uploads.norm())
+        distance_to_server_model = (uploads - self._server_model[:, : self._sent_dim]).norm()
+        return bool(_NEARNESS_OF_MODELS * distance_to_server_model < uploads.norm())
 
     def end_round(self) -> None:
         self._server_model = None
@@ -262,12 +271,16 @@ class Adversary(Feature):
         return node in self._attack.nodes
 
     def at_server(self, updates: torch.Tensor, clients: Nodes, n: int, version: int) -> torch.Tensor:
-        """Return the `updates` of an asynchronous server's `clients` (sorted by id), with the Byzantine ones forged.
+        """Return the `updates` that an asynchronous server has received, with the Byzantine ones forged.
 
-        Such a run has neither rounds nor a network of ranks. So each call acts as one round, numbered by the `version`
-        of the server's model, and sets up a local stand-in for the network. `n` is the number of all clients.
+        An asynchronous run has no rounds, so each call acts as one round.
+
+        Args:
+            updates, clients: a row for each client that has sent, and the sorted ids of these clients.
+            n: the number of all clients.
+            version: the version of the server's model. The attack takes it as the number of the round.
         """
-        # Every process has all these rows, so the attack needs no network.
+        # Every process has all the updates. So this stand-in for the network sums and gathers without communicating.
         local_network: Any = SimpleNamespace(
             total=tree_sum, gather_rows_by_node=lambda rows, senders: (rows.clone(), senders)
         )
@@ -296,11 +309,12 @@ class Adversary(Feature):
         return torch.where(is_byzantine, forged, v)
 
     def _rows_of_custom_attack(self, v: torch.Tensor, nodes: Nodes, sends: NDArray[np.bool_]) -> torch.Tensor | None:
-        """Return the messages `v` of this rank's `nodes` after the user's attack. `sends` marks those that are sent.
+        """Return the messages `v` of this rank's `nodes` after the user's attack, or None if no Byzantine node sends.
 
-        Return None if no Byzantine node of any rank sends.
+        The attack sees the messages of all ranks, but only those in the mask `sends`.
         """
         all_messages, all_senders = self._network.gather_rows_by_node(v[torch.from_numpy(sends)], nodes[sends])
+        # This call comes before the test below, because it also remembers the honest messages for later rounds.
         forged = self._apply_custom_attack(all_messages, all_senders, receiver=None)
         if not self._is_byzantine[all_senders].any():
             return None
@@ -353,13 +367,16 @@ class Adversary(Feature):
         return mean - self._attack.strength * standard_deviation
 
     def _key_of_request(self, v: torch.Tensor) -> str:
+        """Return the key under which the honest messages of the current request are stored. `v` has its messages."""
         return f"{self._request_number}.{v.shape[1]}"
 
     def _remember_or_recall_honest(self, honest: torch.Tensor | None, messages: torch.Tensor) -> torch.Tensor | None:
-        """Store and return this round's `honest` messages, or return earlier ones if `honest` is None.
+        """Return the latest honest messages of this request, or None if there have never been any.
 
-        `honest` may also hold their statistics. None means that no honest node sends. A request is matched with those
-        of earlier rounds by its number in the round and the length of its `messages`.
+        Args:
+            honest: this round's honest messages or their statistics, which are stored for later rounds. If no honest
+                node sends, pass None to get those of an earlier round.
+            messages: the request's messages. Only their length is used, to find the same request in other rounds.
         """
         key = self._key_of_request(messages)
         if honest is None:
@@ -370,13 +387,14 @@ class Adversary(Feature):
     def _apply_custom_attack(self, rows: torch.Tensor, senders: Nodes, receiver: int | None) -> torch.Tensor:
         """Return the messages `rows` of the sorted `senders`, with the Byzantine ones forged by the user's function.
 
-        The honest messages are also remembered for later rounds, even if there is nothing to forge.
+        `receiver` is the node that will get the forgeries, or None if all nodes get the same. The honest messages are
+        remembered for later rounds, even if there is nothing to forge.
         """
         assert self._custom_attack is not None
         is_byzantine = self._is_byzantine[senders]
-        byzantine_mask = torch.from_numpy(is_byzantine)
-        byzantine_rows = rows[byzantine_mask]
-        current_honest_rows = None if is_byzantine.all() else rows[~byzantine_mask]
+        is_byzantine_tensor = torch.from_numpy(is_byzantine)
+        byzantine_rows = rows[is_byzantine_tensor]
+        current_honest_rows = None if is_byzantine.all() else rows[~is_byzantine_tensor]
         latest_honest_rows = self._remember_or_recall_honest(current_honest_rows, rows)
         if not len(byzantine_rows):
             return rows
@@ -388,7 +406,7 @@ class Adversary(Feature):
         forged = self._custom_attack(known_rows.clone(), byzantine_rows, self._attack.strength, **keywords)
         _check_forged_shape(forged, byzantine_rows)
         result = rows.clone()
-        result[byzantine_mask] = forged.to(rows)
+        result[is_byzantine_tensor] = forged.to(rows)
         return result
 
     def _requested_keywords(self, rows: torch.Tensor, honest_senders: Nodes, receiver: int | None) -> dict[str, Any]:
@@ -403,9 +421,12 @@ class Adversary(Feature):
         self._remember_or_recall_honest(honest if len(honest) else None, rows)
 
     def _forge_per_receiver(self, request: Mix | Gather, v: torch.Tensor, answers: list[Any]) -> list[Any]:
-        """Return the `answers` as they are after an attack that sends each receiver its own forgery.
+        """Correct the answers to `Mix` or `Gather` for an attack that sends each receiver a different forgery.
 
-        `answers` has the answer to the true messages for each block of nodes. `v` has the true messages of this rank.
+        Args:
+            request: the first block's request. The others differ only in their values.
+            v: the true messages of this rank's nodes.
+            answers: the answer that each block gets if all nodes send their true messages.
         """
         sends = self._sender_mask([request])
         sent_rows = v[torch.from_numpy(sends)]
@@ -450,14 +471,15 @@ class Adversary(Feature):
         senders_by_block = []
         for request, block in zip(requests, self._network.blocks, strict=True):
             nodes_of_block = self._network.nodes[block]
-            senders_by_block.append(nodes_of_block[request.source])
+            senders_by_block.append(nodes_of_block[request.source])  # `source` has the row that sends each item.
         senders = np.concatenate(senders_by_block)
         if self._attack.kind == "sign_flip":  # Only this attack needs no knowledge of the other ranks' items.
-            forged = self.replaced(items.flatten(1), senders, np.ones(len(senders), bool))
+            forged = self.replaced(items.flatten(1), senders, sends=np.ones(len(senders), bool))
         else:
             receivers = np.concatenate([request.to for request in requests])
             forged = self._forged_items(items.flatten(1), senders, receivers)
-        return _with_values(requests, forged.view(items.shape).split([len(request.to) for request in requests]))
+        n_items_by_block = [len(request.to) for request in requests]
+        return _with_values(requests, forged.view(items.shape).split(n_items_by_block))
 
     def _forged_items(self, items: torch.Tensor, own_senders: Nodes, receivers: Nodes) -> torch.Tensor:
         """Return this rank's `items`, messages from `own_senders` to `receivers`, with the Byzantine ones forged.
@@ -478,7 +500,12 @@ class Adversary(Feature):
     def _items_of_custom_attack(
         self, items: torch.Tensor, own_senders: Nodes, receivers: Nodes, all_items: torch.Tensor, all_senders: Nodes
     ) -> torch.Tensor:
-        """Return this rank's messages `items` after the user's attack, which works on `all_items` of all ranks."""
+        """Return this rank's `items` of a `Route`, with the Byzantine ones forged by the user's function.
+
+        Args:
+            items, own_senders, receivers: this rank's messages, and the sender and the receiver of each.
+            all_items, all_senders: the messages of all ranks, which the function gets, and their sorted senders.
+        """
         own_indices = _places_among(all_senders, own_senders)  # of `items` within `all_items`
         if "receiver" not in self._attack_keywords:
             # An attack that treats all receivers alike is called once.
@@ -490,9 +517,9 @@ class Adversary(Feature):
         is_byzantine = self._is_byzantine[own_senders]
         forged = items.clone()
         for receiver in np.unique(receivers[is_byzantine]).tolist():
-            is_chosen = is_byzantine & (receivers == receiver)
-            indices = own_indices[is_chosen]
-            forged[is_chosen] = self._apply_custom_attack(all_items, all_senders, receiver)[indices].to(items.device)
+            to_forge = is_byzantine & (receivers == receiver)
+            indices = own_indices[to_forge]
+            forged[to_forge] = self._apply_custom_attack(all_items, all_senders, receiver)[indices].to(items.device)
         return forged
 
     def _item_of_statistical_attack(self, items: torch.Tensor, senders: Nodes) -> torch.Tensor:

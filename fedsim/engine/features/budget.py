@@ -59,17 +59,20 @@ class Budget:
         return next((name for name, bound in self.bounds.items() if is_over(totals[name], bound)), None)
 
     def last_allowed(self, counts: Counts, time: Reals, costs: Mapping[str, Ints]) -> tuple[float, str] | None:
-        """Return the time at which the budget ends, and the count that ends it; None: it allows all these events.
+        """Return the time up to which the next events may run, and the name of the count that limits them.
+
+        Return None if no count reaches its bound in these events.
 
         Args:
-            time: float64 `[events]` of this rank's events.
-            costs: int64 `[events]` for every bounded count. An event is counted by one rank only.
+            counts: this rank's costs before the events.
+            time: the time of each of this rank's events, float64 `[events]`.
+            costs: for each bounded count, the cost of each event, int64 `[events]`. Only one rank counts an event.
         """
         spent_before = reduce_counts(counts.as_dict(), self._layout)
-        times, *cost_columns = self._events_of_all_ranks(time, costs).T
+        times_of_all_ranks, *costs_by_bound = self._events_of_all_ranks(time, costs).T
         ends = []
-        for (name, bound), event_costs in zip(self.bounds.items(), cost_columns, strict=True):
-            end = _end_of_budget(bound, spent_before[name], times, event_costs)
+        for (name, bound), event_costs in zip(self.bounds.items(), costs_by_bound, strict=True):
+            end = _end_of_budget(bound, spent_before[name], times_of_all_ranks, event_costs)
             if end is not None:
                 ends.append((end, name))
         return min(ends, key=lambda time_and_name: time_and_name[0], default=None)
@@ -83,9 +86,9 @@ class Budget:
 
     def could_be_reached(self, counts: Counts, most: Mapping[str, int]) -> bool:
         """Return whether a count could reach its bound if this rank's next events cost at most `most`."""
-        possible = Counts()
-        possible.restore({name: counts.as_dict()[name] + most[name] for name in self.bounds})
-        return self.first_reached(possible) is not None
+        worst_case = Counts()
+        worst_case.restore({name: counts.as_dict()[name] + most[name] for name in self.bounds})
+        return self.first_reached(worst_case) is not None
 
 
 def _end_of_budget(bound: float, spent_before: int, times: Reals, costs: Reals) -> float | None:

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 
 BUFFERS_FIELD = "model buffers"  # their name in a saved state
-NO_VALUES_YET = torch.empty(0, 0)
+NO_VALUES_YET = torch.empty(0, 0)  # placeholder in a planned request, which the buffers replace when it is sent
 
 
 class _ProvisionalDownload(NamedTuple):
@@ -54,25 +54,22 @@ class _Averaged(Feature):
     """Remembers the last exchange of a round, to average buffers in the same way."""
 
     def join(self, run: Run) -> None:
-        """Attach this feature to a run, and count the entries of a model's buffers that are sent to other nodes.
-
-        Buffers are numbers such as running statistics.
-        """
+        """Attach this feature to a run, and determine how many of a model's buffers are sent to other nodes."""
         self._run = run
         is_shared = run.algorithm.communicates and run.algorithm.shares_buffers
         self._n_sent_buffers = run.problem.buffers - run.problem.local_buffers if is_shared else 0
         self._oracles = run.oracles
-        # This function sends the buffers. `answer` replaces it by one that first passes through the other features.
+        # Buffers are sent through this function. `answer` replaces it by its `pass_on`, so later features see them.
         self._pass_on: PassOn = run.network.respond
         self._is_training = False
-        self._reset_round_state(oracles=())  # This creates the empty records. No round has begun yet.
+        self._reset_round_state(oracles=())  # No round has started, so there are no buffers to remember yet.
 
     def begin_round(self, k: int) -> None:
         self._reset_round_state(self._oracles)
 
     def _reset_round_state(self, oracles: Sequence[BlockOracle]) -> None:
-        """Clear the records of the last round's exchanges, which say how the models' buffers are averaged."""
-        self._averaging_requests: list[Any] = []
+        """Forget the last round's exchanges, and remember the buffers with which these blocks start a round."""
+        self._averaging_requests: list[Any] = []  # for each block, the request that will average its buffers
         self._is_timed_separately = False  # whether the simulated clock treats buffers as messages of their own
         # A client whose buffers later differ from these has trained.
         self._buffers_when_last_received = [oracle.buffers for oracle in oracles]
@@ -80,18 +77,17 @@ class _Averaged(Feature):
         self._provisional_download: _ProvisionalDownload | None = None
 
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
-        """Pass the algorithm's requests on, and let the models' buffers follow the same path.
+        """Pass the algorithm's requests on, and send the models' buffers in the same way.
 
-        Messages to chosen nodes (`Route`) carry the buffers at once. For exchanges with a row per node (`OfRows`), the
-        pattern is remembered, so that the buffers can be averaged in the same way at the end of the round.
+        With a `Route`, the buffers are sent at once. After any other exchange, an average over the same nodes is
+        planned for the end of the round.
         """
         first = requests[0]
         has_buffers_to_send = self._n_sent_buffers > 0
         if not has_buffers_to_send or not isinstance(first, OfRows | Route):
             return pass_on(requests)
         self._pass_on = pass_on  # The buffers are later sent through the same function.
-        # The last exchange may have given clients mean buffers, in case they would train next. Now it is known
-        # whether they did, because training changes buffers. So that download is either counted or undone.
+        # The last exchange may have given clients mean buffers in case they train next. Now it is known if they did.
         self._count_or_undo_provisional_download()
         answers = pass_on(requests)
         if isinstance(first, Route):
@@ -146,10 +142,10 @@ class _Averaged(Feature):
             self._is_training = False
 
     def _download_mean_provisionally(self) -> None:
-        """Give all clients the mean buffers of those that have trained since they last received any.
+        """Give all clients the mean buffers of those that have trained since their last download.
 
-        This download is not counted here. It is counted later if a client trains with these buffers, and otherwise
-        undone.
+        This download is free for now. `_count_or_undo_provisional_download` counts it if a client trains with these
+        buffers, and otherwise undoes it.
         """
         network = self._run.network
         buffers = [oracle.buffers for oracle in self._oracles]
@@ -161,13 +157,15 @@ class _Averaged(Feature):
         n_trained_here = sum(int(weight.sum()) for weight in weights)
         n_trained, n_clients = self._run.total(np.array([n_trained_here, len(network.nodes)]))  # over all ranks
         self._prepare_weighted_means(weights, are_weights_equal=n_trained in (0, n_clients))
-        if n_trained:
-            sum_of_trained = network.total(torch.cat(buffers)[:, : self._n_sent_buffers] * torch.cat(weights)[:, None])
-            mean = sum_of_trained / int(n_trained)
-            self._replace_sent_buffers([mean[None]] * len(buffers))
-            self._provisional_download = _ProvisionalDownload(
-                before=buffers, downloaded=[oracle.buffers for oracle in self._oracles]
-            )
+        if not n_trained:
+            return
+
+        sent_columns = slice(None, self._n_sent_buffers)
+        sum_of_trained = network.total(torch.cat(buffers)[:, sent_columns] * torch.cat(weights)[:, None])
+        mean = sum_of_trained / int(n_trained)
+        self._replace_sent_buffers([mean[None]] * len(self._oracles))
+        downloaded = [oracle.buffers for oracle in self._oracles]
+        self._provisional_download = _ProvisionalDownload(before=buffers, downloaded=downloaded)
 
     def _prepare_weighted_means(self, weights: Sequence[torch.Tensor], are_weights_equal: bool) -> None:
         """Store each block's request for the mean of the buffers. Sending these requests later counts their costs."""
@@ -186,9 +184,10 @@ class _Averaged(Feature):
         self._provisional_download = None
         if download is None:
             return
-        # Training replaces the tensor of buffers, so a block has trained if it no longer holds the offered tensor.
+        # Training replaces the tensor of buffers, so a block has trained if it no longer holds the downloaded tensor.
         has_trained_here = any(
-            f.buffers is not offered for f, offered in zip(self._oracles, download.downloaded, strict=True)
+            oracle.buffers is not downloaded
+            for oracle, downloaded in zip(self._oracles, download.downloaded, strict=True)
         )
         n_ranks_that_trained = self._run.total(np.array([int(has_trained_here)]))[0]
         if n_ranks_that_trained:
@@ -198,11 +197,8 @@ class _Averaged(Feature):
                 oracle.buffers = old_buffers
 
     def _count_provisional_download(self, download: _ProvisionalDownload) -> None:
-        """Count the costs of a download of mean buffers that the clients have already got without charge.
-
-        For this, their earlier buffers (`download.before`) are averaged on the network, and the result is discarded.
-        The mean (`download.downloaded`) becomes the reference that shows whether a client trains again.
-        """
+        """Count the costs of the mean buffers that the clients have already downloaded for free."""
+        # The clients already have the result of this average. It is only sent so that the network counts its bytes.
         self._send_buffers(self._averaging_requests, download.before)
         self._buffers_when_last_received = download.downloaded
         # The weights of the clients that had trained no longer apply, so plan an unweighted mean for the next average.
@@ -237,7 +233,10 @@ class _Averaged(Feature):
         return torch.stack(means)
 
     def _replace_sent_buffers(self, means: Sequence[torch.Tensor]) -> None:
-        """Replace the buffers that are sent, block by block."""
+        """Overwrite each block's shared buffers with its entry of `means`, and keep its local buffers.
+
+        An entry has a row for each node of the block, or one row for all.
+        """
         for oracle, mean in zip(self._oracles, means, strict=True):
             mean = mean.expand(len(oracle.nodes), -1)
             oracle.buffers = torch.cat([mean, oracle.buffers[:, self._n_sent_buffers :]], dim=1)
@@ -265,9 +264,9 @@ class _Averaged(Feature):
 
     @contextmanager
     def _appending_to_last_messages(self) -> Iterator[None]:
-        """Treat what is sent in this context as a part of the last messages: it costs bytes, but no further message."""
-        # With this flag, the simulated clock adds the bytes to the last messages. After a server's reply (`Serve`), the
-        # buffers are timed separately instead, because one direction may have had no message.
+        """Count only the bytes of what is sent in this context, and no further messages."""
+        # This flag makes the simulated clock add the bytes to the last messages. It stays off after a `Serve`, in which
+        # one direction may have had no message to add them to.
         self._run.extends_messages = not self._is_timed_separately
         with self._run.costs.only(("bytes", "bytes_up", "bytes_down")):
             yield
@@ -410,14 +409,15 @@ class ClientBuffers(_Averaged):
     def _store_personal_state(self, oracles: Sequence[BlockOracle], cohort: Cohort) -> None:
         """Store the personal layers and local buffers of the round's clients (`cohort`), if they have changed.
 
-        Late clients have not finished their training, so they keep their old ones.
+        Clients that have missed the deadline have not finished their training, so they keep their old ones.
         """
         # If clients ran on other ranks than those that store them, all ranks must send rows back, even unchanged ones.
-        if self._have_changed(oracles) or cohort.has_moved_clients:
-            is_in_time = self._run.network.rows_in_time(cohort)
-            rows = cohort.rows if is_in_time is None else cohort.rows[is_in_time]
-            states_to_store_here = changed_parts(self._personal_states(oracles), cohort, is_in_time)
-            self._client_rows = self._client_rows.with_rows(rows=rows, latest=states_to_store_here)
+        if not self._have_changed(oracles) and not cohort.has_moved_clients:
+            return
+        is_in_time = self._run.network.rows_in_time(cohort)  # a mask of `cohort.rows`; None: all are in time
+        row_indices = cohort.rows if is_in_time is None else cohort.rows[is_in_time]
+        states_to_store_here = changed_parts(self._personal_states(oracles), cohort, is_in_time)
+        self._client_rows = self._client_rows.with_rows(rows=row_indices, latest=states_to_store_here)
 
     def _have_changed(self, oracles: Sequence[BlockOracle]) -> bool:
         """Return whether any block has replaced the buffers or layers with which it started the round."""
@@ -435,8 +435,7 @@ class ClientBuffers(_Averaged):
     def complete(self, x: torch.Tensor) -> Models:
         """Return whole models: `[common parameters | personal layers | server's buffers | local buffers]`.
 
-        `x` has a row of parameters for each client. To save memory, equal models are one broadcast row, and large
-        models that differ only in their personal state are assembled on demand. All others are a full array.
+        `x` has a row of parameters for each client. Two cases avoid a full array of all models, to save memory.
         """
         server_buffers = self._server_buffers.cpu()
         have_same_parameters = alike(x)
@@ -445,9 +444,9 @@ class ClientBuffers(_Averaged):
             return repeated(torch.cat([x[:1], server_buffers], dim=1), len(x))
 
         row_bytes = x[:1].nbytes
-        # Only the metrics of built-in problems accept models that are assembled on demand.
-        is_lazy = have_same_parameters and are_large(len(x), row_bytes) and comes_with_fedsim(self._run.problem)
-        if is_lazy:
+        # Large models that differ only in their personal state are assembled on demand. Only the metrics of built-in
+        # problems accept such models.
+        if have_same_parameters and are_large(len(x), row_bytes) and comes_with_fedsim(self._run.problem):
             assemble_from_personal_state = partial(self._with_personal_state, x[:1], server_buffers)
             return deferred(self._client_rows.blocks(), assemble_from_personal_state, row_bytes)
         return torch.from_numpy(self._whole_models_as_array(x, server_buffers.numpy()))

@@ -32,12 +32,14 @@ class GlobalGenerators(Feature):
     def join(self, run: Run) -> None:
         self._run = run
         self._first_step = 0
-        self._seeds = list[int]()  # the seeds of some steps from the first one on
+        self._seeds = list[int]()  # a cache with the seeds of the rounds `_first_step`, `_first_step + 1`, ...
 
     def advancing(self) -> AbstractContextManager[None]:
+        """Return a context that restores the global generators when it ends."""
         return seeded() if self.is_active else nullcontext()
 
     def playing(self, step: int) -> AbstractContextManager[None]:
+        """Seed the global generators for the round `step`. Nothing needs to happen when the round ends."""
         if self.is_active:
             seed_global_generators(self._seed_of(step))
         return nullcontext()

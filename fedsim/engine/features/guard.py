@@ -36,6 +36,11 @@ if TYPE_CHECKING:
 
 Tap = Callable[[Release | Perturb, NDArray[np.float64]], None]
 
+# The counter of a random stream has the round in its low bits, and the step of the release in the bits above.
+_ROUND_BITS = 24
+_STEP_BITS = 8
+_EPSILON_TOLERANCE = 1e-9  # relative difference up to which two computed epsilons count as equal
+
 
 class PrivacyBudgetExceeded(Spent):
     """A release would exceed the budget. Nothing of its round is computed."""
@@ -90,7 +95,7 @@ class Guard(Feature):
             self.ledger = self._new_ledger(privacy)
 
     def _start_bookkeeping(self) -> None:
-        """Start the bookkeeping by which releases (noisy results that the algorithm publishes) are checked."""
+        """Create the empty records for checking releases (noisy results that the algorithm publishes)."""
         self._leak_checker: Leaks | None = None  # only for custom algorithms
         self._is_inside_private_sum = False
         # The round and the description (charge) of each release that has privacy budget, but has not been made yet.
@@ -98,17 +103,17 @@ class Guard(Feature):
         # The round, name, step and worker of all releases of this process.
         self._released: set[tuple[int, str, int, int | None]] = set()
         self._sample_requests_of_round: list[Subsample] = []
-        # The first user of each random stream, by the stream's kind, name and counter; see `_stream_name`.
-        self._first_user_of_stream: dict[tuple[str, str, int], str] = {}
+        # The workers for which each random stream was first used, by its kind, name and counter; see `_stream_name`.
+        self._first_owner_of_stream: dict[tuple[str, str, int], str] = {}
 
     def _new_ledger(self, privacy: Privacy) -> Ledger:
         """Return an empty ledger of the privacy costs, which knows each worker's exposure.
 
-        Privacy protects units: records or whole workers. With local trust, the server sees each message alone, so every
-        exposure is 1. Otherwise, `exposure = weight of one of the worker's units in a sum / largest such weight`.
+        The exposure says how strongly one protected unit (a record, or the whole worker) affects a release, relative to
+        the most exposed worker.
         """
         if privacy.trust == "local":
-            exposure = np.ones(self._layout.n)
+            exposure = np.ones(self._layout.n)  # The server sees each message alone, so weights in a sum do not matter.
         else:
             exposure = self._unit_weights / self._unit_weights.max()
         # A resumed run may repeat rounds. With secure noise they get new noise, and so cost privacy a second time.
@@ -163,13 +168,13 @@ class Guard(Feature):
             raise RunError(f"Spend: the release {charge.name!r} is not planned. Add a Planned of this name to plan()")
         noise_multiplier = self.multipliers[charge.name]
         return Entry(
-            round_number,
-            charge.name,
-            charge.step,
-            noise_multiplier,
-            charge.rate,
-            charge.worker,
-            self._noise_source_name,
+            round=round_number,
+            release=charge.name,
+            step=charge.step,
+            z=noise_multiplier,
+            rate=charge.rate,
+            worker=charge.worker,
+            key=self._noise_source_name,
         )
 
     def _use_reserved_charge(self, request: Release | Perturb) -> None:
@@ -332,7 +337,10 @@ class Guard(Feature):
         return [v + block_noise for v, block_noise in zip(values, noise_by_block, strict=True)]
 
     def _refuse_missing_workers(self, request: Release) -> None:
-        """Raise an error if too few workers add their share of the noise to a secure sum."""
+        """Raise RunError if too few workers add their share of the noise to a secure sum.
+
+        With local trust, each message has enough noise by itself, so any number of workers may send.
+        """
         assert self.privacy is not None
         if self.privacy.trust == "local":
             return
@@ -375,10 +383,13 @@ class Guard(Feature):
         return request.v + torch.from_numpy(noise).to(request.v.dtype)
 
     def row_deviations(self, charge: Charge, radius: torch.Tensor) -> NDArray[np.float64]:
-        """Return the standard deviation of the noise that each worker adds to its own row, `[rows]`.
+        """Return the standard deviation of the noise that each worker adds to its own row in a `Perturb`, `[rows]`.
 
-        A row is a mean over sampled units (users or records), each clipped to `radius [rows, 1]`. The deviation is a
-        multiplier times the largest effect of one unit. `charge` has the sampling rate, and may name a single worker.
+        A row is a mean over sampled units (users or records), each clipped to `radius [rows, 1]`. So
+
+            deviation = noise multiplier * privacy.factor * radius / expected number of sampled units.
+
+        If `charge` names a single worker, all others get the deviation 0.
         """
         assert self.privacy is not None
         nodes = self._network.nodes
@@ -388,11 +399,10 @@ class Guard(Feature):
             adds_noise = nodes == charge.worker
         n_units = 1 if self.privacy.unit == "user" else self._n_records_by_worker[nodes]
         expected_sampled_units = charge.rate * n_units
-        # This is the weight of one unit in the row's mean. It is 0 for workers that add no noise.
-        weight_or_zero = np.where(adds_noise, 1.0, 0.0) / expected_sampled_units
-        max_change_in_radii = self.privacy.factor  # Changing one unit moves its term by at most 1 or 2 radii.
+        unit_weight_in_row = np.where(adds_noise, 1.0, 0.0) / expected_sampled_units
+        factor = self.privacy.factor  # Changing one unit moves its term by at most 1 or 2 radii.
         with np.errstate(invalid="ignore"):  # The radius of a run that diverges may be infinite.
-            return self.multipliers[charge.name] * max_change_in_radii * weight_or_zero * radius[:, 0].double().numpy()
+            return self.multipliers[charge.name] * factor * unit_weight_in_row * radius[:, 0].double().numpy()
 
     def _subsample(self, request: Subsample) -> list[Any]:
         """Draw a secret random sample of workers or of records, and return it for each block of rows."""
@@ -429,11 +439,10 @@ class Guard(Feature):
         return is_sampled / (probability * n_records)
 
     def _draws_of_workers(self, request: Subsample) -> NDArray[np.float64]:
-        """Return a uniform random number for each worker, which decides whether the worker is sampled.
+        """Return a uniform random number for each worker, `[n]`, which decides whether the worker is sampled.
 
-        A round may publish several noisy results, told apart by `request.charge`, and each needs an independent sample.
-        The round alone identifies the first sample, which uses the stream "workers". Each further one needs a stream
-        with its own name, and a counter that encodes both its round and its step.
+        Each charge of a round gets independent numbers: the first one from the stream "workers", and the others from
+        streams that are named after them.
         """
         first_of_round = next(sample for sample in self._sample_requests_of_round if sample.of == "workers")
         if request.charge == first_of_round.charge:
@@ -442,32 +451,34 @@ class Guard(Feature):
         return self.noise.common_uniform(f"workers {name}", self._noise_counter(request), self._layout.n)
 
     def _stream_name(self, request: Release | Perturb | Subsample, kind: str) -> str:
-        """Return the name of a request's stream, among the random streams of one `kind`.
+        """Return the name of the random stream for a request. `kind` says what it samples, as "noise of workers".
 
-        Charges that differ only in their worker have the same name and counter, but need independent random numbers.
-        The first of them uses the charge's name, and the others get longer names.
+        This is usually the charge's name, such as "gradient". Charges that differ only in their worker need independent
+        random numbers, so the later ones get names such as "gradient for worker 3".
         """
         charge = request.charge
         # A stream has separate numbers for each worker. Requests that only use those of their own worker can share it.
         uses_only_own_numbers = charge.worker is not None and not isinstance(request, Release)
-        user = "single workers" if uses_only_own_numbers else f"worker {charge.worker}"
+        owner = "single workers" if uses_only_own_numbers else f"worker {charge.worker}"
         stream = kind, charge.name, self._noise_counter(request)
-        first_user = self._first_user_of_stream.setdefault(stream, user)
-        return charge.name if user == first_user else f"{charge.name} for {user}"
+        first_owner = self._first_owner_of_stream.setdefault(stream, owner)
+        if owner == first_owner:
+            return charge.name
+        return f"{charge.name} for {owner}"
 
     @staticmethod
     def _noise_counter(request: Release | Perturb | Subsample) -> int:
-        """Return a unique number for the round and the step of a release.
+        """Return the counter of a request's random stream: a different number for each pair of round and step.
 
         Raises:
-            RunError: all numbers are used.
+            RunError: the round or the step is too large for its bits.
         """
-        if request.round >= 1 << 24 or request.charge.step >= 1 << 8:
+        if request.round >= 1 << _ROUND_BITS or request.charge.step >= 1 << _STEP_BITS:
             raise RunError(
                 f"round {request.round}, step {request.charge.step}: at most 2^24 rounds of 2^8 steps have"
                 " independent noise"
             )
-        return request.round + (request.charge.step << 24)
+        return request.round + (request.charge.step << _ROUND_BITS)
 
     @property
     def _n_rounds_reached(self) -> int:
@@ -481,8 +492,7 @@ class Guard(Feature):
         if self.ledger is None or self.privacy is None:
             return {}
         started = time.perf_counter()
-        # A run that accepts a fast upper bound of epsilon states its last round, up to which the bound may look ahead.
-        last_round = self.upper_bound_until
+        last_round = self.upper_bound_until  # It is only set if a fast upper bound of epsilon is good enough.
         if last_round is None:
             epsilon = self.ledger.epsilon_so_far()
         else:
@@ -492,9 +502,9 @@ class Guard(Feature):
         return {"epsilon": epsilon, "epsilon_server": math.inf if server_sees_raw_messages else epsilon}
 
     def _fast_bound_of_epsilon(self, ledger: Ledger, last_round: float) -> float:
-        """Return an upper bound of epsilon, for which the numbers of noisy releases so far are rounded up.
+        """Return an upper bound of epsilon that is fast, because it rounds the numbers of releases up.
 
-        They are not rounded beyond the numbers that the run will have in its `last_round`, if they grow evenly.
+        The rounding stays within the numbers expected at the end. In round 95 of 100, its factor is at most 100 / 95.
         """
         largest_rounding_factor = max(1.0, last_round / self._n_rounds_reached)
         return ledger.rough_epsilon(largest_rounding_factor)
@@ -536,24 +546,28 @@ class Guard(Feature):
         self._refuse_missing_releases(recorded_epsilon, folder / FILE)
 
     def _continue_ledger(self, text: str, header: dict[str, Any], saved: Mapping[str, NDArray], file: Path) -> None:
-        """Take over the releases in the `text` of a ledger's file, if it fits `header` and the checkpoint `saved`."""
+        """Load the releases from the `text` of the ledger's file, which is empty for a new run.
+
+        Raises:
+            RunError: the file's header differs from `header`, or the file does not start with the releases that it had
+                when the checkpoint `saved` was made.
+        """
         assert self.ledger is not None
         if text:
             stored_header, _ = read(text)
             self._refuse_other_ledger(stored_header, header, file)
         checkpoint = _ledger_at_checkpoint(saved)
-        # The text must have at `least` the releases that the checkpoint had recorded, with the same hash (`seal`).
-        # The run may have `reached` fewer of them, if it was resumed before and was still repeating rounds.
         self.ledger.merge(text, least=checkpoint.n_recorded, seal=checkpoint.digest, reached=checkpoint.n_executed)
 
     def _refuse_missing_releases(self, recorded_epsilon: float, file: Path) -> None:
         """Raise RunError unless the ledger explains at least the epsilon that the metrics already show."""
         assert self.ledger is not None
-        # If the metrics show a rough upper bound of epsilon, compare them with the same bound for the whole ledger.
-        # The message names the ledger's exact epsilon in both cases.
-        metrics_are_exact = self.upper_bound_until is None
-        comparable_epsilon = self.ledger.epsilon() if metrics_are_exact else self.ledger.rough_epsilon(so_far=False)
-        if comparable_epsilon < recorded_epsilon * (1 - 1e-9):
+        if self.upper_bound_until is None:
+            comparable_epsilon = self.ledger.epsilon()
+        else:
+            # The metrics only show an upper bound of epsilon, so compare them with that bound for the whole ledger.
+            comparable_epsilon = self.ledger.rough_epsilon(so_far=False)
+        if comparable_epsilon < recorded_epsilon * (1 - _EPSILON_TOLERANCE):
             raise RunError(
                 f"{file}: the ledger contains epsilon = {self.ledger.epsilon():.6g}, but the run had used"
                 f" {recorded_epsilon:.6g}, so some releases are missing. Restore the ledger, or start a new run and"
@@ -647,21 +661,17 @@ def _ledger_header(privacy: Privacy, ledger: Ledger) -> dict[str, Any]:
 
 
 class _LedgerSummary(NamedTuple):
-    """The numbers of releases that a ledger had recorded and that its run had executed, and a hash of the former."""
+    """The state of the ledger when a checkpoint was saved."""
 
-    n_recorded: int
-    n_executed: int
-    digest: bytes
+    n_recorded: int  # releases in the ledger
+    n_executed: int  # releases that the run had made; fewer while a resumed run repeats rounds
+    digest: bytes  # hash of the entries
 
 
 def _ledger_at_checkpoint(saved: Mapping[str, NDArray]) -> _LedgerSummary:
-    """Read from a checkpoint the privacy ledger's numbers of recorded and of executed releases, and its hash.
-
-    Missing keys stand for an empty ledger. Without a separate number, all recorded releases count as executed.
-    """
+    """Read the ledger's state from a checkpoint. Missing keys stand for an empty ledger."""
     digest = saved["ledger.seal"].tobytes() if "ledger.seal" in saved else b""
     n_recorded = int(saved.get("ledger.entries", 0))
-    # A resumed run repeats rounds that are already in the ledger. Until it catches up, it has executed fewer releases.
     n_executed = int(saved.get("ledger.reached", n_recorded))
     return _LedgerSummary(n_recorded, n_executed, digest)
 

@@ -37,7 +37,10 @@ class Leaks:
         self._has_noise |= self._workers_of(charge)
 
     def see_plain_request(self, requests: Sequence[Any]) -> None:
-        """Note a request such as `Mean`, one for each block, in which a worker without noise sends."""
+        """Add a note if a request that adds no noise, such as `Mean`, may reveal a worker's records.
+
+        The request is only safe if all its senders have added noise (`Perturb`) earlier in this round.
+        """
         if isinstance(requests[0], Attacked | MeanOfStarts):  # Neither sends anything that depends on records.
             return
         has_noise_in_this_round = self._round_of_noise == self._run.round
@@ -92,12 +95,18 @@ class Leaks:
 
 
 def _senders(request: Any, nodes: NDArray[np.int64]) -> NDArray[np.bool_]:
-    """Return which nodes of a block send values: all that no mask, no weight of 0 and no row of zeros leaves out."""
+    """Return a mask of those `nodes` of a block that send values in its request.
+
+    A node sends nothing if it is outside the request's mask `rows`, has the weight 0, or has a message of zeros. Not
+    every kind of request has these fields.
+    """
     sends = np.ones(len(nodes), bool)
     mask_of_all_nodes = getattr(request, "rows", None)
     if mask_of_all_nodes is not None:
         sends &= mask_of_all_nodes[nodes]
-    for factor in (getattr(request, "weight", None), getattr(request, "v", None)):
-        if isinstance(factor, torch.Tensor) and factor.shape[:1] == nodes.shape and factor.numel():
-            sends &= factor.reshape(len(nodes), -1).ne(0).any(dim=1).numpy(force=True)
+    for values in (getattr(request, "weight", None), getattr(request, "v", None)):
+        # Only a non-empty tensor with a row for each node can show that a node sends zeros.
+        if isinstance(values, torch.Tensor) and values.shape[:1] == nodes.shape and values.numel():
+            has_nonzero_entry = values.reshape(len(nodes), -1).ne(0).any(dim=1)
+            sends &= has_nonzero_entry.numpy(force=True)
     return sends

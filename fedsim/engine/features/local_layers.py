@@ -83,8 +83,9 @@ class _ServerWithoutLayers:
     def compute(self, uploads: Any, *client_ids: Any) -> Any:
         """Call the algorithm's server function on whole models, and cut the local layers from its result.
 
-        The uploads, a tensor or a tuple of them, lack the columns of the local layers. Zeros fill these. Only the
-        function of a `Serve` has a second argument, the ids of the clients.
+        Args:
+            uploads: a tensor or a tuple of tensors, without the local layers. The function gets zeros in their place.
+            client_ids: for a `Serve`, one array with the ids of the clients. A `Collect` passes nothing.
         """
         server_function = self._request.of
         padded = [
@@ -99,13 +100,16 @@ class _ServerWithoutLayers:
         return (None if replies is None else self._shortened_rows(replies)), server_memory
 
     def _shortened_vectors(self, result: Any) -> Any:
-        """Return a result without local numbers. Each part is a vector, and is treated as a single row."""
-        return _packed_like(
-            result, [self._shortened_part(part[None], place)[0] for place, part in enumerate(_parts(result))]
-        )
+        """Cut the local layers from the result of a `Collect`: a vector, or a tuple of vectors."""
+        shortened = []
+        for index, vector in enumerate(_parts(result)):
+            single_row = vector[None]  # `_shortened_part` works on rows.
+            shortened.append(self._shortened_part(single_row, index)[0])
+        return _packed_like(result, shortened)
 
     def _shortened_rows(self, result: Any) -> Any:
-        return _packed_like(result, [self._shortened_part(part, place) for place, part in enumerate(_parts(result))])
+        """Cut the local layers from the replies of a `Serve`: rows, or a tuple of such parts."""
+        return _packed_like(result, [self._shortened_part(part, index) for index, part in enumerate(_parts(result))])
 
     def _shortened_part(self, tensor: Any, index: int) -> Any:
         """Cut the local layers from the tensor at `index` in the server's result, and record where they were.
@@ -145,6 +149,7 @@ class LocalLayers(Feature):
         run.network.joins_parts = False
 
     def playing(self, step: int) -> AbstractContextManager[Any]:
+        """Return a context that records a custom algorithm's calls of `torch.cat`, to find the models in messages."""
         return nullcontext() if comes_with_fedsim(self._run.algorithm) else self._concatenations
 
     def notes(self) -> Sequence[str]:
@@ -178,19 +183,18 @@ class LocalLayers(Feature):
         if isinstance(first, Serve | Collect):  # A function at the server needs whole models.
             return self._through_server(requests, shortened, column_ranges, pass_on)
         pairs = zip(_pass_on_joined(shortened, pass_on), requests, strict=True)
-        return [self._with_local_layers(answer, request, column_ranges) for answer, request in pairs]
+        return [self._completed_answer(answer, request, column_ranges) for answer, request in pairs]
 
-    def _with_local_layers(self, answer: Any, request: Any, column_ranges: Sequence[ColumnRanges]) -> Any:
+    def _completed_answer(self, answer: Any, request: Any, column_ranges: Sequence[ColumnRanges]) -> Any:
         """Put the local layers, which were cut from a block's request before sending, back into its answer."""
         if isinstance(request, Gather | Route):
             # A node receives several models, and adds its own local layers to each of them.
             return self._with_layers_of_receivers(answer, request, column_ranges)
-        own_rows = _rows_with_local_layers(request)
+        own_rows = _uncut_rows(request)
         if isinstance(request, Attacked):
             # `Attacked` returns the nodes' own messages, perhaps forged, and these always keep their local layers.
             return _with_layers_from(own_rows, answer, column_ranges)
-        # The answer is a sum or an average. The subclass for a server's clients overrides this call to insert zeros.
-        return self._with_own_layers(answer, column_ranges, own_rows)
+        return self._completed_aggregate(answer, column_ranges, own_rows)
 
     def _refuse_unsupported(self, request: Any) -> None:
         if isinstance(request, Sum):
@@ -226,6 +230,7 @@ class LocalLayers(Feature):
         return self._model_range_where(has_model_shape)
 
     def _model_range_where(self, are_models: Sequence[bool]) -> list[ColumnRanges]:
+        """Return the column ranges of a message whose tensors are each either one whole model or no model."""
         return [[self._model_range] if is_model else [] for is_model in are_models]
 
     def _ranges_of_long_tensor(self, request: Any) -> ColumnRanges:
@@ -250,17 +255,23 @@ class LocalLayers(Feature):
         return [self._model_range] * n_models
 
     def _shortened(self, request: Any, column_ranges: Sequence[ColumnRanges]) -> Any:
-        """Return the request without the local numbers."""
-        copies = {} if request.copies is None else {"copies": _without_local_layers(request.copies, column_ranges[0])}
+        """Return the request with the local layers cut from its message, and from its `copies` if it has any."""
+        other_changes = {}
+        if request.copies is not None:
+            other_changes["copies"] = _without_local_layers(request.copies, column_ranges[0])
         parts = [
             _without_local_layers(part, ranges) for part, ranges in zip(_parts(request.v), column_ranges, strict=True)
         ]
-        return replace(request, v=_packed_like(request.v, parts), **copies)
+        return replace(request, v=_packed_like(request.v, parts), **other_changes)
 
-    def _with_own_layers(
+    def _completed_aggregate(
         self, answer: Any, column_ranges: Sequence[ColumnRanges], own: Sequence[torch.Tensor | None]
     ) -> Any:
-        """Return the answer with the local numbers of the parts `own` in their places."""
+        """Add local layers to an answer that combines several nodes' messages, such as a mean or a server's reply.
+
+        Each tensor of the answer copies them from its entry of `own`, or gets zeros if that is None. `ServerLayers`
+        overrides this method to insert zeros in all cases.
+        """
         return _with_layers_from(own, answer, column_ranges)
 
     def _with_layers_of_receivers(self, answer: Any, request: Any, column_ranges: Sequence[ColumnRanges]) -> Any:
@@ -313,8 +324,8 @@ class LocalLayers(Feature):
                 own_rows.append(None)
             else:
                 column_ranges.append(server.column_ranges[upload_index])
-                own_rows.append(_rows_with_local_layers(request)[upload_index])
-        return self._with_own_layers(reply, column_ranges, own_rows)
+                own_rows.append(_uncut_rows(request)[upload_index])
+        return self._completed_aggregate(reply, column_ranges, own_rows)
 
 
 class ServerLayers(LocalLayers):
@@ -325,10 +336,11 @@ class ServerLayers(LocalLayers):
     def _refuse_unsupported(self, request: Any) -> None:
         """Accept every request that clients can make."""
 
-    def _with_own_layers(
+    def _completed_aggregate(
         self, answer: Any, column_ranges: Sequence[ColumnRanges], own: Sequence[torch.Tensor | None]
     ) -> Any:
-        return super()._with_own_layers(answer, column_ranges, [None] * len(own))
+        """Insert zeros in place of the local layers, because the answer comes from the server, which has none."""
+        return super()._completed_aggregate(answer, column_ranges, [None] * len(own))
 
 
 def _with_layers_from(
@@ -340,7 +352,10 @@ def _with_layers_from(
 
 
 def _pass_on_joined(requests: list[Any], pass_on: PassOn) -> list[Any]:
-    """Pass the requests on, with their parts joined."""
+    """Pass the requests on with any tuple of tensors joined into one, and split the answers again.
+
+    A single tensor needs no joining, except that the server's function in `Serve` or `Collect` may return a tuple.
+    """
     if isinstance(requests[0].v, tuple) or isinstance(requests[0], Serve | Collect):
         return answered_together(requests, pass_on)
     return pass_on(requests)
@@ -355,24 +370,28 @@ def _packed_like(v: Any, parts: Sequence[Any]) -> Any:
     return tuple(parts) if isinstance(v, tuple) else parts[0]
 
 
-def _rows_with_local_layers(request: Any) -> list[torch.Tensor]:
-    """Return the rows from which each part of the answer gets its local numbers."""
-    return [dense(part) for part in _parts(request.v)] if request.copies is None else [request.copies]
+def _uncut_rows(request: Any) -> list[torch.Tensor]:
+    """Return the whole rows, with their local layers, of each tensor that a request sends.
+
+    If a compressed message only updates the receivers' copies of the models, these copies are the whole rows.
+    """
+    if request.copies is not None:
+        return [request.copies]
+    return [dense(part) for part in _parts(request.v)]
 
 
 def _rows_of_receivers(request: Any, receivers: np.ndarray) -> list[torch.Tensor]:
-    """Return the own model of each message's receiver, whose local layers will complete that message.
+    """Return the own model of each message's receiver, as `[messages, width]` for each tensor of the request.
 
-    For example, if node 3 receives two models, both lack local layers, and the result has the model of node 3 twice.
-    `receivers` has the receiving row of each message. There is a result `[messages, width]` for each sent tensor.
+    `receivers` has the receiving row of each message. If row 3 receives two messages, its model occurs twice.
     """
     if isinstance(request, Gather):  # Each node sends its own model.
-        return [models[receivers] for models in _rows_with_local_layers(request)]
+        return [models[receivers] for models in _uncut_rows(request)]
     if request.own is not None:  # A `Route` may name the nodes' own models.
         return [models[receivers] for models in _parts(request.own)]
     # Otherwise every receiver must also be a sender. Its first outgoing message is taken to be its own model.
     message_indices = _first_message_sent_by(receivers, request.source)
-    return [models[message_indices] for models in _rows_with_local_layers(request)]
+    return [models[message_indices] for models in _uncut_rows(request)]
 
 
 def _first_message_sent_by(rows: np.ndarray, sender_of_message: np.ndarray) -> np.ndarray:
@@ -419,14 +438,21 @@ def _packet_without_local_layers(wrapped: Any, column_ranges: ColumnRanges) -> A
 
 
 def _with_gaps_filled(answer: torch.Tensor, column_ranges: ColumnRanges, own: torch.Tensor | None) -> torch.Tensor:
-    """Widen an answer by the columns that were not sent. These are copied from `own`, or are zeros if it is None."""
+    """Widen an answer by the local layers, which were not sent. They are copied from `own`, or are zeros if it is None.
+
+    For one range with `width=3` and `n_sent=2`, the answer `[a, b]` and the own row `[x, y, z]` give `[a, b, z]`. An
+    answer with a single row is repeated for all rows of `own`.
+    """
     if not column_ranges:
         return answer
     widths = [column_range.width for column_range in column_ranges]
     if own is None:
         own = answer.new_zeros(len(answer), sum(widths))
-    received = answer.expand(len(own), -1).split([column_range.n_sent for column_range in column_ranges], dim=1)
-    columns = []
-    for received_columns, own_columns in zip(received, own.split(widths, dim=1), strict=True):
-        columns += [received_columns, own_columns[:, received_columns.shape[1] :]]
-    return torch.cat(columns, dim=1)
+    sent_widths = [column_range.n_sent for column_range in column_ranges]
+    received_by_range = answer.expand(len(own), -1).split(sent_widths, dim=1)
+    own_by_range = own.split(widths, dim=1)
+    segments = []
+    for received, own_segment, n_sent in zip(received_by_range, own_by_range, sent_widths, strict=True):
+        local_layers = own_segment[:, n_sent:]
+        segments += [received, local_layers]
+    return torch.cat(segments, dim=1)

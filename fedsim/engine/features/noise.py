@@ -54,6 +54,7 @@ class Noise:
         return self._from_rank_0(1, count, normal=False)[0]
 
     def _from_rank_0(self, rows: int, count: int, normal: bool) -> NDArray[np.float64]:
+        """Return `[rows, count]` normals or uniforms that rank 0 takes from the system's entropy and sends to all."""
         draw = system_normal if normal else system_uniform
         drawn = draw(rows * count) if self._layout.rank == 0 else None
         return self._layout.transport.broadcast_object(drawn).reshape(rows, count)
@@ -62,14 +63,15 @@ class Noise:
 def system_uniform(count: int) -> NDArray[np.float64]:
     """Return uniforms in [0, 1) with 53 bits each from the operating system."""
     words = np.frombuffer(os.urandom(8 * count), np.uint64)
+    # A float64 has 53 significant bits, so drop 11 of each word's 64 bits.
     return (words >> np.uint64(11)).astype(np.float64) * 2.0**-53
 
 
 def system_normal(count: int) -> NDArray[np.float64]:
     """Return standard normals from the operating system's entropy (Box and Muller)."""
-    half = (count + 1) // 2
-    first = system_uniform(half)
-    second = system_uniform(half)
-    radius = np.sqrt(-2 * np.log1p(-first))
+    n_pairs = (count + 1) // 2  # Each pair of uniforms gives two normals.
+    first = system_uniform(n_pairs)
+    second = system_uniform(n_pairs)
+    radius = np.sqrt(-2 * np.log1p(-first))  # This is log(1 - u), which is finite even for u = 0.
     angle = 2 * np.pi * second
     return np.concatenate([radius * np.cos(angle), radius * np.sin(angle)])[:count]

@@ -176,13 +176,9 @@ class Features:
         return self._active.keys()
 
     def _rebuild_hooks(self) -> None:
-        """Sort the active features into the order of `FEATURES`, and fill `hooks` with their methods.
-
-        A feature that is only created on its first use gets a hook that creates it. The features' `answer` methods are
-        chained, so that each passes requests on to the next.
-        """
+        """Sort the active features into the order of `FEATURES`, and fill `hooks` with their methods."""
         self._active = {entry.name: self._active[entry.name] for entry in FEATURES if entry.name in self._active}
-        if self._active:
+        if self._active:  # Without features, every hook keeps its default, an empty tuple.
             for hook in HOOKS:
                 setattr(self.hooks, hook, self._implementations(hook))
         self._set_triggers_of_waiting_features()
@@ -214,7 +210,8 @@ class Features:
     def _join_late(self, entry: Entry, *arguments: Any) -> Any:
         """Add a feature at the first call of the hook that it waits for, and answer this call."""
         feature = self._create_and_join(entry)
-        return getattr(feature, str(entry.waits_for))(*arguments)
+        awaited_hook = getattr(feature, str(entry.waits_for))
+        return awaited_hook(*arguments)
 
     def _create_and_join(self, entry: Entry) -> Feature:
         """Create a feature that has been waiting for its first call, and let it join the run."""
@@ -228,12 +225,14 @@ class Features:
     @property
     def row_names(self) -> frozenset[str]:
         """Names of saved arrays that have one row for each node, also of features that may still join."""
-        classes = [*map(type, self._active.values()), *map(import_feature_class, self._waiting_for_first_call.values())]
-        return frozenset().union(*(cls.row_names for cls in classes))
+        active_classes = [type(feature) for feature in self._active.values()]
+        waiting_classes = [import_feature_class(entry) for entry in self._waiting_for_first_call.values()]
+        return frozenset(name for cls in [*active_classes, *waiting_classes] for name in cls.row_names)
 
     def save(self) -> dict[str, Any]:
-        """Return the arrays of all features for a checkpoint."""
-        return {**{name: np.array(0) for name in ALWAYS_SAVED}, **self.merged("save")}
+        """Return the arrays of all features for a checkpoint. Names in `ALWAYS_SAVED` that no feature saves get 0."""
+        defaults = {name: np.array(0) for name in ALWAYS_SAVED}
+        return {**defaults, **self.merged("save")}
 
     def load(self, saved: Mapping[str, NDArray]) -> None:
         """Restore all features from a checkpoint.
@@ -278,7 +277,7 @@ class Features:
         return contexts
 
     def present(self) -> NDArray[np.bool_] | None:
-        """Return the nodes that participate in the next round, `[n]`: those that no feature leaves out."""
+        """Return a mask `[n]` of the nodes that no feature leaves out of the next round. None stands for all nodes."""
         masks = [mask for present_nodes in self.hooks.present if (mask := present_nodes()) is not None]
         return np.logical_and.reduce(masks) if masks else None
 
@@ -305,7 +304,7 @@ class Features:
 
 
 def _standalone_values(*arguments: Any) -> torch.Tensor:
-    """Return function values outside of a run."""
+    """Answer the hook `query` for an oracle outside a run, with a new `FunctionValues` feature that has no limit."""
     entry = next(entry for entry in FEATURES if entry.waits_for == "query")
     function_values = import_feature_class(entry)()
     return function_values.query(*arguments)

@@ -61,9 +61,9 @@ class PacketStatistics(Feature):
         self.stats = self._stats_before_round
 
     def columns(self) -> Mapping[str, float]:
-        """Store the bytes of all ranks, and warn once if compression has made messages longer. Add no column.
+        """Add up the statistics of all ranks for `facts`, and warn once if compression has made messages longer.
 
-        All ranks call this hook together whenever metrics are recorded, so they can add up their bytes here.
+        The metrics get no column. This hook is used because all ranks call it together, so they can communicate.
         """
         total = self._stats_of_all_ranks()
         self._recorded_stats = total
@@ -75,7 +75,7 @@ class PacketStatistics(Feature):
                 f" {ratio:.3g} times the uncompressed length). Keep fewer values, or send them in a shorter type",
                 stacklevel=2,
             )
-        # `excess` only grows, so the flag stays set.
+        # `excess` never decreases between records, so once this flag is set, it stays set.
         self._has_warned_of_long_packets = has_long_packets
         return {}
 

@@ -62,7 +62,10 @@ class Queries:
         return twin
 
     def allowed(self, mask: NDArray[np.bool_] | None, count: int) -> Ints:
-        """Return the number of points, at most `count`, that each node of the mask may still query, `[n]`."""
+        """Return how many of `count` points each node may still query, `[n]`. Nodes outside the mask get 0.
+
+        A mask of None has all nodes. If the remaining budget is too small for all points, the nodes share it evenly.
+        """
         takes_part = np.ones(len(self.asked), dtype=bool) if mask is None else mask
         wanted = np.where(takes_part, count, 0)
         if self._limit is None:
@@ -71,25 +74,30 @@ class Queries:
         return wanted if wanted.sum() <= remaining else _dealt_out(remaining, takes_part)
 
     def forget(self, counts: Ints, nodes: Ints) -> None:
-        """Take back the last `counts[node]` queries of every node.
+        """Take back the last `counts[node]` queries of every node, for `counts [n]`.
 
-        `asked` counts the queries of all n nodes. The log only has the values of this rank's nodes, so `nodes` says
-        whose logs to shorten.
+        The totals `asked` shrink for all n nodes. Logs are only shortened for `nodes`, which must be on this rank.
         """
         if counts.any():
             self.asked -= counts
-        for node in nodes[counts[nodes] > 0].tolist():
+        nodes_with_queries = nodes[counts[nodes] > 0]
+        for node in nodes_with_queries.tolist():
             _drop_last_values(self.log[node], int(counts[node]))
 
     def columns(self, nodes: Ints, dim: int) -> dict[str, NDArray]:
-        """Return the log of some nodes: node, number (from 0, per node), round, value, and x `[queries, dim]`."""
+        """Return the log of these nodes as a table with a row for each function value.
+
+        Its columns are `node`, `number` (the value's index at its node), `round` and `value`. Up to `MAX_LOGGED_DIM`
+        dimensions, it also has the points `x [queries, dim]`.
+        """
         return _stacked_tables([self._columns_of(node, dim) for node in nodes.tolist()])
 
     def _columns_of(self, node: int, dim: int) -> dict[str, NDArray]:
         """Return the log of one node as a table with a row for each value. `number` is the value's index."""
         calls = self.log.get(node, [])
         values = np.concatenate([call.values for call in calls]) if calls else np.empty(0)
-        rounds = np.repeat([call.round for call in calls], [len(call.values) for call in calls]).astype(np.int64)
+        n_values_by_call = [len(call.values) for call in calls]
+        rounds = np.repeat([call.round for call in calls], n_values_by_call).astype(np.int64)
         table = {"node": np.full(len(values), node), "number": np.arange(len(values)), "round": rounds, "value": values}
         if dim <= MAX_LOGGED_DIM:
             points_by_call = [call.points for call in calls if call.points is not None]
@@ -137,9 +145,11 @@ class FunctionValues(Feature):
     def query(
         self, oracle: BlockOracle, points: torch.Tensor, rows: NDArray[np.bool_] | None, batch: Minibatch | None
     ) -> torch.Tensor:
-        """Evaluate `points [block rows, count, dim]` as far as the budget allows. Return `[block rows, count]` values.
+        """Return the function values `[block rows, count]` at `points [block rows, count, dim]`.
 
-        `rows` is a mask `[n]` of the nodes that ask, among all nodes of the run (None: all). Other nodes get zeros.
+        Args:
+            rows: a mask `[n]` of the nodes that query, among all nodes of the run (None: all). The others get zeros.
+            batch: the records on which the function is evaluated, or None for the whole function.
 
         Raises:
             Spent: the budget ended within this call. The values that it allowed are counted and logged.
@@ -154,7 +164,8 @@ class FunctionValues(Feature):
 
         queries.asked += allowed_by_node
         n_asking = oracle.n if is_asking is None else int(np.count_nonzero(is_asking))
-        if int(allowed_by_node.sum()) < count * n_asking:
+        n_requested_values = count * n_asking
+        if int(allowed_by_node.sum()) < n_requested_values:
             raise Spent("queries", str(self._limit))
         return values.to(device)
 
@@ -285,7 +296,10 @@ def _participating(mask: NDArray[np.bool_] | None, oracle: BlockOracle) -> NDArr
 
 
 def _dealt_out(n_points: int, takes_part: NDArray[np.bool_]) -> Ints:
-    """Return how many points each node gets if those that take part get one in turn, in the order of their numbers."""
+    """Share `n_points` evenly among the nodes in a mask, and return each node's share. The first ones get the rest.
+
+    For example, 5 points and the mask `[True, False, True]` give `[3, 0, 2]`.
+    """
     points_per_node, n_extra = divmod(int(n_points), int(takes_part.sum()))
     shares = np.where(takes_part, points_per_node, 0)
     shares[np.flatnonzero(takes_part)[:n_extra]] += 1
@@ -303,17 +317,23 @@ def _drop_last_values(log: list[LoggedCall], count: int) -> None:
 
 
 def _seed_user_functions(oracle: BlockOracle, nodes: Ints, asked_before: Ints, count: int) -> None:
-    """Give the problem a seed for each of the next `count` values of these nodes, for the global generators."""
-    value_numbers = asked_before[:, None] + np.arange(count)
+    """Pass the problem a seed for each of the next `count` function values of these nodes.
+
+    They seed the global generators while a user's function runs. Each depends on the node and on the value's index,
+    which starts at the node's entry of `asked_before`.
+    """
+    value_numbers = asked_before[:, None] + np.arange(count)  # [nodes, count]
     seeds = oracle.streams.seeds("user function", np.repeat(nodes, count), value_numbers.reshape(-1))
     oracle.problem.follow(seeds.reshape(value_numbers.shape))
 
 
 def _add_query_noise(values: torch.Tensor, oracle: BlockOracle, nodes: Ints, asked_before: Ints) -> None:
     """Add the problem's noise to `values [nodes, count]`. A node's noise depends on its number of earlier values."""
-    for place, n_earlier in enumerate(asked_before.tolist()):
-        noise = oracle.streams.normal("query noise", nodes[place : place + 1], n_earlier, values.shape[1])[0]
-        values[place] += oracle.problem.noise * torch.from_numpy(noise)
+    count = values.shape[1]
+    for row, n_earlier in enumerate(asked_before.tolist()):
+        single_node = nodes[row : row + 1]
+        noise = oracle.streams.normal("query noise", single_node, n_earlier, count)[0]
+        values[row] += oracle.problem.noise * torch.from_numpy(noise)
 
 
 def _stacked_tables(tables: list[dict[str, NDArray]]) -> dict[str, NDArray]:
@@ -323,12 +343,13 @@ def _stacked_tables(tables: list[dict[str, NDArray]]) -> dict[str, NDArray]:
 def _padded_by_node(column: NDArray, node_of_entry: Ints, nodes: Ints, length: int) -> NDArray:
     """Return a column of the log as `[nodes, length, ...]`: the entries of each node, followed by zeros."""
     padded = np.zeros((len(nodes), length, *column.shape[1:]), column.dtype)
-    by_node = np.argsort(node_of_entry, kind="stable")
-    sorted_nodes = node_of_entry[by_node]
+    # After sorting, the entries of each node form one range, from its start to its stop.
+    order = np.argsort(node_of_entry, kind="stable")
+    sorted_nodes = node_of_entry[order]
     starts = sorted_nodes.searchsorted(nodes)
     stops = sorted_nodes.searchsorted(nodes, side="right")
     for row, (start, stop) in enumerate(zip(starts, stops, strict=True)):
-        padded[row, : stop - start] = column[by_node[start:stop]]
+        padded[row, : stop - start] = column[order[start:stop]]
     return padded
 
 

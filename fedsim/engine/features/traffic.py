@@ -52,8 +52,7 @@ class Traffic(Feature):
         self._sorted_keys = keys[self._edge_of_sorted_key]
         # An exchange is `(ends, sizes)`: the senders and receivers of its messages, and their bytes.
         self._exchanges_of_round: list[tuple[Ends, Ints]] = []
-        # Most rounds repeat the very same arrays, so `id` recognises an exchange that has occurred before.
-        # The exchanges that are not yet in `_bytes_by_edge`, by the ids of their `ends` and `sizes`.
+        # Exchanges of finished rounds wait here, by `(id(ends), id(sizes))`, until they are added to `_bytes_by_edge`.
         self._pending: dict[tuple[int, int], _Repeated] = {}
         self._edge_cache: dict[int, _KnownEdges] = {}  # the edge of each message, by `id(ends)`
 
@@ -71,8 +70,9 @@ class Traffic(Feature):
         """
         for ends, sizes in self._exchanges_of_round:
             key = (id(ends), id(sizes))
-            _, _, repetitions = self._pending.get(key, (ends, sizes, 0))
-            self._pending[key] = _Repeated(ends, sizes, repetitions + 1)
+            earlier = self._pending.get(key)
+            repetitions = 1 if earlier is None else earlier.repetitions + 1
+            self._pending[key] = _Repeated(ends, sizes, repetitions)
         self._exchanges_of_round.clear()
         has_too_many_distinct_exchanges = len(self._pending) > MAX_CACHED_PATTERNS
         if has_too_many_distinct_exchanges:
@@ -85,12 +85,13 @@ class Traffic(Feature):
 
     def _add_pending_bytes(self) -> None:
         """Add the bytes of the pending exchanges to their edges, and clear these exchanges."""
+        n_edges = len(self._bytes_by_edge)
         for ends, sizes, repetitions in self._pending.values():
             edges = self._cached_edges_of(ends)
             # `sizes` has the bytes of each message, or a single number for all of them.
             sent_bytes = np.full(len(edges), repetitions * sizes, float)
-            # The last bin collects the messages between nodes without an edge.
-            self._bytes_by_edge += np.bincount(edges, sent_bytes, len(self._bytes_by_edge) + 1)[:-1]
+            # Messages between nodes without an edge have the index `n_edges`. Their extra bin is dropped.
+            self._bytes_by_edge += np.bincount(edges, weights=sent_bytes, minlength=n_edges + 1)[:-1]
         # To limit its memory, the cache only keeps what this call has used.
         used_keys = [id(exchange.ends) for exchange in self._pending.values()]
         self._edge_cache = {key: self._edge_cache[key] for key in used_keys}

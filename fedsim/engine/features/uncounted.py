@@ -18,7 +18,11 @@ ADVICE = "Call the oracle `f` instead, or count the work by f.charge(gradients, 
 
 
 def _bypasses_oracle(frame: FrameType) -> bool:
-    """Return whether a frame's nearest caller in the engine is the loop over the coroutines, and not the oracle."""
+    """Return whether the algorithm has called the problem directly. `frame` is the caller of the problem's method.
+
+    The nearest engine module on the call stack decides. For a direct call, it is the one that runs the algorithm's
+    coroutines. For a call through the oracle, it is another one.
+    """
     while frame.f_back is not None and not frame.f_globals.get("__name__", "").startswith("fedsim.engine."):
         frame = frame.f_back
     return frame.f_globals.get("__name__") == "fedsim.engine.rounds.coroutines"
@@ -85,11 +89,15 @@ class UncountedWork(Feature):
         return call
 
     def columns(self) -> Mapping[str, float]:
-        """Record nothing, but combine the observations of all ranks, which `notes` must not do."""
+        """Combine the calls that all ranks have seen, for `notes`. The metrics get no column.
+
+        This hook is used because all ranks call it together, whereas `notes` must not communicate.
+        """
         if self._run.layout.size > 1:
             names = (*COSTLY_METHODS, "charge")
-            n_ranks = self._run.total(np.array([name in self._calls_on_this_rank for name in names], np.int64))
-            self._calls_on_any_rank = {name for name, count in zip(names, n_ranks, strict=True) if count}
+            is_called_here = np.array([name in self._calls_on_this_rank for name in names], np.int64)
+            n_calling_ranks = self._run.total(is_called_here)
+            self._calls_on_any_rank = {name for name, count in zip(names, n_calling_ranks, strict=True) if count}
         return {}
 
     def notes(self) -> Sequence[str]:
