@@ -109,6 +109,7 @@ class DeviceNetwork(LocalNetwork):
         return [out[rows] for rows in self._blocks]
 
     def _gather(self, requests: list[Any], plan: Plan) -> list[Gathered]:
+        """Return the rows of each node's neighbours, by block, and count the messages."""
         rows_and_ghosts, wait = self._rows_and_ghosts(requests, plan)
         wait()
         return self._neighbours(plan, lambda chosen: rows_and_ghosts[torch.from_numpy(chosen).to(self._device)])
@@ -155,7 +156,7 @@ class DeviceNetwork(LocalNetwork):
         return all_rows, self._links.start(sends, receives)
 
     def total(self, terms: torch.Tensor) -> torch.Tensor:
-        """Return the sum of the rows of all ranks. Each rank first adds its own tiles of the tree of sums."""
+        """Return the sum of the rows of all ranks, without counting it. The terms of a cohort are overwritten."""
         if self._cohort is not None:
             return self._total_of_cohort(terms, self._cohort)
         return self._total_of_all_nodes(terms)
@@ -163,26 +164,24 @@ class DeviceNetwork(LocalNetwork):
     def _total_of_cohort(self, terms: torch.Tensor, cohort: Cohort) -> torch.Tensor:
         """Return the sum of the rows of all participating clients. The terms are overwritten.
 
-        Rows are added in pairs, level by level, along a fixed binary tree. Each rank sums the subtrees (tiles) that it
-        holds, and these sums end up in the rows `roots`. An all-reduce then adds the sums of all ranks. If none is
-        available, the ranks gather the sums, and `cohort.whole` adds them.
+        Rows are added in pairs along a fixed binary tree. Each rank first sums the subtrees (tiles) that it holds.
         """
-        levels, roots = cohort.additions
-        for into, other in levels:
-            terms[into] += terms[other]
-        tile_sums = terms[roots]
+        additions_by_level, rows_of_tile_sums = cohort.additions
+        for target_rows, added_rows in additions_by_level:
+            terms[target_rows] += terms[added_rows]
+        tile_sums = terms[rows_of_tile_sums]
         reduced = self._all_reduced(tile_sums)
         if reduced is not None:
             return reduced
+        # Without an all-reduce, every rank gathers all sums of tiles, and adds them along the rest of the tree.
         if self._layout.size > 1:
             tile_sums = torch.cat(self._links.all_gather(tile_sums, cohort.counts()))
         return cohort.whole(tile_sums)
 
     def _total_of_all_nodes(self, terms: torch.Tensor) -> torch.Tensor:
-        """Return the sum of the rows of all nodes, which are added in pairs along a fixed binary tree.
+        """Return the sum of the rows of all nodes.
 
-        Each rank sums the subtrees (tiles) that cover its rows. An all-reduce then adds the sums of all ranks. If none
-        is available, the ranks gather the sums, and `finish` adds them along the rest of the tree.
+        Rows are added in pairs along a fixed binary tree. Each rank first sums the subtrees (tiles) that it holds.
         """
         layout = self._layout
         tiles_by_rank = [intervals(int(lo), int(hi), layout.n) for lo, hi in pairwise(layout.ranges)]
@@ -191,6 +190,7 @@ class DeviceNetwork(LocalNetwork):
         reduced = self._all_reduced(tile_sums)
         if reduced is not None:
             return reduced
+        # Without an all-reduce, every rank gathers all sums of tiles, and adds them along the rest of the tree.
         if layout.size > 1:
             tile_sums = torch.cat(self._links.all_gather(tile_sums, [len(tiles) for tiles in tiles_by_rank]))
         all_tiles = [tile for tiles in tiles_by_rank for tile in tiles]
@@ -205,9 +205,14 @@ class DeviceNetwork(LocalNetwork):
 
 
 def _rows_of_tile(tile: tuple[int, int], layout: Layout) -> slice:
-    """Return this rank's rows that a subtree of the tree of sums covers."""
+    """Return the range of this rank's rows that a tile covers.
+
+    A tile `(height, index)` is a subtree of the tree of sums. It covers `2^height` positions, cut off at n.
+    """
     height, index = tile
-    return slice((index << height) - layout.lo, min((index + 1) << height, layout.n) - layout.lo)
+    first_position = index << height
+    end_position = min((index + 1) << height, layout.n)
+    return slice(first_position - layout.lo, end_position - layout.lo)
 
 
 def _tree_sum(values: torch.Tensor) -> torch.Tensor:
@@ -231,7 +236,11 @@ class DeviceRoutes(Routes):
     def _exchange_across_ranks(
         self, values: torch.Tensor, order: Ints | None, outgoing: Groups
     ) -> tuple[torch.Tensor, Groups]:
-        """Exchange the items as the base class does, but directly between the devices."""
+        """Send this rank's items directly to the devices of their receivers' ranks. Return those that arrive.
+
+        `order` sorts `values` by receiver (None: they are sorted). `outgoing` describes the groups of the sorted items.
+        The result has the received items in their final order, and their groups.
+        """
         bytes_per_item = values.shape[1:].numel() * values.element_size()
         incoming_by_rank = self._exchange_groups(outgoing, bytes_per_item)
         arrival_order, groups = merged(incoming_by_rank)

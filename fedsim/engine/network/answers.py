@@ -47,12 +47,16 @@ from fedsim.system.recycling import empty_array
 if TYPE_CHECKING:
     from fedsim.engine.cohort import Cohort
 
-LONG_PART = 1 << 16  # numbers of a row from which a further message between ranks costs less than a copy
+# If the parts of a tuple have this many columns, a separate message for each costs less than copying them into one.
+LONG_PART = 1 << 16
 
 
 @lru_cache(16)
 def same_size(width: int) -> NDArray[np.int64]:
-    """Return the length of equal messages, `[1]`. Features recognise a repeated exchange by this object."""
+    """Return the array `[width]`, for messages that all have `width` bytes.
+
+    The cache returns the same object for the same width. Features recognise a repeated exchange by its `id`.
+    """
     return np.array([width])
 
 
@@ -183,8 +187,11 @@ class LocalNetwork:
             self._cohort = None
 
     def rows_in_time(self, cohort: Cohort) -> NDArray[np.bool_] | None:
-        """Return which of `cohort.rows` belong to clients that were not late; None: all of them."""
-        return None if self.late is None else ~self.late[self._layout.nodes[cohort.rows]]
+        """Return a mask of the entries of `cohort.rows` whose clients have met the deadline; None: all have."""
+        if self.late is None:
+            return None
+        clients = self._layout.nodes[cohort.rows]
+        return ~self.late[clients]
 
     @property
     def blocks(self) -> Sequence[slice]:
@@ -218,14 +225,17 @@ class LocalNetwork:
         return answer_with_features(requests)
 
     def _sums_parts_separately(self, request: Any) -> bool:
-        """Return whether the tensors of a tuple are summed where they are, because joining would copy large models.
+        """Return whether to sum each tensor of a tuple separately, which avoids copying large models into one tensor.
 
-        Columns are summed independently, so the result is the same. Features expect a joined message, and a custom
-        method may change its block's answer in place.
+        Columns are summed independently, so the result is the same.
         """
         if not isinstance(request, Sum | Mean) or not isinstance(request.v, tuple):
             return False
-        if self.hooks.answer or not self.has_built_in_method or request.length is not None:
+        if self.hooks.answer:  # Features expect a joined message.
+            return False
+        if not self.has_built_in_method:  # A custom method may change its block's answer in place.
+            return False
+        if request.length is not None:  # The bytes of a compressed result are only counted for a single tensor.
             return False
         return all(_has_long_rows(part, self.dtype) for part in request.v)
 
@@ -239,13 +249,10 @@ class LocalNetwork:
                 refuse_disagreement(requests)
 
     def respond(self, requests: list[Any]) -> list[Any]:
-        """Return the network's own answers, after all features have seen the requests.
-
-        `Attacked` sends nothing: it only lets an adversary change the values, so they are returned as they arrive.
-        `self.here` masks the nodes that take part in this round, if some are absent.
-        """
-        if isinstance(requests[0], Attacked):
+        """Return the network's own answers, after all features have seen the requests."""
+        if isinstance(requests[0], Attacked):  # This request sends nothing. It only lets an adversary change values.
             return [request.v for request in requests]
+        # Keep the algorithm's own mask before the absent nodes are removed: late clients in it pay for a download.
         requested_nodes = requests[0].rows
         if self.here is not None and isinstance(requests[0], Mix | Gather | Sum | Mean):
             requests = _only_among(self.here, requests)
@@ -361,7 +368,10 @@ class LocalNetwork:
         self._plans.forget_remote_copies()
 
     def _base_and_row_offsets(self, values: list[torch.Tensor]) -> tuple[int, NDArray[np.int64]]:
-        """Return the address of every row, as a base and offsets. `values` are contiguous and stay in memory."""
+        """Return `(base, offsets)` such that row i of this rank starts at the memory address `base + offsets[i]`.
+
+        `values` has a contiguous tensor for each block. The addresses are only valid while these tensors exist.
+        """
         stride = values[0].stride(0) * values[0].element_size()
         # Only the offsets of the latest row length are cached, because most requests repeat it.
         if stride not in self._row_offsets_by_stride:
@@ -411,14 +421,21 @@ class LocalNetwork:
         return answers
 
     def senders(self, request: Mix | Gather) -> list[Gathered]:
-        """Return the neighbours from which the rows of each block receive in a request, without their values."""
+        """Return the neighbours from which the rows of each block receive in a request.
+
+        Only `offsets`, `nodes` and `weights` of each result are meaningful. Its `values` are placeholders.
+        """
         masks = [mask for mask in (request.rows, self.here) if mask is not None]
-        rows = np.logical_and.reduce(masks) if masks else None
-        # No values are needed, so the indices of the columns stand in for them.
-        return self._neighbours(self._plans.of(request.matrix or "row", rows), rows_of=torch.from_numpy)
+        participants = np.logical_and.reduce(masks) if masks else None
+        matrix_name = request.matrix or "row"  # A `Gather` names no matrix, and always uses "row".
+        plan = self._plans.of(matrix_name, participants)
+        return self._neighbours(plan, rows_of=torch.from_numpy)  # The indices of the rows are the placeholders.
 
     def _sum(self, requests: list[Any], requested_nodes: NDArray[np.bool_] | None) -> list[Any]:
-        """Return the weighted sum or mean `[1, dim]` of the participating rows for each block, and count it."""
+        """Return the weighted sum or mean `[1, dim]` of the participating rows for each block, and count it.
+
+        `requested_nodes` is the algorithm's mask before absent nodes were removed. It only affects the counted costs.
+        """
         first = requests[0]
         weight = None if first.weight is None else _summable(torch.cat([request.weight for request in requests]))
         # The request marks the participants among all nodes. The rows of this rank need their part of this mask.
@@ -448,7 +465,7 @@ class LocalNetwork:
         is_plain_sum = weight is None and mask is None
         has_one_node_per_rank = self._layout.size > 1 and self._layout.size == self._layout.n
         if is_plain_sum and has_one_node_per_rank and self._can_sum_without_copy(values):
-            # A rank's only row needs no weighted copy.
+            # This shortcut passes the rank's only row on as it is, whereas the general way copies it.
             return self.total(values[0])[None]
         return self._weighted_total_in_chunks(values, weight, mask)
 
@@ -471,7 +488,10 @@ class LocalNetwork:
         return sum_columns(values, sum_chunk, average_rows_per_rank)
 
     def _can_sum_without_copy(self, values: list[torch.Tensor]) -> bool:
-        """Return whether `total` can read the only row of each rank without a copy. A cohort would overwrite it."""
+        """Return whether `total` can take the first block's rows as they are: a matrix on the CPU.
+
+        With a cohort it cannot, because it would overwrite them.
+        """
         return self._cohort is None and values[0].is_cpu and values[0].ndim == 2
 
     def _collect(self, requests: list[Any], server_function: Callable[[torch.Tensor], Any]) -> list[torch.Tensor]:
@@ -525,6 +545,7 @@ class LocalNetwork:
 
         Args:
             up, down: the bytes that each of this rank's nodes would send and receive; None: no step in this direction.
+            clients: the participating nodes of all ranks. Only their messages count.
             host: the node that hosts the server, if any. It sends and receives nothing.
         """
         is_client = np.isin(self.nodes, clients)
@@ -536,8 +557,9 @@ class LocalNetwork:
         self._counts.charge_sum(n_up, n_down, total_up, total_down)
         for listener in self.hooks.served:
             listener(client_bytes_up, client_bytes_down, self.nodes[is_client])
-        if self._layout.rank == 0:
-            self._counts.charge(exchanges=sum(sizes is not None for sizes in (up, down)))
+        if self._layout.rank == 0:  # Counts are summed over ranks, so only one rank counts the exchanges.
+            n_directions = sum(sizes is not None for sizes in (up, down))
+            self._counts.charge(exchanges=n_directions)
 
     def gather_rows_by_node(
         self, values: torch.Tensor, nodes: NDArray[np.int64] | None = None
@@ -579,13 +601,16 @@ class LocalNetwork:
         return self._cpu_total(terms)
 
     def _cpu_total(self, terms: torch.Tensor) -> torch.Tensor:
-        """Return `total` for terms on the CPU. A `DeviceNetwork` overrides `total`, but sums weights in this way."""
+        """Return the sum over the rows of all ranks, for terms on the CPU.
+
+        This is separate from `total` because a `DeviceNetwork` overrides that, but still sums weights on the CPU.
+        """
         if self._cohort is not None:
             return self._cohort.total(terms)
         return global_sum(terms, self._layout)
 
     def participants(self, rows: NDArray[np.bool_] | None) -> int:
-        """Return the number of this round's nodes, on all ranks, that are in the mask `rows [n]`. None has all."""
+        """Return how many of this round's nodes, on all ranks, are in the mask `rows [n]` (None: all nodes)."""
         if self._cohort is None:
             return self._layout.n if rows is None else int(np.count_nonzero(rows))
         members = self._cohort.members
@@ -649,7 +674,14 @@ class LocalNetwork:
         result_bytes: int,
         requested_nodes: NDArray[np.bool_] | None = None,
     ) -> None:
-        """Count a message to the server from every node with a weight above 0, and the result to all participants."""
+        """Count the uploads to the server and the downloads of its result, and report them to the features.
+
+        Args:
+            weight: the weight of each of this rank's rows, or None. Rows with the weight 0 upload nothing.
+            mask: this rank's participating rows (None: all). They all download the result.
+            result_bytes: the size of the result.
+            requested_nodes: the algorithm's mask `[n]` (None: all). Late clients in it pay for a later download.
+        """
         sizes = lengths(requests)
         takes_part = np.ones(len(sizes), bool) if mask is None else mask
         sends = takes_part if weight is None else takes_part & (weight.cpu().numpy() != 0)
@@ -660,9 +692,7 @@ class LocalNetwork:
         size_down = self._bytes_of_shorter_reply(bytes_up, result_bytes) if requests[0].forward else result_bytes
         self._counts.charge_sum(len(sizes_up), n_charged_downloads, bytes_up, n_charged_downloads * size_down)
         for listener in self.hooks.summed:
-            # Clients that miss a deadline are charged for a later download. Listeners, such as the simulated clock,
-            # only get the nodes that receive the result in this round.
-            receivers_now = self.nodes[takes_part]
+            receivers_now = self.nodes[takes_part]  # Late clients download nothing in this round.
             gradients_while_waiting = requests[0].behind
             listener(self.nodes[sends], sizes_up, receivers_now, size_down, gradients_while_waiting)
         if self._layout.rank == 0:
@@ -680,6 +710,9 @@ class LocalNetwork:
         return int(is_late[self.nodes].sum())
 
     def _bytes_of_shorter_reply(self, bytes_up: int, result_bytes: int) -> int:
-        """Return the bytes of the reply of a server that passes on all ranks' packets if their sum would be longer."""
-        all_packets = reduce_counts({"up": bytes_up}, self._layout)["up"]
-        return int(min(all_packets, result_bytes))
+        """Return the bytes of the server's shorter reply: the result itself, or the uploaded packets of all ranks.
+
+        `bytes_up` has only this rank's uploads.
+        """
+        bytes_of_all_packets = reduce_counts({"up": bytes_up}, self._layout)["up"]
+        return int(min(bytes_of_all_packets, result_bytes))

@@ -42,14 +42,10 @@ class Passes:
         return Passes(_to_device(rows, device), passes)
 
     def write(self, out: torch.Tensor, values: torch.Tensor) -> None:
-        """Compute the rows `self.rows` of a sparse matrix times `values [m, dim]`, and write them to `out`.
-
-        Pass p adds the p-th entry of every row that has one, in the dtype of `values`. Rows with more entries come
-        first. So for rows with 3, 2 and 1 entries, the passes cover the first three rows, the first two, and the first
-        one.
-        """
+        """Compute the rows `self.rows` of the sparse matrix times `values [m, dim]`, and write them to `out`."""
         total = values.new_zeros(len(self.rows), values.shape[1])
         for columns, weights in self.passes:
+            # A pass adds one entry to each row that has any left. These rows come first, since they are the longest.
             total[: len(columns)] += weights.to(values.dtype)[:, None] * values[columns]
         out[self.rows] = total
 
@@ -78,13 +74,17 @@ class Fused:
         rows = _sorted_by_falling_degree(offsets, rows)
         counts = offsets[rows + 1] - offsets[rows]
         new_offsets = np.r_[0, np.cumsum(counts)]
-        # A row that starts at entry 7 of the whole matrix and at entry 2 of the copy has the shift 5.
+        # Find the index of each copied entry in the whole matrix. If a row starts at entry 7 there and at entry 2 in
+        # the copy, all its entries are shifted by 5.
         shift_by_row = offsets[rows] - new_offsets[:-1]
         entries = np.arange(new_offsets[-1]) + np.repeat(shift_by_row, counts)
         return Fused(*(_to_device(part, device) for part in (rows, new_offsets, columns[entries], weights[entries])))
 
     def write(self, out: torch.Tensor, values: torch.Tensor) -> None:
-        """Write the rows' sums over `values [m, dim]` to `out [n, dim]`, left to right; both contiguous."""
+        """Compute the rows `self.rows` of the sparse matrix times `values [m, dim]`, and write them to `out [n, dim]`.
+
+        Both tensors must be contiguous. The entries of a row are added from left to right.
+        """
         from fedsim.engine.network.triton_sums import write_sums
 
         if len(self.rows):
@@ -115,7 +115,9 @@ def can_fuse(device: torch.device) -> bool:
 
 
 def _sorted_by_falling_degree(offsets: Ints, rows: Ints) -> Ints:
-    return rows[np.argsort(offsets[rows] - offsets[rows + 1], kind="stable")]
+    """Return these rows of a CSR matrix, sorted so that those with the most entries come first."""
+    n_entries = offsets[rows + 1] - offsets[rows]
+    return rows[np.argsort(-n_entries, kind="stable")]
 
 
 def _to_device(part: np.ndarray, device: torch.device) -> torch.Tensor:

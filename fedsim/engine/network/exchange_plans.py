@@ -61,7 +61,9 @@ class Plan:
     def n_pairs(self) -> int:
         """Number of pairs of nodes that exchange messages."""
         receivers, senders = self._message_ends
-        return len(np.unique(np.minimum(receivers, senders) * self._layout.n + np.maximum(receivers, senders)))
+        # The messages i -> j and j -> i get the same key.
+        pair_keys = np.minimum(receivers, senders) * self._layout.n + np.maximum(receivers, senders)
+        return len(np.unique(pair_keys))
 
     @cached_property
     def n_receivers(self) -> Ints:
@@ -93,12 +95,13 @@ class Plan:
 
     @cached_property
     def neighbours(self) -> Csr:
-        """The matrix rows of this rank without the diagonal."""
+        """This rank's rows of the matrix in CSR form, without the diagonal."""
         offsets, columns, weights = self.csr
-        rows = np.repeat(np.arange(len(offsets) - 1), np.diff(offsets))
-        is_neighbour = columns != rows
-        neighbours_before = np.concatenate([[0], np.cumsum(is_neighbour)])  # for each entry
-        return neighbours_before[offsets], columns[is_neighbour], weights[is_neighbour]
+        row_of_entry = np.repeat(np.arange(len(offsets) - 1), np.diff(offsets))
+        is_kept = columns != row_of_entry
+        # A row's new offset is the number of kept entries before its old offset.
+        n_kept_before_entry = np.concatenate([[0], np.cumsum(is_kept)])
+        return n_kept_before_entry[offsets], columns[is_kept], weights[is_kept]
 
 
 class Plans:

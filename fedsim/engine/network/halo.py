@@ -42,7 +42,7 @@ Csr = tuple[Ints, Ints, NDArray[np.float64]]
 # int64 words at the start of every message: number of the request, hash of its kind, bytes of a row.
 N_HEADER_WORDS = 3
 HEADER_BYTES = 8 * N_HEADER_WORDS
-# Bytes of a row from which on a copy takes longer than a second message.
+# For a row of at least this many bytes, copying it takes longer than sending a second message.
 LONG_ROW_BYTES = 1 << 22
 
 
@@ -138,10 +138,10 @@ class Ghosts:
         row_of_entry = np.repeat(np.arange(n_rows), np.diff(offsets))
         is_ghost_column = columns >= n_rows
         needs_ghost = np.bincount(row_of_entry[is_ghost_column], minlength=n_rows) > 0
-        # The range lies between two rows that need a ghost, or beyond the first or last of them.
+        # Find the widest gap between rows that need a ghost. The borders -1 and `n_rows` close the gaps at both ends.
         borders = np.concatenate([[-1], np.flatnonzero(needs_ghost), [n_rows]])
-        longest = int(np.argmax(np.diff(borders)))
-        return slice(int(borders[longest]) + 1, int(borders[longest + 1]))
+        widest_gap = int(np.argmax(np.diff(borders)))
+        return slice(int(borders[widest_gap]) + 1, int(borders[widest_gap + 1]))
 
     @property
     def rows_for_peer(self) -> dict[int, Ints]:
@@ -150,8 +150,8 @@ class Ghosts:
 
     @property
     def ghost_range_by_peer(self) -> dict[int, slice]:
-        """Places of each peer's rows among the ghosts."""
-        return {peer: slice(int(place[0]), int(place[-1]) + 1) for peer, place in self._ghosts_from_peer.items()}
+        """The range of ghosts that each peer sends. They are consecutive, since ghosts are sorted by position."""
+        return {peer: slice(int(ghosts[0]), int(ghosts[-1]) + 1) for peer, ghosts in self._ghosts_from_peer.items()}
 
     def check_headers(self, row_bytes: int) -> None:
         """Exchange headers with the neighbouring ranks, to check that all make the same request.
@@ -260,14 +260,17 @@ class Ghosts:
         """
         if self._layout.size == 1:
             return None
-        bodies = {
-            rank: [_encoded_row(packets, blocks, int(row)) for row in rows]
-            for rank, rows in self._rows_for_peer.items()
+        encoded_rows_by_peer = {
+            peer: [_encoded_row(packets, blocks, int(row)) for row in rows]
+            for peer, rows in self._rows_for_peer.items()
         }
-        lengths = self._exchange_lengths(bodies)
-        sends = {rank: np.frombuffer(b"".join(parts), np.uint8) for rank, parts in bodies.items()}
-        receives = {rank: np.empty(int(sizes.sum()), np.uint8) for rank, sizes in lengths.items()}
+        # Encoded rows may differ in length, so the ranks first tell each other how many bytes to expect.
+        incoming_lengths = self._exchange_lengths(encoded_rows_by_peer)
+        sends = {peer: np.frombuffer(b"".join(rows), np.uint8) for peer, rows in encoded_rows_by_peer.items()}
+        receives = {peer: np.empty(int(lengths.sum()), np.uint8) for peer, lengths in incoming_lengths.items()}
         wait = self._layout.transport.start(sends, receives)
+
+        # The caller needs the addresses of the decoded rows now, so they are allocated before `finish` fills them.
         example_rows = packets[0].dense
         n_received_rows = len(self.positions)
         received_rows = torch.empty(n_received_rows, *example_rows.shape[1:], dtype=example_rows.dtype).numpy()
@@ -276,7 +279,7 @@ class Ghosts:
             """Wait for the packets, and decode them. If they are changes of earlier copies, add these copies."""
             wait()
             # All packets share one format, so the first local packet can decode any row.
-            self._decode_into(received_rows, receives, lengths, decoder=packets[0])
+            self._decode_into(received_rows, receives, incoming_lengths, decoder=packets[0])
             if previous_copies is not None:
                 np.add(previous_copies, received_rows, out=received_rows)
                 self.copies[copies_name] = received_rows
@@ -298,20 +301,18 @@ class Ghosts:
         A message is an array of int64: a header that identifies the request, and then the length of each packet.
         """
         transport = self._layout.transport
-        no_common_width = -1
-        own_header = header(transport, no_common_width).view(np.int64)
-        header_length = len(own_header)
+        own_header = header(transport, row_bytes=-1).view(np.int64)  # -1: the packets have no common length
         sent = {peer: np.array([*own_header, *map(len, packets)], np.int64) for peer, packets in bodies.items()}
         n_packets_by_peer = {peer: len(indices) for peer, indices in self._ghosts_from_peer.items()}
-        received = {peer: np.empty(header_length + count, np.int64) for peer, count in n_packets_by_peer.items()}
+        received = {peer: np.empty(N_HEADER_WORDS + count, np.int64) for peer, count in n_packets_by_peer.items()}
         # The transport works on bytes, so it gets views of these arrays.
         transport.exchange(
             {peer: as_bytes(message) for peer, message in sent.items()},
             {peer: message.view(np.uint8) for peer, message in received.items()},
         )
         for peer, message in received.items():
-            refuse_other_request(transport, peer, theirs=as_bytes(message[:header_length]), mine=as_bytes(own_header))
-        return {peer: message[header_length:] for peer, message in received.items()}
+            refuse_other_request(transport, peer, theirs=as_bytes(message[:N_HEADER_WORDS]), mine=as_bytes(own_header))
+        return {peer: message[N_HEADER_WORDS:] for peer, message in received.items()}
 
     def send_copies(
         self, name: str, own_row_addresses: Ints, like: NDArray, packets: Sequence[Packet], blocks: Sequence[slice]
@@ -408,5 +409,7 @@ def _split_bytes(message: Bytes, lengths: Ints) -> Iterator[bytes]:
 
 
 def _encoded_row(packets: Sequence[Packet], blocks: Sequence[slice], row: int) -> bytes:
-    block = next(b for b, rows in enumerate(blocks) if row < rows.stop)
-    return packets[block].encode(row - blocks[block].start)
+    """Return the encoded bytes of one of this rank's rows, from the packet of the block that contains it."""
+    block_index = next(index for index, block in enumerate(blocks) if row < block.stop)
+    row_in_block = row - blocks[block_index].start
+    return packets[block_index].encode(row_in_block)
