@@ -28,9 +28,11 @@ def crop_and_flip(images: torch.Tensor) -> torch.Tensor:
     down, right = torch.randint(2 * PADDING + 1, (2, m), device=images.device)
     mirrored = torch.rand(m, device=images.device) < 0.5
     # For each image, these are the rows and columns of the padded image that it shows.
-    rows = down[:, None] + torch.arange(height, device=images.device)
-    columns = torch.arange(width, device=images.device).expand(m, -1)
-    columns = right[:, None] + torch.where(mirrored[:, None], width - 1 - columns, columns)
+    rows = down[:, None] + torch.arange(height, device=images.device)  # `[m, height]`
+    left_to_right = torch.arange(width, device=images.device).expand(m, -1)
+    right_to_left = width - 1 - left_to_right
+    columns = right[:, None] + torch.where(mirrored[:, None], right_to_left, left_to_right)  # `[m, width]`
+    # Select the rows first, and then the columns. `gather` needs an index in the shape of its result.
     _, colours, _, padded_width = padded.shape
     row_index = rows[:, None, :, None].expand(-1, colours, -1, padded_width)
     column_index = columns[:, None, None, :].expand(-1, colours, height, -1)

@@ -15,6 +15,7 @@ from fedsim.problems.networks.losses import FAILURES, Loss
 
 Predict = Callable[[Any], torch.Tensor]
 PREDICT_ADVICE = "If that is wrong, set problem.predict to a function from the outputs to the classes"
+PROBABILITY_TOLERANCE = 1e-3  # Scores may be probabilities if their sum differs from 1 by less than this.
 
 
 @dataclass(frozen=True)
@@ -48,18 +49,18 @@ class Classes:
     def scores(self, output: torch.Tensor, label: torch.Tensor) -> torch.Tensor | None:
         """Return numbers that rank the records for each class, `[*label.shape, classes]`.
 
-        The result is None if the user's function `predict` gives the classes, because it gives no scores. Without a
-        class `axis`, the output is one score for class 1, and its negative serves class 0. Probabilities are comparable
-        between records as they are, but logits must be normalised first.
+        The result is None if the user's function `predict` gives the classes, because it gives no scores.
         """
         if self.predict is not None:
             return None
         if self.axis is None:
+            # A binary model has one score, for class 1. Its negative serves class 0.
             return torch.stack([-output.reshape(label.shape), output.reshape(label.shape)], dim=-1).double()
         scores = output.movedim(self.axis, -1).double()
-        are_probabilities = bool((scores >= 0).all() and ((scores.sum(dim=-1) - 1).abs() < 1e-3).all())
+        are_probabilities = bool((scores >= 0).all() and ((scores.sum(dim=-1) - 1).abs() < PROBABILITY_TOLERANCE).all())
         if are_probabilities:
             return scores
+        # Logits of different records are only comparable after a normalisation.
         return scores.log_softmax(dim=-1)
 
 
@@ -113,17 +114,20 @@ def _loss_or_nan(loss: Loss, output: torch.Tensor, label: torch.Tensor) -> float
 def _rule_of_single_score(output: torch.Tensor, label: torch.Tensor, loss: Loss) -> Classes:
     """Return the rule for one score per label: threshold 0 for logits, and 0.5 for probabilities.
 
-    The loss shows which of the two it expects, when it is called with made-up scores and labels.
+    The loss shows which of the two it expects, when it is called with made-up scores and labels. If it rejects a score,
+    `loss_at` gives nan, and every comparison with that is false.
     """
 
     def loss_at(score: float, true_class: int) -> float:
         return _loss_or_nan(loss, torch.full_like(output, score), torch.full_like(label, true_class))
 
+    def prefers(score: float, to: float, true_class: int) -> bool:
+        return loss_at(score, true_class) < loss_at(to, true_class)
+
     # Losses of logits and of probabilities both prefer 0.1 for class 0, and 0.9 for class 1. They differ below 0.
-    prefers_nearer_score = loss_at(0.1, 0) < loss_at(0.9, 0) and loss_at(0.9, 1) < loss_at(0.1, 1)
-    if prefers_nearer_score:
+    if prefers(0.1, to=0.9, true_class=0) and prefers(0.9, to=0.1, true_class=1):
         # With logits, -0.5 fits class 0 better than 0 does. A loss of probabilities rejects it, or does not improve.
-        takes_logits = 0 <= loss_at(-0.5, 0) < loss_at(0.0, 0)
+        takes_logits = 0 <= loss_at(score=-0.5, true_class=0) < loss_at(score=0.0, true_class=0)
         return Classes(threshold=0.0 if takes_logits else 0.5)
     unknown = "the loss does not show whether outputs are logits or probabilities. The accuracy takes them for logits"
     return Classes(note=f"{unknown}. {PREDICT_ADVICE}")
@@ -152,17 +156,16 @@ def _rule_of_best_axis(axes: list[int], output: torch.Tensor, label: torch.Tenso
 
 
 def _gains_of_right_answers(axes: list[int], output: torch.Tensor, label: torch.Tensor, loss: Loss) -> dict[int, float]:
-    """Test which of the candidate `axes` the loss reads as class scores. Return a gain for each axis.
+    """Return for each axis how much lower the loss is if made-up scores along it favour the true class.
 
-    The gain is the loss of made-up scores that favour a wrong class, minus that of scores that favour the true class.
-    The favoured class gets 0.9 and the others little, so that the scores serve as logits or as probabilities. The first
-    candidate gives the number of classes.
+    The comparison is with scores that favour a wrong class. The gain is nan if the loss rejects the scores.
     """
-    n_classes = output.shape[axes[0]]
+    n_classes = output.shape[axes[0]]  # All candidate axes have the same length.
     true_classes = torch.randint(n_classes, label.shape, generator=torch.Generator().manual_seed(0))
     wrong_classes = (true_classes + 1) % n_classes
 
     def loss_of_predicting(classes: torch.Tensor, axis: int) -> float:
+        # The favoured class gets 0.9 and the others little, so that the scores serve as logits or as probabilities.
         scores = torch.full_like(output, 0.1 / n_classes).scatter(axis, classes.unsqueeze(axis), 0.9)
         return _loss_or_nan(loss, scores, true_classes)
 

@@ -55,20 +55,19 @@ class CommonPasses:
         return all(map(torch.equal, (self._parameters, self._buffers), (x, buffers)))
 
     def losses(self, nodes: Nodes) -> NDArray[np.float64]:
-        """Return the mean loss of each of these nodes.
-
-        The records of all nodes lie one after another. A pass evaluates a fixed range of them, and only runs if it has
-        a record of one of these nodes. `reduceat(values, begins)` reduces the values from each begin to the next.
-        """
-        node_records = self._node_records
-        is_node_wanted = np.zeros(len(node_records), bool)
-        is_node_wanted[nodes] = True
-        is_record_wanted = is_node_wanted.repeat(node_records.sizes)
-        is_pass_wanted = np.logical_or.reduceat(is_record_wanted, self._pass_begins)
-        self._run_passes(is_pass_wanted)
-        node_begins = node_records.ends[:-1]  # `ends` starts with 0
+        """Return the mean loss of each of these nodes. Only the passes that contain their records are computed."""
+        self._run_passes(self._passes_with_records_of(nodes))
+        # The records of all nodes are stored one after another. `reduceat` sums from each node's begin to the next.
+        node_begins = self._node_records.ends[:-1]  # `ends` starts with 0
         sums_by_node = np.add.reduceat(self._record_losses, node_begins)
-        return (sums_by_node / node_records.sizes)[nodes]
+        return (sums_by_node / self._node_records.sizes)[nodes]
+
+    def _passes_with_records_of(self, nodes: Nodes) -> NDArray[np.bool_]:
+        """Return for each pass whether it contains a record of one of these nodes."""
+        is_node_wanted = np.zeros(len(self._node_records), bool)
+        is_node_wanted[nodes] = True
+        is_record_wanted = is_node_wanted.repeat(self._node_records.sizes)
+        return np.logical_or.reduceat(is_record_wanted, self._pass_begins)
 
     def hits(self) -> tuple[int, int]:
         """Return the number of right answers on the records of all nodes, and that of all labels."""
@@ -80,7 +79,7 @@ class CommonPasses:
         """Run the wanted passes that have not run yet, store their losses, and count their correct predictions."""
         for k in np.flatnonzero(is_wanted & ~self._is_pass_done):
             chunk = slice(k * self._pass_size, (k + 1) * self._pass_size)
-            with self._evaluator.evaluating(self._parameters, self._buffers, None):
+            with self._evaluator.evaluating(self._parameters, self._buffers, node=None):
                 records = torch.from_numpy(self._node_records.records[chunk]).to(self._parameters.device)
                 losses, outputs, labels = self._evaluator.evaluate_records(records)
             self._record_losses[chunk] = losses.numpy(force=True)

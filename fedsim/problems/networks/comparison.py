@@ -13,6 +13,7 @@ from fedsim.data.record_lists import Parts
 RELATIVE_STEP_LENGTH = 0.01  # length of a step in a comparison, relative to the length of the model
 # numbers of a gradient that are kept for a comparison, in addition to the norms of its tensors
 N_COMPARED_ENTRIES = 1 << 16
+N_SEARCHED_LABELS = 1 << 20  # approximate number of labels among which fedsim looks for different ones
 
 
 class Samples(NamedTuple):
@@ -39,17 +40,17 @@ def samples_of(parts: Parts, labels: torch.Tensor) -> Samples:
         return torch.as_tensor(records).to(labels.device)
 
     n_random = 48
-    n_random_besides_covering = 8
-    # The candidates are random records with about a million labels in total.
-    n_candidates = max(n_random, (1 << 20) // labels[0].numel())
+    labels_per_record = labels[0].numel()
+    n_candidates = max(n_random, N_SEARCHED_LABELS // labels_per_record)
     candidates = np.random.default_rng(0).permutation(len(labels))[:n_candidates]
     # `batches`: two small training batches of different lengths.
     of_first_node = _evenly_spaced(parts[0], count=4)
     of_last_node = _evenly_spaced(parts[len(parts) - 1], count=3)
     # `random_records`: a sample of the whole data set.
     random_records = np.resize(candidates, n_random)  # repeats records if there are too few
-    # `labels`: records among which many different labels occur, including any padding.
-    records_with_many_labels = np.r_[_covering_the_labels(candidates, labels), candidates[:n_random_besides_covering]]
+    # `labels`: records among which many different labels occur, including any padding, and a few random ones.
+    a_few_random = candidates[:8]
+    records_with_many_labels = np.r_[_covering_the_labels(candidates, labels), a_few_random]
     return Samples(
         batches=(on_device(of_first_node), on_device(of_last_node)),
         random_records=on_device(random_records),
@@ -126,5 +127,7 @@ def _any_norm_differs(expected_norms: torch.Tensor, actual_norms: torch.Tensor, 
 
     A comparison of the whole gradient would miss an error in a tensor whose gradient is small.
     """
+    # The tolerance is relative to each tensor's norm. A tenth of the whole gradient's norm and a constant are added,
+    # so that a norm near 0 may still have rounding errors.
     allowed = tolerance * (expected_norms + 0.1 * expected_norms.norm() + 1e-3)
     return bool(((expected_norms - actual_norms).abs() > allowed).any())

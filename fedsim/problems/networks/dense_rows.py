@@ -85,11 +85,11 @@ def _gradients(widths, tanh, records, labels, x, places, weights, out):  # pragm
 def _gradient(widths, uses_tanh, records, labels, parameters, batch, weights, out):  # pragma: no cover - compiled
     """Write the gradient of one network's weighted cross-entropy to `out`, by backpropagation.
 
-    `batch` has the numbers of m records, and `weights` their factors in the loss. Outputs of layers, and the gradients
-    with respect to them (slopes), are `[outputs, m]`. For a few records, the first layer uses loops that read them
-    where they are. Otherwise it uses matrix products with a copy of them.
+    `batch` has the numbers of m records, and `weights` their factors in the loss. Slopes are the gradients with respect
+    to a layer's outputs. Both are `[outputs, m]`.
     """
     m = len(batch)
+    # The first layer reads a few records where they are, by loops. More records are copied, for matrix products.
     has_few_records = m <= FEW_RECORDS
     # Without `np.int64`, numba would compile `_layer_views` once more for each literal argument.
     start = np.int64(0)
@@ -108,7 +108,7 @@ def _gradient(widths, uses_tanh, records, labels, parameters, batch, weights, ou
     outputs, activations = _forward_through_later_layers(widths, uses_tanh, parameters, first_outputs)
 
     # Backward pass
-    _logits_to_slopes_in_place(outputs, labels, batch, weights)
+    _logits_to_slopes_in_place(outputs, labels, batch, weights)  # `outputs` now has the last layer's slopes
     slopes = _back_through_later_layers(widths, uses_tanh, parameters, activations, outputs, out)
     matrix_gradient, bias_gradient = _layer_views(out, start, widths, first_layer)
     if has_few_records:
@@ -120,7 +120,7 @@ def _gradient(widths, uses_tanh, records, labels, parameters, batch, weights, ou
 
 @njit(inline="always")
 def _forward_through_later_layers(widths, uses_tanh, parameters, first_outputs):  # pragma: no cover - compiled
-    """Return the outputs of the last layer, and the list of the hidden activations, from those of the first layer.
+    """Continue the forward pass after layer 1. Return the last layer's outputs, and a list of the hidden activations.
 
     Layers count from 1. A layer has `widths[layer]` outputs, each with `widths[layer - 1]` weights and a bias.
     """
@@ -151,13 +151,14 @@ def _back_through_later_layers(
     slopes = last_slopes
     begin = len(parameters)  # moves back to the start of each layer's weights and biases
     for previous_layer in range(len(widths) - 2, 0, -1):
-        layer = previous_layer + 1
+        layer = previous_layer + 1  # runs from the last layer down to layer 2
         begin -= (widths[previous_layer] + 1) * widths[layer]
         matrix, _ = _layer_views(parameters, begin, widths, layer)
         matrix_gradient, bias_gradient = _layer_views(out, begin, widths, layer)
-        # `activations[previous_layer - 1]` are the activated outputs of the previous layer.
+        # The list `activations` counts from 0, so `activations[previous_layer - 1]` are the inputs of this layer.
         np.dot(slopes, activations[previous_layer - 1].T, matrix_gradient)
         _sum_records(slopes, bias_gradient)
+        # Pass the slopes back through the weights, and through the activation before them.
         earlier_slopes = np.empty((widths[previous_layer], last_slopes.shape[1]), parameters.dtype)
         np.dot(matrix.T, slopes, earlier_slopes)
         _through_activation(earlier_slopes, activations[previous_layer - 1], uses_tanh)
@@ -250,7 +251,8 @@ def _write_products(w, records, batch, z):  # pragma: no cover - compiled
     """Write the outputs `z[:, j] = w @ records[batch[j]]` for a few records, without copying the records."""
     outputs = len(w)
     m = len(batch)
-    # Four outputs and two records are computed at a time. At the ends, the last one fills the unused places.
+    # Four rows of w and two records are computed at a time. If fewer remain, `min` repeats the last row or record,
+    # whose result is then written more than once.
     for row0 in range(0, outputs, 4):
         row1 = min(row0 + 1, outputs - 1)
         row2 = min(row0 + 2, outputs - 1)

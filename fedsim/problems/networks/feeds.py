@@ -91,7 +91,8 @@ class Converted(Feed):
     def __call__(self, places: torch.Tensor) -> tuple[Any, torch.Tensor]:
         """Return the inputs and labels of the records with these numbers, in the model's types on its device.
 
-        Records that are not in memory are read now. They only come with fresh labels if these may change.
+        Records that are not in memory are read now. If their labels may differ between readings, `fetch` returns them
+        too. Otherwise it returns None, and the stored labels serve.
         """
         if self.inputs is not None:
             return self.inputs[places], self.labels[places]
@@ -132,17 +133,15 @@ class AsGiven(Feed):
     """
 
     def __init__(self, data: Data, collate: Collate | None, dtype: torch.dtype, device: torch.device) -> None:
-        """Prepare batches of `data` for a custom training step. `collate` makes a batch from a list of records.
-
-        The user's own record objects (`Originals`) stay as they are. Only other data, such as files and frames, need
-        `_converted`, which reads them as tensors and keeps the shape and values of their labels.
-        """
+        """Prepare batches of `data` for a custom training step. `collate` makes a batch from a list of records."""
         self._records = data.features
         self._collate = collate
         self._device = device
         # A custom step finds its labels in the batch. These zeros are placeholders, one for each record.
         self.labels = torch.zeros(len(data), dtype=torch.int64, device=device)
 
+        # The user's own record objects (`Originals`) stay as they are. Files and frames become tensors, whose labels
+        # keep their shape and values.
         if not isinstance(self._records, Originals):
             form = LabelForm(has_axis=data.has_label_axis, values=data.label_values)
             # A custom `collate` gets the records on the CPU, as in a DataLoader.

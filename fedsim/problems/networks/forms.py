@@ -32,6 +32,7 @@ from fedsim.system.modules import copied
 
 CPU = torch.device("cpu")
 EVALUATION_BATCH = 256
+N_TRIAL_RECORDS = 4  # records on which the model is tried before a run; a smaller data set repeats its records
 BINARY = torch.nn.BCELoss, torch.nn.BCEWithLogitsLoss, F.binary_cross_entropy, F.binary_cross_entropy_with_logits
 
 
@@ -44,17 +45,15 @@ class Custom(NamedTuple):
 
 
 def _class_names_of(data: Data) -> tuple[Any, ...]:
-    """Return the names of the classes by their number, or an empty tuple if the labels are just numbers.
-
-    `data.class_names` has names that the data set states explicitly. Without them, the distinct labels (`data.classes`)
-    serve as names. `data.label_values` is only set for a pandas frame with integer labels, which are no names.
-    """
-    if data.class_names:
+    """Return the names of the classes by their number, or an empty tuple if the labels are just numbers."""
+    if data.class_names:  # The data set states the names explicitly.
         return data.class_names
-    are_numbers_of_data_frame = data.label_values is not None
-    if are_numbers_of_data_frame or all(_is_unnamed_class(k, text) for k, text in enumerate(data.classes)):
+    if data.label_values is not None:  # The labels are integers of a pandas frame.
         return ()
-    return data.classes
+    # Otherwise the distinct labels serve as names, unless they only count 0, 1, ...
+    distinct_labels = data.classes
+    are_just_numbers = all(_is_unnamed_class(number, text) for number, text in enumerate(distinct_labels))
+    return () if are_just_numbers else distinct_labels
 
 
 def _is_unnamed_class(number: int, label_text: str) -> bool:
@@ -125,8 +124,7 @@ class CustomForm(Form):
         # `Originals` are the user's unconverted records. Converted ones may have renumbered labels.
         if not isinstance(data.features, Originals):
             self.notes += _renumbering_notes(data)
-        # Four records suffice to show lazy layers their sizes. A smaller data set repeats its records.
-        record_numbers = torch.arange(4) % len(data)
+        record_numbers = torch.arange(N_TRIAL_RECORDS) % len(data)
         self._create_lazy_layers(model, lambda: self._run_step(model, custom.step, record_numbers))
 
     def _run_step(self, model: torch.nn.Module, users_step: Callable[..., Any], record_numbers: torch.Tensor) -> Any:
@@ -177,14 +175,13 @@ class ShortForm(Form):
         self._input_names = data.features.names if isinstance(data.features, Batches) else ()
         self._loss = Loss(function, data)
         self._label_form = LabelForm(self._loss.ignored, are_numbers=asked == "mean_square")
-        self._trial_records = torch.arange(4) % len(data)
+        self._trial_records = torch.arange(N_TRIAL_RECORDS) % len(data)
         self._create_lazy_layers(model, lambda: self._trial_outputs(model))
-        if data.label_values is not None:
+        if data.label_values is not None:  # a pandas frame with integer labels
             self._choose_label_numbers(model, data.label_values.astype(np.int64), renumbers)
         output, labels = self._choose_loss(model, function)
         self.task = self._task_of(output, labels, predict, type(model).__name__)
-        # `_loss` now wraps the trial's copy of `function`, which could keep a copy of the model in memory.
-        # So move what the trial has found to a new wrapper of the original.
+        # The trial's copy of `function` could keep a copy of the model in memory, so `_loss` returns to the original.
         self._loss = self._loss.with_function(function, data)
         self._add_notes(model, renumbers)
         self._joins_parts = self._may_join_parts(model, function) and isinstance(output, torch.Tensor)
@@ -204,7 +201,10 @@ class ShortForm(Form):
         return read(inputs)
 
     def _may_join_parts(self, model: torch.nn.Module, loss_function: Any) -> bool:
-        """Return whether the model may read a large batch in parts, with one loss on the joined scores of all parts."""
+        """Return whether the model may read a large batch in parts, with one loss on the joined scores of all parts.
+
+        A mean over records needs no joining, because each part can have a separate loss.
+        """
         # A loss that refers to the model could read a stored activation, which is only that of the last part.
         is_independent = _is_independent_of_model(loss_function, model)
         needs_joining = not self._loss.is_mean_over_records
@@ -240,18 +240,17 @@ class ShortForm(Form):
         """Decide whether the loss gets the integer labels of a pandas frame as they are, or renumbered as 0, 1, ...
 
         `values` are the distinct labels in ascending order. Without `always_renumber`, they are only renumbered if the
-        model has too few outputs for them.
+        model has too few outputs for them. The ignored label stays as it is: `[-100, 3, 7]` becomes `[-100, 0, 1]`.
         """
         is_ignored = values == self._loss.ignored
         counted_values = values[~is_ignored]
-        # The rank of a label is its place among the labels that count. The ignored label stays as it is.
-        ranks = np.where(is_ignored, values, np.searchsorted(counted_values, values))
+        renumbered = np.where(is_ignored, values, np.searchsorted(counted_values, values))
         # Start with the original labels, because `_exceeds_outputs` runs the model on a batch with them.
         self._label_form = self._label_form._replace(values=values)
-        if np.array_equal(ranks, values):
+        if np.array_equal(renumbered, values):
             return
         if always_renumber or self._exceeds_outputs(model, counted_values):
-            self._label_form = self._label_form._replace(values=ranks)
+            self._label_form = self._label_form._replace(values=renumbered)
             self.class_names = tuple(compress(self._data.classes, ~is_ignored))
             self._note_renumbering(counted_values, is_expected=always_renumber)
 
@@ -356,7 +355,8 @@ class ShortForm(Form):
     def _detect_ignored_label(self, output: Any, training_labels: torch.Tensor) -> None:
         """Let the loss find and store the padding label that it skips. A loss inside the model cannot be probed."""
         if not self._loss.is_computed_by_model:
-            stride = 1 + training_labels.numel() // 2**20  # About a million labels suffice.
+            n_sufficient_labels = 2**20
+            stride = 1 + training_labels.numel() // n_sufficient_labels
             self._loss.detect_ignored_label(output, training_labels[::stride])
 
     def _infer_task(self, output: Any, labels: torch.Tensor, all_labels: torch.Tensor, predict: Predict | None) -> Task:
@@ -369,17 +369,19 @@ class ShortForm(Form):
         # Case 1: one-hot labels.
         if predicts_zero_or_one and predict is None and self._has_one_hot(output, labels, all_labels):
             return Task(_with_class_numbers, Classes(axis=1), has_accuracy=not labels.is_floating_point())
+        # With one output per label, integer labels count as real numbers, unless they are all 0 or 1.
         is_real_valued = labels.is_floating_point() or (has_one_output_per_label and not predicts_zero_or_one)
         # Case 2: classes, provided that `predict` or the loss shows how to read them from the outputs.
         if predict is not None or not is_real_valued:
             task = self._task_with_accuracy(output, labels, predict, is_real_valued)
             if task is not None:
                 return task
-        # Case 3: no accuracy. Labels 0.0 and 1.0 may still be two classes, as torch's binary losses need real numbers.
-        # So they get a mapping to classes, for scores such as the AUC.
-        outputs_to_classes = (
-            classes_of(output, labels.long(), self._loss, predict=None) if predicts_zero_or_one else None
-        )
+        # Case 3: no accuracy.
+        if not predicts_zero_or_one:
+            return Task(self._with_targets, predicts_numbers=is_real_valued)
+        # Labels 0.0 and 1.0 may still be two classes, as torch's binary losses need real numbers. So they get a mapping
+        # to classes, for scores such as the AUC.
+        outputs_to_classes = classes_of(output, labels.long(), self._loss, predict=None)
         return Task(self._with_targets, outputs_to_classes, predicts_numbers=is_real_valued)
 
     def _task_with_accuracy(
@@ -397,7 +399,7 @@ class ShortForm(Form):
         return Task(self._with_targets, outputs_to_classes, has_accuracy=True, predicts_numbers=is_real_valued)
 
     def _with_targets(self, outputs: Any, labels: torch.Tensor) -> tuple[Any, torch.Tensor]:
-        """Return the outputs, and the labels that the loss compares them with."""
+        """Return the outputs, and the labels that the loss compares them with. A column `[m, 1]` becomes `[m]`."""
         return outputs, self._loss.targets(labels[:, 0] if self._label_form.has_axis else labels)
 
     def _has_one_hot(self, output: torch.Tensor, labels: torch.Tensor, all_labels: torch.Tensor) -> bool:
@@ -468,8 +470,7 @@ def _renumbering_notes(data: Data) -> list[str]:
 def _broadcasts(step: Step, feed: Feed) -> bool:
     """Return whether a step compares every output with every label, by broadcasting `[m]` against `[m, 1]`.
 
-    `feed` makes the batches. It tries two batch sizes, because another axis may happen to have the length of one of
-    them.
+    The step must do so for two batch sizes m, because another axis may happen to have the length of one of them.
     """
     for batch_size in (4, 5):
         with torch.no_grad(), _BroadcastWatch(batch_size) as watch:

@@ -63,7 +63,7 @@ def _gru(
     last_states = []
     n_directions = 2 if both_directions else 1
     for layer in range(n_layers):
-        index = layer * n_directions
+        index = layer * n_directions  # the number of this layer's forward direction; the backward one is the next
         forward = _run_direction(x, initial_states, parameters, index)
         last_states.append(forward[-1])
         if both_directions:
@@ -84,6 +84,7 @@ def _run_direction(
 
     `index` is `layer * n_directions + direction`.
     """
+    # torch lists four tensors for each direction of each layer.
     input_weight, state_weight, input_bias, state_bias = parameters[4 * index : 4 * index + 4]
     gate_inputs = torch.nn.functional.linear(x, input_weight, input_bias)
     return _Recurrence.apply(gate_inputs, initial_states[index], state_weight, state_bias)
@@ -141,9 +142,16 @@ def _differentiable_gradients(
 ) -> tuple[torch.Tensor | None, ...]:
     """Return the needed gradients of `_Recurrence` in a form that autograd can differentiate again.
 
-    It repeats the forward pass with operations of torch. `slopes` are the gradients with respect to the states.
+    `slopes` are the gradients with respect to the states. An argument whose gradient is not `needed` gets None.
     """
-    inputs, state, w, b = arguments
+    states = _states_by_torch(*arguments)
+    wanted = [argument for argument, is_needed in zip(arguments, needed, strict=True) if is_needed]
+    gradients = iter(torch.autograd.grad(states, wanted, slopes, create_graph=True))
+    return tuple(next(gradients) if is_needed else None for is_needed in needed)
+
+
+def _states_by_torch(inputs: torch.Tensor, state: torch.Tensor, w: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
+    """Repeat `_Recurrence.forward` from the initial `state`, with operations that autograd can differentiate."""
     states = []
     for gate_inputs in inputs:
         # The input's terms for the reset gate r, the update gate z and the candidate state n, before activation.
@@ -152,18 +160,19 @@ def _differentiable_gradients(
         n = torch.tanh(input_n + torch.sigmoid(input_r + state_r) * state_n)
         state = n + torch.sigmoid(input_z + state_z) * (state - n)
         states.append(state)
-    wanted = [argument for argument, is_needed in zip(arguments, needed, strict=True) if is_needed]
-    gradients = iter(torch.autograd.grad(torch.stack(states), wanted, slopes, create_graph=True))
-    return tuple(next(gradients) if is_needed else None for is_needed in needed)
+    return torch.stack(states)
 
 
 @njit(cache=True, error_model="numpy")
 def _forward(inputs, w, b, states, gates):  # pragma: no cover - compiled
     """Run a GRU layer, and write its `states [steps + 1, batch, hidden]` and its `gates`.
 
-    `inputs [steps, batch, 3 hidden]` are already multiplied by the input weights. They, the recurrent weights w and the
-    recurrent biases b have three blocks of length `hidden`: reset gate r, update gate z and candidate n. `gates` has r,
-    z, n, and the recurrent part q of n as a fourth.
+    r is the reset gate, z the update gate, n the candidate for the new state, and q the recurrent part of n.
+
+    Args:
+        inputs: the inputs times the input weights, `[steps, batch, 3 hidden]`, in the blocks r, z, n.
+        w, b: the recurrent weights and biases, in the same blocks.
+        gates: `[steps, batch, 4 hidden]`, in the blocks r, z, n, q.
     """
     steps, batch, three_hidden = inputs.shape
     hidden = three_hidden // 3

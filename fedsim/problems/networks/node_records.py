@@ -45,9 +45,10 @@ class NodeRecords:
         sizes = self._sizes[nodes, None]
         indices = self._columns if batch is None else batch.indices
         exists = indices < sizes  # `[rows, width]`
-        offsets = self.lists.ends  # Node i has the entries from `offsets[i]` to `offsets[i + 1]`.
-        indices_or_first = indices * exists  # Padding gets the index 0 within its node.
-        record_numbers = self.lists.records[offsets[nodes, None] + indices_or_first]
+        indices_in_node = indices * exists  # Padding gets the index 0.
+        # `lists.records` has the records of all nodes one after another. Those of node i start at `lists.ends[i]`.
+        node_begins = self.lists.ends[nodes, None]
+        record_numbers = self.lists.records[node_begins + indices_in_node]
         weights = exists / sizes if batch is None else batch.weights
         if self.shares is None or not by_labels:
             return record_numbers, weights
@@ -60,5 +61,6 @@ def _reweighted_by_labels(weights: NDArray[np.float64], labelled_shares: NDArray
     Records without any label keep their weight. Their loss is 0, but models that use batch statistics need them.
     """
     label_weights = weights * labelled_shares
+    # This restores the total weight of each row. `tiny` avoids a division by 0 in a row without labels.
     normalisation = weights.sum(axis=1) / np.maximum(label_weights.sum(axis=1), np.finfo(np.float64).tiny)
     return np.where(labelled_shares > 0, label_weights * normalisation[:, None], weights)
