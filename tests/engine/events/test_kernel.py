@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass, replace
+
 import numpy as np
 import pytest
 from event_cases import events, random_squares, ring, three_variables
 
+import fedsim
+from fedsim.algorithms.a2cid2 import GossipSGD
 from fedsim.algorithms.dadao import DADAO
 from fedsim.api.dynamics import Dynamics
 from fedsim.engine.events.kernel import TILE
+from fedsim.errors import InputError
 from fedsim.runtime.setting import RunSetting
 from fedsim.topology.topology import Topology
 
@@ -134,3 +139,23 @@ def test_dadao_converges_on_a_torus_as_its_theorem_says():
     run = events(table, problem, torus, rates=rates, x0=np.zeros((16, 3)))
     run.advance(25 * np.sqrt(problem.L.max() / problem.mu.min()) * 12)
     assert float(((run.outputs() - problem.optimum()) ** 2).sum(dim=1).mean()) < 1e-9
+
+
+@dataclass(frozen=True)
+class GossipsByItsStep(GossipSGD):
+    def dynamics(self, setting):
+        table = super().dynamics(setting)
+        return replace(table, gossip_jump=table.gossip_jump * self.step)
+
+
+@pytest.mark.parametrize("steps", [[0.1, 0.2, 0.3], [0.3, 0.1, 0.3], [0.3, 0.2, 0.1]])
+def test_gossip_cannot_follow_a_schedule_of_the_step(steps):
+    """The kernel has one gossip jump for all events, so any two different steps are refused, in any order."""
+    scenario = {
+        "topology": {"kind": "ring", "n": 4},
+        "problem": {"kind": "quadratic", "dim": 2},
+        "algorithm": GossipsByItsStep(step=steps),
+        "schedule": {"horizon": 3},
+    }
+    with pytest.raises(InputError, match="gossip_jump depends on the step size"):
+        fedsim.run(scenario)
