@@ -23,11 +23,14 @@ NO_SUM = 8  # is added to `UP` and `DOWN` in the record if the messages cannot b
 class Step(NamedTuple):
     """An action that nodes perform at the same time, as int64 arrays of one length.
 
-    `COMPUTE`: `nodes` compute `count` gradients each, over `size` records in total. `EXCHANGE`: `nodes` send
-    `size` bytes each to the nodes `count`, all at once. `UP`, `DOWN`: `nodes` send `size` bytes to a server, or
-    receive them from it. If `count` is not empty, they compute this number of gradients before they wait for the
-    result. `ROUND`: the end of a round, without arrays. `REST_OF_UP`: the last messages of `nodes` to the server,
-    which have met its deadline, are `size` bytes longer.
+    The `kind` decides what the arrays mean:
+
+    - `COMPUTE`: `nodes` compute `count` gradients each, over `size` records in total.
+    - `EXCHANGE`: `nodes` send `size` bytes each to the nodes `count`, all at once.
+    - `UP`, `DOWN`: `nodes` send `size` bytes to a server, or receive them from it. If `count` is not empty, they
+      compute this number of gradients before they wait for the result.
+    - `REST_OF_UP`: the last messages of `nodes` to the server, which have met its deadline, are `size` bytes longer.
+    - `ROUND`: the end of a round. The arrays are empty.
 
     `is_sum` is False if a server needs the separate messages, so that an all-reduce cannot replace it.
     """
@@ -67,7 +70,8 @@ def _decoded_kind(code: int) -> tuple[int, bool]:
 class Activity:
     """The steps of this process's nodes since the last call of `take`.
 
-    Most arrays occur again in every round. They are stored once, and passed on once.
+    Most arrays occur again in every round. They are stored once, and passed on once. So a step is stored as four
+    numbers: its kind, and the indices of its arrays `nodes`, `count` and `size` (see `Step`).
 
     `extends` means that the data are sent as a part of the last messages of this kind, which become longer.
     """
@@ -78,9 +82,11 @@ class Activity:
 
     def restart(self) -> None:
         """Remove all steps and arrays."""
+        # Each node's gradients, and their training records, add up here until `_record_computations` makes them a step.
         self._gradients, self._records = np.zeros((2, self._layout.n), np.int64)
         self._steps: list[tuple[int, int, int, int]] = []
-        self._has_taken_last_uploads = False  # whether those of the last sum were taken early, for a deadline
+        # With a deadline, `take` passes on the uploads of a sum before the sum itself is recorded.
+        self._has_taken_last_uploads = False
         self._forget_arrays()
 
     def computed(self, nodes: Ints, gradients: int, records: Ints) -> None:
@@ -132,11 +138,13 @@ class Activity:
             return
         self._has_taken_last_uploads = are_uploads_taken
         if are_uploads_taken:
-            up = sizes = NOTHING
+            up = sizes = NOTHING  # The upload step stays as a placeholder without nodes.
         n_gradients_index = self._store(np.array([behind]) if behind else NOTHING)
+
         uploaders_index = self._store(up)
         upload_bytes_index = self._store_compactly(sizes)
         self._append_step(_encoded_kind(UP, is_sum), uploaders_index, n_gradients_index, upload_bytes_index)
+
         downloaders_index = self._store(down)
         download_bytes_index = self._store(np.array([size]))
         self._append_step(_encoded_kind(DOWN, is_sum), downloaders_index, n_gradients_index, download_bytes_index)
@@ -172,11 +180,11 @@ class Activity:
     def take(self) -> Ints:
         """Remove the recorded steps, and return them packed into one array for the `Reader` on rank 0.
 
-        The array has a header, the steps, the lengths of the new arrays, and their values. A step refers to arrays by
-        index, so the reader keeps those of earlier calls. If none of the stored arrays was taken before,
-        `starts_afresh` tells the reader to drop its old ones.
+        Its parts are `header | steps | lengths of the new arrays | values of the new arrays`. An array is new if no
+        earlier call has returned it. The reader keeps the earlier ones, because steps refer to arrays by index.
         """
         self._record_computations()
+        # The indices start at 0 again after `_forget_arrays`, so the reader must then drop its arrays too.
         starts_afresh = self._n_taken_arrays == 0
         new_arrays = self._arrays[self._n_taken_arrays :]
         flat_steps = np.array(self._steps, np.int64).reshape(-1)
@@ -206,10 +214,14 @@ class Activity:
 
     @property
     def is_long(self) -> bool:
-        """Whether the record is long enough to be taken. The answer is the same on all ranks."""
+        """Whether the steps may take so much memory that `take` should be called.
+
+        The estimate of n numbers for each step is the same on all ranks, so they all call it at the same time.
+        """
         return len(self._steps) * self._layout.n > MAX_STORED_NUMBERS
 
     def _append_step(self, encoded_kind: int, nodes_index: int, count_index: int, size_index: int) -> None:
+        """Append the computations since the last step, and then a step whose arrays are stored at these indices."""
         self._record_computations()
         self._steps.append((encoded_kind, nodes_index, count_index, size_index))
 
@@ -218,7 +230,8 @@ class Activity:
         if not self._has_taken_last_uploads:
             self._extend_last_messages(UP, sizes)
             return
-        # The clocks have already passed these messages. Their sum has left a step without nodes, which is replaced.
+        # Because of a deadline, `take` has already passed on the uploads, so they cannot be changed. The added bytes
+        # become a separate step. It replaces the empty upload step that `summed` has recorded as a placeholder.
         rest = REST_OF_UP, self._store(nodes), self._store(NOTHING), self._store_compactly(sizes)
         self._steps[self._index_of_last_step(UP)] = rest
 
@@ -226,7 +239,7 @@ class Activity:
         """Add `sizes` bytes to the messages of the last step of a kind."""
         last_step = self._index_of_last_step(kind)
         encoded_kind, nodes_index, count_index, size_index = self._steps[last_step]
-        # Storing reduces equal sizes to one number, which broadcasts to any number of messages.
+        # The stored form of equal sizes is a single number, so each of these two arrays is `[messages]` or `[1]`.
         added_index = self._store_compactly(sizes)
         total_sizes = self._arrays[size_index] + self._arrays[added_index]
         self._steps[last_step] = (encoded_kind, nodes_index, count_index, self._store_compactly(total_sizes))
@@ -240,7 +253,10 @@ class Activity:
         raise ValueError(f"no step of the kind {kind} is recorded")
 
     def _record_computations(self) -> None:
-        """Record the computations since the last request. Every rank does this, even without any computation."""
+        """Append a `COMPUTE` step with the gradients since the last step, and reset their counters.
+
+        The step is appended even if it is empty, because the `Reader` needs the same sequence of steps from all ranks.
+        """
         nodes = np.flatnonzero(self._gradients)
         n_gradients = self._gradients[nodes]
         n_samples = self._records[nodes]
@@ -280,7 +296,10 @@ class Reader:
             yield self._joined(step_of_ranks)
 
     def _joined(self, step_of_ranks: Sequence[list[int]]) -> Step:
-        """Join the parts that all ranks have recorded of one step."""
+        """Return one step of all nodes, given each rank's part as `[kind, nodes_index, count_index, size_index]`.
+
+        The indices refer to the arrays which that rank has reported.
+        """
         nodes = []
         counts = []
         sizes = []

@@ -124,8 +124,10 @@ def _permanent_nodes(churn: Churn, n: int) -> Ints:
 
 @njit(cache=True)
 def _sample_first_state(state):  # pragma: no cover - compiled
-    """Sample which nodes are available at first, and for how long."""
+    """Sample which nodes of a `Presence` are unavailable at time 0, and when each one first leaves or returns."""
     for node in range(len(state.is_away)):
+        # A node is unavailable with the probability that equals its long-run fraction of absence. The draw uses the
+        # node's random number 1 at step 0, since number 0 gives the duration.
         state.is_away[node] = uniform(state.seed, CHURN, node, 0, 1) < state.mean_absence / (
             state.mean_stay + state.mean_absence
         )
@@ -134,7 +136,7 @@ def _sample_first_state(state):  # pragma: no cover - compiled
 
 @lean
 def _draw_time_to_next_change(state, node):  # pragma: no cover - compiled
-    """Sample how long a node stays available or unavailable."""
+    """Sample how long a node stays available or unavailable, from an exponential distribution."""
     mean_duration = state.mean_absence if state.is_away[node] else state.mean_stay
     return -math.log(1.0 - uniform(state.seed, CHURN, node, state.n_changes[node], 0)) * mean_duration
 
@@ -145,13 +147,13 @@ def next_available_time(state, node, t):  # pragma: no cover - compiled
     while state.next_change_at[node] <= t:
         state.n_changes[node] += 1
         state.is_away[node] = not state.is_away[node]
-        begin = state.trace_offsets[node]
+        trace_start = state.trace_offsets[node]
         trace_length = state.trace_offsets[node + 1] - state.trace_offsets[node]
         if trace_length > 0:
-            # The node follows a trace, which repeats after its end.
+            # The node follows a trace: a list of the times of its changes, which repeats after each period.
             repetitions = state.n_changes[node] // trace_length
             state.next_change_at[node] = (
-                state.trace_times[begin + state.n_changes[node] % trace_length] + repetitions * state.trace_period
+                state.trace_times[trace_start + state.n_changes[node] % trace_length] + repetitions * state.trace_period
             )
         else:
             state.next_change_at[node] += _draw_time_to_next_change(state, node)
@@ -170,9 +172,10 @@ def next_available_times(state, t):  # pragma: no cover - compiled
 def availability(churn: Churn | Spells | None, n: int) -> Reals:
     """Return the fraction of time for which each node is available, `[n]`."""
     if isinstance(churn, Spells):
+        # `times` has the start and the end of each interval of availability, node after node.
         starts, ends = churn.times[::2], churn.times[1::2]
-        first_spell_of_node = churn.offsets[:-1] // 2  # A spell has two times.
-        available_seconds = np.add.reduceat(ends - starts, first_spell_of_node)
+        first_interval_of_node = churn.offsets[:-1] // 2
+        available_seconds = np.add.reduceat(ends - starts, first_interval_of_node)  # one sum for each node
         return available_seconds / churn.period
     if churn is None:
         return np.ones(n)
@@ -197,14 +200,22 @@ def read_spells(file: Path, topology: Topology) -> Spells:
     missing = [name for name in topology.names if name not in intervals]
     if missing:
         raise InputError(f"{where}: no line for node {missing[0]!r} ({len(missing)} are missing)")
-    # Starts and ends are sorted separately: [(5, 7), (0, 2)] becomes [0, 2, 5, 7]. An overlap makes a time decrease.
-    times = [np.sort(np.array(intervals[name]), axis=0).ravel() for name in topology.names]
+    times = [_alternating_starts_and_ends(intervals[name]) for name in topology.names]
     for name, node_times in zip(topology.names, times, strict=True):
-        if (np.diff(node_times) < 0).any():
+        has_overlap = (np.diff(node_times) < 0).any()
+        if has_overlap:
             raise InputError(f"{where}: the periods of node {name!r} overlap. Merge them")
     offsets = np.concatenate([[0], np.cumsum([len(node_times) for node_times in times])])
     last_end = float(max(node_times[-1] for node_times in times))
     return Spells(offsets, np.concatenate(times), period=last_end)
+
+
+def _alternating_starts_and_ends(intervals: list[tuple[float, float]]) -> Reals:
+    """Return the earliest start, the earliest end, the second start, and so on. If intervals overlap, a time decreases.
+
+    For example, `[(5, 7), (0, 2)]` gives `[0, 2, 5, 7]`, and the overlapping `[(0, 6), (5, 7)]` gives `[0, 6, 5, 7]`.
+    """
+    return np.sort(np.array(intervals), axis=0).ravel()
 
 
 def _periods_by_node(file: Path, where: str) -> dict[str, list[tuple[float, float]]]:

@@ -55,8 +55,8 @@ class Deadline(Feature):
         self._oracles = oracles
         self._members = cohort.members
         if self._is_deadline_pending:
-            # `answer` will remove late clients from `oracle.cohort`. So it must list the members even if all clients
-            # take part, where it could otherwise be None.
+            # If all clients take part, `oracle.cohort` may be None. But `answer` will narrow it to the clients that
+            # meet the deadline, so it must be an explicit list.
             for oracle in oracles:
                 oracle.cohort = cohort.members
 
@@ -90,12 +90,11 @@ class Deadline(Feature):
         network.late = ~is_in_time
 
     def _only_downloads(self, requests: list[Any]) -> bool:
-        """Return whether a request only fetches the server's value. The deadline does not apply to such a request.
+        """Return whether the requests only fetch the server's value, so that the deadline does not apply to them.
 
-        That is so if no client has computed yet, and none sends anything. A client with the weight 0 sends nothing.
-        Without weights, all clients send.
+        That is so if no client has computed yet, and all clients have the weight 0, with which they send nothing.
         """
-        if requests[0].weight is None:
+        if requests[0].weight is None:  # Without weights, all clients send.
             return False
         costs = self._run.costs
         has_computed = costs.has_computed("gradients") or costs.has_computed("queries")

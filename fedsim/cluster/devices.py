@@ -30,16 +30,18 @@ def devices(file: Path, topology: Topology, streams: Streams) -> dict[str, NDArr
         InputError: the file cannot be read, or a node is missing.
     """
     rows = table(file, "cluster.devices", ("sample_ms", "upload_kbps"))
-    _, first_row = rows[0] if rows else (0, {})
-    columns = list(first_row)
+    columns: list[str] = []
+    if rows:
+        _line_number, first_row = rows[0]
+        columns = list(first_row)
     _check_columns(file, columns)
     if "node" in columns:
-        chosen = _rows_of_nodes(file, rows, topology)
+        row_of_node = _rows_of_nodes(file, rows, topology)
     else:
         # Every node draws one random line, once for the whole run.
         drawn = streams.integers("device", np.arange(topology.n), step=0, count=1, high=len(rows))
-        chosen = drawn[:, 0].tolist()
-    return {name: _column(file, name, rows, chosen) if name in columns else None for name in COLUMNS}
+        row_of_node = drawn[:, 0].tolist()
+    return {name: _column(file, name, rows, row_of_node) if name in columns else None for name in COLUMNS}
 
 
 def _check_columns(file: Path, columns: list[str]) -> None:
@@ -57,7 +59,7 @@ def _check_columns(file: Path, columns: list[str]) -> None:
 def _rows_of_nodes(file: Path, rows: list[tuple[int, dict[str, str]]], topology: Topology) -> list[int]:
     """Return the index of each node's row in a table with the column `node`. Each node needs exactly one."""
     row_of: dict[str, int] = {}
-    labels = whole_names(row["node"] for _, row in rows)
+    labels = whole_names(row["node"] for _, row in rows)  # maps "1.0" to "1" if all names are whole numbers
     for index, (line, row) in enumerate(rows):
         name = labels[row["node"]]
         if name in row_of:

@@ -56,8 +56,9 @@ class Outages:
         return self._uniform_draws(k)[:, FAILURE_DRAW] < probability
 
     def _advance_chains(self, bursts: Bursts, k: int) -> None:
-        """Bring the good or bad state of each edge or node to round k. For an earlier round, start again."""
+        """Advance the Markov chain of each edge or node, so that `_is_in_bad_state` has its state in round k."""
         chance_to_turn_bad, chance_to_recover = bursts.p, bursts.r
+        # A chain cannot run backwards, so it starts again to reach an earlier round.
         if k < self._round:
             self._round = -1
         while self._round < k:
@@ -70,7 +71,8 @@ class Outages:
             self._is_in_bad_state = self._uniform_draws(self._round)[:, STATE_DRAW] < chance_of_bad
 
     def _uniform_draws(self, k: int) -> NDArray[np.float64]:
-        return self._streams.uniform(self._stream_name, self._indices, k, 2)
+        """Return the random numbers of round k, `[count, 2]`, in the columns `FAILURE_DRAW` and `STATE_DRAW`."""
+        return self._streams.uniform(self._stream_name, self._indices, k, count=2)
 
 
 def with_faults(mixing: WeightSequence, cluster: Cluster, topology: Topology, seed: int) -> WeightSequence:

@@ -52,7 +52,7 @@ def cluster_of(section: Mapping[str, Any], base: Path = Path()) -> Cluster:
 
 
 def _completed(section: Mapping[str, Any], base: Path) -> dict[str, Any]:
-    """Return a copy of a section in which the keys of its file replace the key `file`. Its own keys take precedence.
+    """Return a copy of a section without the key `file`. That file supplies the keys which the section lacks.
 
     Raises:
         InputError: the cluster does not exist.
@@ -63,7 +63,8 @@ def _completed(section: Mapping[str, Any], base: Path) -> dict[str, Any]:
     error_for_other_content = "this file describes no cluster. Write the sections compute: and links:"
     content, _ = read_yaml(file, otherwise=error_for_other_content)
     of_file = {key: value for key, value in content.items() if key not in METADATA_KEYS}
-    return _merged(of_file, {key: value for key, value in section.items() if key != "file"})
+    of_scenario = {key: value for key, value in section.items() if key != "file"}
+    return _merged(below=of_file, above=of_scenario)
 
 
 def _find_cluster_file(name: str, base: Path) -> Path:

@@ -60,8 +60,9 @@ def sites_of(cluster: Cluster, topology: Topology, base: Path, model_bytes: int)
     _refuse_other_keys(cluster, section, links)
     network = read(section, base, "cluster.network")
     site_of_node = _sites_of_nodes(section, network, topology)
-    is_unlimited = links.upload is None and cluster.devices is None
-    if is_unlimited and len(np.unique(site_of_node)) < len(site_of_node):
+    has_unlimited_uploads = links.upload is None and cluster.devices is None
+    nodes_share_a_site = len(np.unique(site_of_node)) < len(site_of_node)
+    if has_unlimited_uploads and nodes_share_a_site:
         note = "cluster.network: messages between nodes at one site take no time. Limit them with cluster.links.upload"
         network = replace(network, notes=(*network.notes, note))
     server = None
@@ -93,8 +94,11 @@ def _refuse_other_keys(cluster: Cluster, section: SiteNetwork, links: Links) -> 
 def _sites_of_nodes(section: SiteNetwork, network: Network, topology: Topology) -> Ints:
     """Return the number of each node's site.
 
-    The sites are listed in the scenario, or else in the topology. Without a list, a named node goes to the site of the
-    same name, and an unnamed node to the site with its number.
+    The first of these rules that applies decides:
+
+    1. The scenario or the topology lists the site of each node. If both do, they must agree.
+    2. If the nodes have names, each one is at the site of the same name.
+    3. Node i is at site i.
     """
     key = "cluster.network.sites"
     listed = tuple(str(site) for site in section.sites or ())
@@ -131,24 +135,29 @@ def _sites_from_edges(links: Links, topology: Topology, model_bytes: int) -> Sit
     # With a server, one speed for all edges needs no network: it just limits each client's own connection.
     if topology.is_server and not has_speed_for_each_edge:
         return None
-    latency = np.zeros(topology.m)
     if has_speed_for_each_edge:
-        speed = _with_median_in_gaps(topology.link_speeds)
-        if speed is None:
-            raise InputError(
-                f"cluster.links.edges: topology {topology.name!r} does not contain the speed of its edges. Add an "
-                "edge attribute mbit (Mbit/s) or LinkSpeedRaw (bit/s) to the graph file, or give one number for all "
-                "edges"
-            )
-        speed = speed / 8  # from bits to bytes
+        speed = _speeds_of_edges(topology)
         latency = _latencies(topology)
     else:
         speed = np.full(topology.m, float(links.edges)) * MEGABIT
-    # The messages of sums are routed over links with their own speeds, unless there are too many sites to compute
-    # routes. Otherwise, only the slowest speed limits them.
+        latency = np.zeros(topology.m)
+    # Sums are routed over the edges only if their speeds can differ, and the graph is small enough to compute routes.
+    # Otherwise, the slowest edge limits the messages of a sum.
     routes_sums = has_speed_for_each_edge and topology.n <= MOST_SITES
     network = Network.of_edges(topology, speed, latency)
     return Sites(network, np.arange(topology.n), model_bytes, routes_sums=routes_sums)
+
+
+def _speeds_of_edges(topology: Topology) -> Reals:
+    """Return the speed of each edge in the topology's file, in bytes/s. Edges without one get the median."""
+    bits_per_second = _with_median_in_gaps(topology.link_speeds)
+    if bits_per_second is None:
+        raise InputError(
+            f"cluster.links.edges: topology {topology.name!r} does not contain the speed of its edges. Add an "
+            "edge attribute mbit (Mbit/s) or LinkSpeedRaw (bit/s) to the graph file, or give one number for all "
+            "edges"
+        )
+    return bits_per_second / 8
 
 
 def _latencies(topology: Topology) -> Reals:

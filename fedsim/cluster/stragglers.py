@@ -31,17 +31,19 @@ def slowdown_factor(seed, node, gradient_index, jitter, probability, straggler_f
 def mean_slowdowns(
     seed, nodes, n_earlier, gradients, jitter, probability, straggler_factor
 ):  # pragma: no cover - compiled
-    """Return, for each of the `nodes`, the mean `slowdown_factor` of its next `gradients` gradients.
+    """Return, for each of the `nodes`, the mean `slowdown_factor` of its next gradients.
 
-    `n_earlier` counts the earlier gradients of all n nodes. The last three arguments are passed on to
-    `slowdown_factor`.
+    Args:
+        n_earlier: `[n]`, the number of earlier gradients of every node of the cluster, by node number.
+        gradients: `[len(nodes)]`, the number of next gradients of each of the `nodes`.
+        jitter, probability, straggler_factor: the distribution of the factor, as in `slowdown_factor`.
     """
     means = np.empty(len(nodes))
     for place in range(len(nodes)):
         node = nodes[place]
         total = 0.0
-        n_done = n_earlier[node]  # `n_earlier` covers all nodes
-        n_next = gradients[place]  # `gradients` covers only the given ones
+        n_done = n_earlier[node]
+        n_next = gradients[place]
         for gradient_index in range(n_done, n_done + n_next):
             total += slowdown_factor(seed, node, gradient_index, jitter, probability, straggler_factor)
         means[place] = total / n_next
@@ -52,10 +54,14 @@ def mean_slowdowns(
 def count_finished(
     seconds_available, usual_seconds, seed, nodes, n_earlier, n_planned, jitter, probability, straggler_factor
 ):  # pragma: no cover - compiled
-    """Return the number of `n_planned` gradients that each of the `nodes` finishes within `seconds_available`.
+    """Return how many gradients each of the `nodes` finishes before a deadline. All arrays are `[len(nodes)]`.
 
-    A gradient takes `usual_seconds` times a random `slowdown_factor`, which gets the last three arguments. `n_earlier`
-    counts each node's earlier gradients. All arrays have one entry for each of the `nodes`.
+    Args:
+        seconds_available: the time from the start of the node's computation to the deadline.
+        usual_seconds: the time of one gradient, which a random `slowdown_factor` multiplies.
+        n_earlier: the number of the node's earlier gradients, which selects the random numbers.
+        n_planned: the number of gradients that the node would compute without a deadline.
+        jitter, probability, straggler_factor: the distribution of the factor, as in `slowdown_factor`.
     """
     done = np.zeros(len(nodes), np.int64)
     for place in range(len(nodes)):

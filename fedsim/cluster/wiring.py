@@ -72,28 +72,34 @@ class Wiring:
         return np.zeros(self.n_site_links)
 
     def between(self, source: Ints, target: Ints) -> Routes:
-        """Return the routes of messages between nodes."""
+        """Return the routes of messages from `source[i]` to `target[i]`. The last few results are cached."""
         for routes in self._cache:
             if routes.source.tobytes() == source.tobytes() and routes.target.tobytes() == target.tobytes():
                 return routes
         latency = self.platform.latency
         sites = self.platform.sites
         site_of = None if sites is None else sites.of_nodes
-        routes = self._routes(source, target, latency[source], latency[target], site_of)
+        routes = self._routes(
+            source, target, sender_latency=latency[source], further_latency=latency[target], site_of=site_of
+        )
         self._cache.appendleft(routes)
         return routes
 
     def with_server(self, clients: Ints, site: int | None, is_up: bool) -> Routes:
-        """Return the routes of messages to a server, or from it. A server without a site is outside the network."""
+        """Return the routes of the clients' messages to the server (`is_up`), or from it.
+
+        `site` is the server's site. With None, the messages use no links between sites.
+        """
         n = len(self.platform.upload)
         server = np.full(len(clients), n)  # The server counts as node n.
         source, target = (clients, server) if is_up else (server, clients)
-        access_latency = self.platform.to_server(clients)  # of the two ends' own connections, in either direction
-        no_further_latency = np.zeros(len(clients))
         sites = self.platform.sites
-        if sites is None or site is None:
-            return self._routes(source, target, access_latency, no_further_latency, site_of=None)
-        return self._routes(source, target, access_latency, no_further_latency, site_of=np.append(sites.of_nodes, site))
+        site_of = None if sites is None or site is None else np.append(sites.of_nodes, site)
+        # The latencies of both ends count as the first part. `_routes` adds that between their sites to the second.
+        latency_of_ends = self.platform.to_server(clients)
+        return self._routes(
+            source, target, sender_latency=latency_of_ends, further_latency=np.zeros(len(clients)), site_of=site_of
+        )
 
     def _routes(
         self, source: Ints, target: Ints, sender_latency: Reals, further_latency: Reals, site_of: Ints | None
@@ -133,7 +139,9 @@ class Wiring:
         return exchange(*routes, sizes.astype(np.float64), self.speeds, node_ready_at, link_free_at, is_buffered)
 
     def load(self, routes: Routes, sizes: Ints | Reals) -> Reals:
-        """Return the bytes that some messages put on each link."""
+        """Return the total bytes that messages of `sizes` bytes put on each link, in the order of `speeds`."""
+        # `path` is `[messages, hops]`, with padding. A message puts its whole size on each of its links.
         is_link = routes.path != NO_LINK
-        of_hops = np.broadcast_to(np.asarray(sizes, np.float64)[:, None], is_link.shape)
-        return np.bincount(routes.path[is_link], of_hops[is_link], len(self.speeds)).astype(np.float64)
+        bytes_of_hops = np.broadcast_to(np.asarray(sizes, np.float64)[:, None], is_link.shape)
+        totals = np.bincount(routes.path[is_link], weights=bytes_of_hops[is_link], minlength=len(self.speeds))
+        return totals.astype(np.float64)
