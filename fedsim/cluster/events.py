@@ -76,8 +76,9 @@ class ClusterEvents(Events):
         self._setup_seconds = self._seconds_of_setup()
         layout = self._layout
         self._gossip = self._time.gossip(self._has_gradient_events)
-        nodes_of_edges = self._gossip.hosts.ends
-        starting_end = self._gossip.hosts.starting_end  # 0 or 1: the end of each edge that offers exchanges
+        # In an exchange, the edge's starter sends an offer, and the node at the other end answers.
+        nodes_of_edges = self._gossip.hosts.ends  # `[m, 2]`
+        starting_end = self._gossip.hosts.starting_end  # `[m]`, 0 or 1
         edges = np.arange(len(starting_end))
         self._starter_of_edge = nodes_of_edges[edges, starting_end]
         self._answerer_of_edge = nodes_of_edges[edges, 1 - starting_end]
@@ -138,7 +139,7 @@ class ClusterEvents(Events):
         end = min(until, time_limit)
         while self._now < end and not self.reached_limit:
             events = self._gossip.until(end)
-            if not len(events.time):
+            if not len(events.time):  # No further event happens before `end`.
                 self._now = end
                 break
             events, time_reached = self._cut_to_budget(events)
@@ -160,31 +161,34 @@ class ClusterEvents(Events):
         return events.part(slice(n_allowed)), allowed_time
 
     def _as_batch(self, entries: Entries) -> Batch:
-        """Return the work to count: gradients that end, and exchanges that are accepted.
+        """Return the events that have costs, as a `Batch` for the budget: applied gradients and accepted exchanges.
 
-        The starter of an exchange is always marked as `REMOTE`, so only the rank of the accepting node counts it.
+        A batch counts an event on the rank that has its `first_row`. For an exchange, that is the accepting node. Its
+        `second_row` only has to differ from `NO_PEER`, the mark of a gradient, so it is always `REMOTE`.
         """
         counted = entries.part((entries.kind == APPLY) | (entries.kind == ACCEPT))
         second_row = np.where(counted.kind == APPLY, NO_PEER, REMOTE)
-        return Batch(counted.time, self._row_of_node[counted.node], second_row, counted.edge)
+        return Batch(counted.time, first_row=self._row_of_node[counted.node], second_row=second_row, edge=counted.edge)
 
     def _play_entries(self, events: Entries) -> None:
         """Simulate the scheduled events of this rank's nodes, and count their costs.
 
-        Several ranks work in passes, between which they trade messages, so they sort the events by pass. If an event
-        gives a value that is not finite, count only up to that event, and raise `Diverged`.
+        Raises:
+            Diverged: an event gives a value that is not finite. The costs are counted up to that event.
         """
         if self._layout.size == 1:
             played = events
             first_diverged = self._play_table(self._event_table(events))
         else:
+            # The ranks work in passes, and exchange messages in between. So each one sorts its events by pass.
             pass_of_event = self._assign_passes(events)
             local_events = np.flatnonzero(self._rank_of_node[events.node] == self._layout.rank)
             order = local_events[np.argsort(pass_of_event[local_events], kind="stable")]
             played = events.part(order)
             first_diverged = self._play_passes(events, order, pass_of_event)
-        has_diverged = first_diverged >= 0
-        self._charge(played.part(slice(first_diverged + 1)) if has_diverged else played)
+        # `first_diverged` is an index into `played`, or -1 if all values are finite.
+        events_to_count = played.part(slice(first_diverged + 1)) if first_diverged >= 0 else played
+        self._charge(events_to_count)
         self._raise_if_diverged(played, first_diverged)
 
     def _assign_passes(self, events: Entries) -> Ints:
@@ -201,9 +205,10 @@ class ClusterEvents(Events):
 
     def _raise_if_diverged(self, played: Entries, first_diverged: int) -> None:
         """Raise `Diverged` on all ranks if any has diverged. `first_diverged` is an index into `played`, or -1."""
-        # The batch only serves to name the time and the node in the error, so the row also stands in for the peer.
+        # The error takes its time and node from a `Batch`. Each event has a single node, which fills both its rows.
         rows = self._row_of_node[played.node]
-        self._refuse_divergence(Batch(played.time, rows, rows, played.edge), first_diverged)
+        batch = Batch(played.time, first_row=rows, second_row=rows, edge=played.edge)
+        self._refuse_divergence(batch, first_diverged)
 
     def _event_table(self, events: Entries) -> MoveTable:
         """Return scheduled events as the table that the compiled simulation reads."""
@@ -219,13 +224,15 @@ class ClusterEvents(Events):
         if self._compiled is not None:
             gradient, data = self._compiled_gradient()
             return kernel.with_gradient(play, gradient, *self._kernel_arrays, data, self._underway, table)
-        # Without a compiled gradient, the kernel stops whenever it needs one.
+        # Without a compiled gradient, `play_on` stops at each event that needs one, and returns that event's index.
+        n_events = len(table.time)
         next_event = 0
-        while next_event < len(table.time):
+        while next_event < n_events:
             next_event, is_finite = play_on(*self._kernel_arrays, self._underway, table, next_event)
             if not is_finite:
                 return next_event
-            if next_event < len(table.time):
+            needs_gradient = next_event < n_events
+            if needs_gradient:
                 self._compute_pending_gradients()
         return -1
 
@@ -234,23 +241,24 @@ class ClusterEvents(Events):
 
         Each node has one row in a buffer. It holds the point of a pending gradient, which the gradient then replaces.
         """
-        is_computed = self._underway.known
-        rows = np.flatnonzero(~is_computed)
-        points_then_gradients = self._underway.gradients.reshape(-1, self._problem.dim)
+        rows = np.flatnonzero(~self._underway.known)
+        buffer = self._underway.gradients.reshape(-1, self._problem.dim)  # a view, `[rows of this rank, dim]`
         n_earlier_gradients = self.state.gradients[rows]  # This selects each node's random batch.
         oracle = self._gradients.uncounted()  # Gradients are counted when they are applied.
-        points_then_gradients[rows] = oracle.primal(
-            rows, torch.from_numpy(points_then_gradients[rows]), n_earlier_gradients
-        ).numpy()
+        buffer[rows] = oracle.primal(rows, torch.from_numpy(buffer[rows]), n_earlier_gradients).numpy()
         self._underway.records[rows] = self._gradients.samples(rows, n_earlier_gradients)
-        is_computed[rows] = True
+        self._underway.known[rows] = True
 
     def _play_passes(self, events: Entries, order: Ints, pass_of_event: Ints) -> int:
-        """Simulate this rank's events in passes: groups of events that only need messages from earlier groups.
+        """Simulate this rank's events pass by pass, and exchange messages with the other ranks after each pass.
 
-        `events` and `pass_of_event` cover all ranks. `order` has the indices of this rank's events, sorted by pass.
-        After each pass, the ranks trade messages. Return the position in `order` of the first event with a non-finite
-        value, or -1.
+        Args:
+            events: the events of all ranks.
+            order: the indices of this rank's events, sorted by pass.
+            pass_of_event: the pass of each event. From other ranks, an event only needs messages of earlier passes.
+
+        Returns:
+            The position in `order` of the first event with a value that is not finite, or -1.
         """
         messages, pass_of_message = self._messages_between_ranks(events, pass_of_event)
         event_table = self._event_table(events.part(order))
@@ -260,6 +268,7 @@ class ClusterEvents(Events):
             begin, end = np.searchsorted(sorted_passes, [pass_number, pass_number + 1])
             table_of_pass = MoveTable(*(column[begin:end] for column in event_table))  # pyright: ignore
             diverged_in_pass = self._play_table(table_of_pass)
+            # A rank continues after a divergence, because the others wait for its messages.
             if first_diverged < 0 and diverged_in_pass >= 0:
                 first_diverged = begin + diverged_in_pass
             self._exchange_between_ranks(messages.part(pass_of_message == pass_number))
@@ -324,11 +333,12 @@ class ClusterEvents(Events):
         ]
 
     def _unpack(self, body: NDArray[np.uint8], messages: _Messages) -> None:
-        """Copy the bytes of a transfer into the places of its messages."""
-        for array, rows in self._pieces_of(messages):
-            n_bytes = len(rows) * array[:1].nbytes
-            array[rows] = body[:n_bytes].view(array.dtype).reshape(len(rows), *array.shape[1:])
-            body = body[n_bytes:]
+        """Copy the bytes of a transfer into the buffers of its messages. This reverses `_packed`."""
+        for buffer, rows in self._pieces_of(messages):
+            bytes_per_row = buffer[:1].nbytes
+            n_bytes = len(rows) * bytes_per_row
+            piece, body = body[:n_bytes], body[n_bytes:]
+            buffer[rows] = piece.view(buffer.dtype).reshape(len(rows), *buffer.shape[1:])
 
     def _charge(self, events: Entries) -> None:
         """Count the exchanges and the applied gradients among these events, and the gradients' training samples.
@@ -354,7 +364,9 @@ class ClusterEvents(Events):
 
     @property
     def row_names(self) -> frozenset[str]:
-        return frozenset([*self.final(), *self.state._fields, *(f"underway.{name}" for name in BUFFERS_BY_ROW)])
+        """Names of the saved arrays that have one row for each node of this rank."""
+        buffer_names = [f"underway.{name}" for name in BUFFERS_BY_ROW]
+        return frozenset([*self.final(), *self.state._fields, *buffer_names])
 
     def save(self) -> dict[str, np.ndarray]:
         """Return the state, unfinished gradients and exchanges, and all clocks. All ranks call this."""
@@ -388,9 +400,9 @@ class ClusterEvents(Events):
     def _resend_offers(self) -> None:
         """Send each node's last offer, the message that starts an exchange, to every rank that may have to answer.
 
-        This function only lists senders and receivers. The contents come from the buffers.
+        A checkpoint has an offer only in the buffer of the sender's rank, so this restores the other ranks' copies.
         """
-        # Each edge gives a pair of the node that makes its offers and the rank that answers. Keep the distinct pairs.
+        # Each edge gives a column of its starting node and the rank that answers, `[2, m]`. Keep the distinct columns.
         pairs = np.stack([self._starter_of_edge, self._rank_of_node[self._answerer_of_edge]])
         nodes, receiving_ranks = np.unique(pairs, axis=1)
         sending_ranks = self._rank_of_node[nodes]
@@ -474,10 +486,11 @@ class GossipTime:
         trial = self.trial_gossip.progress
         n_requested = trial.ticks
         n_completed = trial.done
-        mean_fraction = max(int(n_completed.sum()), 1) / max(int(n_requested.sum()), 1)
-        own_fraction = (n_completed + 1) / np.maximum(n_requested, 1)  # Adding 1 keeps the fraction above 0.
-        # The own fraction of a rarely used edge means little, so it gets that of all edges together.
-        fraction = np.where(n_requested >= MIN_EXCHANGES, own_fraction, mean_fraction)
+        # The ones prevent a division by 0, and keep both fractions above 0.
+        fraction_of_all_edges = max(int(n_completed.sum()), 1) / max(int(n_requested.sum()), 1)
+        fraction_of_edge = (n_completed + 1) / np.maximum(n_requested, 1)
+        # The fraction of a rarely used edge means little, so it gets that of all edges together.
+        fraction = np.where(n_requested >= MIN_EXCHANGES, fraction_of_edge, fraction_of_all_edges)
         # A fraction near 1 counts as 1, because the other exchanges may just be running still.
         return np.where(fraction > FULL_RATE_SHARE, 1.0, fraction)
 
