@@ -63,8 +63,9 @@ def build(section: str, spec: Any, base: Path = Path(), at: Key = ()) -> Any:
     if is_dataclass(spec) and not isinstance(spec, type):
         return spec
     values = _as_keys(section, spec, at)
-    kind = as_data(values.pop("kind", None))  # A class or an object is replaced by a name for it.
-    # An object that a Python script has already built is only looked up, unless keys are given for it.
+    # A Python script may give a class or an object as the kind. `as_data` registers it under a generated name.
+    kind = as_data(values.pop("kind", None))
+    # If the name stands for a finished object and there are no other keys, nothing has to be built.
     if _names_script_instance(section, kind, base) and not values:
         return registry.find(section, str(kind), base)
     values |= _keys_of_alias(section, str(kind), values, at)
@@ -129,19 +130,28 @@ def as_data(value: Any, mark: Callable[[Any], str] = lambda value: str(id(value)
     if isinstance(value, list | tuple):
         return [as_data(inner, mark) for inner in value]
     if isinstance(value, type) or not is_dataclass(value):
-        return registry.register_script_object(value, mark(value)) if callable(value) else value
-    # A user's dataclass is a component if it extends a class of fedsim or can be called. Others only hold settings.
-    extends_fedsim = any(cls.__module__.startswith("fedsim.") for cls in type(value).__mro__)
-    is_custom_component = not registry.comes_with_fedsim(value) and (extends_fedsim or callable(value))
-    if is_custom_component:
+        if callable(value):  # a function, a class or another callable object
+            return registry.register_script_object(value, mark(value))
+        return value
+    # Only dataclass objects remain.
+    if _is_custom_component(value):
         return {"kind": registry.register_script_object(value, mark(value))}
     return _as_section(value, mark)
 
 
-def _as_section(value: Any, suffix_of: Callable[[Any], str]) -> dict[str, Any]:
-    """Return a dataclass object as a section of a scenario: its kind and its fields, without unset optional ones.
+def _is_custom_component(value: Any) -> bool:
+    """Return whether a dataclass object is a user's component, which extends a class of fedsim or can be called.
 
-    A function or a custom component in a field is replaced by its name, which `suffix_of(object)` makes unique.
+    The user's other dataclasses only hold settings.
+    """
+    extends_fedsim = any(cls.__module__.startswith("fedsim.") for cls in type(value).__mro__)
+    return not registry.comes_with_fedsim(value) and (extends_fedsim or callable(value))
+
+
+def _as_section(value: Any, suffix_of: Callable[[Any], str]) -> dict[str, Any]:
+    """Return a dataclass object as a section of a scenario, such as `{"kind": "top_k", "ratio": 0.1, ...}`.
+
+    The values of the fields are converted by `as_data`, which gets `suffix_of` as its argument `mark`.
     """
     section = {}
     own_class_attributes = vars(type(value))  # An inherited kind does not count.
@@ -149,7 +159,8 @@ def _as_section(value: Any, suffix_of: Callable[[Any], str]) -> dict[str, Any]:
         section["kind"] = kind
     for key, init_field in zip(_scenario_keys(type(value)), _init_fields(value), strict=True):
         field_value: Any = getattr(value, init_field.name)
-        if field_value is None and init_field.default is None:
+        is_unset_option = field_value is None and init_field.default is None
+        if is_unset_option:
             continue
         is_array = field_value is not None and hasattr(field_value, "tolist")
         section[key] = field_value.tolist() if is_array else as_data(field_value, suffix_of)  # pyright: ignore[reportOptionalMemberAccess]
@@ -237,21 +248,24 @@ def build_described_fields(owner: Any, at: Key = ()) -> dict[str, Any]:
     if not is_dataclass(owner):
         return {}
     values = {argument.name: getattr(owner, argument.name, None) for argument in fields(owner)}
-    fields_with_plain_data_inside = _rebuilt_nested_components(values, at)
-    fields_that_were_plain_data = _components_from_plain_data(owner, values, at)
-    return fields_with_plain_data_inside | fields_that_were_plain_data
+    # A field is either a component with plain data somewhere inside it, or plain data itself.
+    rebuilt = _rebuilt_nested_components(values, at)
+    newly_built = _components_from_plain_data(owner, values, at)
+    return rebuilt | newly_built
 
 
 def _rebuilt_nested_components(values: Mapping[str, Any], at: Key) -> dict[str, Any]:
-    """Return, by name, copies of those components in `values` that have a field which is still to be built.
+    """Apply `build_described_fields` to each component among `values`. Return the changed components by name.
 
-    Such a field holds a dictionary or a list, such as `{"kind": "top_k"}`. In the copy, it holds the built object. `at`
-    is the path of keys to `values`, for errors.
+    A changed component is a copy, in which a description such as `{"kind": "top_k"}` has become an object. `at` is the
+    path of `values` in the scenario, for error messages.
     """
     copies = {}
     for name, value in values.items():
         is_component = is_dataclass(value) and not isinstance(value, type)
-        built_fields = build_described_fields(value, (*at, name)) if is_component else {}
+        if not is_component:
+            continue
+        built_fields = build_described_fields(value, (*at, name))
         if built_fields:
             # Components are frozen, so the built fields are set in a copy.
             copies[name] = copy(value)
@@ -269,7 +283,9 @@ def _components_from_plain_data(owner: Any, values: Mapping[str, Any], at: Key) 
     plain_data = {
         name: value for name, value in values.items() if isinstance(value, dict) or _is_list_of_numbers(value)
     }
-    hints = _hints_of(owner, plain_data)
+    if not plain_data:
+        return {}
+    hints = _hints_of(owner)
     to_build = {name: value for name, value in plain_data.items() if _takes_components(hints.get(name))}
     if not to_build:
         return {}
@@ -291,22 +307,25 @@ def _annotations(cls: type) -> dict[str, Any]:
     return get_type_hints(cls, include_extras=True)
 
 
-def _hints_of(owner: Any, names: Collection[str]) -> dict[str, Any]:
-    """Return the annotations of an object, if any are needed. A class in a function may use unknown names in them."""
-    with suppress(NameError):
-        return _annotations(type(owner)) if names else {}
-    return {}
+def _hints_of(owner: Any) -> dict[str, Any]:
+    """Return the annotations of an object's class, or an empty dictionary if they cannot be evaluated."""
+    try:
+        return _annotations(type(owner))
+    except NameError:  # A class that is defined inside a function may use local names in its annotations.
+        return {}
 
 
 def _takes_components(hint: Any) -> bool:
-    """Return whether an annotation contains a dataclass, or the mark of registered components."""
+    """Return whether an annotation contains a dataclass or a `Registered(section)`, at any depth."""
     if isinstance(hint, Registered) or any(dataclasses_in(hint)):
         return True
     return any(map(_takes_components, get_args(hint)))
 
 
 def with_keys(component: Any, changes: Mapping[str, Any], base: Path, at: Key) -> Any:
-    """Return a copy of a Python object with other values of its dotted keys, which are checked as in a scenario.
+    """Return a copy of a component with some keys changed. The new values are checked as in a scenario.
+
+    `changes` has the new values by dotted key, such as `{"eta": 0.1, "compress.ratio": 0.5}`.
 
     Raises:
         InputError: as `build`.
@@ -330,10 +349,10 @@ def with_keys(component: Any, changes: Mapping[str, Any], base: Path, at: Key) -
 
 
 def _changed_field(component: Any, name: str, key: str, changes: Mapping[str, Any], base: Path, at: Key) -> Any:
-    """Return the new value of one field of a component, after the `changes` that concern it.
+    """Return the new value of one field, which is called `name` in Python and `key` in scenarios.
 
-    `name` is the field's name in Python, and `key` its name in scenarios. `changes` may replace the whole field
-    (`key`), or parts of it (`key.inner`). `at` is the component's path in the scenario, for error messages.
+    A change such as `compress` replaces the whole field. Changes such as `compress.ratio` are applied after that. If
+    the field is None or they include `compress.kind`, they describe a new component instead.
     """
     # A class with only this field lets `make` check and build its value.
     holder = make_dataclass("Keys", [(name, _annotations(type(component))[name])], frozen=True)
@@ -383,19 +402,19 @@ def keys_of(
 
 
 def _with_whole_numbers(value: Any) -> Any:
-    """Convert whole floats to integers, which are valid for both types. `1e3` can then be used as a size."""
+    """Replace floats such as `1e3` by integers, at any depth. Keys of type `int` and of type `float` accept these."""
     if isinstance(value, Mapping):
         return {key: _with_whole_numbers(inner) for key, inner in value.items()}
     if isinstance(value, list | tuple | range):
         return [_with_whole_numbers(inner) for inner in value]
     if isinstance(value, float):
+        # Beyond 2**53, floats cannot represent every integer.
         if value.is_integer() and abs(value) < 2**53:
             return int(value)
         return value
-    # Values of NumPy and torch become those of Python.
-    if not hasattr(value, "tolist"):
-        return value
-    return _with_whole_numbers(value.tolist())
+    if hasattr(value, "tolist"):  # an array or a number of NumPy or torch
+        return _with_whole_numbers(value.tolist())
+    return value
 
 
 @cache
@@ -416,12 +435,15 @@ def _mistakes(error: ValidationError, cls: type, given: Any, at: Key) -> list[Mi
     `at` is the path in the scenario of the section that should have become a `cls`.
     """
     texts_by_path: dict[Key, list[str]] = {}
-    for item in _errors_of_closest_types([dict(item) for item in error.errors()], given):
+    all_items = [dict(item) for item in error.errors()]
+    for item in _errors_of_closest_types(all_items, given):
         path_in_section = _key_path(given, item["loc"], is_missing_key=item["type"] == "missing")
         for inner_path, text in _mistakes_of_item(item, path_in_section, cls):
-            texts = texts_by_path.setdefault((*at, *path_in_section, *inner_path), [])
+            full_path = (*at, *path_in_section, *inner_path)
+            texts = texts_by_path.setdefault(full_path, [])
             if text not in texts:
                 texts.append(text)
+    # A key that allows several types may have a message for each of them.
     return [(path, "; or ".join(texts)) for path, texts in texts_by_path.items()]
 
 
@@ -495,26 +517,27 @@ class _Attempt(NamedTuple):
 
 
 def _attempt_of(item: dict[str, Any], given: Any) -> _Attempt | None:
-    """Return the member of a union type that pydantic was trying when it reported the error `item`.
+    """Return the union and its member type that the pydantic error `item` concerns, or None if it concerns no union.
 
-    The result also says how badly the input `given` fits that member. It is None for an error outside of any union.
+    For `eta: float | Schedule`, an error may have the location `(0, "eta", "float")`. The part `(0, "eta")` exists in
+    the input `given`, and locates the union. The next part, "float", is the member that pydantic has tried.
     """
     error_type = item["type"]
     # The location of a missing key ends in that key. The input lacks it, so it would be taken for a union's member.
     loc = item["loc"][:-1] if error_type == "missing" else item["loc"]
-    # In a location like `(0, "eta", "float")`, the first part that is no key of the input names a union's member.
     n_input_keys, value = _follow(given, loc)
     if n_input_keys == len(loc):
         return None
-    is_about_whole_value = len(loc) == n_input_keys + 1
+    union, member = loc[:n_input_keys], loc[n_input_keys]
+    is_about_whole_value = len(loc) == n_input_keys + 1  # Otherwise, the error concerns a key inside the member.
     has_other_type = is_about_whole_value and error_type.endswith(("_type", "literal_error"))
     mismatch = _type_mismatch(error_type, value) if has_other_type else _SAME_TYPE
     is_wrong_key = error_type in ("missing", "unexpected_keyword_argument")
-    return _Attempt(union=loc[:n_input_keys], member=loc[n_input_keys], mismatch=mismatch, is_wrong_key=is_wrong_key)
+    return _Attempt(union, member, mismatch, is_wrong_key)
 
 
 def _type_mismatch(error_type: str, value: Any) -> int:
-    """Return how far a value is from the expected type: in structure if either is a collection, else as a scalar."""
+    """Return the `_Attempt.mismatch` of a value that does not have the type which pydantic expected."""
     expects_collection = error_type in COLLECTION_ERROR_TYPES
     is_collection = isinstance(value, dict | list)
     return _OTHER_STRUCTURE if expects_collection or is_collection else _OTHER_SCALAR_TYPE
@@ -544,10 +567,11 @@ def _key_path(given: Any, loc: Sequence[str | int], is_missing_key: bool) -> Key
         is_missing_key: whether the last part of `loc` is a required key that the input lacks.
     """
     keys = []
-    existing_parts = loc[:-1] if is_missing_key else loc
-    for part in existing_parts:
-        if _has_entry(given, part):
-            given = given[part]
+    value = given
+    parts = loc[:-1] if is_missing_key else loc
+    for part in parts:
+        if _has_entry(value, part):  # The other parts are names of types.
+            value = value[part]
             keys.append(str(part))
     without_list_index = tuple(keys[1:])
     return (*without_list_index, str(loc[-1])) if is_missing_key else without_list_index
@@ -600,9 +624,12 @@ def _unknown_key_message(key: str, loc: tuple[Any, ...], cls: type) -> str:
 def _example_section(given: Any, path: Key, classes: list[type]) -> str:
     """Return a hint like ", such as batch: {size: 32}" for a user who gave a single value in place of a section.
 
-    `classes` are the classes that can describe the section. A text is suggested as the kind, and a number as the value
-    of their first key. Otherwise the hint is empty. `path` leads to the section. It is only empty at the top level,
-    where `given` is never a number.
+    A text is suggested as the kind, and a number as the value of the first key. Otherwise the hint is empty.
+
+    Args:
+        given: the single value.
+        path: path of the section. It is only empty at the top level, where `given` is never a number.
+        classes: the dataclasses that the section may describe.
     """
     if path and isinstance(given, str) and any(map(kinds_of, classes)):
         return f", such as {path[-1]}: {{kind: {given}}}"
@@ -628,7 +655,7 @@ def _wrong_value_message(item: dict[str, Any]) -> str:
 
 
 def _scenario_keys(cls: type) -> Iterator[str]:
-    """Yield the keys of a dataclass with their names in scenarios."""
+    """Yield the scenario key of each constructor field of a dataclass: its `Field(alias=...)`, or else its name."""
     hints = _annotations(cls)
     for argument in _init_fields(cls):
         marks = [part for part in get_args(hints[argument.name]) if isinstance(part, FieldInfo)]
@@ -642,9 +669,10 @@ def _init_fields(dataclass_or_object: Any) -> list[Any]:
 
 
 def _dataclasses_at(cls: type, loc: Sequence[str | int]) -> list[type]:
-    """Return the dataclasses that may be found by following the location `loc` of a pydantic error from `cls`.
+    """Return the dataclasses that are allowed at the location `loc` of a pydantic error, starting from `cls`.
 
-    Each part of `loc` is the name of a field, the class name or kind of a member of a union, or a list index.
+    A field's name, such as "optimiser", leads to the dataclasses in its annotation. A kind or a class name, such as
+    "adam", selects among the current ones. Other parts of `loc`, such as list indices, change nothing.
     """
     classes = [cls]
     for part in loc:
@@ -668,10 +696,11 @@ def dataclasses_in(hint: Any) -> Iterator[type]:
 
 @lru_cache(maxsize=1024)
 def kinds_of(cls: type) -> tuple[str, ...]:
-    """Return the kinds of a dataclass in a union, which its field `kind` lists."""
-    kinds = get_args(get_type_hints(cls).get("kind"))
-    # The field may also accept the name of a custom function.
-    return tuple(kind for part in kinds for kind in (get_args(part) or [part]) if isinstance(kind, str))
+    """Return the kinds that a dataclass accepts, such as `("sgd",)` for the field `kind: Literal["sgd"]`."""
+    arguments = get_args(get_type_hints(cls).get("kind"))
+    # A field that also accepts a custom function has a union, as in `Literal["a"] | str`. Its texts are a level deeper.
+    flattened = [inner for argument in arguments for inner in get_args(argument) or [argument]]
+    return tuple(kind for kind in flattened if isinstance(kind, str))
 
 
 @dataclass(frozen=True)

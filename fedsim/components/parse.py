@@ -85,12 +85,9 @@ def read_yaml(
     """
     text = _read_text(file)
     lines = KeyLines()
-    # Each of these marks starts at most one value. Counting them is much faster than parsing.
-    estimated_values = sum(text.count(mark) for mark in ",:[{\n")
     max_entries_by_section = most or {}
-    lowest_limit = min([MAX_VALUES_PER_FILE, *max_entries_by_section.values()])
-    # The exact count parses the text an extra time, which is only fast enough with libyaml, the parser in C.
-    if estimated_values > lowest_limit and yaml.__with_libyaml__:
+    # The exact check parses the text an extra time, which is only fast enough with libyaml, the parser in C.
+    if _may_be_too_long(text, max_entries_by_section) and yaml.__with_libyaml__:
         _refuse_long(text, str(file), max_entries_by_section)
     content = _parse_and_record_lines(text, str(file), lines)
     if not isinstance(content, dict):
@@ -114,6 +111,14 @@ def read_written_yaml(file: Path) -> dict[str, Any]:
                 return loaded
     content, _ = read_yaml(file)
     return content
+
+
+def _may_be_too_long(text: str, max_entries_by_section: Mapping[str, int]) -> bool:
+    """Return whether a YAML text may exceed a limit of `_refuse_long`. This estimate is much faster than parsing."""
+    # Each of these marks starts at most one value.
+    estimated_values = sum(text.count(mark) for mark in ",:[{\n")
+    lowest_limit = min([MAX_VALUES_PER_FILE, *max_entries_by_section.values()])
+    return estimated_values > lowest_limit
 
 
 def _refuse_long(text: str, name: str, max_entries_by_section: Mapping[str, int]) -> None:
@@ -181,10 +186,9 @@ def read_value(text: str) -> Any:
 
 
 def _parse_and_record_lines(text: str, name: str, lines: KeyLines) -> Any:
-    """Return the value of a YAML text, and turn any parsing error into an InputError that begins with `name`.
+    """Return the value of a YAML text, and enter the line of every key in `lines`.
 
-    `lines` is filled with the line of every key and with the number of values. That number includes expanded aliases,
-    so that exponential growth is detected.
+    Any parsing error becomes an InputError that begins with `name`.
     """
     try:
         return _construct(text, name, lines)
@@ -244,7 +248,7 @@ def _error_message(error: yaml.YAMLError) -> str:
     message = str(error)
     if isinstance(error, yaml.MarkedYAMLError):
         message = ", ".join(filter(None, (error.context, error.problem))) or message
-    if " escape " in message:
+    if " escape " in message:  # In double quotes, a backslash starts an escape sequence.
         return f"{message}. Put Windows paths into single quotes"
     if r"'\t'" in message:
         return f"{message}. Indent with spaces, not with tabs"
@@ -256,7 +260,8 @@ def _record_lines(
 ) -> None:
     """Enter the line of every key below a YAML node in `lines`. `path` has the keys that lead to the node.
 
-    Raise an InputError if an alias contains itself, or if the file has too many nodes.
+    `enclosing_ids` are the ids of the nodes around it. They reveal an alias that contains itself, which raises an
+    InputError. So do too many values. Aliases count with all their values, so that exponential growth is detected.
     """
     if id(node) in enclosing_ids:
         raise InputError(

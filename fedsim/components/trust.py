@@ -55,13 +55,14 @@ def is_distrusting() -> bool:
 
 def refuse_code(name: str, base: Path) -> None:
     """Raise an InputError if a folder that is not trusted may have named this code. Call it before the code runs."""
-    if is_distrusting():
-        restrictions = json.loads(os.environ[RESTRICTIONS_VARIABLE])
-        if [name, str(base.resolve())] not in restrictions["allowed"]:
-            raise distrust_error(
-                restrictions["folder"],
-                distrust_message(restrictions["folder"], f"its scenario would run this code: {name}"),
-            )
+    if not is_distrusting():
+        return
+    restrictions = json.loads(os.environ[RESTRICTIONS_VARIABLE])
+    # `distrusting` stores each allowed piece of code as a list of its name and the folder in which it is looked up.
+    if [name, str(base.resolve())] in restrictions["allowed"]:
+        return
+    folder = restrictions["folder"]
+    raise distrust_error(folder, distrust_message(folder, f"its scenario would run this code: {name}"))
 
 
 def distrust_message(folder: str | Path, danger: str) -> str:

@@ -141,7 +141,8 @@ def load(module: str, base: Path) -> ModuleType:
 
 def _execute_as_module(file: Path) -> ModuleType:
     """Run a Python file as a new module, whose generated name is unique to the file's path."""
-    name = f"{FILE_MODULE_PREFIX}{file.stem}_{hashlib.sha256(str(file.resolve()).encode()).hexdigest()[:8]}"
+    path_hash = hashlib.sha256(str(file.resolve()).encode()).hexdigest()[:8]
+    name = f"{FILE_MODULE_PREFIX}{file.stem}_{path_hash}"
     loader = _Loader(name, str(file))
     spec = importlib.util.spec_from_file_location(name, file, loader=loader)
     assert spec is not None
@@ -178,16 +179,18 @@ def _search_path(base: Path) -> list[str]:
     path = [folder for folder in sys.path if folder not in _added_scenario_folders]
     if here not in path:
         path.append(here)
-    return path + [folder for folder in sys.path if folder in _added_scenario_folders and folder != here]
+    of_other_scenarios = [folder for folder in sys.path if folder in _added_scenario_folders and folder != here]
+    return path + of_other_scenarios
 
 
 def _forget_outdated(module: str, base: Path) -> None:
-    """Remove outdated modules from `sys.modules`, together with those that import them."""
-    files = files_of(module, base)
-    outdated = (_outdated_among_loaded(base) | _outdated_of_script(files)) - {"__main__"}
+    """Remove outdated modules from `sys.modules`, so that importing `module` runs their current files."""
+    needed_files = files_of(module, base)
+    outdated = (_outdated_among_loaded(base) | _outdated_of_script(needed_files)) - {"__main__"}
     if not outdated:
         return
-    importers = {name for name in files if not outdated.isdisjoint(_reachable_files([name], base))}
+    # A module that imports an outdated one, even indirectly, would keep using the old code.
+    importers = {name for name in needed_files if outdated.intersection(_reachable_files([name], base))}
     for name in outdated | importers:
         _forget_module(name)
 
@@ -266,21 +269,19 @@ def hashes_of(modules: Iterable[str], base: Path) -> dict[str, str]:
 def dynamic_import_hashes(base: Path, known_hashes: Collection[str] = ()) -> dict[str, str]:
     """Return the hash, by path, of the user's files that a run may have imported dynamically, as by `import_module`.
 
-    These are the loaded files that no import statement names. If the run's code has dynamic imports, any other loaded
-    file counts too, unless it is already known.
-
     Args:
         base: the scenario's folder. Paths of files inside it are relative to it.
-        known_hashes: hashes of the files that the run is already known to need.
+        known_hashes: hashes of the files that the run's scenario and import statements name.
     """
     base = base.resolve()
     has_dynamic_imports = any(file_hash in _hashes_with_dynamic_imports for file_hash in known_hashes)
     hashes = {}
     for file, file_hash in sorted(_loaded_by_fedsim.values()):
-        is_reached_by_no_import_statement = file not in _statically_known_files
+        # If no scenario and no import statement names a loaded file, a dynamic import has loaded it.
+        was_loaded_dynamically = file not in _statically_known_files
         # A dynamic import may also get a module that an earlier run has loaded, which leaves no trace.
         may_be_reused_from_other_run = has_dynamic_imports and file_hash not in known_hashes
-        if is_reached_by_no_import_statement or may_be_reused_from_other_run:
+        if was_loaded_dynamically or may_be_reused_from_other_run:
             path = file.relative_to(base) if file.is_relative_to(base) else file
             hashes[str(path)] = file_hash
     return hashes
@@ -327,14 +328,22 @@ def _spec_of_user_module(name: str, base: Path, spec_cache: dict[str, ModuleSpec
 
 def _locate(name: str, base: Path, spec_cache: dict[str, ModuleSpec | None]) -> ModuleSpec | None:
     """Return where Python would find a module, without running any code."""
+    # A module that fedsim has loaded is searched again, because it may have come from another scenario's folder.
     if name in sys.modules and name not in _loaded_by_fedsim:
         return _spec_of_loaded(name)
     package, _, child = name.rpartition(".")
-    if package:
-        parent = _spec_of_user_module(package, base, spec_cache)
-        # Search the parent's folders for the last part of the name only. Given a dotted name, Python looks up the
-        # parent in `sys.modules` if the child is a package without `__init__.py`, but the parent may not be imported.
-        return _spec_in_folders(child, list(parent.submodule_search_locations or ())) if parent else None
+    if not package:
+        return _locate_top_level(name, base)
+    parent = _spec_of_user_module(package, base, spec_cache)
+    if parent is None:
+        return None
+    # Search for `child`, and not for the dotted name. With that name, Python would need the parent in `sys.modules` to
+    # find a package without `__init__.py`, but the parent may not be imported.
+    return _spec_in_folders(child, list(parent.submodule_search_locations or ()))
+
+
+def _locate_top_level(name: str, base: Path) -> ModuleSpec | None:
+    """Return where Python would find a module whose name has no dot, or None if there is no such module."""
     if not name.isidentifier():
         return None
     if spec := _spec_in_folders(name, _search_path(base)):
@@ -369,7 +378,10 @@ def _spec_in_folders(name: str, folders: list[str]) -> ModuleSpec | None:
 
 @lru_cache(maxsize=1024)
 def _imports(source: bytes, package: str) -> tuple[str, ...]:
-    """Return the modules that a text may import. A name after `from` may be a module, too."""
+    """Return the names of the modules that Python code may import. Relative imports start in `package`.
+
+    `from a import b` gives both `a` and `a.b`, because `b` may be a module.
+    """
     try:
         nodes = list(ast.walk(ast.parse(source)))
     except (SyntaxError, ValueError):  # The import reports this error, with its file.
@@ -377,8 +389,9 @@ def _imports(source: bytes, package: str) -> tuple[str, ...]:
     names = [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
     from_imports = [node for node in nodes if isinstance(node, ast.ImportFrom)]
     for node in from_imports:
-        with suppress(ImportError):
-            module = importlib.util.resolve_name("." * node.level + (node.module or ""), package)
+        name_as_written = "." * node.level + (node.module or "")
+        with suppress(ImportError):  # A relative import may lead out of the package.
+            module = importlib.util.resolve_name(name_as_written, package)
             names += [module, *(f"{module}.{alias.name}" for alias in node.names)]
     return tuple(names)
 
@@ -397,5 +410,6 @@ def _is_user_module(module: str, place: str) -> bool:
 
 @cache
 def _origins_of_installed_modules() -> tuple[str, ...]:
+    """Return the prefixes of `ModuleSpec.origin` for modules of Python and of installed packages."""
     folders = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
     return (*folders, "built-in", "frozen")
