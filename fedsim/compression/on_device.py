@@ -77,7 +77,8 @@ def _largest_in_blocks(blocks: torch.Tensor, k: int) -> torch.Tensor:
     size = blocks.shape[2]
     magnitude = blocks.abs().nan_to_num_(nan=torch.inf, posinf=torch.inf)
     kth_largest = magnitude.topk(k, dim=2, sorted=False).values.amin(dim=2, keepdim=True)
-    # Larger entries have the highest priority. They are followed by the equal ones, from left to right.
+    # `topk` breaks ties arbitrarily, so it is applied to priorities instead. Entries above the k-th largest get
+    # `size + 1`, and entries below it get 0. Those equal to it get `size - index`, so that the first ones win.
     index_type = torch.int32 if size < 1 << 30 else torch.int64
     priority_of_ties = torch.arange(size, 0, -1, dtype=index_type, device=blocks.device)
     priority = torch.where(magnitude > kth_largest, size + 1, priority_of_ties * (magnitude == kth_largest))
@@ -90,7 +91,9 @@ def support_lengths(places: torch.Tensor, dim: int) -> Ints:
     The packet uses the shorter of two encodings: a bitmap of `dim` bits, or the gaps between the indices as integers of
     variable length.
     """
-    gaps = places.diff(dim=1, prepend=places.new_full((len(places), 1), -1)) - 1
+    # A gap is the number of skipped indices: the places [2, 3, 7] have the gaps [2, 0, 3].
+    before_first = places.new_full((len(places), 1), -1)
+    gaps = places.diff(dim=1, prepend=before_first) - 1
     # A gap takes one byte, and one more for every further 7 bits.
     further_bytes = torch.stack([(gaps >= 2**bits).sum(dim=1) for bits in (7, 14, 21, 28, 35)]).sum(dim=0)
     gap_bytes = places.shape[1] + further_bytes
@@ -111,15 +114,20 @@ def levels_packet(
         by_largest: whether the norm of a block is its largest magnitude. Otherwise it is the Euclidean norm.
     """
     magnitude = v.double().abs()
-    groups = _equal_size_groups(magnitude, blocks)
-    if by_largest:
-        norms = _joined_float32_ceiling([group.amax(dim=2) for group in groups])
-    else:
-        norms = _joined_float32_ceiling([group.square().sum(dim=2).sqrt() for group in groups])
+    norms = _block_norms(magnitude, blocks, by_largest)
     unsigned_levels = _in_level_units(magnitude, norms, blocks, s).add_(drawn).floor_().clamp_(max=s).int()
     levels = torch.where(v < 0, -unsigned_levels, unsigned_levels)
     dense = _decoded_levels(levels, norms, blocks, s, factor).to(v.dtype)
-    return _device_packet(partial(LevelsPacket, s=s, sizes=blocks, factor=factor), dense, levels=levels, norms=norms)
+    make_packet = partial(LevelsPacket, s=s, sizes=blocks, factor=factor)
+    return _device_packet(make_packet, dense, levels=levels, norms=norms)
+
+
+def _block_norms(magnitude: torch.Tensor, sizes: Sequence[int], by_largest: bool) -> torch.Tensor:
+    """Return the largest magnitude or the Euclidean norm of each block, `[rows, blocks]`, rounded up to float32."""
+    groups = _equal_size_groups(magnitude, sizes)  # `[rows, blocks, size]` each
+    if by_largest:
+        return _joined_float32_ceiling([group.amax(dim=2) for group in groups])
+    return _joined_float32_ceiling([group.square().sum(dim=2).sqrt() for group in groups])
 
 
 def few_bits_packet(v: torch.Tensor, kept: tuple[tuple[int, int], ...], s: int) -> Body:
@@ -165,7 +173,8 @@ def _exponent_codes(v: torch.Tensor, drawn: torch.Tensor) -> torch.Tensor:
     magnitude = v.double().abs()
     largest_exponent = 127
     code_offset = 127
-    mantissa, upper_exponent = torch.frexp(magnitude)  # The mantissa is in [1/2, 1).
+    # |v| = mantissa * 2^upper_exponent with a mantissa in [1/2, 1), so 2^upper_exponent is the next power above |v|.
+    mantissa, upper_exponent = torch.frexp(magnitude)
     rounds_up = drawn < 2.0 * mantissa - 1.0  # The probability grows from 0 at the lower power to 1 at the upper.
     codes = torch.where(rounds_up, upper_exponent, upper_exponent - 1).clamp_(max=largest_exponent) + code_offset
     smallest_power = 2.0**LEAST_EXPONENT
@@ -187,9 +196,10 @@ def sign_packet(v: torch.Tensor, sizes: tuple[int, ...]) -> Body:
 
 
 def _device_packet(make_packet: Callable[..., Body], dense: torch.Tensor, **fields: torch.Tensor) -> DevicePacket:
-    """Return the packet `make_packet(dense, **fields)` in a form whose `fields [rows, ...]` stay on the device.
+    """Return a packet whose `fields [rows, ...]` stay on the device. A row is only copied to the CPU to be encoded.
 
-    The encoded length of a row must only depend on the shapes of the fields, so that no values are copied for it.
+    `make_packet(dense, **fields)` builds an ordinary packet, such as a `SignPacket`. Its method `lengths` is called
+    with the fields still on the device, so it may only use their shapes.
     """
 
     def cpu_packet_of_row(row: int) -> Body:
@@ -202,7 +212,10 @@ def _device_packet(make_packet: Callable[..., Body], dense: torch.Tensor, **fiel
 
 
 def _equal_size_groups(v: torch.Tensor, sizes: Sequence[int]) -> Iterator[torch.Tensor]:
-    """Yield consecutive blocks of equal size together, `[rows, blocks, size]`, because each call launches a kernel."""
+    """Cut the rows of `v` into blocks of these `sizes`, and yield each run of equal sizes as `[rows, blocks, size]`.
+
+    The sizes (4, 4, 3) give `[rows, 2, 4]` and `[rows, 1, 3]`. Treating a run at once needs fewer kernel launches.
+    """
     begin = 0
     for size, equal_sizes in groupby(sizes):
         n_blocks = len(list(equal_sizes))
@@ -218,7 +231,7 @@ def _repeated_per_entry(values: torch.Tensor, sizes: Sequence[int]) -> torch.Ten
 
 
 def _joined_float32_ceiling(parts: Sequence[torch.Tensor]) -> torch.Tensor:
-    """Return the norms of all blocks as float32, rounded up, so that no level exceeds s."""
+    """Concatenate norms, `[rows, blocks]` each, and round them up to float32, so that no entry exceeds its norm."""
     norms = torch.cat(list(parts), dim=1)
     rounded = norms.float()
     return torch.where(rounded < norms, rounded.nextafter(torch.full_like(rounded, torch.inf)), rounded)
@@ -226,7 +239,7 @@ def _joined_float32_ceiling(parts: Sequence[torch.Tensor]) -> torch.Tensor:
 
 def _in_level_units(v: torch.Tensor, norms: torch.Tensor, sizes: Sequence[int], s: int) -> torch.Tensor:
     """Return `s v / norm`, or 0 in blocks whose norm is 0 or not finite."""
-    # A number divided by a tensor would be rounded twice.
+    # torch would compute `s / norms` as `s * (1 / norms)`, which rounds twice. Dividing two tensors rounds once.
     ratios = torch.full_like(norms, s, dtype=torch.float64) / norms
     return (v * _repeated_per_entry(ratios, sizes)).nan_to_num_(nan=0.0, posinf=0.0, neginf=0.0)
 
@@ -235,4 +248,5 @@ def _decoded_levels(
     levels: torch.Tensor, norms: torch.Tensor, sizes: Sequence[int], s: int, factor: float
 ) -> torch.Tensor:
     """Return `factor * norm * level / s` in float64, or nan if the norm is not finite."""
-    return levels * _repeated_per_entry(factor * norms.double() / torch.full_like(norms, s), sizes)
+    value_per_level = factor * norms.double() / torch.full_like(norms, s)  # [rows, blocks]
+    return levels * _repeated_per_entry(value_per_level, sizes)

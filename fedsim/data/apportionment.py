@@ -26,19 +26,20 @@ def apportion(total: int, shares: NDArray[np.float64]) -> NDArray[np.int64]:
     """Return whole numbers `[k]` close to `total * shares` with the sum `total` (method of largest remainders)."""
     exact = total * shares
     counts = np.floor(exact).astype(np.int64)
-    rounded_up = np.argsort(counts - exact, kind="stable")[: total - counts.sum()]
-    counts[rounded_up] += 1
+    largest_remainder_first = np.argsort(counts - exact, kind="stable")
+    n_missing = total - counts.sum()
+    counts[largest_remainder_first[:n_missing]] += 1
     return counts
 
 
 def with_min_row_sums(counts: NDArray[np.int64], least: int) -> NDArray[np.int64]:
-    """Return `counts` `[n, classes]` with row sums of at least `least` and unchanged column sums.
+    """Return a copy of `counts [nodes, classes]` in which every node has at least `least` records.
 
-    Single records are moved from the row that currently has the most records, out of its largest class.
+    Records move one at a time, from the largest class of the currently largest node. Each class keeps its total.
     """
     counts = counts.copy()
     sizes = counts.sum(axis=1)
-    # The heap has negated sizes, so that the largest node gives a record first, from its largest class.
+    # The heap has negated sizes, so that `donors[0]` is the largest node.
     donors = [(-int(size), node) for node, size in enumerate(sizes) if size > least]
     heapq.heapify(donors)
     for node in np.flatnonzero(sizes < least):
@@ -73,7 +74,10 @@ def draw_classes(
 
 
 def balanced(sizes: NDArray[np.int64], n: int) -> NDArray[np.int64]:
-    """Return the node of each group. Groups go, in decreasing order of size, to the node with the fewest records."""
+    """Distribute groups of records with these `sizes` over n nodes, and return the node of each group.
+
+    The largest group is assigned first. Each group goes to the node that has the fewest records so far.
+    """
     owner = np.empty(len(sizes), dtype=np.int64)
     load_heap = [(0, node) for node in range(n)]
     for group in np.argsort(-sizes, kind="stable"):

@@ -109,10 +109,12 @@ def listing() -> str:
     """Return a table of the known data sets: description, whether the files are available, source and licence."""
     lines = []
     for name, origin in origins().items():
-        here = "here" if not origin.files or locate(name) else "-"
+        is_available = not origin.files or locate(name)  # A data set that lists no files needs no download.
+        status = "here" if is_available else "-"
         size = f", {origin.megabytes:g} MB" if origin.megabytes else ""
         summary = str(getdoc(registry.find("data", name, Path()))).partition("\n")[0]
-        lines += [f"{name:<20}{here:<6}{summary}", f"{'':<26}{origin.source}{size}; licence: {origin.licence}"]
+        lines.append(f"{name:<20}{status:<6}{summary}")
+        lines.append(f"{'':<26}{origin.source}{size}; licence: {origin.licence}")  # aligned below the summary
     return "\n".join(lines)
 
 
@@ -166,6 +168,7 @@ def _possible_locations(name: str, origin: Origin) -> Iterator[dict[str, Path]]:
     spec = importlib.util.find_spec(origin.package.replace("-", "_"))
     if spec is None:
         return
+    # The relative paths begin with the package's own folder, so they start in its parent.
     for root in spec.submodule_search_locations or []:
         yield {Path(relative_path).name: Path(root).parent / relative_path for relative_path in origin.files}
 

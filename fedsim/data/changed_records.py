@@ -161,9 +161,14 @@ def _with_other_records(data: Data, features: NDArray[Any], labels: NDArray[Any]
 def _change_random_share(
     data: Data, subset: Data, change: RecordChange, base: Path, rng: np.random.Generator, *, key: str, is_test_set: bool
 ) -> Records:
-    """Return the features and labels of a subset of `data`, after changing a random share of its records.
+    """Return the features and labels of `subset`, after applying `change` to a random share of its records.
 
-    A custom function may return another number of records only if it gets a whole test set. Errors name `key`.
+    Args:
+        data: all data, which determine the classes and the default value of a backdoor's trigger.
+        subset: the records of one node, or the test records.
+        base: folder of the files of custom functions.
+        key: the scenario key that error messages name.
+        is_test_set: a custom function that gets a whole test set may return another number of records.
     """
     share = _changed_share(change)
     count = max(1, round(share * len(subset)))
@@ -219,11 +224,13 @@ def _apply_built_in_change(data: Data, records: Records, change: RecordChange, k
 
 
 def _counted_classes(data: Data) -> NDArray[np.int64]:
-    """Return the numbers of all classes, except for one that only stands for the label that the loss ignores."""
+    """Return the numbers of the real classes. The label that the loss ignores may have a class, which is left out."""
     numbers = np.arange(len(data.classes))
-    if data.label_values is not None:  # The classes of a frame are its distinct labels.
+    if data.label_values is not None:  # The data come from a frame, and class c stands for `label_values[c]`.
         return numbers[data.label_values != IGNORED]
-    return numbers[:-1] if data.has_ignored_class else numbers
+    if data.has_ignored_class:  # It is the last class.
+        return numbers[:-1]
+    return numbers
 
 
 def _trigger_mask(change: RecordChange, shape: tuple[int, ...], key: str) -> NDArray[np.bool_]:
@@ -241,7 +248,10 @@ def _trigger_mask(change: RecordChange, shape: tuple[int, ...], key: str) -> NDA
 
 
 def _apply_custom_change(function: Any, old: Records, rng: np.random.Generator, key: str, may_resize: bool) -> Records:
-    """Return the records that a custom function makes, with the types of the old ones."""
+    """Call the user's `function(inputs, labels, rng)`, and return its inputs and labels in the old data types.
+
+    They must have the old shapes. If `may_resize` is set, the number of records may change.
+    """
     old_inputs, old_labels = old
     try:
         inputs, labels = map(np.asarray, function(old_inputs.copy(), old_labels.copy(), rng))

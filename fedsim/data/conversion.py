@@ -29,9 +29,12 @@ def _input_tensor(given: Any, keeps_masks: bool) -> torch.Tensor:
 
     Booleans become int64 too, unless `keeps_masks` is set.
     """
-    is_tensor = isinstance(given, torch.Tensor)
-    inputs = given.detach().cpu() if is_tensor else _tensor_without_copy(np.ascontiguousarray(_input_array(given)))
-    if inputs.layout != torch.strided:
+    if isinstance(given, torch.Tensor):
+        inputs = given.detach().cpu()
+    else:
+        inputs = _tensor_without_copy(np.ascontiguousarray(_input_array(given)))
+    is_sparse = inputs.layout != torch.strided
+    if is_sparse:
         inputs = inputs.to_dense()
     if inputs.dtype == torch.uint8:
         return inputs.float().div_(255)
@@ -76,10 +79,12 @@ def _warn_of_palette(given: Any) -> None:
 
 
 def stacked(inputs: Sequence[Inputs], record_numbers: Sequence[int], first: Inputs, what: str = "the input") -> Inputs:
-    """Return the inputs of several records as one batch. `record_numbers` and `what` only serve the error.
+    """Stack the inputs of several records to one batch. Dictionaries of inputs are stacked key by key.
+
+    `first` is the input of record 0 of the data set. `record_numbers` and `what` only appear in the error message.
 
     Raises:
-        InputError: an input has another form than that of the `first` record.
+        InputError: an input has another shape or other keys than `first`.
     """
     for number, record in zip(record_numbers, inputs, strict=True):
         if _describe_form(record) != _describe_form(first):
@@ -87,7 +92,7 @@ def stacked(inputs: Sequence[Inputs], record_numbers: Sequence[int], first: Inpu
                 f"data: {what} of record {number} has {_describe_form(record)}, but that of record 0 "
                 f"{_describe_form(first)}. {_advice_on_mismatch(record, first)}"
             )
-    untyped_inputs: Any = inputs
+    untyped_inputs: Any = inputs  # The type checker cannot know that all inputs have the type of `first`.
     if isinstance(first, torch.Tensor):
         return torch.stack(untyped_inputs)
     named: Any = {

@@ -46,9 +46,10 @@ def fill_with_normals(seed: int, purpose: str, arrays: Sequence[NDArray[np.float
     """Fill arrays `[n, ...]` with standard normal numbers. Node i samples its rows of all arrays from its stream."""
     n = len(arrays[0])
     flat = [array.reshape(n, -1) for array in arrays]
+    # A row of the buffer has one node's numbers for all arrays, side by side. One call for each node is faster than one
+    # for each of its arrays.
     column_offsets = np.cumsum([0, *(array.shape[1] for array in flat)])
     streams = generators(seed, purpose, range(n))
-    # One call for each node is faster than one for each of its arrays.
     buffer = np.empty((min(NODES_PER_BLOCK, n), column_offsets[-1]))
     for begin in range(0, n, NODES_PER_BLOCK):
         n_in_block = min(NODES_PER_BLOCK, n - begin)

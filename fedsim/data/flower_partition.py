@@ -36,7 +36,7 @@ class FlowerPartition(Partition):
         from datasets import Dataset
 
         partitioner = deepcopy(self.partitioner)  # A partitioner accepts a data set only once.
-        # It needs no features. It returns no indices either, so the column "__record" carries them.
+        # The partitioner needs no features. It returns rows and not their indices, so "__record" carries the indices.
         columns = {"label": data.labels, **data.columns, "__record": np.arange(len(data))}
         partitioner.dataset = Dataset.from_dict(columns)
         if partitioner.num_partitions != n:
@@ -57,8 +57,11 @@ class FlowerPartition(Partition):
             return data
         # Compare how often neighbouring records have different labels with the number expected in a random order.
         n_changes = np.count_nonzero(np.diff(data.labels))
-        expected_changes = len(data) * (1 - ((np.bincount(data.labels) / len(data)) ** 2).sum())
-        if n_changes >= expected_changes / 2:
+        class_shares = np.bincount(data.labels) / len(data)
+        chance_of_equal_labels = (class_shares**2).sum()
+        expected_changes = len(data) * (1 - chance_of_equal_labels)
+        looks_shuffled = n_changes >= expected_changes / 2
+        if looks_shuffled:
             return data
         note = (
             f"{type(self.partitioner).__name__} cuts the records in their order, and they are sorted by class. "

@@ -59,6 +59,7 @@ def _label_column_and_names(data: Any, label: Label) -> LabelColumn | None:
 def _category_names_by_column(data: Any) -> dict[str, tuple[str, ...]]:
     """Return the names of the categories in each column that has them, also in sequences."""
     features = data.features if is_dataset(data) else {}
+    # For a column of sequences, the attribute `feature` is the type of their elements. A ClassLabel has `names`.
     element_types = {column: getattr(kind, "feature", kind) for column, kind in features.items()}
     return {column: tuple(kind.names) for column, kind in element_types.items() if hasattr(kind, "names")}
 
@@ -162,22 +163,23 @@ def _renumbered(parts: Mapping[Key, Any], column: str) -> tuple[dict[Key, Any], 
     names_by_part = {
         key: classes.names for key, part in parts.items() if (classes := _label_column_and_names(part, column))
     }
-    # The longest list of names decides the order.
     longest_first = sorted(names_by_part.values(), key=len, reverse=True)
     names = list(dict.fromkeys(name for part_names in longest_first for name in part_names))
     number_by_name = {name: number for number, name in enumerate(names)}
     changed = {}
     for key, part_names in names_by_part.items():
-        if list(part_names) != names[: len(part_names)]:
-            # A missing label is -1. As an index, it selects the appended last entry, and so stays missing.
-            new_by_old_number = np.array([*(number_by_name[name] for name in part_names), NO_LABEL])
-            changed[key] = _with_labels(
-                parts[key], column, new_by_old_number[_category_numbers(parts[key], column)], names
-            )
+        has_common_numbering = list(part_names) == names[: len(part_names)]
+        if has_common_numbering:
+            continue
+        # A missing label is -1. As an index, it selects the appended last entry, and so stays missing.
+        new_by_old_number = np.array([*(number_by_name[name] for name in part_names), NO_LABEL])
+        new_labels = new_by_old_number[_category_numbers(parts[key], column)]
+        changed[key] = _with_labels(parts[key], column, new_labels, names)
     return changed, names
 
 
 def _category_numbers(data: Any, column: str) -> NDArray[np.int64]:
+    """Return the number of each record's category in a column, or `NO_LABEL` if the cell is empty."""
     return data.select_columns([column]).with_format("arrow")[:][column].fill_null(NO_LABEL).to_numpy()
 
 
@@ -205,8 +207,9 @@ def _scalar_columns(data: Any) -> list[str]:
 
 
 def columns(data: Any) -> dict[str, NDArray[Any]]:
-    """Return the columns that a partition can use. `data.data` would ignore `shuffle` and `select`."""
+    """Return the columns that a partition can use: those with one number or text for each record."""
     names = _scalar_columns(data)
+    # Read the rows with `[:]`, because the underlying table `data.data` would ignore `shuffle` and `select`.
     return arrow_columns(data.select_columns(names).with_format("arrow")[:]) if names else {}
 
 
@@ -221,16 +224,22 @@ def is_table(data: Any, label: str | None, accepted: Accepted | None, drop: Coll
     A Dataset with a column `text` is no table. Neither is one whose features are all arguments of the network's
     `forward`, which `accepted` lists. The network gets such features by name.
     """
-    if not is_dataset(data) or has_transform(data) or not set(_visible_columns(data)) <= set(_scalar_columns(data)):
+    if not is_dataset(data) or has_transform(data):
+        return False
+    visible_columns = set(_visible_columns(data))
+    if not visible_columns.issubset(_scalar_columns(data)):
         return False
     labels = LABELS if label is None else (label,)
-    features = set(_visible_columns(data)) - {*drop, *labels}
+    features = visible_columns - {*drop, *labels}
     arguments = accepted.names if accepted else ()
     return len(features) > 1 and "text" not in features and not features.issubset(arguments)
 
 
 def frame(table: Any, drop: Collection[str]) -> Any:
-    """Return the columns of a table that its format shows, and those in `drop`, which a partition may need."""
+    """Return a Dataset as a pandas frame. Other tables are returned unchanged.
+
+    The frame has the columns that the Dataset's format shows, and those in `drop`, which a partition may need.
+    """
     if not is_dataset(table):
         return table
     return table.to_pandas()[[name for name in table.column_names if name in (*_visible_columns(table), *drop)]]
@@ -252,6 +261,6 @@ def table_notes(table: Any, label: str | None, drop: Collection[str]) -> tuple[s
 
 
 def byte_columns(data: Any) -> list[str]:
-    """Return the columns with arrays of bytes. Every format of the library returns them as wider whole numbers."""
+    """Return the names of the columns that store uint8 arrays. Hugging Face returns these with a wider integer type."""
     features = data.features if is_dataset(data) and not has_transform(data) else {}
     return [name for name, kind in features.items() if hasattr(kind, "shape") and kind.dtype == "uint8"]
