@@ -80,10 +80,8 @@ def outcome_summary(runs: Sequence[Result]) -> str:
 def band(runs: Sequence[Result], metric: str, cost: str, logarithmic: bool) -> tuple[NDArray[np.float64], ...] | None:
     """Return the curve of a metric over several runs as four arrays: `(costs, lower, median, upper)`.
 
-    `lower` and `upper` are the quartiles, or the minimum and the maximum if there are only two runs. Runs that were
-    observed at different costs are resampled on a common grid. If `logarithmic`, the interpolation and the quantiles
-    use logarithms. Counts and the privacy loss are not interpolated, but keep their last value. The result is None if
-    no run has a value.
+    `lower` and `upper` are the quartiles, or the minimum and the maximum if there are only two runs. If `logarithmic`,
+    interpolation and quantiles use the logarithms of the values. The result is None if no run has a value.
     """
     runs = [run for run in runs if len(known_values(run, metric))]
     if not runs:
@@ -96,6 +94,7 @@ def band(runs: Sequence[Result], metric: str, cost: str, logarithmic: bool) -> t
         return grid, curves[0], curves[0], curves[0]
     if logarithmic:
         curves = [np.log(curve) for curve in curves]
+    # Runs that were observed at different costs need a common grid.
     if not all(np.array_equal(grid, costs) for costs in costs_by_run):
         grid = _common_grid(runs, metric, costs_by_run)
         curves = [_resampled(metric, costs, curve, grid) for costs, curve in zip(costs_by_run, curves, strict=True)]
@@ -132,7 +131,7 @@ def _common_grid(
 def _resampled(
     column: str, costs: NDArray[np.float64], curve: NDArray[np.float64], grid: NDArray[np.float64]
 ) -> NDArray[np.float64]:
-    """Return a curve at the costs in `grid`. A metric is interpolated, and other columns keep their last value."""
+    """Return a curve at the costs in `grid`. Metrics are interpolated; counts and epsilon keep their last value."""
     if column_of(column).kind == "metric":
         return np.interp(grid, costs, curve)
     last_observations = np.searchsorted(costs, grid, side="right") - 1
@@ -142,8 +141,9 @@ def _resampled(
 def _common_end(runs: Sequence[Result], metric: str, last_costs: Sequence[float]) -> float:
     """Return the cost up to which the median of the runs is known.
 
-    In general, that is where the first run ends. The exception is a run that stopped because it reached the goal of
-    this metric. It is known to be ahead of the others, so the median stays known until half of the runs have ended.
+    `last_costs` has the cost at which each run ends. Usually, the result is the smallest one. But a run that stopped
+    at the goal of this metric is known to be ahead of the others. If only such runs end, the median stays known until
+    half of all runs have ended.
     """
     goal_prefixes = f"{metric} <= ", f"{metric} >= "
     ends_without_goal = [
@@ -180,7 +180,8 @@ def quartiles(values: Sequence[float]) -> Quartiles:
 
 def _quartile(ordered: Sequence[float], quarter: int) -> float:
     """Return the first, second or third quartile of sorted values, by linear interpolation."""
-    index, fraction = divmod((len(ordered) - 1) * quarter / 4, 1)
+    position = (len(ordered) - 1) * quarter / 4
+    index, fraction = divmod(position, 1)
     low, high = ordered[int(index) : int(index) + 2]
     # Like numpy, start from the nearer of the two values.
     if fraction < 0.5:
@@ -213,8 +214,8 @@ def initial_size(run: Result, metric: str) -> float:
     Values that are 0 or not finite are skipped. For example, the consensus error is 0 after a common start.
     """
     values = run.column(metric)
-    first_usable = values[np.isfinite(values) & (values != 0)][:1]  # If there is none, the empty sum is 0.
-    return float(np.abs(first_usable).sum())
+    usable = values[np.isfinite(values) & (values != 0)]
+    return abs(float(usable[0])) if len(usable) else 0.0
 
 
 def rounding_level(run: Result, metric: str) -> float:
@@ -244,9 +245,17 @@ def broke_off(run: Result) -> bool:
 
 def last_trained_row(run: Result, cost: str, amount: float) -> int | None:
     """Return the row of the last observation up to this cost, or None if only the start was observed by then."""
-    clock = next((run.column(c) for c in ("round", "time") if run.has(c)), np.arange(run.observations))
-    rows = np.flatnonzero((clock > 0) & (run.column(cost) <= amount))
+    is_after_start = _progress(run) > 0
+    rows = np.flatnonzero(is_after_start & (run.column(cost) <= amount))
     return int(rows[-1]) if len(rows) else None
+
+
+def _progress(run: Result) -> NDArray[Any]:
+    """Return the round of each observation. A run without rounds gives its time, or else the index of the row."""
+    for clock in ("round", "time"):
+        if run.has(clock):
+            return run.column(clock)
+    return np.arange(run.observations)
 
 
 def grid_edges_by_variant(result: Result | StudyResult) -> dict[str, list[str]]:
@@ -263,9 +272,10 @@ def without_edge_mark(name: str) -> str:
 def edge_notes(result: Result | StudyResult) -> list[str]:
     """Return footnotes on the tuned variants whose best parameters may lie outside those that were tried.
 
-    Each method with a selected value at an edge of the tried range has a note. All searches that had not settled share
-    a last one.
+    A method gets a note if a selected value is at an end of the tried range. One further note lists all methods whose
+    search had not settled when it ended.
     """
+    # A search with `trials` samples from a range. Any other tuning tries all values of a grid.
     space = "range" if result.facts.get("select", {}).get("trials") else "grid"
     notes = []
     unsettled = []
@@ -305,6 +315,7 @@ def _panels_by_doubt(result: Result | StudyResult) -> dict[_TuningDoubt, list[st
     panel_titles: dict[_TuningDoubt, list[str]] = {}
     for variant, reasons in grid_edges_by_variant(result).items():
         method_and_panel = reported_as.get(variant) or {"method": variant, "value": ""}
+        # The stored reasons mix descriptions of edges with the fixed text for a search that had not settled.
         edges = tuple(reason for reason in reasons if reason != UNSETTLED_CAVEAT)
         doubt = _TuningDoubt(method_and_panel["method"], edges, is_unsettled=UNSETTLED_CAVEAT in reasons)
         panel_titles.setdefault(doubt, []).append(method_and_panel["value"])
@@ -348,17 +359,18 @@ def default_goal(runs: list[Result], metric: str) -> float | None:
 
 
 def _error_goal(runs: list[Result], metric: str, best_start: float, worst_end: float) -> float | None:
-    """Round `worst_end`, the largest final error, up to a goal. Return None unless it is positive and finite.
+    """Return a round goal for an error, or None unless `worst_end` is positive and finite.
 
-    The goal is the next power of ten that covers both this error and the runs' floating-point noise. It must lie below
-    `best_start`, the smallest initial error. If it does not, the error is rounded up to two significant digits instead.
+    `best_start` is the smallest initial error, and `worst_end` is the largest final error.
     """
     if not 0 < worst_end < np.inf:
         return None
     noise_levels = [rounding_level(run, metric) for run in observed(runs)]
-    power = 10.0 ** np.ceil(np.log10(max(worst_end, *noise_levels)))
-    if power < best_start:
-        return float(power)
+    lowest_goal = max(worst_end, *noise_levels)
+    next_power_of_ten = 10.0 ** np.ceil(np.log10(lowest_goal))
+    if next_power_of_ten < best_start:
+        return float(next_power_of_ten)
+    # Some run would be at this power of ten from its start, so the goal needs finer rounding.
     return _up_to_two_digits(worst_end)
 
 
@@ -381,7 +393,10 @@ def refuse_missing(command: str, runs: Sequence[Result], column: str) -> None:
 
 
 def has_log_axis(runs: Sequence[Result], metric: str) -> bool:
-    """Return whether a metric is drawn on a logarithmic axis."""
+    """Return whether a metric is drawn on a logarithmic axis.
+
+    It is if lower values are better, and each run has a positive value and no negative one.
+    """
     if is_maximised(runs, metric):
         return False
     return all((run.column(metric) > 0).any() and not (run.column(metric) < 0).any() for run in runs)

@@ -52,7 +52,7 @@ def grouped(command: str, results: Sequence[Result | StudyResult], by: str | Non
         for name, runs in variants(result).items():
             all_variants.append(_Variant(result, name, runs, is_tuned_to_edge=name in grid_edges_by_variant(result)))
     if by is None:
-        return {"": _runs_by_name(all_variants)}
+        return {"": _runs_by_name(all_variants, all_groups=[all_variants])}
     if by == FOLDER:
         return _by_folder(results, all_variants)
     # A study may name a key by which its results are split (`reported_axis`). Each run then records the title of its
@@ -80,8 +80,9 @@ def _by_folder(results: Sequence[Result | StudyResult], all_variants: Sequence[_
 def _by_key(command: str, all_variants: Sequence[_Variant], by: str) -> dict[str, RunsByVariant]:
     """Group variants by the value of the scenario key `by`, and return `{title: {variant: runs}}`.
 
-    The key may be a section of the scenario, so each run has a dictionary of settings. An error begins with `command`.
+    `command` is the beginning of the error message if no run has the key.
     """
+    # Each run is identified by its folder. It has several settings if `by` is a whole section, such as `topology`.
     settings_by_folder = {run.folder: settings_under(run, by) for variant in all_variants for run in variant.runs}
     if not any(settings_by_folder.values()):
         raise _unknown_key(command, all_variants, by)
@@ -89,7 +90,7 @@ def _by_key(command: str, all_variants: Sequence[_Variant], by: str) -> dict[str
     groups = _split_by_title(all_variants, title_by_folder)
     # The names of the variants need not repeat the values that the title of their group shows.
     values_shown_in_title = {
-        title_by_folder[folder]: [*map(exact_text, settings.values())]
+        title_by_folder[folder]: [exact_text(value) for value in settings.values()]
         for folder, settings in settings_by_folder.items()
     }
     return _named_groups(_shorten_names(groups, values_shown_in_title))
@@ -132,7 +133,11 @@ def _by_reported_value(all_variants: Sequence[_Variant]) -> dict[str, RunsByVari
 
 
 def _tuned_values_suffix(variant: _Variant) -> str:
-    """Return the end of a variant's name that lists the values tried in a tuning. It is empty outside a tuning."""
+    """Return the end of a variant's name that lists the parameters that it tries, or "" outside a tuning.
+
+    In a tuning, each combination of parameters ("cell") is a variant. Its name begins with the name of the variant that
+    is being tuned ("of").
+    """
     facts = variant.runs[0].facts
     if not (facts.get("is_tuning") and facts.get("cell")):
         return ""
@@ -150,8 +155,7 @@ def _named_groups(groups: Mapping[str, Sequence[_Variant]]) -> dict[str, RunsByV
     named = {}
     for title, group in groups.items():
         marked = [replace(variant, is_tuned_to_edge=variant.name in at_any_edge) for variant in group]
-        # All groups are passed, since a name that occurs twice in any of them adds the folder to every name.
-        named[title] = _runs_by_name(marked, groups=[*groups.values()])
+        named[title] = _runs_by_name(marked, all_groups=[*groups.values()])
     return named
 
 
@@ -171,7 +175,10 @@ def settings_under(run: Result, key: str) -> FlatSettings:
     keys may be joined by commas.
     """
     if "," in key:
-        return {name: leaf for part in key.split(",") for name, leaf in settings_under(run, part.strip()).items()}
+        merged: FlatSettings = {}
+        for single_key in key.split(","):
+            merged |= settings_under(run, single_key.strip())
+        return merged
     for root in (run.settings, run.facts):
         value = _look_up(root, key)
         if value is not None:
@@ -199,18 +206,16 @@ def path_titles(folders: Iterable[Path]) -> dict[Path, str]:
     return titles
 
 
-def _runs_by_name(group: Sequence[_Variant], groups: Sequence[Sequence[_Variant]] = ()) -> RunsByVariant:
+def _runs_by_name(group: Sequence[_Variant], all_groups: Sequence[Sequence[_Variant]]) -> RunsByVariant:
     """Return `{name: runs}` for a group of variants, with the names that tables and figures show.
 
-    `groups` are all groups of the table or figure; by default, `group` is the only one. If any group has a name twice,
-    every name begins with the folder of its result, as in `folder: name`. A dagger (`EDGE_MARK`) follows if the tuned
-    parameters are at an edge of their grid.
+    If any of `all_groups` has a name twice, every name begins with the folder of its result, as in `folder: name`. A
+    name ends in a dagger if the tuned parameters are at an edge of their grid.
     """
-    groups = groups or [group]
-    has_duplicate_name = any(len({variant.name for variant in members}) < len(members) for members in groups)
+    has_duplicate_name = any(len({variant.name for variant in members}) < len(members) for members in all_groups)
     folder_names = {}
     if has_duplicate_name:
-        folder_names = path_titles([variant.source.folder for members in groups for variant in members])
+        folder_names = path_titles([variant.source.folder for members in all_groups for variant in members])
     by_name: RunsByVariant = {}
     for variant in group:
         prefix = f"{folder_names[variant.source.folder]}: " if has_duplicate_name else ""
@@ -228,9 +233,10 @@ def dotted_items(section: Mapping[str, Any], above: str = "") -> Iterator[tuple[
 
 
 def _titles(grouping_key: str, settings_by_folder: Mapping[Path, FlatSettings]) -> dict[Path, str]:
-    """Return a title for each run's folder from the settings that differ between the runs, or from all if none does.
+    """Return the title of each run's group, such as `ring, n = 8`, by the run's folder.
 
-    The settings are those under `grouping_key`, such as `topology`. A run without them gets the title "no topology".
+    A title shows the settings that differ between the runs, or all settings if none differs. If this leaves a title
+    empty, it is "no topology" for the `grouping_key` "topology".
     """
     all_settings = settings_by_folder.values()
     keys = list(dict.fromkeys(key for settings in all_settings for key in settings))

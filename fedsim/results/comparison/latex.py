@@ -90,6 +90,9 @@ POWER = re.compile(r"(?<![\w.])(-?[\d.]+)e([-+]\d+)(?!\w)")
 VARIABLE_WITH_VALUE = re.compile(r"(?<!\w)([A-Za-z]) = ([\d.]+)(?!\w)")  # the value of a variable, such as n = 8
 PAGE_COLUMN_POINTS = 234.0  # points of the narrowest common column of two
 CELL_PADDING_POINTS = 4.0  # points on either side of a cell
+HEADING_LETTER_POINTS = 4.2  # approximate width of a letter in a heading
+MIN_HEADING_LETTERS = 8  # A line of a wrapped heading has room for at least this number of letters.
+BRACKET_FONT_SCALE = 0.75  # width of the text in brackets, relative to that of normal text
 WIDE_CHARACTERS = set("MWmw@%")
 NARROW_CHARACTERS = set("ijlI.,:;!'()[]| ")
 
@@ -111,9 +114,9 @@ def _escaped_character(c: str) -> str:
     """Return LaTeX code for a special or non-ASCII character."""
     if c in SPECIAL or c in SYMBOLS:
         return SPECIAL.get(c) or SYMBOLS[c]
-    base, *marks = unicodedata.normalize("NFD", c)
+    base, *marks = unicodedata.normalize("NFD", c)  # This splits a letter from its accents.
     if base.isascii() and len(marks) == 1 and marks[0] in ACCENTS:
-        return f"\\{ACCENTS[marks[0]]}{{{base}}}"
+        return "\\" + ACCENTS[marks[0]] + "{" + base + "}"  # such as \'{e}
     name = unicodedata.name(c, "")
     if letter := re.fullmatch(r"GREEK (SMALL|CAPITAL) LETTER (FINAL )?(\w+)", name):
         case, final, letter_name = letter.groups()
@@ -185,8 +188,11 @@ def in_small_font(comment: str, lines: Sequence[str]) -> str:
 
 
 def heading(text: str, width: float, below: Sequence[str] = ()) -> str:
-    """Return the heading of a column that is `width` points wide, with further lines of LaTeX `below` it."""
-    latex_lines = [_stacked_heading([line]) for line in _wrapped_heading(text, width)]
+    """Return the heading of a column that is `width` points wide, with further lines of LaTeX `below` it.
+
+    Several lines are stacked in a small right-aligned table.
+    """
+    latex_lines = [_heading_line(line) for line in _wrapped_heading(text, width)]
     latex_lines += below
     if len(latex_lines) < 2:
         return "".join(latex_lines)
@@ -196,7 +202,7 @@ def heading(text: str, width: float, below: Sequence[str] = ()) -> str:
 def _wrapped_heading(text: str, width: float) -> list[str]:
     """Break a text into lines of about `width` points: after commas if possible, and never inside `n = 8`."""
     longest_word = max(map(len, text.split()), default=0)
-    letters_per_line = max(int(width / 4.2), longest_word, 8)  # A letter takes about 4.2 points.
+    letters_per_line = max(int(width / HEADING_LETTER_POINTS), longest_word, MIN_HEADING_LETTERS)
     unbreakable_equals = "\0"  # stands in for " = " while the text is wrapped
     parts = [text]
     if len(text) > letters_per_line:
@@ -228,9 +234,7 @@ def with_dashes_for_words(section: Section) -> Section:
 
 def width_of(section: Section) -> float:
     """Estimate the width of a table in points, for a font size of 8 points."""
-    widest_heading_lines = [
-        " ".join(lines) if len(lines) < 2 else max(lines, key=width_in_points) for lines in _wrapped_headings(section)
-    ]
+    widest_heading_lines = [max(lines, key=width_in_points, default="") for lines in _wrapped_headings(section)]
     columns = zip(widest_heading_lines, *section.rows, strict=True)
     text_width = sum(max(map(width_in_points, column)) for column in columns)
     n_gaps = len(section.head) - 1
@@ -240,7 +244,7 @@ def width_of(section: Section) -> float:
 def width_in_points(text: str) -> float:
     """Estimate the width of a cell. Text in brackets has a smaller font."""
     value, bracket, rest = text.partition(" [")
-    return sum(map(_letter_points, value)) + 0.75 * sum(map(_letter_points, bracket + rest))
+    return sum(map(_letter_points, value)) + BRACKET_FONT_SCALE * sum(map(_letter_points, bracket + rest))
 
 
 def _letter_points(letter: str) -> float:
@@ -253,7 +257,7 @@ def _letter_points(letter: str) -> float:
 
 
 def _wrapped_headings(section: Section) -> list[list[str]]:
-    """Wrap the headings so that they are not wider than the values below them."""
+    """Return the lines of each heading, which is wrapped to about the width of the values below it."""
     if section.rows:
         columns = zip(*section.rows, strict=True)
     else:
@@ -261,15 +265,21 @@ def _wrapped_headings(section: Section) -> list[list[str]]:
     widths = [max(map(len, column)) for column in columns]
     headings = []
     for head, width in zip(section.head, widths, strict=True):
-        # A line has room for the longest word, and for at least eight letters.
-        letters = max(width, *map(len, head.split()), 8)
-        headings.append(textwrap.wrap(head, letters, break_long_words=False) if head else [""])
+        word_lengths = map(len, head.split())
+        letters_per_line = max(width, *word_lengths, MIN_HEADING_LETTERS)
+        headings.append(textwrap.wrap(head, letters_per_line, break_long_words=False) if head else [""])
     return headings
 
 
+def _heading_line(line: str) -> str:
+    """Return a line of a heading as LaTeX, with an equation such as `n = 8` in math mode."""
+    return VARIABLE_WITH_VALUE.sub(r"$\1 = \2$", escaped(line))
+
+
 def _stacked_heading(lines: Sequence[str]) -> str:
+    """Return a heading as one LaTeX cell. Several lines are stacked in a small right-aligned table."""
     if len(lines) == 1:
-        return VARIABLE_WITH_VALUE.sub(r"$\1 = \2$", escaped(lines[0]))
+        return _heading_line(lines[0])
     return "".join([r"\begin{tabular}[b]{@{}r@{}}", r"\\".join(map(escaped, lines)), r"\end{tabular}"])
 
 

@@ -35,11 +35,15 @@ class Section:
 
 
 def split_columns(widths: Sequence[int], room: int) -> list[list[int]]:
-    """Return the columns of each part of a table that is too wide. Every part begins with column 0."""
+    """Split a table into parts whose `widths` fit into `room`, and return the indices of the columns of each part.
+
+    Every part repeats column 0, as in `[[0, 1, 2], [0, 3]]`. A part takes one further column even if it does not fit.
+    """
     parts = [[0]]
     for column in range(1, len(widths)):
-        width = sum(widths[earlier] for earlier in parts[-1]) + widths[column]
-        if len(parts[-1]) > 1 and width > room:
+        last_part = parts[-1]
+        width_with_column = sum(widths[earlier] for earlier in last_part) + widths[column]
+        if len(last_part) > 1 and width_with_column > room:
             parts.append([0])
         parts[-1].append(column)
     return parts
