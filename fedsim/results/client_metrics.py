@@ -22,14 +22,18 @@ HELD_OUT_PREFIX = "held out "  # prefix of the arrays with the numbers of the cl
 
 
 def write_clients(folder: Path, columns: Mapping[str, NDArray[Any]], data: Any = None) -> None:
-    """Write the final metrics of the n clients, and the indices of their held-out records in the original data set.
+    """Write the clients' final metrics, and which records each client has held out.
 
-    `data` may have removed records and renumbered the rest, which is undone here. The indices of all clients are
-    concatenated: client i has those from `ends[i]` to `ends[i + 1]`.
+    Args:
+        folder: the folder of the run.
+        columns: the arrays to store by name, each with one value per client.
+        data: the run's records, if it has any. Its `own_tests` and `own_validation` list each client's held-out
+            records. The file gets their indices in the original data set, before any records were removed.
     """
     arrays = dict(columns)
     for split, attribute_name in (("test", "own_tests"), ("validation", "own_validation")):
         if len(getattr(data, attribute_name, ())):
+            # The lists of all clients are concatenated. Client i has the entries from `ends[i]` to `ends[i + 1]`.
             records_of_clients = RecordLists.of(getattr(data, attribute_name))
             arrays[f"{HELD_OUT_PREFIX}{split}"] = _original_indices(records_of_clients.records, data.places)
             arrays[f"{HELD_OUT_PREFIX}{split} ends"] = records_of_clients.ends
@@ -40,7 +44,8 @@ def write_clients(folder: Path, columns: Mapping[str, NDArray[Any]], data: Any =
 def _original_indices(new_indices: NDArray[np.int64], new_by_old: NDArray[np.int64] | None) -> NDArray[np.int64]:
     """Return the indices that records had before some were removed from the data set.
 
-    `new_by_old` is -1 for a removed record. It is None if the records were not renumbered.
+    `new_by_old` has the new index of each original record, or -1 for a removed one. With `[1, -1, 0]`, the new indices
+    0 and 1 become 2 and 0. It is None if the records were not renumbered.
     """
     if new_by_old is None:
         return new_indices

@@ -24,6 +24,7 @@ from fedsim.results.result import Folder, Result, several
 Values = NDArray[np.float64]
 ALONE, CENTRAL = "local_only", "centralised"
 N_STANDARD_ERRORS = 2.0  # number of known standard errors above which a difference is considered significant
+MIN_MARGIN = 1e-12  # A smaller difference never counts as a gain or a loss, even if all seeds agree on it.
 MAX_PRINTED_CLIENTS = 50  # clients in a printed table; CSV and JSON contain all of them
 
 
@@ -82,10 +83,18 @@ def _compare_with_baselines(
     metric: str,
     n_held_out: NDArray[np.int64],
 ) -> tuple[dict[str, Any], dict[str, dict[str, int]]]:
-    """Return the columns of all variants, and for each federated variant the counts of clients that gain or lose.
+    """Compare each variant with its baseline, client by client.
 
-    `values` has the clients' metric by variant and seed. A variant's columns are its mean over the seeds, its mean
-    difference to its baseline (`NAME_vs`), and the standard error of that difference.
+    Args:
+        values: the metric `[clients]` for each variant and seed.
+        baseline_of: the name of each variant's baseline, in which the clients train alone.
+        runs_by_variant: the finished runs.
+        metric: the name of the metric.
+        n_held_out: the number of records on which each client has measured the metric.
+
+    Returns:
+        The columns `NAME`, `NAME_vs` and `NAME_vs_error` of `compare_clients`, and for each federated variant the
+        counts of clients that gain or lose.
     """
     columns: dict[str, Any] = {}
     benefits = {}
@@ -122,9 +131,7 @@ def _baselines(runs_by_variant: RunsByVariant, algorithm_by_variant: Mapping[str
 
     A study has one panel for each value of its `report` axis. A panel without such a variant gets `default`.
     """
-    panel_of = {
-        name: runs_by_variant[name][0].facts.get("reported_as", {}).get("value") for name in algorithm_by_variant
-    }
+    panel_of = {name: _panel_title(runs_by_variant[name][0]) for name in algorithm_by_variant}
     baseline_by_panel = {}
     for name, algorithm in algorithm_by_variant.items():
         if algorithm == ALONE:
@@ -132,12 +139,14 @@ def _baselines(runs_by_variant: RunsByVariant, algorithm_by_variant: Mapping[str
     return {name: baseline_by_panel.get(panel, default) for name, panel in panel_of.items()}
 
 
-def _sample_sizes(run: Result, metric: str) -> NDArray[np.int64]:
-    """Return the number of records on which each client has measured a metric.
+def _panel_title(run: Result) -> str | None:
+    """Return the run's value on the study's `report` axis, such as `n = 8`, or None if there is no such axis."""
+    return run.facts.get("reported_as", {}).get("value")
 
-    A metric `own_validation_...` uses the client's validation records, which the stored `ends [n + 1]` delimit. Any
-    other uses its test records, which the column "tests" counts.
-    """
+
+def _sample_sizes(run: Result, metric: str) -> NDArray[np.int64]:
+    """Return the number of records on which each client has measured a metric: its validation or its test records."""
+    # Client i has the stored validation records from `ends[i]` to `ends[i + 1]`.
     ends = held_out_arrays(run.folder).get(f"{HELD_OUT_PREFIX}validation ends")
     if metric.startswith("own_validation_") and ends is not None:
         return np.diff(ends)
@@ -218,10 +227,11 @@ def _count_benefits(
 ) -> dict[str, int]:
     """Count the clients that gain, that lose, and whose difference may be chance ("open").
 
-    A positive `difference` is a gain. The result also has the number of seeds, on which the counts rest.
+    `difference` has each client's mean gain over its baseline, and `error` has the standard error of this mean. The
+    result also has the number of "seeds".
     """
     margin = _margin_of_chance(metric, difference, error, n_held_out, n_seeds)
-    is_certain = np.abs(difference) > np.maximum(margin, 1e-12)  # False for an unknown margin (NaN)
+    is_certain = np.abs(difference) > np.maximum(margin, MIN_MARGIN)  # False for an unknown margin (NaN)
     is_better = difference > 0
     gain = int((is_certain & is_better).sum())
     lose = int((is_certain & ~is_better).sum())
@@ -236,15 +246,17 @@ def _margin_of_chance(
     One source of chance is the seed, with the standard `error`. For accuracies, a second one is that the client is
     scored on a sample of only `n_held_out` records.
     """
-    from scipy.special import stdtrit
+    from scipy.special import stdtrit as t_quantile
 
     # The error is estimated from a few seeds, so it needs Student's factor. One seed leaves the margin unknown (NaN).
-    margin_of_seeds = stdtrit(n_seeds - 1, 1 - SIGNIFICANCE_LEVEL / 2) * error
+    margin_of_seeds = t_quantile(n_seeds - 1, 1 - SIGNIFICANCE_LEVEL / 2) * error
     if not metric.endswith("accuracy"):
         return margin_of_seeds
-    # If d more of m test records are correct, the standard error of d is about sqrt(d). That of the difference in
-    # accuracy, d / m, is then `sqrt(d) / m = sqrt(difference / m)`. The margin is `N_STANDARD_ERRORS` standard errors.
-    margin_of_records = N_STANDARD_ERRORS * np.sqrt(np.abs(difference) / np.maximum(n_held_out, 1))
+
+    # If d more of m records are correct, the accuracy differs by d / m. The count d has a standard error of about
+    # sqrt(d), so the accuracy has one of `sqrt(d) / m = sqrt(difference / m)`.
+    error_of_records = np.sqrt(np.abs(difference) / np.maximum(n_held_out, 1))
+    margin_of_records = N_STANDARD_ERRORS * error_of_records
     # With one seed, an accuracy still has the margin of its records, so the unknown part counts as 0.
     return np.hypot(np.nan_to_num(margin_of_seeds), margin_of_records)
 
@@ -312,6 +324,6 @@ def _cells(client: Any, row: pd.Series, variants: Sequence[str]) -> list[str]:
         cells.append(f"{row[name]:{digits}}")
         if f"{name}_vs" in row.index:
             error = float(row[f"{name}_vs_error"])  # type: ignore[arg-type]
-            difference = f"{row[f'{name}_vs']:+{digits}}"
+            difference = format(row[f"{name}_vs"], f"+{digits}")
             cells.append(difference if math.isnan(error) else f"{difference} ± {error:{digits}}")
     return cells

@@ -31,6 +31,10 @@ if TYPE_CHECKING:
 
 MAX_NODES_WITH_BARS = 1000  # largest number of nodes with one bar each: thinner bars would not be visible
 MAX_NAMED_NODES = 20  # largest number of nodes whose names fit below their bars
+# The size of the figure of a partition, without its legend.
+SCREEN_INCHES = 7.0  # default width
+MAX_HEIGHT_INCHES = 2.6
+HEIGHT_PER_WIDTH = 0.6
 
 
 def draw_rates(topology: Topology, schemes: dict[str, NDArray[np.float64]], out: Path) -> list[Path]:
@@ -54,18 +58,19 @@ def draw_rates(topology: Topology, schemes: dict[str, NDArray[np.float64]], out:
 
 def draw_partition(result: Result | StudyResult, out: Path, width: Width | None = None) -> Drawing | None:
     """Draw the records per node of a first run, stacked by class. Return None if there are none, or too many nodes."""
-    facts = result.runs[0].facts.get("problem", {}).get("partition")
-    if not facts or len(facts["counts"]) > MAX_NODES_WITH_BARS:
+    partition = result.runs[0].facts.get("problem", {}).get("partition")
+    if not partition or len(partition["counts"]) > MAX_NODES_WITH_BARS:
         return None
-    counts, labels = _counts_by_class(facts)
+    counts, labels = _counts_by_class(partition)
     for_paper = width is not None
-    inches = 7.0 if width is None else inches_of("plot", width)
+    inches = SCREEN_INCHES if width is None else inches_of("plot", width)
+    # With more classes than colours, the colours repeat, and a legend would be ambiguous.
     has_legend = 1 < len(labels) <= len(CLASS_COLOURS)
     legend_columns, legend_height = legend_shape(labels, inches, for_paper) if has_legend else (1, 0.0)
-    height = min(2.6, 0.6 * inches) + legend_height
+    height = min(MAX_HEIGHT_INCHES, HEIGHT_PER_WIDTH * inches) + legend_height
     with panels(1, 1, (inches, height), for_paper) as (figure, axes):
         axis = axes[0, 0]
-        _draw_stacked_bars(axis, counts, node_names=facts.get("names") or ())
+        _draw_stacked_bars(axis, counts, node_names=partition.get("names") or ())
         if has_legend:
             figure.legend(axis.collections, labels, loc="outside upper center", ncols=legend_columns, handlelength=1.0)
         return save(figure, out, FORMATS)
@@ -106,10 +111,13 @@ def _draw_graph(axis: Axes, topology: Topology, places: NDArray[np.float64], rat
     """Draw the nodes at `places [n, 2]`, and the edges with widths in proportion to `rates [m]`."""
     from matplotlib.collections import LineCollection
 
-    relative = rates / max(rates.mean(), np.finfo(float).tiny)
-    widths = np.clip(1.3 * relative, 0.08, 7.0)
+    # The line widths are in points.
+    width_at_mean_rate, min_width, max_width = 1.3, 0.08, 7.0
+    relative_rates = rates / max(rates.mean(), np.finfo(float).tiny)
+    widths = np.clip(width_at_mean_rate * relative_rates, min_width, max_width)
     lines = LineCollection(list(places[topology.edges]), linewidths=list(widths), colors=COLOURS[0], alpha=0.75)
     axis.add_collection(lines)
-    axis.scatter(*places.T, s=max(6.0, 600 / topology.n), color=COLOURS[1], zorder=2)
+    node_area = max(6.0, 600 / topology.n)  # in square points; the more nodes, the smaller each one
+    axis.scatter(*places.T, s=node_area, color=COLOURS[1], zorder=2)
     axis.set_aspect("equal")
     axis.axis("off")

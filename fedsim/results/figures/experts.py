@@ -138,12 +138,8 @@ def _draw_heat_map(axis: Axes, frame: pd.DataFrame) -> Any:
     from matplotlib.colors import TwoSlopeNorm
 
     loads = _expert_columns(frame, "load")
-    # The columns are called `load.LAYER.EXPERT`, and `values` is `[columns, observations]`.
-    layers = [column.split(".")[1] for column in loads]
-    values = loads.to_numpy(float).T.copy()
-    for layer in set(layers):
-        in_layer = np.array([name == layer for name in layers])
-        values[in_layer] /= np.maximum(values[in_layer].mean(axis=0), 1e-12)
+    layers = [column.split(".")[1] for column in loads]  # The columns are called `load.LAYER.EXPERT`.
+    values = _relative_loads(loads, layers)
     time = frame["round"].to_numpy(float)
     norm = TwoSlopeNorm(vcenter=1.0, vmin=0.0, vmax=3.0)
     heat_map = axis.pcolormesh(time, np.arange(len(values)), values, cmap="RdBu_r", norm=norm, rasterized=True)
@@ -153,6 +149,19 @@ def _draw_heat_map(axis: Axes, frame: pd.DataFrame) -> Any:
         axis.axhline(row + 0.5, color="black", linewidth=0.8)
     axis.set_ylabel("expert" if len(set(layers)) == 1 else "experts of each layer")
     return heat_map
+
+
+def _relative_loads(loads: pd.DataFrame, layers: list[str]) -> np.ndarray:
+    """Return the loads `[experts, observations]`, each divided by the mean load of its layer at that observation.
+
+    `loads` has one column for each expert, and `layers` names the layer of each column.
+    """
+    values = loads.to_numpy(float).T.copy()
+    for layer in set(layers):
+        in_layer = np.array([name == layer for name in layers])
+        mean_loads = values[in_layer].mean(axis=0)
+        values[in_layer] /= np.maximum(mean_loads, 1e-12)  # The floor avoids a division by zero.
+    return values
 
 
 def _draw_line_per_expert(axis: Axes, frame: pd.DataFrame, name: str) -> None:
@@ -175,11 +184,8 @@ def _draw_regret(axis: Axes, runs: list[Result]) -> None:
     first tenth of the observations.
     """
     runs = observed(runs)
-    rounds = reduce(np.intersect1d, [run.column("round") for run in runs])
-    steps = rounds + 1
-    rows_by_run = [np.searchsorted(run.column("round"), rounds) for run in runs]
-    # `[runs, common rounds]`
-    regrets = np.array([run.column("regret")[rows] for run, rows in zip(runs, rows_by_run, strict=True)])
+    rounds, regrets = _regrets_at_common_rounds(runs)
+    steps = rounds + 1  # A logarithmic axis cannot show round 0.
     median = np.median(regrets, axis=0)
     axis.plot(steps, median, color=COLOURS[0], label="measured (median, range over seeds)")
     if len(runs) > 1:
@@ -192,6 +198,14 @@ def _draw_regret(axis: Axes, runs: list[Result]) -> None:
     axis.set_ylabel("regret")
     axis.set_xscale("log")
     axis.grid(True, alpha=0.25, linewidth=0.6)
+
+
+def _regrets_at_common_rounds(runs: list[Result]) -> tuple[np.ndarray, np.ndarray]:
+    """Return the rounds that all runs have observed, and the regrets `[runs, rounds]` in these rounds."""
+    rounds = reduce(np.intersect1d, [run.column("round") for run in runs])
+    rows_by_run = [np.searchsorted(run.column("round"), rounds) for run in runs]
+    regrets = np.array([run.column("regret")[rows] for run, rows in zip(runs, rows_by_run, strict=True)])
+    return rounds, regrets
 
 
 def predicted_regret_curve(law: dict[str, Any], steps: np.ndarray, start: float) -> np.ndarray:

@@ -136,7 +136,9 @@ def legend_shape(labels: Sequence[str], inches: float, paper: bool) -> tuple[int
     rc = _legend_style(paper)
     widths = _label_widths(labels, paper)
     fitting = [columns for columns in range(1, len(labels) + 1) if _legend_width(widths, columns, paper) <= inches]
-    rows = math.ceil(len(labels) / max(fitting, default=1))
+    most_columns = max(fitting, default=1)
+    rows = math.ceil(len(labels) / most_columns)
+    # Use no more columns than these rows need: 6 labels in 2 rows get 3 columns, even if 5 would fit.
     fewest_columns = math.ceil(len(labels) / rows)
     height_in_lines = rows * (1 + rc["legend.labelspacing"]) + 1
     return fewest_columns, height_in_lines * rc["legend.fontsize"] / POINTS_PER_INCH
@@ -150,6 +152,7 @@ def legend_fits(labels: Sequence[str], inches: tuple[float, float], paper: bool)
 
 
 def _legend_style(paper: bool) -> dict[str, Any]:
+    """Return the matplotlib settings for a paper or a screen. By default, a legend has the general font size."""
     rc = SCREEN_STYLE | (PAPER_STYLE if paper else {})
     return {"legend.fontsize": rc["font.size"], **rc}
 
@@ -227,4 +230,6 @@ def as_label(name: str) -> str:
 
     Otherwise, a dollar would start a formula, and a leading underscore would hide the label.
     """
-    return ("\N{HAIR SPACE}" if name.startswith("_") else "") + " ".join(name.splitlines()).replace("$", r"\$")
+    prefix = "\N{HAIR SPACE}" if name.startswith("_") else ""
+    one_line = " ".join(name.splitlines())
+    return prefix + one_line.replace("$", r"\$")
