@@ -94,20 +94,25 @@ def read(path: Path, changes: Mapping[str, Any]) -> AppFolder:
     flower = content.get("tool", {}).get("flwr", {})
     app = flower.get("app", {})
     components = app.get("components", {})
+    # A component is defined as "module:name".
     missing = [name for name in COMPONENTS if ":" not in str(components.get(name))]
     if missing:
         raise InputError(
             f"problem.app: {file} does not define {' and '.join(missing)} in [tool.flwr.app.components]. Give the "
             "folder of a Flower app. Scripts that call start_simulation must be converted to an app first"
         )
-    config = _with_changes(flat(app.get("config", {})), flat(changes))
+    config = _with_changes(defaults=flat(app.get("config", {})), changes=flat(changes))
     name = content.get("project", {}).get("name", path.resolve().name)
-    return AppFolder(path.resolve(), name, components, config, _default_clients(flower.get("federations", {})))
+    return AppFolder(path.resolve(), name, components, config, clients=_default_clients(flower.get("federations", {})))
 
 
 def _default_clients(federations: Mapping[str, Any]) -> int | None:
-    """Return the number of clients of the default federation, or None if it does not give a whole number."""
-    clients = flat(federations).get(f"{federations.get('default')}.options.num-supernodes")
+    """Return the number of clients that the project file sets for Flower's own simulation, or None.
+
+    `federations` is the table `[tool.flwr.federations]`. It has named setups, and its key `default` selects one.
+    """
+    default_name = federations.get("default")
+    clients = flat(federations).get(f"{default_name}.options.num-supernodes")
     return clients if type(clients) is int else None
 
 

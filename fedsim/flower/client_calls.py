@@ -174,17 +174,26 @@ class FirstCalls:
 def _first_answered_by_kind(calls: Sequence[Call], unanswered: Container[tuple[int, str]]) -> dict[str, Call]:
     """Return the earliest call of each kind whose pair (client, kind) is not in `unanswered`.
 
-    A process repeats the calls in the order of the result. Each kind has the place of its last such call in `calls`.
+    The kinds are ordered by their last answered call, and a process repeats the calls in this order. For example, the
+    calls train 0, evaluate 0, train 1 give evaluate 0, train 0.
     """
     earliest: dict[str, Call] = {}
     for call in calls:
         if (call.client, call.kind) not in unanswered:
-            earliest[call.kind] = earliest.pop(call.kind, call)  # keeps the call, but moves its kind to the end
+            # Removing and inserting a key moves it to the end of the dictionary.
+            earliest_of_kind = earliest.pop(call.kind, call)
+            earliest[call.kind] = earliest_of_kind
     return earliest
 
 
 def _rehearsal(template: Call, call: Call, n_earlier_messages: int) -> Call:
-    """Return the message of `template` as a rehearsal for the client of `call`, after `n_earlier_messages` others."""
+    """Return a call that lets a client load its data, and ends at the first step of an optimiser.
+
+    Args:
+        template: a call to any client, whose message is reused.
+        call: the client's next call, which gives its number and its state.
+        n_earlier_messages: the position of the rehearsed message among those of the client. It determines the seed.
+    """
     # Before a client's very first message, its state is empty. Otherwise the current state stands in, because earlier
     # ones are not saved.
     state = call.state if n_earlier_messages else internals.packed(internals.RecordDict())
@@ -317,5 +326,6 @@ def _bytes_and_examples(reply: Any) -> tuple[int, int]:
 
 
 def seed_of(*parts: str | int) -> int:
-    """Return a seed that depends on all parts."""
-    return int.from_bytes(hashlib.sha256(repr(parts).encode()).digest()[:8], "little") >> 1
+    """Return a seed of 63 bits that depends on all parts."""
+    digest = hashlib.sha256(repr(parts).encode()).digest()
+    return int.from_bytes(digest[:8], "little") >> 1

@@ -90,14 +90,17 @@ class AppClock:
         return is_late
 
     def _simulate(self, exchange: Exchange, replies: Sequence[Reply]) -> NDArray[np.float64]:
-        """Move the clocks through download, training and upload. Return the time of each reply, `[messages]`."""
+        """Advance the clocks through download, training and upload. Return when each reply arrives, `[messages]`."""
         clients = np.array([call.client for call in exchange.calls], np.int64)
         # The clocks need the clients in ascending order.
         order = np.argsort(clients)
         sorted_clients = clients[order]
         download_bytes = np.array(exchange.sizes, np.int64)[order]
-        costs = np.array([(reply.steps, reply.samples, reply.size) for reply in replies], np.int64)
-        steps, samples, upload_bytes = costs[order].T.copy()
+        steps = np.array([reply.steps for reply in replies], np.int64)[order]
+        samples = np.array([reply.samples for reply in replies], np.int64)[order]
+        upload_bytes = np.array([reply.size for reply in replies], np.int64)[order]
+
+        # The cluster charges time either for the reported examples or for the steps of optimisers.
         has_work = samples > 0 if self._charges_per_sample else steps > 0
         if exchange.trains and not has_work.any():
             self.has_trained_in_no_time = True  # A note tells the user that the training took no simulated time.

@@ -53,10 +53,13 @@ class Exchange:
 
 
 def _round_label(message: Any) -> str:
-    """Return the app's number of the round: a message's group id, or else its `server-round`, or an empty text."""
+    """Return the app's own number of a message's round as a text, or an empty text if the message has none.
+
+    Apps put this number into the message's group id, or else into its configuration as `server-round`.
+    """
     configs = message.content.config_records.values()
-    numbers = (config["server-round"] for config in configs if "server-round" in config)
-    return str(message.metadata.group_id or next(numbers, ""))
+    configured_rounds = (config["server-round"] for config in configs if "server-round" in config)
+    return str(message.metadata.group_id or next(configured_rounds, ""))
 
 
 def _waves(messages: Sequence[Any]) -> list[list[Any]]:
@@ -143,9 +146,10 @@ class SimulatedGrid(internals.Grid):
         No more will come, so this raises an InputError.
         """
         now = time.monotonic()
-        # The older strategies also ask regularly from a thread of their own.
-        if threading.current_thread() is self._server_thread and now - self._last_query_time > PAUSE_SECONDS:
-            self._n_node_queries = self._n_node_queries + 1
+        # Flower's older strategies also ask regularly from a background thread. Those queries do not count.
+        is_server_thread = threading.current_thread() is self._server_thread
+        if is_server_thread and now - self._last_query_time > PAUSE_SECONDS:
+            self._n_node_queries += 1
             self._last_query_time = now
         if self._n_node_queries > MAX_NODE_QUERIES:
             # The app does not tell how many clients it needs.
@@ -158,7 +162,8 @@ class SimulatedGrid(internals.Grid):
         The messages share one timeout, which is the time to live (`ttl`) of the first one.
         """
         sent = list(messages)
-        replies = self._exchange(sent, sent[0].metadata.ttl if sent else None, is_polled=True)
+        timeout = sent[0].metadata.ttl if sent else None
+        replies = self._exchange(sent, timeout, is_polled=True)
         self._replies |= {reply.metadata.reply_to_message_id: reply for reply in replies}
         return [message.metadata.message_id for message in sent]
 
@@ -186,7 +191,10 @@ class SimulatedGrid(internals.Grid):
         self._batch_replies = {}
 
     def _send_in_batch(self, messages: list[Any]) -> list[Any]:
-        """Wait for the messages of all threads of the server, send them together, and return the replies to these."""
+        """Add one thread's messages to the batch, wait until the batch has been sent, and return this thread's replies.
+
+        `expect_batch` has set the number of messages that complete the batch.
+        """
         with self._batch_condition:
             self._batch += messages
             is_batch_complete = len(self._batch) == self._batch_size
@@ -258,11 +266,14 @@ class SimulatedGrid(internals.Grid):
         return int(self._app_round_label) if self._app_round_label.isdigit() else self._round
 
     def _address_and_hash(self, messages: list[Any]) -> tuple[list[Call], list[int]]:
-        """Address and hash the messages. Return their calls, and the sizes of their contents in bytes."""
+        """Give each message an id, and add it to the run's hashes.
+
+        Return the calls that deliver the messages, and the sizes of their contents in bytes.
+        """
         calls = []
         sizes = []
         for number, message in enumerate(messages):
-            internals.address(message, f"{self._n_exchanges}.{number}")
+            internals.address(message, message_id=f"{self._n_exchanges}.{number}")
             client = self._recipient_of(message)
             kind = message.metadata.message_type
             content_bytes = internals.packed(message.content)
@@ -288,15 +299,19 @@ class SimulatedGrid(internals.Grid):
         return call
 
     def _accept_replies(self, requests: list[Any], calls: Sequence[Call], replies: Sequence[Reply]) -> dict[str, Any]:
-        """Store each client's new state, and return the punctual replies by the id of the server's request."""
+        """Store the clients' new states, and hash their replies. Return the replies that are not late, by request id.
+
+        The three lists have one entry for each client: Flower's message, the call that delivered it, and the encoded
+        reply. The returned replies are decoded, as the app expects them.
+        """
         punctual = {}
         for call, request, reply in zip(calls, requests, replies, strict=True):
             self._states[call.client] = reply.state
-            response = internals.decoded(reply.message)
-            self._note_success(call.kind, has_result=response.has_content())
-            self._hash_reply(request, reply, response)
+            decoded_reply = internals.decoded(reply.message)
+            self._note_success(call.kind, has_result=decoded_reply.has_content())
+            self._hash_reply(request, reply, decoded_reply)
             if not reply.late:
-                punctual[request.metadata.message_id] = response
+                punctual[request.metadata.message_id] = decoded_reply
         return punctual
 
     def _note_success(self, message_type: str, has_result: bool) -> None:
@@ -326,7 +341,10 @@ class SimulatedGrid(internals.Grid):
         return self._client_by_node_id[node]
 
     def _add_to_hashes(self, label: str, request: Any, content: bytes) -> None:
-        """Hash the content of a request, or of its reply. The hash for the result omits secure aggregation."""
+        """Add a label and the `content` of a request, or of its reply, to both hashes of the run.
+
+        If the request belongs to secure aggregation, `result_hash` omits it: its keys differ between equal runs.
+        """
         entry = f"{label} {len(content)} ".encode() + content
         self._full_hash.update(entry)
         if internals.SECURE_AGGREGATION_RECORD not in request.content.config_records:

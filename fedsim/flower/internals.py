@@ -87,8 +87,11 @@ def unpacked(data: bytes) -> Any:
 
 def examples_in(records: Any, default: float = 0) -> float:
     """Return the number of examples that a client reports as the weight of its result. It may be a fraction."""
-    counts = (metrics[key] for metrics in records.metric_records.values() for key in EXAMPLES if key in metrics)
-    return next(counts, default)
+    for metrics in records.metric_records.values():
+        for key in EXAMPLES:
+            if key in metrics:
+                return metrics[key]
+    return default
 
 
 def averaged_metrics(replies: Sequence[Any]) -> dict[str, float]:
@@ -124,12 +127,10 @@ def act_as(node: int) -> None:
 
 def address(message: Any, message_id: str) -> None:
     """Complete the metadata of a message from the server, as Flower's network does."""
-    vars(message.metadata).update(_message_id=message_id, _run_id=RUN, _src_node_id=SERVER)
-    if (message.metadata.message_id, message.metadata.run_id, message.metadata.src_node_id) != (
-        message_id,
-        RUN,
-        SERVER,
-    ):
+    metadata = message.metadata
+    # These are private fields of Flower, so check that the installed version reads them.
+    vars(metadata).update(_message_id=message_id, _run_id=RUN, _src_node_id=SERVER)
+    if (metadata.message_id, metadata.run_id, metadata.src_node_id) != (message_id, RUN, SERVER):
         raise InputError(f"problem.kind: fedsim cannot address the messages of flwr {VERSION}. Install another version")
 
 
@@ -165,16 +166,17 @@ def _with_ordered_results(original: Callable[..., Any], expect_batch: Callable[[
 
     @wraps(original)
     def call(client_instructions: Any, max_workers: Any = None, **options: Any) -> Any:
-        """Call the clients, and return their (client, result) pairs in the order of the instructions.
+        """Call the clients. Return their (client, result) pairs and their failures, both in a reproducible order.
 
         The simulated network holds each message back until all have been sent. Every client therefore needs its own
         thread, and `max_workers` is ignored.
         """
-        positions = {id(client): number for number, (client, _) in enumerate(client_instructions)}
-        n_messages = len(positions)
+        position_by_client_id = {id(client): position for position, (client, _) in enumerate(client_instructions)}
+        n_messages = len(position_by_client_id)
         expect_batch(n_messages)
         pairs, failures = original(client_instructions, max_workers=max(1, n_messages), **options)
-        return sorted(pairs, key=lambda pair: positions[id(pair[0])]), sorted(failures, key=str)
+        pairs_in_order_of_instructions = sorted(pairs, key=lambda pair: position_by_client_id[id(pair[0])])
+        return pairs_in_order_of_instructions, sorted(failures, key=str)
 
     return call
 
@@ -184,8 +186,9 @@ def _refusing_to_wait(n_clients: int) -> AbstractContextManager[Any]:
     manager = _import_first("flwr.server:SimpleClientManager")
     original_wait = manager.wait_for
 
+    # This has the signature of Flower's method, which waits for a day by default.
     def wait(self: Any, num_clients: int, timeout: int = 86400) -> bool:
-        refuse_too_few(num_clients, n_clients)
+        refuse_too_few(needed=num_clients, clients=n_clients)
         return original_wait(self, num_clients, timeout)
 
     return patch.object(manager, "wait_for", wait)

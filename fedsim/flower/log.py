@@ -16,6 +16,7 @@ def last_error(file: Path, start: int) -> str:
         text = file.read_bytes()[start:].decode(errors="replace")
     else:
         text = ""
+    # `log_to` writes lines such as "2025-01-31 12:00:00,123 ERROR text".
     errors = re.findall(r"^[\d :,-]+ ERROR (.*)", text, re.MULTILINE)
     return errors[-1] if errors else ""
 

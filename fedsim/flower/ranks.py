@@ -50,12 +50,13 @@ class Ranks(Caller):
         own_outcome = self._replies_or_error(calls_by_rank[0], first_calls_of_run)
         outcome_by_rank = [own_outcome, *self._receive_answers()]
         # Each rank has either failed, or replied to its calls in their order.
-        replies_by_rank = []
-        for replies_or_error in outcome_by_rank:
-            if isinstance(replies_or_error, FedsimError):
-                raise replies_or_error
-            replies_by_rank.append(iter(replies_or_error))
-        return [next(replies_by_rank[call.client % n_ranks]) for call in calls]
+        unread_replies_by_rank = []
+        for outcome in outcome_by_rank:
+            if isinstance(outcome, FedsimError):
+                raise outcome
+            unread_replies_by_rank.append(iter(outcome))
+        # Merge the replies into the order of `calls`: each call takes the next reply of its rank.
+        return [next(unread_replies_by_rank[call.client % n_ranks]) for call in calls]
 
     def _send_calls(self, calls_by_rank: Sequence[Sequence[Call]], warm_up_calls: Sequence[Call]) -> None:
         """Send each other rank its calls, after announcing their lengths in bytes and any new warm-up calls."""
@@ -77,11 +78,11 @@ class Ranks(Caller):
         return self._warm_up_calls
 
     def _receive_answers(self) -> list[list[TracedReply] | FedsimError]:
-        """Return the replies or the error of each other rank. The ranks first send the lengths of their answers."""
-        own_length = 0  # Rank 0 sends no answer.
-        lengths = self._transport.gather_objects(own_length)
-        buffers = {rank: np.empty(lengths[rank], np.uint8) for rank in range(1, self._transport.size)}
-        self._transport.exchange({}, buffers)
+        """Receive what ranks 1, 2, ... send with `_send_answer`, and return each one's replies or its error."""
+        # All ranks first report the length of their answer in bytes. Rank 0 sends no answer, so it reports 0.
+        n_bytes_by_rank = self._transport.gather_objects(0)
+        buffers = {rank: np.empty(n_bytes_by_rank[rank], np.uint8) for rank in range(1, self._transport.size)}
+        self._transport.exchange(sends={}, receives=buffers)
         return [pickle.loads(buffer.data) for buffer in buffers.values()]
 
     def broadcast(self, content: object) -> None:

@@ -41,17 +41,18 @@ class ReplyLog:
         """Open the log for appending. If the run is resumed, first read its complete entries."""
         self._path = folder / REPLIES
         self._n_replayed = 0
-        data = self._path.read_bytes() if is_resumed and self._path.exists() else b""
-        self._logged_entries, n_valid_bytes = _entries(data)
+        old_log = self._path.read_bytes() if is_resumed and self._path.exists() else b""
+        self._logged_entries, n_valid_bytes = _entries(old_log)
+        # A log begins with a header: an entry without replies, whose hash is the fingerprint of the app's code.
         if self._logged_entries:
             self._take_header(app_fingerprint)
 
-        self._file = self._path.open("r+b" if data else "wb")
+        self._file = self._path.open("r+b" if old_log else "wb")
         # The process may have been killed while it wrote the last entry.
         self._file.truncate(n_valid_bytes)
         self._file.seek(n_valid_bytes)
-        if not n_valid_bytes:
-            # The header is an entry without replies, whose hash is that of the app's code.
+        lacks_header = n_valid_bytes == 0
+        if lacks_header:
             self.append(request_hash=app_fingerprint, replies=[])
 
     def _take_header(self, app_fingerprint: str) -> None:
@@ -88,10 +89,7 @@ class ReplyLog:
 
         An entry has the length of its head, the head as JSON, and then the message and the state of each reply.
         """
-        # The head lists the fields of each `Reply` in their order, with lengths in place of the two byte strings.
-        # The last two fields, `late` and `seconds`, are left out.
-        fields = [[len(r.message), len(r.state), r.size, r.steps, r.samples, r.error, r.is_unanswered] for r in replies]
-        head = json.dumps([request_hash, fields]).encode()
+        head = json.dumps([request_hash, [_head_fields(reply) for reply in replies]]).encode()
         try:
             self._file.write(len(head).to_bytes(HEAD_SIZE_BYTES, "little") + head)
             for reply in replies:
@@ -105,6 +103,15 @@ class ReplyLog:
         self._file.close()
         if finished:
             self._path.unlink(missing_ok=True)
+
+
+def _head_fields(reply: Reply) -> list[int | str | bool]:
+    """Return the fields of a reply for the head of an entry, in the order of `Reply`.
+
+    The message and the state are replaced by their lengths. `late` and `seconds` are not logged.
+    """
+    lengths = len(reply.message), len(reply.state)
+    return [*lengths, reply.size, reply.steps, reply.samples, reply.error, reply.is_unanswered]
 
 
 def _entries(data: bytes) -> tuple[list[_Entry], int]:

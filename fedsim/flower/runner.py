@@ -40,6 +40,7 @@ from fedsim.system.generators import seeded
 
 APP_ENDED_REASON = "the app has ended"
 SERVER_EXIT_SECONDS = 10.0  # to wait for the end of a server whose run has ended
+_MAX_FAILURE_NOTES = 3  # The notes of a run only list the most frequent failures of clients.
 
 
 def _clock_notes(clock: AppClock) -> list[str]:
@@ -218,7 +219,7 @@ class AppRunner(Runner):
         return {"player": "flower", "flwr": internals.VERSION, "app": self._app.name, "config": dict(self._app.config)}
 
     def final(self) -> dict[str, np.ndarray]:
-        """Return the hash of all messages. The metrics are a part of it, since the server may evaluate alone."""
+        """Return the hash of the run's messages and metrics, which stands in for a final state. Only rank 0 has it."""
         if self._layout.rank > 0:
             return {}
         return {"messages": np.frombuffer(self._grid.result_hash.digest(), np.uint8)}
@@ -246,7 +247,7 @@ class AppRunner(Runner):
     def notes(self) -> list[str]:
         """Return notes on failed clients, on metrics that were not finite, and on the simulated and the real time."""
         notes = []
-        for (client, error), count in self._failures.most_common(3):
+        for (client, error), count in self._failures.most_common(_MAX_FAILURE_NOTES):
             times = "times" if count > 1 else "time"
             notes.append(f"client {client} failed {count} {times}: {error} (see {LOG})")
         notes += [
@@ -291,13 +292,18 @@ class AppRunner(Runner):
             self._from_server.put(error)
 
     def _ask_main_thread(self, exchange: Exchange) -> Sequence[Reply]:
-        """Pass an exchange from the ServerApp's thread to the main thread, and return its replies."""
-        if not self._abandoned:
-            self._from_server.put(exchange)
-            replies = self._to_server.get()
-            if replies is not None:
-                return replies
-        raise Abandoned
+        """Pass an exchange from the ServerApp's thread to the main thread, and return its replies.
+
+        Raises:
+            Abandoned: the run has been closed, before the call or while it waited.
+        """
+        if self._abandoned:
+            raise Abandoned
+        self._from_server.put(exchange)
+        replies = self._to_server.get()
+        if replies is None:  # `close` sends None to wake this thread.
+            raise Abandoned
+        return replies
 
     def _run_round(self) -> None:
         """Run the current round, and store its outcome on every rank.
@@ -310,17 +316,24 @@ class AppRunner(Runner):
             if isinstance(outcome, FedsimError):
                 raise outcome
         else:
-            try:
-                self._answer_messages()
-                outcome = _RoundOutcome(self.reason, self._record_metrics(), self._why_no_result())
-            except FedsimError as error:
-                error.on_all_ranks = True
-                self._ranks.broadcast(error)
-                raise
-            self._ranks.broadcast(outcome)
+            outcome = self._lead_round()
         self.reason = outcome.stop_reason
         self._metrics = outcome.metrics
         self._no_result_reason = outcome.why_no_result
+
+    def _lead_round(self) -> _RoundOutcome:
+        """Run the current round on rank 0, and return its outcome. Broadcast the outcome, or else the error."""
+        try:
+            self._answer_messages()
+            outcome = _RoundOutcome(
+                stop_reason=self.reason, metrics=self._record_metrics(), why_no_result=self._why_no_result()
+            )
+        except FedsimError as error:
+            error.on_all_ranks = True
+            self._ranks.broadcast(error)
+            raise
+        self._ranks.broadcast(outcome)
+        return outcome
 
     def _answer_messages(self) -> None:
         """Answer the server's messages until it sends some of a later round, or until the app returns."""
@@ -454,17 +467,16 @@ class AppRunner(Runner):
         return {}
 
     def _results_started_by_this_round(self) -> list[Any]:
-        """Return the result object of each strategy, except for those that belong to a later round.
+        """Return the metrics object of each strategy that the app has started, except for strategies of later rounds.
 
         A round only ends when the app sends the messages of the next one. By then, the app may have started another
         strategy, which must not count yet.
         """
+        n_strategies_in_round = self._n_strategies_at_last_exchange
         has_stopped = bool(self.reason)
-        is_between_rounds = self._round > 0 and not has_stopped
-        had_strategy_in_round = self._n_strategies_at_last_exchange > 0
-        if is_between_rounds and had_strategy_in_round:
-            return self._strategy_results[: self._n_strategies_at_last_exchange]
-        return self._strategy_results
+        if self._round == 0 or has_stopped or n_strategies_in_round == 0:
+            return self._strategy_results
+        return self._strategy_results[:n_strategies_in_round]
 
     def _take_client_averages(self) -> dict[str, float]:
         """Return and forget the averaged metrics of the clients, for an app without a strategy."""
@@ -516,10 +528,14 @@ class AppRunner(Runner):
         return None
 
     def _why_no_round(self) -> str:
-        """Explain why the app has ended without a round. Return an empty text if it called clients without an error."""
+        """Return why the app has ended before its first round, or an empty text if that is no failure.
+
+        It is a failure if Flower has logged an error, or if the app has not sent any message.
+        """
+        has_sent_messages = bool(self._grid.has_result_by_kind)  # It has an entry for each kind that was sent.
         if error := last_error(self._app_log, start=self._app_log_size_at_start):
             cause = f"Flower reports: {error}"
-        elif not self._grid.has_result_by_kind:
+        elif not has_sent_messages:
             cause = "It has sent no message to a client"
         else:
             return ""
@@ -527,6 +543,8 @@ class AppRunner(Runner):
 
     def _refuse_incomplete_installation(self, replies: Sequence[Reply]) -> None:
         """Raise an error if all clients lack a package, a file or a data set. The app would continue without them."""
-        advice = self._app.advice(replies[0].error)
-        if advice and not self._first_call_by_kind and all(reply.error for reply in replies):
-            raise RunError(f"problem.app: all clients failed (see {LOG}). {replies[0].error}{advice}")
+        first_error = replies[0].error
+        advice = self._app.advice(first_error)  # It is empty unless the error is about something missing.
+        has_earlier_replies = bool(self._first_call_by_kind)
+        if advice and not has_earlier_replies and all(reply.error for reply in replies):
+            raise RunError(f"problem.app: all clients failed (see {LOG}). {first_error}{advice}")

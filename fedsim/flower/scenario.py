@@ -64,7 +64,8 @@ class FlowerProblem(Problem):
         """Return the problem for a section with the keys of `AppKeys`."""
         keys = make(AppKeys, parameters, base, at=("problem",))
         refuse_code(keys.app, base)
-        app = replace(read(base / keys.app, keys.config or {}), node_config=keys.node_config or {})
+        app = read(base / keys.app, changes=keys.config or {})
+        app = replace(app, node_config=keys.node_config or {})
         return cls(app, n, seed, keys.processes, keys.client_timeout)
 
     def gradient(self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None) -> torch.Tensor:

@@ -83,14 +83,15 @@ class Workers(Caller):
             return number_within_rank % n_workers
 
         def replies_of_worker(number: int) -> dict[int, TracedReply]:
-            """Return the replies of a worker's clients, by the place of their call."""
-            places = [k for k, call in enumerate(calls) if worker_number(call) == number]
-            return {k: self._reply(self._workers[number], calls[k], first_calls_of_run) for k in places}
+            """Make the calls of one worker, and return their replies by their index in `calls`."""
+            worker = self._workers[number]
+            indices = [index for index, call in enumerate(calls) if worker_number(call) == number]
+            return {index: self._reply(worker, calls[index], first_calls_of_run) for index in indices}
 
-        replies = {}
-        for of_one_worker in self._threads.map(replies_of_worker, range(n_workers)):
-            replies |= of_one_worker
-        return [replies[k] for k in range(len(calls))]
+        reply_by_index = {}
+        for worker_replies in self._threads.map(replies_of_worker, range(n_workers)):
+            reply_by_index |= worker_replies
+        return [reply_by_index[index] for index in range(len(calls))]
 
     def _reply(self, worker: _Worker, call: Call, first_calls_of_run: Sequence[Call]) -> TracedReply:
         """Warm a worker up, and return its reply to a call, with the traceback if the client has failed.
@@ -130,6 +131,13 @@ class Workers(Caller):
         self._threads.shutdown()
 
 
+def _reply_in_place_of_client(call: Call, error: str) -> Reply:
+    """Return the error reply to a call that its process has not answered. The client keeps its state."""
+    request = internals.decoded(call.message)
+    error_message = internals.encoded_error_reply(request, error)
+    return Reply(error_message, call.state, size=0, steps=0, samples=0, error=error, is_unanswered=True)
+
+
 @dataclass
 class _Worker:
     """A process that calls clients. It is replaced if it has ended."""
@@ -160,17 +168,12 @@ class _Worker:
         try:
             return self._child.ask(call, timeout)
         except (EOFError, TimeoutError) as failure:
-            if self._closed:
+            if self._closed:  # `close` has ended the process, so it must not be replaced.
                 raise
             error = self._end_failed_process(failure, call.client, timeout)
             self._start()
 
-        # The process has not answered, so write the reply in its place.
-        request = internals.decoded(call.message)
-        error_message = internals.encoded_error_reply(request, error)
-        return TracedReply(
-            Reply(error_message, call.state, size=0, steps=0, samples=0, error=error, is_unanswered=True)
-        )
+        return TracedReply(_reply_in_place_of_client(call, error))
 
     def _end_failed_process(self, failure: Exception, client: int, timeout: float | None) -> str:
         """Clean up after a process that gave no reply, and return the reason.
@@ -216,7 +219,11 @@ def _read_questions(source: IO[bytes], questions: SimpleQueue[Any]) -> None:
 
 
 def serve() -> None:
-    """Call clients until the parent process ends, or closes the connection."""
+    """Run a worker process, until the parent process ends or closes the connection.
+
+    The parent first sends the `Setup`. The worker imports the app, and answers with None or with the error of the
+    import. After that, the parent sends calls, and the worker answers each with its reply.
+    """
     source, answers = pipes_to_parent()
     questions = SimpleQueue[Any]()
     threading.Thread(target=_read_questions, args=(source, questions), daemon=True).start()
@@ -228,7 +235,7 @@ def serve() -> None:
     except InputError as error:
         send(answers, error)
         return
-    send(answers, None)  # Tell the parent that the import has succeeded.
+    send(answers, None)
     # The thread of `_read_questions` ends this process when the connection closes.
     while True:
         send(answers, client_caller.reply(questions.get()))
