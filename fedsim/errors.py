@@ -107,7 +107,7 @@ def did_you_mean(given: str, allowed: Iterable[str]) -> str:
 
 
 def few(names: Iterable[str], most: int = 10) -> str:
-    """Return the names, separated by commas. A list of more than `most` ends with the number of the others."""
+    """Return the names, separated by commas, in at most `most` entries. With `most=3`, a to e give "a, b, 3 more"."""
     all_names = list(names)
     if len(all_names) <= most:
         shown = all_names
@@ -133,9 +133,10 @@ def printable(text: str) -> str:
 
 
 def own_line(error: BaseException) -> str:
-    """Return file and line at which the user code failed. This is the innermost call outside of all libraries."""
-    last = (_calls_in_user_code(error) or extract_tb(error.__traceback__))[-1]
-    return f"{last.filename}, line {last.lineno}"
+    """Return "FILE, line N" for the innermost call in user code, or in a library if no user code was involved."""
+    calls = _calls_in_user_code(error) or extract_tb(error.__traceback__)
+    innermost = calls[-1]
+    return f"{innermost.filename}, line {innermost.lineno}"
 
 
 @contextmanager
@@ -160,9 +161,13 @@ def _calls_in_user_code(error: BaseException) -> list[FrameSummary]:
 
 def _is_library_file(file: str) -> bool:
     """Return whether a source file belongs to fedsim, to Python itself, or to an installed package."""
-    folders = (f"{Path(__file__).parent}{os.sep}", f"{get_path('stdlib')}{os.sep}")
-    is_compiled = file.endswith((".pyx", ".pxd", ".pxi"))  # such modules name their source files without a folder
-    return file.startswith(("<frozen", *folders)) or "site-packages" in file or is_compiled
+    fedsim_folder = f"{Path(__file__).parent}{os.sep}"
+    python_folder = f"{get_path('stdlib')}{os.sep}"
+    # Python reports the modules that are built into it as "<frozen NAME>".
+    is_fedsim_or_python = file.startswith(("<frozen", fedsim_folder, python_folder))
+    # Cython modules name their source files without a folder.
+    is_cython = file.endswith((".pyx", ".pxd", ".pxi"))
+    return is_fedsim_or_python or "site-packages" in file or is_cython
 
 
 class Stopped(BaseException):

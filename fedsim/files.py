@@ -39,7 +39,10 @@ def whole(path: Path) -> Iterator[IO[bytes]]:
 
 
 def patiently(change: Callable[[], object]) -> None:
-    """Replace or remove a file. On Windows, wait up to a second until no process has it open."""
+    """Call `change`, which replaces or removes a file.
+
+    On Windows, this fails while another process has the file open, so it is tried again for up to a second.
+    """
     n_retries = 50 if sys.platform == "win32" else 0
     for _ in range(n_retries):
         try:
@@ -47,7 +50,7 @@ def patiently(change: Callable[[], object]) -> None:
             return
         except PermissionError:
             time.sleep(0.02)
-    change()
+    change()  # An error of the last attempt reaches the caller.
 
 
 SETTLED = 2.0  # seconds after which a further change of a file certainly changes its modification time
@@ -71,7 +74,8 @@ def unwritable(place: Path | str, error: OSError) -> RunError:
 def sha256_of(place: Path) -> str:
     """Return the SHA-256 of a file.
 
-    It caches the hashes of files that have not changed recently, because all cells of a sweep use the same files.
+    Hashes are cached, because all cells of a sweep use the same files. A file that has just changed is not cached: it
+    could change again and keep its modification time.
     """
     status = place.stat()
     key = str(place), status.st_ino, status.st_size, status.st_mtime_ns

@@ -28,6 +28,7 @@ OPENER_BY_SIGNATURE: dict[bytes, Callable[[BinaryIO], Any]] = {
 
 LARGEST = 1 << 30  # bytes to which any file may unpack
 RATIO = 200  # A large file may unpack to this multiple of its size.
+_USUAL_RATIO = 20  # A file that unpacks to at most this multiple of its size is read in one pass.
 MAX_LAYERS = 4
 PIECE = 1 << 24  # bytes that are unpacked at a time
 DAMAGED = (OSError, EOFError, ValueError, lzma.LZMAError, zlib.error)
@@ -79,6 +80,7 @@ def decompressed(file: str, data: bytes, where: str) -> tuple[str, bytes]:
             exceeds the limits.
     """
     packed_size = len(data)
+    # After the last layer, one more pass is needed to find that the content is no longer compressed.
     for _ in range(MAX_LAYERS + 1):
         inner = _unpack_one_layer(file, data, packed_size, where)
         if inner is None:
@@ -100,7 +102,7 @@ def refuse_large(unpacked: int, packed: int, where: str) -> None:
 
 
 def _unpack_one_layer(file: str, data: bytes, packed_size: int, where: str) -> tuple[str, bytes] | None:
-    """Undo one compression. Return the name and the content of the file inside, or None if there is none.
+    """Undo one compression. Return the name and the content of the file inside, or None if there is nothing to undo.
 
     `packed_size` is that of the outermost file, and sets the limit for the unpacked size.
     """
@@ -116,7 +118,7 @@ def _unpacked(unpack: Callable[[BinaryIO], Any], data: bytes, packed_size: int, 
     try:
         return _read_within_limit(lambda: unpack(io.BytesIO(data)), packed_size, where)
     except InputError:
-        raise
+        raise  # An InputError is a ValueError, which the next clause would report as a damaged file.
     except DAMAGED as error:
         raise InputError(f"{where}: the compressed file is damaged ({error}). Save it again") from None
 
@@ -134,21 +136,20 @@ def _refuse_unsupported_packers(data: bytes, where: str) -> None:
 def _read_within_limit(open_file: Callable[[], IO[bytes]], packed_size: int, where: str) -> bytes:
     """Return the content of a compressed file, or raise an InputError if it unpacks to more than the limit.
 
-    Beyond a usual unpacked size, the first pass only counts bytes, so that a file above the limit never fills the
-    memory.
+    A file above the limit must not fill the memory. The first pass therefore keeps only a moderate number of bytes, and
+    just counts the rest. A larger file that stays within the limit is read a second time.
     """
     content = io.BytesIO()
     unpacked_size = 0
-    usual_size = max(4 * PIECE, 20 * packed_size)
+    max_bytes_to_keep = max(4 * PIECE, _USUAL_RATIO * packed_size)
     with open_file() as file:
         while piece := file.read(PIECE):
             unpacked_size += len(piece)
             refuse_large(unpacked_size, packed_size, where)
-            if unpacked_size <= usual_size:
+            if unpacked_size <= max_bytes_to_keep:
                 content.write(piece)
-    if unpacked_size <= usual_size:
+    if unpacked_size <= max_bytes_to_keep:
         return content.getvalue()
-    # The file is unusually large, but within the limit, so it is read a second time.
     with open_file() as file:
         return file.read()
 

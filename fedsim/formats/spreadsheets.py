@@ -41,10 +41,14 @@ def first_sheet(data: bytes, where: str, **options: Any) -> Any:
 
 
 def _first_uncomputed_cell(data: bytes) -> str | None:
-    """Return the first cell with a formula in the first sheet of an Excel file, if no formula has a stored value."""
+    """Return the address of the first formula, such as "B2", if the formulas of an Excel file were never computed.
+
+    Only the first sheet counts. Return None if it has no formulas, or if any of them has a stored value.
+    """
     from openpyxl import load_workbook  # pyright: ignore[reportMissingModuleSource]
 
     def cells(data_only: bool) -> Any:
+        """Iterate over the cells. With `data_only`, a cell with a formula holds its stored value instead."""
         sheet = load_workbook(io.BytesIO(data), read_only=True, data_only=data_only).worksheets[0]
         return (cell for row in sheet.iter_rows() for cell in row)
 

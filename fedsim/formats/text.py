@@ -16,6 +16,7 @@ ERRORS = ("#N/A", "#DIV/0!", "#VALUE!", "#REF!", "#NUM!", "#NAME?")
 
 UTF16 = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 SEPARATORS = ";\t,"  # In this order of preference, since a comma may be a decimal comma.
+_LINES_TO_FIND_SEPARATOR = 1000  # Only the first lines of a table decide on its separator.
 SEPARATOR_LINE = re.compile(r'"?sep=.?"?')  # tells Excel the separator
 ENCLOSED_TEXT = re.compile(r'"[^"]*"|\{.*\}|\([^()]*\)')  # Separators within these parts are ignored.
 # A name in quotes, a tuple or a dictionary in the format of networkx, or a word.
@@ -73,7 +74,7 @@ def rows(file: str, text: str, extra_separator: str = "", keep_empty: bool = Fal
         InputError: a quote is not closed, or the number format is ambiguous.
     """
     lines = _content_lines(text)
-    delimiter = separator([line for _, line in lines[:1000]], extra_separator)
+    delimiter = separator([line for _, line in lines[:_LINES_TO_FIND_SEPARATOR]], extra_separator)
     table = [(number, split_row(f"{file}:{number}", line, delimiter)) for number, line in lines]
     if not keep_empty:
         table = _without_empty_cells(table)
@@ -82,9 +83,8 @@ def rows(file: str, text: str, extra_separator: str = "", keep_empty: bool = Fal
 
 def _content_lines(text: str) -> list[tuple[int, str]]:
     """Return the numbered lines of a text, without comments, empty lines, and the line `sep=` of Excel."""
-    text = (
-        unicodedata.normalize("NFC", text).replace("\N{NO-BREAK SPACE}", " ").replace("\N{NARROW NO-BREAK SPACE}", " ")
-    )
+    text = unicodedata.normalize("NFC", text)
+    text = text.replace("\N{NO-BREAK SPACE}", " ").replace("\N{NARROW NO-BREAK SPACE}", " ")
     lines = [(number, _without_comment(line)) for number, line in enumerate(text.split("\n"), start=1)]
     lines = [(number, line) for number, line in lines if line]
     if not lines:
@@ -96,16 +96,18 @@ def _content_lines(text: str) -> list[tuple[int, str]]:
 def _with_plain_numbers(file: str, table: list[Row], delimiter: str | None) -> list[Row]:
     """Return a table whose numbers have a decimal point and no thousands separators."""
     all_cells = [cell for _, cells in table for cell in cells]
-    may_have_separators = any("," in cell or " " in cell or "'" in cell for cell in all_cells)
-    if not may_have_separators:
+    # These characters can separate thousands, as in 1,000 or 1 000 or 1'000. The comma can also be a decimal mark.
+    may_need_conversion = any("," in cell or " " in cell or "'" in cell for cell in all_cells)
+    if not may_need_conversion:
         return table
     decimal_mark = decimal_point(file, all_cells, delimiter)
     return [(number, [_plain_number(cell, decimal_mark) for cell in cells]) for number, cells in table]
 
 
 def _without_empty_cells(table: list[Row]) -> list[Row]:
-    """Return a table without the empty rows and last columns that spreadsheets write."""
+    """Return a table without empty rows, and without empty columns at its right end. Spreadsheets write both."""
     table = [(number, cells) for number, cells in table if any(cells)]
+    # Remove the last cell of every row as long as all these cells are empty.
     while table and all(len(cells) > 1 and not cells[-1] for _, cells in table):
         table = [(number, cells[:-1]) for number, cells in table]
     return table
@@ -231,7 +233,11 @@ def decimal_point(file: str, cells: Iterable[str], delimiter: str | None) -> str
 
 
 def _evidence_of_decimal_marks(cells: Iterable[str]) -> tuple[set[str], dict[str, str]]:
-    """Return the decimal marks that some number proves, and for each mark an ambiguous number such as 1,234, if any."""
+    """Return what the numbers among the cells reveal about the decimal mark, "." or ",".
+
+    The first result has the marks that are certainly decimal marks, such as the comma of 1,5. The second maps a mark to
+    a number in which it could also separate thousands, such as `{",": "1,234"}`.
+    """
     proven_marks = set[str]()
     ambiguous_number_by_mark = dict[str, str]()
     for cell in cells:
@@ -273,22 +279,27 @@ def whole_names(names: Iterable[str]) -> dict[str, str]:
     pandas and NumPy write whole numbers as 1.0. If all names consist only of digits, they stay as they are, so that
     "007" keeps its zeros.
     """
-    same_spelling = {name: name for name in names}
+    unchanged = {name: name for name in names}
+    if all(name.isdecimal() for name in unchanged):
+        return unchanged
     try:
-        numbers = {name: float(name) for name in same_spelling}
+        numbers = {name: float(name) for name in unchanged}
     except ValueError:
-        return same_spelling
-    are_whole = all(x.is_integer() and abs(x) < 2**53 for x in numbers.values())
-    if all(map(str.isdecimal, same_spelling)) or not are_whole:
-        return same_spelling
+        return unchanged
+    # From 2^53 on, a float cannot tell neighbouring integers apart.
+    are_exact_integers = all(number.is_integer() and abs(number) < 2**53 for number in numbers.values())
+    if not are_exact_integers:
+        return unchanged
     return {name: str(int(number)) for name, number in numbers.items()}
 
 
 def _without_comment(line: str) -> str:
     """Return a line without its `#` comment and its outer blanks. A line that begins with `%` becomes empty."""
-    comment = COMMENT.match(line) if "#" in line else None
-    bare = (comment[1] if comment else line).strip(" ")  # a tab may stand after an empty cell
-    return "" if bare.startswith("%") else bare
+    match = COMMENT.match(line) if "#" in line else None
+    before_comment = match[1] if match else line
+    # Tabs are not stripped, because they may separate empty cells.
+    content = before_comment.strip(" ")
+    return "" if content.startswith("%") else content
 
 
 def no_formula(cell: Any) -> Any:

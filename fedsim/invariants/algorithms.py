@@ -100,7 +100,8 @@ class _Trials:
 
     def _scale_rows_in_place(self, points: torch.Tensor) -> None:
         """Give the nodes' points very different norms, which reveals results that depend on other rows."""
-        points.mul_(torch.from_numpy(_row_scales(len(self.nodes))[self.nodes]).to(points))
+        scale_of_each_row = _row_scales(len(self.nodes))[self.nodes]  # [rows, 1]
+        points.mul_(torch.from_numpy(scale_of_each_row).to(points))
 
     def _start_and_check(self, runner: Runner, starting_points: torch.Tensor) -> None:
         """Start a runner. In strict trials, raise AssertionError if that modifies its starting points."""
@@ -154,18 +155,27 @@ class _Trials:
 
 
 def _row_scales(n: int) -> NDArray[np.float64]:
-    """Return factors from 0.01 to 10, `[n, 1]`, so that conditions on the rows of a block have different results."""
-    return 10.0 ** np.linspace(-2.0, 1.0, n)[np.random.default_rng(0).permutation(n), None]
+    """Return n factors from 0.01 to 10 in a fixed random order, `[n, 1]`.
+
+    If rows are scaled by them, a test such as `norm > 1` holds for some rows of a block and fails for others.
+    """
+    order = np.random.default_rng(0).permutation(n)
+    exponents = np.linspace(-2.0, 1.0, n)[order, None]
+    return 10.0**exponents
 
 
 @contextmanager
 def _broken_rules_as_failures() -> Iterator[None]:
-    """Turn the errors of a run that name a broken rule into failed checks, and reject separate random generators."""
+    """Raise AssertionError if the algorithm breaks a rule of the engine, or creates its own random generator.
+
+    A failed check is an AssertionError, whereas the engine reports a broken rule as a RunError. Other errors pass.
+    """
     try:
         with no_own_generators():
             yield
     except RunError as error:
-        if not isinstance(error, BrokenRule) and "blocks disagree" not in str(error):
+        is_broken_rule = isinstance(error, BrokenRule) or "blocks disagree" in str(error)
+        if not is_broken_rule:
             raise
         raise AssertionError(str(error).removeprefix("algorithm: ")) from error
 
@@ -212,7 +222,13 @@ def _check_ways_to_compute(
     length: int,
     extra_start_kind: str | None,
 ) -> None:
-    """Check that all the ways in which the engine can compute this kind of algorithm give the same results."""
+    """Check that all the ways in which the engine can compute this kind of algorithm give the same results.
+
+    Args:
+        reference: the states of a run with the default options, which has `length` rounds or units of time.
+        report: receives a sentence for each check that passes.
+        extra_start_kind: a second value of `start.kind`, from which the first steps are compared, too.
+    """
     algorithm = prepared.algorithm
     if isinstance(algorithm, SyncAlgorithm):
         _check_blocks(trials, reference, report, length, extra_start_kind)
@@ -266,9 +282,8 @@ def _check_event_functions(algorithm: EventAlgorithm, problem: Problem, first_se
 def _check_global_generators(trials: _Trials, reference: list[State], report: Report, length: int) -> None:
     """Check that a run gives the reference states again if the global generators have another seed."""
     with no_global_generators(seed=2):
-        _assert_same_states(
-            trials, reference, trials.run(length), "if the global random generators are in another state"
-        )
+        states = trials.run(length)
+        _assert_same_states(trials, reference, states, how="if the global random generators are in another state")
     report.held.append("the global random generators are not used")
 
 
@@ -277,10 +292,10 @@ def _check_observing_and_resuming(trials: _Trials, final: State, report: Report,
     unobserved = trials.start_runner()
     unobserved.advance(length)
     unobserved.finish()
-    _assert_same_states(trials, [final], [_snapshot(unobserved)], "if the run is not observed")
-    _assert_same_states(
-        trials, [final], [_snapshot(_run_with_interruptions(trials, length))], "if the run is saved and resumed"
-    )
+    _assert_same_states(trials, [final], [_snapshot(unobserved)], how="if the run is not observed")
+
+    final_after_resuming = _snapshot(_run_with_interruptions(trials, length))
+    _assert_same_states(trials, [final], [final_after_resuming], how="if the run is saved and resumed")
     report.held.append("observing, saving and resuming do not change the result")
 
 
@@ -374,8 +389,9 @@ def _random_arguments(
     own_message = gradient  # Any random rows will do.
     received_message = drawn("message")
     mean_gradient = drawn("mean")[:1]
-    elapsed_time = draws.uniform("elapsed", 1)
-    n_earlier_gradients = draws.integers("count", 1, 100)
+    elapsed_time = draws.uniform("elapsed", count=1)
+    n_earlier_gradients = draws.integers("count", count=1, high=100)
+    # `start` only gets those of these two arguments that the algorithm asks for.
     optional_at_start = {"gradient": gradient, "mean_gradient": mean_gradient}
     return {
         "start": (x0, *(optional_at_start[name] for name in start_gradient_names(algorithm))),
@@ -390,13 +406,16 @@ def _random_arguments(
 
 def _check_function(algorithm: EventAlgorithm, name: str, arguments: tuple[Argument, ...], rows: int) -> None:
     """Check that the function of this name gives the same bits for small blocks as for all rows together."""
-    of_all_rows = _call_on_rows(algorithm, name, arguments, slice(None))
-    for block in BLOCKS:
-        for begin in range(0, rows, block):
-            chosen = slice(begin, begin + block)
-            for part, value in _call_on_rows(algorithm, name, arguments, chosen).items():
-                if value.tobytes() != of_all_rows[part][chosen].tobytes():
-                    raise AssertionError(f"{name}: {part} of node {begin} is different in blocks of {block}{HINT}")
+    results_of_all_rows = _call_on_rows(algorithm, name, arguments, rows=slice(None))
+    for block_size in BLOCKS:
+        for begin in range(0, rows, block_size):
+            block = slice(begin, begin + block_size)
+            for result_name, value in _call_on_rows(algorithm, name, arguments, rows=block).items():
+                expected = results_of_all_rows[result_name][block]
+                if value.tobytes() != expected.tobytes():
+                    raise AssertionError(
+                        f"{name}: {result_name} of node {begin} is different in blocks of {block_size}{HINT}"
+                    )
 
 
 def _call_on_rows(
@@ -460,15 +479,18 @@ def _snapshot(runner: Runner) -> State:
 
 
 def _assert_same_states(trials: _Trials, expected: list[State], actual: list[State], how: str) -> None:
-    """Raise an error at the first difference of two runs' states. `how` says in what the second run differs."""
+    """Raise AssertionError at the first difference between the states of two runs.
+
+    Each list has a state for every step, or only the final one. `actual` is shorter if that run has diverged. `how`
+    ends the error message, as in "if the run is not observed".
+    """
     unit = "round" if trials.prepared.kind.in_rounds else "time"
     for step, (expected_state, actual_state) in enumerate(zip(expected, actual, strict=False)):
         for name, value in expected_state.items():
             if value.tobytes() != actual_state[name].tobytes():
                 when = f"after {unit} {step}" if len(expected) > 1 else "at the end"
-                raise AssertionError(
-                    f"{_describe_difference(name, value, actual_state[name], trials.nodes)} {when} {how}"
-                )
+                difference = _describe_difference(name, value, actual_state[name], trials.nodes)
+                raise AssertionError(f"{difference} {when} {how}")
     if len(actual) < len(expected):
         raise AssertionError(f"the run diverges in {unit} {len(actual)} {how}")
 
@@ -493,7 +515,7 @@ def _describe_difference(name: str, expected: NDArray, actual: NDArray, nodes: N
 
 
 def _watch_for_changes(player: Player) -> None:
-    """Let a player compare states and answers bit for bit after every round."""
+    """Replace two methods of a player, so that it raises AssertionError if a round modifies a state or an answer."""
     watch = _ChangeWatch(player)
     vars(player).update(play=watch.play, answer=watch.answer)
 
@@ -561,14 +583,14 @@ class _ChangeWatch:
 
 
 def _arrays_in(answer: Any) -> list[torch.Tensor | NDArray[Any]]:
-    """Return the arrays in the result of a request."""
+    """Return the arrays in a part of a state, or in the answer to a request. Other kinds of values give none."""
     if isinstance(answer, torch.Tensor):
         return [answer]
     if isinstance(answer, tuple):
-        return [part for each in answer for part in _arrays_in(each)]
-    if not isinstance(answer, Gathered | Routed):
-        return []
-    return list(field_values(answer).values())
+        return [array for item in answer for array in _arrays_in(item)]
+    if isinstance(answer, Gathered | Routed):
+        return list(field_values(answer).values())
+    return []
 
 
 def _version(array: torch.Tensor | NDArray[Any]) -> int:

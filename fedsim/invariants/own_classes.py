@@ -48,14 +48,13 @@ def block_dependence_warning(prepared: Prepared) -> str | None:
     Only custom problems and algorithms are checked, because the built-in ones have tests.
     """
     with unseen():  # hides the prints, logs and warnings of these trials
-        findings = {
-            "problem": _finding_in_problem(prepared.problem),
-            "algorithm": _finding_in_algorithm(
-                _independent_copy(prepared.algorithm), prepared.problem, prepared.device.name
-            ),
-        }
-        findings["algorithm"] = findings["algorithm"] or _finding_in_late_rounds(prepared)
-    for what, finding in findings.items():
+        problem_finding = _finding_in_problem(prepared.problem)
+        algorithm_finding = _finding_in_algorithm(
+            _independent_copy(prepared.algorithm), prepared.problem, prepared.device.name
+        )
+        if not algorithm_finding:
+            algorithm_finding = _finding_in_late_rounds(prepared)
+    for what, finding in (("problem", problem_finding), ("algorithm", algorithm_finding)):
         if finding is not None:
             return f"the result may depend on engine.block and on the number of processes. Custom {what}: {finding}"
     return None
@@ -132,9 +131,13 @@ def _finding_in_algorithm(algorithm: Algorithm, problem: Problem, device: str) -
 
 
 def _is_cheap(problem: Problem) -> bool:
-    """Return whether the trials of an algorithm can afford this problem. Values of a black box may be expensive."""
-    is_small = problem.has_gradient and problem.n * problem.dim <= MAX_STATE_SIZE
-    return is_small and _gradient_seconds(problem) * problem.n * SEEDS < SECONDS
+    """Return whether a problem is small and fast enough for the trials of an algorithm."""
+    if not problem.has_gradient:  # The values of a black box may be expensive.
+        return False
+    if problem.n * problem.dim > MAX_STATE_SIZE:
+        return False
+    seconds_for_all_nodes = _gradient_seconds(problem) * problem.n
+    return seconds_for_all_nodes * SEEDS < SECONDS
 
 
 def _finding_in_functions(algorithm: EventAlgorithm, problem: Problem) -> str | None:
@@ -142,7 +145,12 @@ def _finding_in_functions(algorithm: EventAlgorithm, problem: Problem) -> str | 
     from fedsim.invariants.algorithms import check_functions
 
     rows = min(ROWS, problem.n)
-    return _failure_message(lambda: [check_functions(algorithm, problem, seed, rows) for seed in range(SEEDS)])
+
+    def check_all_seeds() -> None:
+        for seed in range(SEEDS):
+            check_functions(algorithm, problem, seed, rows)
+
+    return _failure_message(check_all_seeds)
 
 
 def _finding_in_rounds(algorithm: SyncAlgorithm, problems: list[Problem]) -> str | None:
@@ -172,8 +180,9 @@ def _finding_in_late_rounds(prepared: Prepared) -> str | None:
     ):
         return None
     horizon = math.ceil(prepared.scenario.schedule["horizon"])
-    seconds_per_round = 0.0
-    for rounds in sorted({min(horizon, length) for length in LATE_ROUNDS}):
+    trial_lengths = sorted({min(horizon, length) for length in LATE_ROUNDS})
+    seconds_per_round = 0.0  # as measured in the previous trial
+    for rounds in trial_lengths:
         if rounds * seconds_per_round > LATE_SECONDS:
             break
         begun = time.perf_counter()
@@ -193,7 +202,10 @@ def _is_divided(prepared: Prepared) -> bool:
     rows_per_block = prepared.scenario.engine["block"]
     if rows_per_block != "auto":
         return rows_per_block < prepared.problem.n
-    return prepared.problem.n * prepared.problem.dim * prepared.problem.dtype.itemsize > prepared.problem.block_bytes
+    # With "auto", the engine aims at blocks whose models take `block_bytes`.
+    problem = prepared.problem
+    bytes_of_all_models = problem.n * problem.dim * problem.dtype.itemsize
+    return bytes_of_all_models > problem.block_bytes
 
 
 def _failure_message(check: Callable[[], object]) -> str | None:

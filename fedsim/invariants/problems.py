@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from copy import deepcopy
 from pathlib import Path
@@ -25,6 +26,7 @@ BLOCKS = (1, 2, 3, 7)
 ROUNDING_TOLERANCE = 1e-9  # relative tolerance between two ways to compute the same numbers
 ROUNDING_UNITS = 1000  # smallest tolerance, in multiples of the machine precision of the problem
 POWER_STEPS = 30
+_PROX_STEP = 0.3  # step size with which the checks call `prox`
 NODES = 11  # by default
 DEFAULT_PROBLEM = {
     "kind": "ridge",
@@ -87,13 +89,9 @@ def check_rows(problem: Problem, x: torch.Tensor) -> None:
     for size in BLOCKS[:3]:
         for begin in range(0, len(nodes), size):
             block = nodes[begin : begin + size]
-            _assert_same_bits(
-                "gradient",
-                gradient(block),
-                of_all_rows[torch.from_numpy(block)],
-                block,
-                f"in the block of nodes {block}",
-            )
+            got = gradient(block)
+            expected = of_all_rows[torch.from_numpy(block)]
+            _assert_same_bits("gradient", got, expected, nodes=block, how=f"in the block of nodes {block}")
 
 
 def default_problem(n: int = NODES) -> Problem:
@@ -163,15 +161,18 @@ class _Subject:
         return self._oracle(nodes).dual_gradient(self.gradients_at_x[torch.from_numpy(nodes)])
 
     def loss(self, nodes: NDArray[np.int64]) -> torch.Tensor:
-        padded_nodes = np.repeat(nodes, 2) if len(nodes) == 1 else nodes  # oracles also compute a single row twice
+        """Return the loss of these nodes at their rows of `self.x`, `[nodes]`."""
+        # In a run, the oracle duplicates a single row before it calls the problem. The check does the same.
+        padded_nodes = np.repeat(nodes, 2) if len(nodes) == 1 else nodes
         return self.problem.loss(self.x[torch.from_numpy(padded_nodes)], padded_nodes)[: len(nodes)]
 
     def values(self, nodes: NDArray[np.int64]) -> torch.Tensor:
-        points = torch.stack([self.x, self.random_vectors, self.x], dim=1)
+        """Return the function values of these nodes at three points each."""
+        points = torch.stack([self.x, self.random_vectors, self.x], dim=1)  # [n, 3, dim]
         return self._oracle(nodes).query(points[torch.from_numpy(nodes)])
 
     def prox(self, nodes: NDArray[np.int64]) -> torch.Tensor:
-        return self.problem.prox(self.x[torch.from_numpy(nodes)], 0.3)
+        return self.problem.prox(self.x[torch.from_numpy(nodes)], _PROX_STEP)
 
     def quantities(self) -> dict[str, Rows]:
         """Return by name what the problem can compute, each as a function that gives one row for each given node."""
@@ -189,7 +190,11 @@ class _Subject:
         return functions
 
     def blocks(self) -> Iterator[NDArray[np.int64]]:
-        """Yield arrays of node numbers: consecutive ones for each size in `BLOCKS`, and then random ones."""
+        """Yield the groups of nodes that the checks compute together.
+
+        First, the nodes are divided into consecutive blocks of each size in `BLOCKS`. Then they are shuffled a few
+        times, and cut at random places.
+        """
         for size in BLOCKS:
             yield from (self.all_nodes[begin : begin + size] for begin in range(0, len(self.all_nodes), size))
         n_shuffles = 3
@@ -215,8 +220,12 @@ class _Subject:
 def _refuse_writes(subject: _Subject) -> None:
     """Raise an error if a call modifies its points, nodes or minibatch, because other code may still need them."""
     for name, call in _supported_calls(subject).items():
-        x, nodes, batch = subject.x.clone(), subject.all_nodes.copy(), deepcopy(subject.minibatch)
+        # The call gets copies, which are then compared with the originals.
+        x = subject.x.clone()
+        nodes = subject.all_nodes.copy()
+        batch = deepcopy(subject.minibatch)
         call(x, nodes, batch)
+
         after_and_before = {"the point": (x.numpy(), subject.x.numpy()), "the node numbers": (nodes, subject.all_nodes)}
         if batch is not None and subject.minibatch is not None:
             after_and_before["the minibatch"] = (batch.weights, subject.minibatch.weights)
@@ -231,7 +240,7 @@ def _supported_calls(subject: _Subject) -> dict[str, Call]:
     calls: dict[str, Call] = {
         "values": lambda x, nodes, _: subject.problem.values(x[:, None], nodes),
         "loss": lambda x, nodes, _: subject.problem.loss(x, nodes),
-        "prox": lambda x, _, __: subject.problem.prox(x, 0.3),
+        "prox": lambda x, _, __: subject.problem.prox(x, _PROX_STEP),
         "composite": lambda x, _, __: subject.problem.composite(x),
     }
     if subject.problem.has_gradient:
@@ -244,23 +253,18 @@ def _supported_calls(subject: _Subject) -> dict[str, Call]:
 
 
 def _check_loss_at_shared_point(subject: _Subject) -> None:
-    """Raise an error if the loss does not accept a single point for all nodes, `[1, dim]`."""
+    """Check that the loss accepts one point `[1, dim]` for all nodes, and treats it like n copies `[n, dim]`."""
     x = subject.x[:1].contiguous()
     what = "the loss at a point that all nodes share, x [1, dim]"
-    at_copies = subject.problem.loss(x.expand(len(subject.all_nodes), -1).contiguous(), subject.all_nodes)
+    expected = subject.problem.loss(x.expand(len(subject.all_nodes), -1).contiguous(), subject.all_nodes)
     try:
-        shared = subject.problem.loss(x, subject.all_nodes)
+        got = subject.problem.loss(x, subject.all_nodes)
     except (IndexError, RuntimeError, ValueError) as error:
         raise AssertionError(f"{what}: {error}") from error
-    if shared.shape != at_copies.shape:
-        raise AssertionError(f"{what} has shape {tuple(shared.shape)}, {tuple(at_copies.shape)} needed")
-    _assert_close(
-        f"{what} differs from the loss at copies of this point",
-        shared,
-        at_copies,
-        subject.tolerance(),
-        _row_magnitudes(at_copies),
-    )
+    if got.shape != expected.shape:
+        raise AssertionError(f"{what} has shape {tuple(got.shape)}, {tuple(expected.shape)} needed")
+    failure_text = f"{what} differs from the loss at copies of this point"
+    _assert_close(failure_text, got, expected, subject.tolerance(), scale=_row_magnitudes(expected))
 
 
 def _assert_same_bits(name: str, got: torch.Tensor, expected: torch.Tensor, nodes: NDArray[np.int64], how: str) -> None:
@@ -279,17 +283,25 @@ def _assert_same_bits(name: str, got: torch.Tensor, expected: torch.Tensor, node
 def _assert_close(
     failure_text: str, got: torch.Tensor, expected: torch.Tensor, tolerance: float, scale: torch.Tensor | float
 ) -> None:
-    """Raise an error if rows differ by more than `tolerance * scale`."""
-    # In float32, the guard against a scale of 0 would itself be 0.
+    """Raise AssertionError if an entry of `got` differs from `expected` by more than `tolerance * scale`, or is nan.
+
+    Both have one row for each node. `scale` is one number, or one for each row.
+    """
+    # The tiny term avoids a division by 0. It needs float64, because it would be rounded to 0 in float32.
     divisor = torch.as_tensor(scale, dtype=torch.float64) + 1e-300
-    error = (got - expected).double().abs().reshape(len(got), -1).amax(dim=1) / divisor
-    node = int(error.argmax())
-    if not float(error[node]) <= tolerance:
-        raise AssertionError(f"{failure_text}: node {node} is off by {float(error[node]):.2g} relative to its size")
+    largest_difference_by_node = (got - expected).double().abs().reshape(len(got), -1).amax(dim=1)
+    relative_errors = largest_difference_by_node / divisor
+    worst_node = int(relative_errors.argmax())
+    worst_error = float(relative_errors[worst_node])
+    if math.isnan(worst_error) or worst_error > tolerance:
+        raise AssertionError(f"{failure_text}: node {worst_node} is off by {worst_error:.2g} relative to its size")
 
 
 def _row_magnitudes(rows: torch.Tensor) -> torch.Tensor:
-    """Return the largest magnitude in each row, with a lower bound relative to the largest one of all rows."""
+    """Return a scale for the errors of each row, `[rows]`: its largest absolute entry.
+
+    A thousandth of the largest entry of all rows is added, so that a row near 0 does not get a scale near 0.
+    """
     sizes = rows.abs().reshape(len(rows), -1).amax(dim=1)
     return sizes + 1e-3 * float(sizes.max())
 
@@ -352,11 +364,13 @@ def _check_minibatches(subject: _Subject) -> str | None:
     )
 
     n_nodes = len(subject.all_nodes)
-    first_record_batch = Minibatch(np.zeros((n_nodes, 1), np.int64), np.ones((n_nodes, 1)))
-    if subject.problem.records.max() > 1 and torch.equal(
-        subject.problem.gradient(subject.x, subject.all_nodes, first_record_batch), exact
-    ):
-        raise AssertionError("the gradient on one record is the exact one on every node: `batch` seems to be ignored")
+    first_record_batch = Minibatch(indices=np.zeros((n_nodes, 1), np.int64), weights=np.ones((n_nodes, 1)))
+    if subject.problem.records.max() > 1:  # Otherwise, the first record is all that a node has.
+        on_first_record = subject.problem.gradient(subject.x, subject.all_nodes, first_record_batch)
+        if torch.equal(on_first_record, exact):
+            raise AssertionError(
+                "the gradient on one record is the exact one on every node: `batch` seems to be ignored"
+            )
     return "a batch of all records gives the exact gradient, one record another"
 
 
@@ -374,7 +388,8 @@ def _check_compiled_gradient(subject: _Subject) -> str | None:
 
     Return a description of the passed check, or None if the problem has no compiled gradient.
     """
-    # Reverse the nodes and leave one out, so that the check notices if a slot is mistaken for a node's number.
+    # A compiled gradient identifies a node by its slot, which is its index in `nodes`. Reverse the nodes and leave one
+    # out, so that the check notices if a slot is mistaken for a node's number.
     n_checked = max(1, len(subject.all_nodes) - 1)
     nodes = subject.all_nodes[::-1][:n_checked].copy()
     objective = subject.problem.compiled(nodes)
@@ -388,7 +403,7 @@ def _check_compiled_gradient(subject: _Subject) -> str | None:
     for slot, node in enumerate(nodes):
         x = subject.x[int(node)].numpy()
         out = got[slot]
-        # `reals` and `ints` are the problem's data, and `slot` is the node's index in them.
+        # `reals` and `ints` are the problem's data. The gradient is written to `out`.
         objective.gradient(slot, x, no_indices, no_weights, objective.reals, objective.ints, scratch, out)
     expected = subject.gradients_at_x[torch.from_numpy(nodes)]
     _assert_close(
@@ -455,7 +470,10 @@ def _assert_curvature_within_bounds(
 
 
 def _check_optimum(subject: _Subject) -> str | None:
-    """Raise an error if the problem's optimum is no fixed point. Return what was checked, or None without one."""
+    """Assert that a proximal gradient step does not move the problem's optimum.
+
+    Return a description of the passed check, or None if the optimum is unknown or the problem is bilevel.
+    """
     optimum = subject.problem.optimum()
     if optimum is None or goal_of(subject.problem) == "bilevel":
         return None
@@ -465,16 +483,19 @@ def _check_optimum(subject: _Subject) -> str | None:
         step = 1.0
     else:
         step = 1.0 / float(np.mean(subject.problem.L))
+
+    # The nodes share the first coordinates, which follow the mean gradient. An equilibrium may also have private
+    # coordinates at the end, which follow each node's own gradient.
     n_common = subject.problem.dim - private_dim(subject.problem)
-    # Common variables follow the mean gradient, and private ones the node's own.
     mean_common_gradient = gradients[:, :n_common].mean(dim=0).expand(len(x), -1)
     private_gradients = gradients[:, n_common:]
     direction = torch.cat([mean_common_gradient, private_gradients], dim=1)
     moved = subject.problem.prox(x - step * direction, step)
-    tolerance_scale = step * float(_row_magnitudes(gradients).max()) + float(optimum.abs().max())
-    _assert_close(
-        "the optimum is not one: a proximal gradient step moves it", moved, x, subject.tolerance(1e-8), tolerance_scale
-    )
+
+    # The error is measured relative to the sizes of the gradient step and of the optimum.
+    scale = step * float(_row_magnitudes(gradients).max()) + float(optimum.abs().max())
+    failure_text = "the optimum is not one: a proximal gradient step moves it"
+    _assert_close(failure_text, got=moved, expected=x, tolerance=subject.tolerance(for_float64=1e-8), scale=scale)
     return "the optimum is a fixed point of the proximal gradient step"
 
 

@@ -51,13 +51,13 @@ def no_global_generators(seed: int) -> Iterator[None]:
 
 @contextmanager
 def no_own_generators() -> Iterator[None]:
-    """Raise an error if a class creates random generators during a run, because they do not follow the seed of the run.
+    """Raise AssertionError if code within the context creates a random generator, which would ignore the run's seed.
 
-    Libraries that are imported in the meantime may create generators. They may also keep the guarded functions
-    for good, so the guards do nothing after this context has ended.
+    The constructors of generators are replaced by guards. A library that is imported within the context may still
+    create generators. It may also keep a reference to a guard, so the guards do nothing once the context has ended.
     """
-    makers = [(np.random, "default_rng"), (np.random, "RandomState"), (torch, "Generator"), (random, "Random")]
-    originals = [getattr(module, name) for module, name in makers]
+    constructors = [(np.random, "default_rng"), (np.random, "RandomState"), (torch, "Generator"), (random, "Random")]
+    originals = [getattr(module, name) for module, name in constructors]
     is_active = True
 
     def refuse(called: str) -> None:
@@ -67,12 +67,13 @@ def no_own_generators() -> Iterator[None]:
             )
 
     try:
-        for (module, name), original in zip(makers, originals, strict=True):
-            setattr(module, name, _checked_before_calls(original, partial(refuse, f"{module.__name__}.{name}")))
+        for (module, name), original in zip(constructors, originals, strict=True):
+            guard = _checked_before_calls(original, check=partial(refuse, f"{module.__name__}.{name}"))
+            setattr(module, name, guard)
         yield
     finally:
         is_active = False
-        for (module, name), original in zip(makers, originals, strict=True):
+        for (module, name), original in zip(constructors, originals, strict=True):
             setattr(module, name, original)
 
 
@@ -94,8 +95,10 @@ def _checked_before_calls(original: Any, check: Callable[[], None]) -> Any:
 
 
 def _is_importing() -> bool:
-    """Return whether a module is being imported."""
+    """Return whether a module is being imported, which is so if Python's import machinery is on the call stack."""
     frame = inspect.currentframe()
-    while frame is not None and not frame.f_code.co_filename.startswith("<frozen importlib"):
+    while frame is not None:
+        if frame.f_code.co_filename.startswith("<frozen importlib"):
+            return True
         frame = frame.f_back
-    return frame is not None
+    return False

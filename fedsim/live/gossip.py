@@ -100,12 +100,14 @@ class Gossip:
         next_tick = 0
         is_quiet = False
         while not self.is_cancelled:
-            # The clock is read once for all due ticks. Later ones must wait, because other ranks wait for answers.
+            # Start the exchanges that are due. Ticks that become due meanwhile are left for the next pass, so that
+            # other ranks get their answers first.
             t = now()
             while next_tick < len(ticks.time) and ticks.time[next_tick] <= t < until:
                 self._tick(int(ticks.edge[next_tick]))
                 next_tick += 1
 
+            # Stop once this rank and all its peers are quiet.
             t = now()
             is_time_up = t >= until
             if is_time_up and not is_quiet:
@@ -113,6 +115,7 @@ class Gossip:
             if is_quiet and quiet_peers >= set(self._mesh.peers):
                 return
 
+            # Wait for messages, at most until the next tick, and handle them.
             if is_time_up:
                 wait_seconds = SHUTDOWN_POLL_SECONDS
             else:
@@ -178,9 +181,12 @@ class Gossip:
         return bool(self._row_of_node[self._ends[edge, side]] >= 0)
 
     def _outgoing_buffer(self, row: int, edge: int) -> NDArray:
-        """Return the buffer for the messages that a row sends over an edge."""
-        slot = self._mesh.slots.get(edge)
-        return self._moves.message(row) if slot is None else slot.outgoing
+        """Return the buffer for the messages that a row sends over an edge.
+
+        If the two ends of the edge share memory, the buffer lies there. Otherwise, it is the row's own buffer.
+        """
+        shared_memory = self._mesh.slots.get(edge)
+        return self._moves.message(row) if shared_memory is None else shared_memory.outgoing
 
     def _receive_offer(self, frame: Frame) -> None:
         """Accept an offer that has arrived, or queue it while its receiver waits for an answer."""
@@ -209,7 +215,10 @@ class Gossip:
             self._mesh.send(int(self._rank_of_end[edge, offering_side]), answer)
 
     def _finish_exchange(self, row: int, t: float, own_side: int, sent: NDArray, received: Frame) -> None:
-        """Update a row with both messages of an exchange, and count the exchange. The caller holds the lock."""
+        """Update a row at time t with both messages of an exchange, and count the exchange.
+
+        `own_side` is 0 if the row's node is the first end of the edge, and 1 otherwise. The caller holds the lock.
+        """
         is_first_end = bool(own_side == 0)
         is_finite = self._moves.finish_exchange(
             row, t, received.edge, first=is_first_end, own=sent, theirs=received.m, depth=received.depth
