@@ -10,6 +10,7 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
+from fedsim.columns import score_in
 from fedsim.errors import InputError
 from fedsim.results.client_metrics import HELD_OUT_PREFIX, held_out_arrays
 from fedsim.results.comparison import tables
@@ -148,7 +149,8 @@ def _sample_sizes(run: Result, metric: str) -> NDArray[np.int64]:
     """Return the number of records on which each client has measured a metric: its validation or its test records."""
     # Client i has the stored validation records from `ends[i]` to `ends[i + 1]`.
     ends = held_out_arrays(run.folder).get(f"{HELD_OUT_PREFIX}validation ends")
-    if metric.startswith("own_validation_") and ends is not None:
+    name_parts = score_in(metric)
+    if name_parts and name_parts["records"] == "validation" and ends is not None:
         return np.diff(ends)
     return run.clients["tests"].to_numpy()
 

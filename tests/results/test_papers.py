@@ -13,6 +13,8 @@ from written_results import run, study
 
 import fedsim
 from fedsim.results.comparison.latex import escaped
+from fedsim.results.comparison.paper import paper_table
+from fedsim.results.comparison.question import Question
 from fedsim.results.comparison.tables import written
 
 PAGE = Path(__file__).parents[2] / "docs" / "guide" / "figures-for-papers.md"
@@ -53,6 +55,24 @@ def test_a_table_compiles_whatever_its_variants_are_called(tmp_path, engine):
         subprocess.run(["pdftotext", "-layout", "t.pdf"], cwd=tmp_path, check=True)
         shown = (tmp_path / "t.txt").read_text()
         assert all(name in shown for name in ("[1] D-SGD", "* ours", "two lines", "[0.5, 1]"))
+
+
+@pytest.mark.parametrize(
+    ("metric", "values", "cells"),
+    [
+        ("epsilon", [1.234, 2.5], ["$1.24$", "$2.50$"]),
+        ("epsilon", [0.001231, 0.0011], ["$1.24$", "$1.10$"]),
+        ("epsilon", [0.01201, 991.0], [r"$1.3{\cdot}10^{-2}$", r"$1.0{\cdot}10^{3}$"]),
+        ("loss", [1.234, 2.5], ["$1.23$", "$2.50$"]),
+    ],
+)
+def test_a_table_rounds_epsilon_up(tmp_path, metric, values, cells):
+    """This holds for plain numbers, with a common power of ten, and with one for each number."""
+    for name, value in zip("ab", values, strict=True):
+        run(tmp_path / name, name, 0, [value], metric=metric)
+    runs_by_variant = {name: [fedsim.load(tmp_path / name)] for name in "ab"}
+    text = paper_table(Question(metric, highest=False, cost="round"), {"": runs_by_variant}, set(), [])
+    assert all(cell in text for cell in cells), text
 
 
 @given(st.text(max_size=12))

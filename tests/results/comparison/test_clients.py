@@ -99,9 +99,9 @@ def made(folder, variant, values, metric="own_test_loss", arrays=(), first_seed=
     return runs
 
 
-def compared(runs):
+def compared(runs, **options):
     """Return the table of runs as one study."""
-    return fedsim.compare_clients(Subset(runs[0].folder.parent, tuple(runs), runs[0]))
+    return fedsim.compare_clients(Subset(runs[0].folder.parent, tuple(runs), runs[0]), **options)
 
 
 def test_each_reported_value_has_its_own_baseline(tmp_path):
@@ -121,11 +121,12 @@ def test_few_seeds_need_a_larger_lead(tmp_path):
     assert compared(runs[::3]).attrs["benefits"]["F"]["open"] == 2
 
 
-def test_a_validation_score_has_the_chance_of_its_own_records(tmp_path):
+@pytest.mark.parametrize("metric", ["own_validation_accuracy", "server.own_validation_accuracy"])
+def test_a_validation_score_has_the_chance_of_its_own_records(tmp_path, metric):
     """One more correct record of ten is no evidence, but 40 of 400 are."""
-    options = {"metric": "own_validation_accuracy", "arrays": {f"{HELD_OUT_PREFIX}validation ends": [0, 10, 410]}}
+    options = {"metric": metric, "arrays": {f"{HELD_OUT_PREFIX}validation ends": [0, 10, 410]}}
     runs = made(tmp_path, "F", [[0.8, 0.8]], **options) + made(tmp_path, "alone", [[0.7, 0.7]], **options)
-    assert compared(runs).attrs["benefits"]["F"] == {"gain": 1, "lose": 0, "open": 1, "seeds": 1}
+    assert compared(runs, metric=metric).attrs["benefits"]["F"] == {"gain": 1, "lose": 0, "open": 1, "seeds": 1}
 
 
 def test_notes_name_lost_runs_and_other_records(tmp_path):
