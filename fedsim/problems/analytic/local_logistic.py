@@ -13,6 +13,8 @@ from fedsim.problems.analytic.newton import Vector, conjugate_gradients
 
 MOST_STEPS = 500
 MAX_DIM_FOR_HESSIAN = 300  # largest dimension at which a step forms the Hessian
+_RELATIVE_RESIDUAL = 1e-8  # conjugate gradients stop at this residual, relative to the norm of the gradient
+_NEGLIGIBLE_MARGIN_CHANGE = 1e-8  # along such a short step, the loss is quadratic up to rounding
 
 
 def minimiser(a: Any, signs: Vector, weight: float, ridge: Vector, linear: Vector) -> Vector:
@@ -80,19 +82,21 @@ def _logits(a: Any, x: Vector) -> Vector:
 def _softmax_step(features: Any, probabilities: Vector, weight: float, ridge: Vector, g: Vector) -> Vector:
     """Return Newton's step of softmax regression, the solution of `H step = g` for the gradient g.
 
-    `H = weight * sum_j (diag(p_j) - p_j p_j') kron (a_j a_j') + diag(ridge)`. Only small dense problems form H.
-    a_j is a row of `features [records, d]`, and p_j one of `probabilities [records, classes]`.
+    H is `weight` times the Hessian of the summed cross-entropy, plus `diag(ridge)`. Small dense problems form H, and
+    the others only multiply by it. `features` is `[records, d]`, and `probabilities` is `[records, classes]`.
     """
     if isinstance(features, np.ndarray) and len(g) <= MAX_DIM_FOR_HESSIAN:
         return np.linalg.solve(weight * _softmax_hessian(features, probabilities) + np.diag(ridge), g)
 
     def hessian_times(v: Vector) -> Vector:
-        logit_changes = _logits(features, v)
+        """Return `H v`, which is the rate at which the gradient changes along v."""
+        logit_changes = _logits(features, v)  # `[records, classes]`
         mean_change = (probabilities * logit_changes).sum(axis=1, keepdims=True)
         probability_changes = probabilities * (logit_changes - mean_change)
-        return weight * (features.T @ probability_changes).T.ravel() + ridge * v
+        gradient_change = (features.T @ probability_changes).T  # `[classes, d]`, which is the layout of the flat v
+        return weight * gradient_change.ravel() + ridge * v
 
-    return conjugate_gradients(hessian_times, g, tolerance=1e-8 * float(np.linalg.norm(g)))
+    return conjugate_gradients(hessian_times, g, tolerance=_RELATIVE_RESIDUAL * float(np.linalg.norm(g)))
 
 
 def _softmax_hessian(features: Vector, probabilities: Vector) -> Vector:
@@ -136,9 +140,9 @@ def _newton(
             # A gradient that is 0 or not finite serves as the step itself. It keeps x, or makes x not finite too.
             has_direction = np.isfinite(g).all() and g.any()
             step = step_for(curvature, g=g) if has_direction else g
-            # If no margin changes by more than 1e-8, the loss is quadratic up to rounding, and this step is the last.
             largest_change = float(np.abs(margin_changes(step)).max(initial=0.0))
-            if largest_change <= 1e-8 or np.isnan(largest_change):
+            is_last_step = largest_change <= _NEGLIGIBLE_MARGIN_CHANGE or np.isnan(largest_change)
+            if is_last_step:
                 return x - step
             size, g, curvature = _halve_until_descent(gradient_and_curvature, x, step, margin_change=largest_change)
             x = x - size * step
@@ -148,11 +152,13 @@ def _newton(
 def _halve_until_descent(
     gradient_and_curvature: Callable[[Vector], tuple[Vector, Vector]], x: Vector, step: Vector, margin_change: float
 ) -> tuple[float, Vector, Vector]:
-    """Return a size at which `x - size * step` is sure to descend, and the gradient and curvature at that point.
+    """Halve `size` until `x - size * step` is sure to descend. Return it, and the gradient and curvature there.
 
-    `margin_change` is the most by which the whole step changes the argument of a record's loss, such as `a'x`. The
-    curvature changes by at most the factor `exp(margin_change)`, so short steps always descend. Longer ones do unless
-    they pass the minimum along their line, because the function is convex.
+    `margin_change` is the most by which the whole step changes the argument of a record's loss, such as `a'x`.
+    Either of two conditions guarantees descent:
+
+    - The step is short. The curvature changes along it by at most the factor `exp(size * margin_change)`.
+    - The step has not passed the minimum along its line. This is enough, because the function is convex.
     """
     size = 1.0
     g, curvature = gradient_and_curvature(x - step)
@@ -165,10 +171,13 @@ def _halve_until_descent(
 
 
 def newton_step(a: Any, curvature: Vector, ridge: Vector, g: Vector) -> Vector:
-    """Return the solution of `(a' diag(curvature) a + diag(ridge)) step = g`."""
+    """Return the solution of `(a' diag(curvature) a + diag(ridge)) step = g`, for the features `a [records, dim]`.
+
+    If the gradient g is 0 or not finite, the result is g itself.
+    """
     if not np.isfinite(g).all() or not g.any():
         return g
     if isinstance(a, np.ndarray) and len(g) <= MAX_DIM_FOR_HESSIAN:
         return np.linalg.solve((a.T * curvature) @ a + np.diag(ridge), g)
-    tolerance = 1e-8 * float(np.linalg.norm(g))
+    tolerance = _RELATIVE_RESIDUAL * float(np.linalg.norm(g))
     return conjugate_gradients(lambda v: a.T @ (curvature * (a @ v)) + ridge * v, g, tolerance)

@@ -62,16 +62,15 @@ class LocallySolved(RecordsProblem):
         return x
 
     def _minimisers(self, linear: torch.Tensor, ridges: NDArray[np.float64], nodes: Nodes) -> torch.Tensor:
-        """Return the minimisers of `f_i(x) + ridge_i |x|^2 / 2 - linear_i'x`.
+        """Return the minimisers `[rows, dim]` of `f_i(x) + ridge_i |x|^2 / 2 - linear_i'x`.
 
-        `f_i` is the node's `scale` times the sum of its mean loss and its l2 penalty. That penalty and `ridge_i` add up
-        to one diagonal matrix.
+        Here, `f_i = scale_i * (mean loss + l2 penalty)`.
         """
         rows = []
         for node, linear_term, ridge in zip(nodes, linear.double().cpu().numpy(), ridges, strict=True):
             records = self.of(node)  # the slice of the node's records
             is_penalised = self.penalties()  # 1 or 0 for each coordinate
-            diagonal = self.scale[node] * self.l2 * is_penalised + ridge
-            weight = float(self.scale[node]) / (records.stop - records.start)
-            rows.append(self.local_minimiser(records, weight, diagonal, linear_term))
+            l2_plus_ridge = self.scale[node] * self.l2 * is_penalised + ridge
+            record_weight = float(self.scale[node]) / (records.stop - records.start)
+            rows.append(self.local_minimiser(records, record_weight, l2_plus_ridge, linear_term))
         return torch.from_numpy(np.stack(rows)).to(linear)

@@ -19,8 +19,10 @@ VALUES_IN_CACHE = 1 << 16  # number of values that fit into the cache
 def _gradient(slot, x, indices, weights, reals, ints, scratch, out):  # pragma: no cover - compiled
     """Write `A_i (x - b_i)` to `out`. A quadratic has no records, so `indices` and `weights` are unused.
 
-    `reals` has the matrices of all nodes, and then their centres. Diagonal matrices only store their d diagonal
-    entries. `ints` has d, n, the entries per matrix, and then a table from the index `slot` to the node i.
+    `slot` is the position of node i in the caller's list of nodes. The problem is packed into two arrays:
+
+    - `reals` has the matrices of all n nodes, and then their centres. A diagonal matrix only stores its diagonal.
+    - `ints` is `[d, n, entries per matrix, node of slot 0, node of slot 1, ...]`.
     """
     d = ints[0]
     n = ints[1]
@@ -29,26 +31,27 @@ def _gradient(slot, x, indices, weights, reals, ints, scratch, out):  # pragma: 
     centre_begin = n * matrix_size + node * d
     for c in range(d):
         scratch[c] = x[c] - reals[centre_begin + c]
-    if matrix_size == d:
+    if matrix_size == d:  # the matrices are diagonal
         for c in range(d):
             out[c] = reals[node * d + c] * scratch[c]
     else:
         for c in range(d):
-            out[c] = dot(reals, node * matrix_size + c * d, scratch, 0, d)
+            out[c] = dot(reals, node * matrix_size + c * d, scratch, 0, d)  # row c of A times `x - b`
 
 
 @addressable_kernel
 def _loss(slot, x, reals, ints, scratch):  # pragma: no cover - compiled
     """Return `(x - b)' A (x - b) / 2` for the matrix A and centre b of one node.
 
-    `slot` is the node's position in the caller's list of nodes. `ints` is `[d, n, entries per matrix, node of slot 0,
-    ...]`. `reals` has the matrices of all n nodes, and then their centres. A diagonal matrix only stores its d diagonal
-    entries. `scratch` holds `x - b`.
+    `slot` is the node's position in the caller's list of nodes. The problem is packed into two arrays:
+
+    - `reals` has the matrices of all n nodes, and then their centres. A diagonal matrix only stores its diagonal.
+    - `ints` is `[d, n, entries per matrix, node of slot 0, node of slot 1, ...]`.
     """
     d = ints[0]
     n = ints[1]
     matrix_size = ints[2]
-    node = ints[3 + slot]  # the rest of `ints` is a table from slots to nodes
+    node = ints[3 + slot]
     is_diagonal = matrix_size == d
     matrix_begin = node * matrix_size
     centre_begin = n * matrix_size + node * d
@@ -139,9 +142,12 @@ class Quadratic(CompiledProblem):
     def hessian_product(
         self, x: torch.Tensor, v: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None
     ) -> torch.Tensor:
-        a = self._curvature[nodes]
+        """Return `A_i v_i` for each row. The Hessian of a quadratic does not depend on x."""
+        curvatures = self._curvature[nodes]
         directions = self._doubles(v)
-        return torch.from_numpy(a * directions if self.diagonal else (a * directions[:, None]).sum(axis=2))
+        if self.diagonal:
+            return torch.from_numpy(curvatures * directions)
+        return torch.from_numpy((curvatures * directions[:, None]).sum(axis=2))
 
     def _check_finite_and_symmetric(self, curvature: NDArray[np.float64], centre: NDArray[np.float64]) -> None:
         """Raise an InputError if a number is not finite, or if a matrix is not symmetric."""
@@ -214,21 +220,20 @@ class Consensus(Quadratic):
 def _continue_shuffle(values, last, draws):  # pragma: no cover - compiled
     """Continue a Fisher-Yates shuffle of `values[: last + 1]` until the draws run out, and return the new `last`.
 
-    The first loop turns the random words `draws` into indices, and the second loop swaps. As in NumPy, a word is cut to
-    the bits of the largest allowed index, and rejected if it is still too large. The accepted indices overwrite the
-    words that have already been read.
+    `draws` has random 32-bit integers. As in NumPy, each is masked to the bits of the largest allowed index, and
+    rejected if it is still too large. For the largest index 5, the mask is 0b111, and 6 and 7 are rejected.
     """
     mask = 2 ** int(np.log2(last) + 1) - 1
     n_accepted = 0
+    # Collect the accepted indices at the front of `draws`. Booleans count as 0 or 1, so that the loop has no branches.
     for draw in draws:
-        # Booleans count as 0 or 1, so that the loop has no branches.
         largest_index = last - n_accepted
         has_spare_bit = (mask >> 1) >= largest_index
-        mask >>= has_spare_bit
+        mask >>= has_spare_bit  # the mask shrinks with the largest index
         draws[n_accepted] = draw & mask
         is_accepted = draws[n_accepted] <= largest_index
         n_accepted += is_accepted  # if rejected, the next draw overwrites the entry
-    # Without branches between them, the processor waits for the memory of many swaps at once.
+    # The swaps have a separate loop without branches, so that the processor fetches the memory of many at once.
     for k in range(n_accepted):
         values[last - k], values[draws[k]] = values[draws[k]], values[last - k]
     return last - n_accepted
@@ -252,9 +257,8 @@ def random_quadratic(
 ) -> Quadratic:
     """Return quadratics whose eigenvalues are log-spaced from 1 to `condition` on every node.
 
-    Diagonal matrices have them in a random order, and full matrices in a random orthonormal basis, which differs
-    between the nodes. With `dim = 1`, the curvatures of the nodes are log-spaced, in a random order. `heterogeneity` is
-    the standard deviation of the random centres.
+    Each node has them in its own random order if `diagonal` is set, and otherwise in its own random orthonormal basis.
+    `heterogeneity` is the standard deviation of the random centres.
     """
     # Diagonal curvatures and centres share one buffer, which `Quadratic` can keep instead of copying both.
     buffer = np.empty((2, n, dim))
@@ -262,7 +266,9 @@ def random_quadratic(
     rng.standard_normal(out=centre)
     centre *= heterogeneity
     if dim == 1:
-        return Quadratic(rng.permutation(np.geomspace(1.0, condition, n))[:, None], centre)
+        # A node has only one eigenvalue, so the log-spaced values are spread over the nodes instead.
+        curvature_by_node = rng.permutation(np.geomspace(1.0, condition, n))
+        return Quadratic(curvature_by_node[:, None], centre)
     eigenvalues = np.geomspace(1.0, condition, dim)
     mu_and_L_by_node = np.repeat([[eigenvalues[0], eigenvalues[-1]]], n, axis=0)
     if not diagonal:

@@ -94,6 +94,7 @@ class SharedCurvature(Problem):
         return torch.stack(rows)
 
     def loss(self, x: torch.Tensor, nodes: Nodes) -> torch.Tensor:
+        """Return the mean loss of each node. It is linear in the records b, so it only needs their mean, `_means`."""
         x = x.expand(len(nodes), -1)
         shared = (self._curvatures * (x * x / 2 - 1.5 * torch.cos(x))).sum(dim=1)
         return shared - (self._means[nodes] * x).sum(dim=1)
@@ -132,12 +133,15 @@ class ShiftedRecords(Gradients):
         self.b = b
 
     def _explicit(self) -> Explicit:
-        return Explicit(self.shared - self.b, [self.b.shape[1]])
+        """Return the gradients as stored vectors `[m, dim]`, in which all parameters form one group."""
+        group_sizes = [self.b.shape[1]]
+        return Explicit(self.shared - self.b, group_sizes)
 
     def squared_norms(self) -> torch.Tensor:
         return self._explicit().squared_norms()
 
     def sum(self, weights: torch.Tensor) -> torch.Tensor:
+        """Return `sum_j weights[j] (shared - b_j)`. `weights` is `[m, 1]`, because all parameters form one group."""
         return weights.sum() * self.shared - weights[:, 0] @ self.b
 
     def scaled(self, factors: torch.Tensor) -> Explicit:

@@ -37,9 +37,10 @@ class SparseGradients(Gradients):
         return (of_outputs * of_features)[:, None]
 
     def sum(self, weights: torch.Tensor) -> torch.Tensor:
+        """Return the sum `[outputs * inputs]` of the records' gradients `s a'`, with `weights [m, 1]`."""
         weighted_gradients = (weights * self.output_gradients).numpy()
         by_input_and_output = self.features.T @ weighted_gradients
-        # A model lists the weights of one output after those of another.
+        # The flat model has the layout `[outputs, inputs]`.
         return torch.from_numpy(by_input_and_output.T.ravel())
 
     def scaled(self, factors: torch.Tensor) -> SparseGradients:
