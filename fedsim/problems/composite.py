@@ -135,6 +135,15 @@ class _EqualGroups(NamedTuple):
     norms: torch.Tensor
 
 
+def _equal_groups(x: torch.Tensor, first_column: int, count: int, size: int) -> _EqualGroups:
+    """Return `count` consecutive groups of `size` coordinates from every row of x."""
+    rows = len(x)
+    columns = slice(first_column, first_column + count * size)
+    values = x[:, columns].reshape(rows * count, size)
+    norms = row_sums(values * values).sqrt().reshape(rows, count)
+    return _EqualGroups(columns, values, root_of_size=size**0.5, norms=norms)
+
+
 @dataclass(frozen=True)
 class GroupLasso(Term):
     """Group lasso, `weight sum_g sqrt(size) ||x_g||_2`, for groups g of `size` consecutive coordinates.
@@ -166,14 +175,12 @@ class GroupLasso(Term):
 
     def _groups(self, x: torch.Tensor) -> Iterator[_EqualGroups]:
         """Yield all groups of the full size together, and then the smaller last group if there is one."""
-        rows, dim = x.shape
+        _, dim = x.shape
         n_full_groups, last_size = divmod(dim, self.size)
-        for first, count, size in ((0, n_full_groups, self.size), (dim - last_size, 1, last_size)):
-            if count and size:
-                columns = slice(first, first + count * size)
-                values = x[:, columns].reshape(rows * count, size)
-                norms = row_sums(values * values).sqrt().reshape(rows, count)
-                yield _EqualGroups(columns, values, root_of_size=size**0.5, norms=norms)
+        if n_full_groups:
+            yield _equal_groups(x, first_column=0, count=n_full_groups, size=self.size)
+        if last_size:
+            yield _equal_groups(x, first_column=dim - last_size, count=1, size=last_size)
 
 
 @dataclass(frozen=True)
@@ -194,6 +201,7 @@ class MCP(Term):
         return 1.0 / self.g
 
     def value(self, x: torch.Tensor) -> torch.Tensor:
+        """Return the penalty of each row. For a coordinate, it is quadratic up to `g * weight`, and constant beyond."""
         magnitude = x.abs()
         constant = torch.full_like(magnitude, 0.5 * self.g * self.weight**2)
         return row_sums(
@@ -206,7 +214,7 @@ class MCP(Term):
 
     def prox(self, v: torch.Tensor, step: float) -> torch.Tensor:
         """Return `soft(v, step weight) / (1 - step/g)` for `|v|` up to `g weight`, otherwise v. It needs `step < g`."""
-        _require_step_below(step, self.g, "mcp", "g")
+        _require_step_below(step, self.g, kind="mcp", limit_name="g")
         inner = soft(v, step * self.weight) / (1.0 - step / self.g)
         return torch.where(v.abs() <= self.g * self.weight, inner, v)
 
@@ -242,13 +250,17 @@ class SCAD(Term):
         return row_sums(torch.where(magnitude <= weight, weight * magnitude, beyond_linear))
 
     def prox(self, v: torch.Tensor, step: float) -> torch.Tensor:
-        """Apply soft thresholding, a linear function or the identity, depending on |v|. It needs `step < a - 1`."""
-        w = self.weight
+        """Return the prox, which needs `step < a - 1`.
+
+        It is soft thresholding for |v| up to `(1 + step) weight`, and the identity above `a weight`. A straight line
+        joins these two pieces.
+        """
+        weight = self.weight
         a = self.a
-        _require_step_below(step, a - 1.0, "scad", "a - 1")
-        middle = ((a - 1) * v - torch.sign(v) * step * a * w) / (a - 1 - step)
-        outer = torch.where(v.abs() <= a * w, middle, v)
-        return torch.where(v.abs() <= (1.0 + step) * w, soft(v, step * w), outer)
+        _require_step_below(step, a - 1.0, kind="scad", limit_name="a - 1")
+        line = ((a - 1) * v - torch.sign(v) * step * a * weight) / (a - 1 - step)
+        line_or_identity = torch.where(v.abs() <= a * weight, line, v)
+        return torch.where(v.abs() <= (1.0 + step) * weight, soft(v, step * weight), line_or_identity)
 
 
 @dataclass(frozen=True)
@@ -293,7 +305,7 @@ class NonNegative(Term):
 
     def prox(self, v: torch.Tensor, step: float) -> torch.Tensor:
         """Return `max(v, 0)`."""
-        return soft(v.clamp(min=0.0), 0.0)
+        return soft(v.clamp(min=0.0), threshold=0.0)  # `soft` only turns -0.0 into 0.0.
 
 
 @dataclass(frozen=True)
@@ -315,7 +327,8 @@ class Ball(Term):
         """Return `v min(1, radius / ||v||)`."""
         norm = row_sums(v * v).sqrt()
         inside = norm <= self.radius
-        factor = torch.where(inside, torch.ones_like(norm), self.radius / torch.where(inside, 1.0, norm))
+        safe_norm = torch.where(inside, 1.0, norm)  # avoids a division by 0
+        factor = torch.where(inside, torch.ones_like(norm), self.radius / safe_norm)
         # Adding 0.0 turns -0.0 into 0.0.
         return v * factor[:, None].to(v.dtype) + 0.0
 
@@ -338,9 +351,9 @@ class OnTensors(Term):
                 raise InputError(f"problem.composite.parameters: {pattern!r} matches none of {', '.join(names)}")
         self.term = term
         self.patterns = tuple(patterns)
-        is_chosen = [any(fnmatchcase(name, pattern) for pattern in patterns) for name in names]
-        by_coordinate = torch.repeat_interleave(torch.tensor(is_chosen), torch.tensor(list(sizes)))
-        self._coordinates = by_coordinate.nonzero()[:, 0]
+        is_chosen_tensor = [any(fnmatchcase(name, pattern) for pattern in patterns) for name in names]
+        is_chosen_coordinate = torch.repeat_interleave(torch.tensor(is_chosen_tensor), torch.tensor(list(sizes)))
+        self._coordinates = is_chosen_coordinate.nonzero()[:, 0]
 
     @property
     def weak_convexity(self) -> float:  # pyright: ignore
@@ -369,11 +382,13 @@ def rounding(x: torch.Tensor) -> float:
 
 
 def _indicator(inside: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
+    """Return 0 for the rows of x that are `inside [rows]`, and infinity for the others."""
     return torch.where(inside, x.new_zeros(len(x)), torch.inf)
 
 
-def _require_step_below(step: float, limit: float, kind: str, name: str) -> None:
+def _require_step_below(step: float, limit: float, kind: str, limit_name: str) -> None:
     if step >= limit:
         raise InputError(
-            f"problem.composite: got the step {step:g}, but the prox of {kind} needs a step below {name} = {limit:g}"
+            f"problem.composite: got the step {step:g}, but the prox of {kind} needs a step below "
+            f"{limit_name} = {limit:g}"
         )

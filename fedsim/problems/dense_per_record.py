@@ -67,10 +67,11 @@ class DenseSignals(Gradients):
 
     def squared_norms(self) -> torch.Tensor:
         """Return the squared norms `[records, layers]`, as `|s a'|^2 = |s|^2 |a|^2`. A bias is a further input of 1."""
-        pairs = zip(self.layers, self.parts, strict=True)
-        return torch.stack(
-            [_squared_norms(p.output_gradients) * (_squared_norms(p.inputs) + layer.bias) for layer, p in pairs], dim=1
-        )
+        by_layer = [
+            _squared_norms(signals.output_gradients) * (_squared_norms(signals.inputs) + layer.bias)
+            for layer, signals in zip(self.layers, self.parts, strict=True)
+        ]
+        return torch.stack(by_layer, dim=1)
 
     def sum(self, weights: torch.Tensor) -> torch.Tensor:
         """Return the sum `[dim]` of the records' gradients, with `weights [records, layers]`.
@@ -212,11 +213,13 @@ class DenseRecords:
         weights = self._weights(x)
         inputs, outputs = self._forward(features.to(x.dtype), weights)
 
+        # Backpropagate `signal`, the gradient of each record's loss with respect to the current layer's output.
         signal = self._output_gradient(outputs[-1], labels)
         last_to_first = [LayerSignals(inputs[-1], signal)]
         for place in reversed(range(len(weights) - 1)):
             next_weight, _ = weights[place + 1]
-            signal = (signal @ next_weight) * self._activation_derivative(outputs[place], inputs[place + 1])
+            activated_output = inputs[place + 1]
+            signal = (signal @ next_weight) * self._activation_derivative(outputs[place], activated_output)
             last_to_first.append(LayerSignals(inputs[place], signal))
         return DenseSignals(self.layers, last_to_first[::-1])
 
@@ -237,7 +240,8 @@ class DenseRecords:
         """Return the weight matrix and the bias of each layer, as views of x."""
         by_layer = []
         for layer, part in zip(self.layers, x.split([layer.size for layer in self.layers]), strict=True):
-            weight, bias = part.split([layer.outputs * layer.inputs, layer.size - layer.outputs * layer.inputs])
+            matrix_size = layer.outputs * layer.inputs
+            weight, bias = part.split([matrix_size, layer.size - matrix_size])
             by_layer.append((weight.reshape(layer.outputs, layer.inputs), bias if layer.bias else None))
         return by_layer
 
@@ -248,6 +252,7 @@ def softplus(z: torch.Tensor) -> torch.Tensor:
 
 
 def _softplus_slope(z: torch.Tensor, value: torch.Tensor) -> torch.Tensor:
+    """Return the derivative of softplus, `1 / (1 + exp(-z))`. `value` is unused, but `ACTIVATIONS` requires it."""
     return 0.5 * (1 + torch.tanh(0.5 * z))
 
 

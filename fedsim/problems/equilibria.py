@@ -24,6 +24,7 @@ def irregular_numbers(phase: float, *shape: int) -> NDArray[np.float64]:
 def _saddle_point(a: torch.Tensor, b: torch.Tensor, c: torch.Tensor, l2: float) -> torch.Tensor:
     """Return the point `(x, y)` at which the gradient of `(l2/2)(x'x - y'y) + x'a y + b'x - c'y` is 0."""
     ridge = l2 * torch.eye(len(a), dtype=a.dtype)
+    # The equations are `l2 x + a y = -b` and, with the sign reversed, `-a'x + l2 y = -c`.
     x_rows = torch.cat([ridge, a], dim=1)
     y_rows = torch.cat([-a.T, ridge], dim=1)
     return torch.linalg.solve(torch.cat([x_rows, y_rows]), -torch.cat([b, c]))
@@ -96,7 +97,8 @@ class AllocationParameters(Parameters):
             return cost_factors[i] @ x**2 / 2 + y @ (x - demand[i])
 
         parts = {"y": self.dim, "x": self.dim}
-        solution = torch.cat([price.expand_as(cost_factors), -price / cost_factors], 1)
+        amounts = -price / cost_factors
+        solution = torch.cat([price.expand_as(amounts), amounts], dim=1)  # one row `[y, x_i]` for each node
         # `private` applies to the last of the parts, x.
         allocation = Formula(lagrangian, n, parts, maximised=["y"], private=True, solution=solution)
         allocation.kind = "allocation"

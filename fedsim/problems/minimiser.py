@@ -11,7 +11,7 @@ import torch
 
 from fedsim.api.problem import Nodes, Problem
 
-TOLERANCE = 1e-15
+TOLERANCE = 1e-15  # the iteration ends when a step is at most this long, relative to the size of x
 MAX_ITERATIONS = 200_000
 
 
@@ -33,8 +33,9 @@ def minimiser(problem: Problem, nodes: Nodes, pooled: Callable[[Any], Any] | Non
     if mu <= 0:
         return None
     inverse_root_kappa = math.sqrt(mu / L)
-    # The bound on the error falls by exp(-inverse_root_kappa / 2) per step, and exp(-35) is near the rounding error.
-    needed_steps = 2 * 35 / inverse_root_kappa
+    # The bound on the error falls by the factor `exp(-inverse_root_kappa / 2)` per step.
+    needed_log_reduction = 35  # exp(-35) is near the rounding error
+    needed_steps = 2 * needed_log_reduction / inverse_root_kappa
     if needed_steps > MAX_ITERATIONS:
         return None
     momentum = (1 - inverse_root_kappa) / (1 + inverse_root_kappa)
@@ -73,7 +74,7 @@ def _accelerated_descent(
             return None
         if moved <= TOLERANCE * max(1.0, float(x.abs().max())):
             return x[0]
-        # Drop the momentum if it points uphill.
+        # `y - x` points uphill. Drop the momentum if the last move, `x - previous`, points that way too.
         if restarts and float(((y - x) * (x - previous)).sum()) > 0:
             previous = x
     return None

@@ -74,24 +74,22 @@ class BlackBox(Problem):
         feasible_points = self.inside(points.double())
         if comes_with_fedsim(self):
             return torch.stack([self._values_or_nan(feasible_points[row], int(node)) for row, node in enumerate(nodes)])
-        # User code may draw from global generators. They are seeded for each node, with the seed of its first
-        # point, and `seeded` restores their states afterwards.
+        # A custom subclass may draw from the global random generators, so they are seeded for each node.
         by_node = []
-        seeds = self.seeds_of(feasible_points, nodes)
-        with seeded():
+        point_seeds = self.seeds_of(feasible_points, nodes)
+        with seeded():  # restores the generators afterwards
             for row, node in enumerate(nodes):
-                seed_global_generators(seeds[row, 0])
+                seed_global_generators(point_seeds[row, 0])  # The seed of the first point serves the whole row.
                 by_node.append(self._values_or_nan(feasible_points[row], int(node)))
         return torch.stack(by_node)
 
     def seeds_of(self, points: torch.Tensor, nodes: Nodes) -> NDArray[np.uint64]:
         """Return the random seeds `[rows, count]` for a user function at these points.
 
-        The seeds of queries depend on the seed of the run. Those of recorded values depend only on the point, so that
-        recording a metric does not change any query.
+        If an algorithm queries the values, `follow` has stored seeds that depend on the seed of the run. Otherwise,
+        the seeds depend only on the point and the node, so that recording a metric does not change any query.
         """
-        # A query has set `_seeds` in advance. Without them, the values are for recording.
-        if self._seeds is not None:
+        if self._seeds is not None:  # stored by `follow`
             return self._seeds
         seeds = []
         for node_points, node in zip(points.detach().numpy(), nodes, strict=True):
@@ -106,8 +104,7 @@ class BlackBox(Problem):
         Raises:
             RunError: the function of a client has failed many times and never returned a value.
         """
-        # `values` reads the random seeds of the current query from `_seeds`. Retries overwrite them, so keep them here.
-        query_seeds = self._seeds
+        query_seeds = self._seeds  # the random seeds for user code, which `follow` has stored for this call
         values = self.values(points, nodes)
         # Infinite points come from a diverging method, not from a broken function.
         is_finite_point = points.isfinite().all(dim=2)
@@ -115,11 +112,15 @@ class BlackBox(Problem):
         self._seeds = None  # The seeds only serve one query.
         self._count_failures(values.isnan() & is_finite_point, nodes)
         self._refuse_broken_clients(nodes)
-        if self.failures.penalty is not None:
-            # A penalty for a point with nan would hide that the method has diverged.
-            has_diverged = points.isnan().any(dim=2)
-            values = torch.where(has_diverged, values, values.nan_to_num(self.failures.penalty))
-        return values, n_failed
+        return self._with_penalty(values, points), n_failed
+
+    def _with_penalty(self, values: torch.Tensor, points: torch.Tensor) -> torch.Tensor:
+        """Return the `values [rows, count]` at these points, with `failures.penalty`, if any, in place of nan."""
+        if self.failures.penalty is None:
+            return values
+        # A penalty for a point with nan would hide that the method has diverged.
+        has_diverged = points.isnan().any(dim=2)
+        return torch.where(has_diverged, values, values.nan_to_num(self.failures.penalty))
 
     def _retry_failures_in_place(
         self,
@@ -131,7 +132,8 @@ class BlackBox(Problem):
     ) -> int:
         """Evaluate the finite points whose `values` are nan again, in place. Return the number of failed attempts.
 
-        The problem's first failure gives a warning with its reason.
+        `points` is `[rows, count, dim]`, with one row for each of the `nodes`. `values`, `is_finite_point` and
+        `query_seeds` are `[rows, count]`. The problem's first failure gives a warning with its reason.
         """
         n_failed = 0
         # The last iteration has no retries left, and only counts the failures.
@@ -151,15 +153,12 @@ class BlackBox(Problem):
     def _retry(
         self, points: torch.Tensor, nodes: Nodes, query_seeds: NDArray[np.uint64] | None, retries_left: int
     ) -> torch.Tensor:
-        """Evaluate failed points `[count, dim]` again, each on its node, and return the values `[count]`.
-
-        `values` expects several points per node, so each point becomes a row of length 1. It reads its seeds from
-        `_seeds`.
-        """
+        """Evaluate failed points `[count, dim]` again, each on its node, and return the values `[count]`."""
         if query_seeds is not None:
-            # A retry gets another seed, because the same seed could repeat the failure.
+            # The same seed could repeat the failure, so every retry gets another one. `self.values` reads `_seeds`.
             self._seeds = query_seeds[:, None] + np.uint64(retries_left)
-        return self.values(points[:, None], nodes)[:, 0]
+        one_point_per_row = points[:, None]
+        return self.values(one_point_per_row, nodes)[:, 0]
 
     def _count_failures(self, has_failed: torch.Tensor, nodes: Nodes) -> None:
         """Add the failed evaluations `has_failed [rows, count]` to the totals of these clients."""

@@ -76,6 +76,7 @@ class Polytope:
 
     def __init__(self, matrix: Reals, upper: Reals) -> None:
         """Store the feasible set: the points z with `matrix z <= upper` and `0 <= z <= 1`. It must not be empty."""
+        # With rows of norm 1, the violation of a constraint is a distance. Rows of zeros stay as they are.
         row_norms = np.linalg.norm(matrix, axis=1)
         row_norms[row_norms == 0.0] = 1.0
         self._matrix = matrix / row_norms[:, None]
@@ -107,16 +108,18 @@ class Polytope:
     def _nearest(self, point: Reals) -> Reals | None:
         """Return the nearest feasible point, or None if the constraints contradict each other.
 
-        A point z is feasible if `_sides @ z >= _bounds`. So the task is the shortest step with `_sides @ step >=
-        needed`. Lawson and Hanson's least distance programming finds it from the residual r of a non-negative least
-        squares problem: `step = -r[:-1] / r[-1]`. A residual of zero means that there is no such step.
+        A point z is feasible if `_sides @ z >= _bounds`.
         """
         from scipy.optimize import nnls
 
+        # The task is to find the shortest step with `_sides @ step >= needed`.
         needed = self._bounds - self._sides @ point
-        system = np.vstack([self._sides.T, needed])
+        # Lawson and Hanson reduce it to minimising `|system @ multipliers - target|` over `multipliers >= 0`.
+        system = np.vstack([self._sides.T, needed])  # `[dim + 1, constraints]`
         target = np.append(np.zeros(len(point)), 1.0)
-        residual = system @ nnls(system, target)[0] - target
+        multipliers = nnls(system, target)[0]
+        residual = system @ multipliers - target
+        # The step is `-residual[:-1] / residual[-1]`. A residual of zero means that no step is feasible.
         if abs(residual[-1]) > ROUNDING:
             return point - residual[:-1] / residual[-1]
         return None
@@ -184,7 +187,9 @@ def import_user_function(name: str, key: str, base: Path) -> Callable[..., Any]:
     try:
         function = registry.find("problem", name, base)
     except InputError as error:
-        raise InputError(f"{key}: {str(error).removeprefix('problem.kind: ')}") from error.__cause__
+        # The registry blames the key `problem.kind`. Replace it by the key that contains the name.
+        complaint = str(error).removeprefix("problem.kind: ")
+        raise InputError(f"{key}: {complaint}") from error.__cause__
     if not callable(function):
         raise InputError(f"{key}: {name} is not a function")
     return function

@@ -26,6 +26,7 @@ from fedsim.system.generators import seed_global_generators
 from fedsim.system.processes import GROUP, Child, end, pipes_to_parent, send
 
 Point = NDArray[np.float64]
+_N_SHOWN_CHARACTERS = 500  # error messages quote this many characters from the end of a command's output
 
 
 class Query(NamedTuple):
@@ -73,11 +74,11 @@ class InThisProcess:
         self._name = name
 
     def __call__(self, x: Point, node: int, seed: int) -> float:
-        """Return the function's value."""
+        """Return the function's value. Raise `Failed` if the function fails or does not return a finite number."""
         answer = self._call_with_seed(x, node, seed)
         try:
             return _finite(float(answer))
-        except (TypeError, ValueError):
+        except (TypeError, ValueError):  # `_finite` raises a ValueError for nan and infinity.
             raise Failed(f"{self._name} returned {answer!r}; a finite number is needed") from None
 
     def _call_with_seed(self, x: Point, node: int, seed: int) -> Any:
@@ -94,8 +95,8 @@ class InThisProcess:
                 seed_global_generators(seed)
                 answer = self._function(x.copy(), node)
         except (Exception, SystemExit) as error:
-            what = traceback.format_exception_only(error)[-1].strip()
-            raise Failed(f"{self._name} raised {what} ({own_line(error)})") from error
+            type_and_message = traceback.format_exception_only(error)[-1].strip()
+            raise Failed(f"{self._name} raised {type_and_message} ({own_line(error)})") from error
         return answer
 
     def stop(self) -> None:
@@ -126,6 +127,7 @@ class InProcesses:
             value, failure = self._ask(child, Query(x, node, seed))
         finally:
             self._busy.discard(child)
+        # The process has replied, so it can be used again, even if the function has failed.
         self._idle.append(child)
         if failure:
             raise Failed(failure)
@@ -145,7 +147,7 @@ class InProcesses:
         except TimeoutError:
             child.end()
             raise Failed(f"{self._name} did not finish within {self._timeout:g} seconds") from None
-        except (EOFError, OSError):
+        except (EOFError, OSError):  # The process has crashed, so its pipes are closed.
             with suppress(subprocess.TimeoutExpired):
                 child.process.wait(1.0)  # wait for the exit code, which shows the reason
             child.end()
@@ -216,7 +218,7 @@ class Command:
         except OSError as error:
             raise Failed(f"{command_line}: cannot be started: {error}") from None
         if exit_code != 0:
-            message = errors.strip()[-500:] or "without an error message"
+            message = errors.strip()[-_N_SHOWN_CHARACTERS:] or "without an error message"
             raise Failed(f"{command_line}: {_describe_exit(exit_code)}: {message}")
         return _printed_number(output, command_line)
 
@@ -266,7 +268,8 @@ def _printed_number(output: str, command_line: str) -> float:
     try:
         return _finite(float(last_line))
     except ValueError:
-        raise Failed(f"{command_line}: printed {last_line[-500:]!r} as its last line. Print a finite number") from None
+        shown = last_line[-_N_SHOWN_CHARACTERS:]
+        raise Failed(f"{command_line}: printed {shown!r} as its last line. Print a finite number") from None
 
 
 def _describe_exit(code: int) -> str:

@@ -77,7 +77,7 @@ class SyntheticQuadratic(BlackBox):
         return terms.sum(dim=1).add(1.0) / (10.0 * self.dim)
 
     def optimum(self) -> torch.Tensor:
-        """Return the minimiser of the mean."""
+        """Return the minimiser of the mean: `u^2 + u` is least at `u = 20 x - 10 = -0.5`."""
         return torch.full((self.dim,), 0.475, dtype=torch.float64)
 
 
@@ -88,7 +88,7 @@ def rosenbrock(u: torch.Tensor) -> torch.Tensor:
 
 def ackley(u: torch.Tensor) -> torch.Tensor:
     """Return `-20 exp(-0.2 rms(u)) - exp(mean cos 2 pi u) + 20 + e` of rows; 0 at 0."""
-    rms = (u * u).mean(dim=1).clamp(min=1e-300).sqrt()
+    rms = (u * u).mean(dim=1).clamp(min=1e-300).sqrt()  # The clamp keeps the gradient of the root finite at 0.
     return -20.0 * torch.exp(-0.2 * rms) - torch.exp(torch.cos(2.0 * math.pi * u).mean(dim=1)) + 20.0 + math.e
 
 
@@ -97,7 +97,8 @@ def levy(u: torch.Tensor) -> torch.Tensor:
     w = 1.0 + (u - 1.0) / 4.0
     first = torch.sin(math.pi * w[:, 0]) ** 2
     middle = ((w[:, :-1] - 1.0) ** 2 * (1.0 + 10.0 * torch.sin(math.pi * w[:, :-1] + 1.0) ** 2)).sum(dim=1)
-    return first + middle + (w[:, -1] - 1.0) ** 2 * (1.0 + torch.sin(2.0 * math.pi * w[:, -1]) ** 2)
+    last = (w[:, -1] - 1.0) ** 2 * (1.0 + torch.sin(2.0 * math.pi * w[:, -1]) ** 2)
+    return first + middle + last
 
 
 def rastrigin(u: torch.Tensor) -> torch.Tensor:
@@ -177,7 +178,7 @@ class ShiftedFunction(BlackBox):
         normals = rng.standard_normal((n, REFLECTIONS if p.rotate else 0, p.dim))
         self._shifts = torch.from_numpy(shifts)
         self._normals = torch.from_numpy(normals / np.linalg.norm(normals, axis=2, keepdims=True))
-        # Methods work in the unit cube, which `evaluate` maps to the function's box.
+        # The initial point is in the unit cube, whereas the shifts are in the units of the function's box.
         self._start = torch.from_numpy(rng.uniform(0.0, 1.0, p.dim))
 
     def in_user_units(self, x: torch.Tensor) -> torch.Tensor:

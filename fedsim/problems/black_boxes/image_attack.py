@@ -42,8 +42,8 @@ class AttackParameters(OnRecords):
     seed: int = 0
 
     def from_records(self, data: Data, parts: Parts, seed: int) -> Attack:
-        """Return the problem for the clients' parts of the data."""
-        return Attack(self, data, parts, seed if self.image is None else self.image)
+        """Return the problem for the clients' parts of the data. By default, the data seed selects the image."""
+        return Attack(self, data, parts, image=seed if self.image is None else self.image)
 
 
 class Attack(BlackBox):
@@ -101,7 +101,10 @@ class Attack(BlackBox):
         return int(shuffled[image % len(shuffled)])
 
     def evaluate(self, points: torch.Tensor, node: int) -> torch.Tensor:
-        """Return the margins `[count]` of one classifier."""
+        """Return the margins `[count]` of a client's classifier on the changed images. A negative margin is an error.
+
+        A point is in the unit cube: 0.5 keeps a pixel, and 0 and 1 move it by `-epsilon` and `+epsilon`.
+        """
         changed = (self._image_pixels + self._p.epsilon * (2.0 * points - 1.0)).clamp(0.0, 1.0)
         outputs = tanh_network.logits(self._models[node], self._layer_widths, changed)
         return _margins(outputs, torch.full((len(points),), self._true_label))
@@ -111,8 +114,9 @@ class Attack(BlackBox):
         return {"success": self._success}
 
     def _success(self, x: torch.Tensor) -> float:
-        nodes = np.arange(self.n)
-        return float(float(self.loss(x, nodes).mean()) < 0.0)
+        """Return 1.0 if the clients' mean margin at x is negative, and otherwise 0.0."""
+        mean_margin = float(self.loss(x, np.arange(self.n)).mean())
+        return float(mean_margin < 0.0)
 
     def facts(self) -> dict[str, Any]:
         """Return the attacked image, and the classes in the records of each client."""

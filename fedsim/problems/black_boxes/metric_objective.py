@@ -100,13 +100,15 @@ class MetricOptimisation(BlackBox):
 
     def metrics(self) -> dict[str, Callable[[torch.Tensor], float]]:
         """Return the metric over all clients' records together."""
-        inputs = torch.cat([a for a, _ in self._inputs_and_labels])
-        labels = np.concatenate([b for _, b in self._inputs_and_labels])
+        inputs = torch.cat([node_inputs for node_inputs, _ in self._inputs_and_labels])
+        labels = np.concatenate([node_labels for _, node_labels in self._inputs_and_labels])
+        # A metric gets the mean point as `x [1, dim]`, which may be outside the unit cube.
         return {self._p.metric: lambda x: self._score(x[0].clamp(0.0, 1.0), inputs, labels)}
 
     def facts(self) -> dict[str, Any]:
-        """Return the sizes of model and records."""
-        return {"metric": self._p.metric, "weights": self.dim, "records": [len(b) for _, b in self._inputs_and_labels]}
+        """Return the metric's name, the number of weights, and the number of records that each client scores on."""
+        record_counts = [len(labels) for _, labels in self._inputs_and_labels]
+        return {"metric": self._p.metric, "weights": self.dim, "records": record_counts}
 
 
 def score(metric: str, labels: np.ndarray, predicted: np.ndarray, classes: int) -> float:

@@ -47,7 +47,9 @@ def _checked_order(answer: Any, count: int, node: int) -> np.ndarray:
     The error message calls these indices the "numbers of points".
     """
     order = np.asarray(answer).reshape(-1)
-    if order.dtype.kind in "iu" and len(order) > 0:
+    has_integers = order.dtype.kind in "iu"
+    if has_integers and len(order) > 0:
+        # The intersection drops duplicates and indices out of range, so either of them makes it shorter.
         distinct_known_points = np.intersect1d(order, np.arange(count))
         if len(distinct_known_points) == len(order):
             return order
@@ -64,7 +66,8 @@ class Ranking(OwnBlackBox):
     only_ranks = True
 
     def __init__(self, p: RankingParameters, n: int, base: Path, rank: Callable[..., Any]) -> None:
-        super().__init__(p, n, base, InThisProcess(rank, p.function), {"function": p.function})
+        # The base class requires an `evaluate`, but `values` of this class calls the user's function directly.
+        super().__init__(p, n, base, evaluate=InThisProcess(rank, p.function), code_facts={"function": p.function})
         self._rank = rank
 
     def values(self, points: torch.Tensor, nodes: Nodes) -> torch.Tensor:

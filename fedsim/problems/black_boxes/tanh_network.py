@@ -11,19 +11,31 @@ from numpy.typing import NDArray
 
 def count(widths: tuple[int, ...]) -> int:
     """Return the number of weights and biases of layers of these widths."""
-    return sum((inner + 1) * outer for inner, outer in pairwise(widths))
+    return sum((n_inputs + 1) * n_outputs for n_inputs, n_outputs in pairwise(widths))
 
 
 def logits(weights: torch.Tensor, widths: tuple[int, ...], inputs: torch.Tensor) -> torch.Tensor:
     """Return the outputs `[records, classes]` of one network with the flat weights `[count(widths)]`."""
     # Layer by layer, `weights` has the matrix `[n_inputs, n_outputs]` and then the bias `[n_outputs]`.
-    hidden, start = inputs, 0
+    hidden = inputs
+    start = 0
     for layer, (n_inputs, n_outputs) in enumerate(pairwise(widths)):
-        matrix = weights[start : start + n_inputs * n_outputs].view(n_inputs, n_outputs)
-        bias = weights[start + n_inputs * n_outputs : start + (n_inputs + 1) * n_outputs]
-        start += (n_inputs + 1) * n_outputs
+        bias_start = start + n_inputs * n_outputs
+        matrix = weights[start:bias_start].view(n_inputs, n_outputs)
+        bias = weights[bias_start : bias_start + n_outputs]
+        start = bias_start + n_outputs
+        # tanh comes between the layers, so it applies neither to the inputs nor to the final outputs.
         hidden = torch.addmm(bias, hidden if layer == 0 else torch.tanh(hidden), matrix)
     return hidden
+
+
+def _random_weights(widths: tuple[int, ...], rng: np.random.Generator) -> NDArray[np.float64]:
+    """Return flat initial weights. Each layer has a normal matrix of variance `1 / n_inputs`, and then biases of 0."""
+    pieces = []
+    for n_inputs, n_outputs in pairwise(widths):
+        pieces.append(rng.standard_normal(n_inputs * n_outputs) / np.sqrt(n_inputs))
+        pieces.append(np.zeros(n_outputs))
+    return np.concatenate(pieces)
 
 
 def trained(
@@ -42,17 +54,14 @@ def trained(
 
     features = torch.from_numpy(np.ascontiguousarray(inputs))
     classes = torch.from_numpy(labels)
-    initial_weights = np.concatenate(
-        [
-            np.r_[rng.standard_normal(inner * outer) / np.sqrt(inner), np.zeros(outer)]
-            for inner, outer in pairwise(widths)
-        ]
-    )
+    initial_weights = _random_weights(widths, rng)
 
-    def objective(flat: NDArray[np.float64]) -> tuple[float, NDArray[np.float64]]:
+    def loss_and_gradient(flat: NDArray[np.float64]) -> tuple[float, NDArray[np.float64]]:
         w = torch.from_numpy(flat.copy()).requires_grad_()
         value = torch.nn.functional.cross_entropy(logits(w, widths, features), classes) + 0.5 * l2 * (w * w).sum()
         return float(value.detach()), torch.autograd.grad(value, w)[0].numpy()
 
-    solution = minimize(objective, initial_weights, jac=True, method="L-BFGS-B", options={"maxiter": iterations})
+    solution = minimize(
+        loss_and_gradient, initial_weights, jac=True, method="L-BFGS-B", options={"maxiter": iterations}
+    )
     return torch.from_numpy(np.ascontiguousarray(solution.x))

@@ -129,11 +129,12 @@ def _split_command(command: str) -> list[str]:
 
 
 def code_of_command(command: str) -> list[str]:
-    """Return the files of the user's own code that a command names: its scripts, and possibly its program.
+    """Return the files of user code that a command names: its scripts, and its program if that is user code.
 
-    The program counts if it is a script or is given by a path. An absolute path followed by a script, as in
-    `/usr/bin/python f.py`, is taken for an interpreter. It does not count, because it may differ between the hosts of a
-    job. Arguments other than scripts never count, because the command may write to these files.
+    - `python f.py out.csv` gives `f.py`. Other arguments never count, because the command may write to these files.
+    - `./simulate` and `run.sh` give the program itself, because it is a path or a script.
+    - `/usr/bin/python f.py` gives only `f.py`. An absolute path with a script is taken for an interpreter, which may
+      differ between the hosts of a job.
     """
     try:
         program, *arguments = _split_command(command)
@@ -152,8 +153,8 @@ def _refuse_what_cannot_start(words: list[str], base: Path) -> None:
     """Raise an InputError for unknown placeholders, and if the program or its script does not exist."""
     for word in words:
         _refuse_unknown_placeholder(word)
-    program, *arguments = (word.replace("{node}", "0") for word in words)
-    is_path = Path(program).name != program
+    program, *arguments = (word.replace("{node}", "0") for word in words)  # Only the command of client 0 is checked.
+    is_path = Path(program).name != program  # A bare name is looked up in PATH instead of the scenario's folder.
     location = (base / program).absolute() if is_path else program
     if shutil.which(location) is None:
         raise InputError(f"problem.command: there is no program {program}, or it is not executable")
@@ -163,7 +164,11 @@ def _refuse_what_cannot_start(words: list[str], base: Path) -> None:
 
 
 def _refuse_unknown_placeholder(word: str) -> None:
-    """Raise an InputError if a word of a command has a `{name}` other than `{node}`. Code may contain braces."""
+    """Raise an InputError if a word of a command has a `{name}` other than `{node}`.
+
+    A word with white space, quotes, parentheses or `$` is taken for inline code, as after `python -c`. It may contain
+    any braces.
+    """
     is_code = re.search(r"[\s\"'()$]", word) is not None
     unknown = re.search(r"\{(?!node\})\w+\}", word)
     if unknown and not is_code:
@@ -230,7 +235,8 @@ class OwnBlackBox(BlackBox):
         if not ((point >= 0) & (point <= 1)).all():
             raise InputError("problem.start: a coordinate is outside the bounds. Use values between lower and upper")
         projected = self.inside(torch.from_numpy(point)).numpy()
-        if start_in_user_units is not None and np.abs(projected - point).max() > 1e-9:
+        tolerated_distance = 1e-9
+        if start_in_user_units is not None and np.abs(projected - point).max() > tolerated_distance:
             raise InputError(
                 "problem.start: it violates problem.constraints. The nearest feasible point is "
                 f"{self.to_user_units(projected)}"
@@ -264,7 +270,7 @@ class OwnBlackBox(BlackBox):
         """Return a query for each of the points `[rows, count, dim]`, row by row."""
         feasible_points = self.inside(points.double())
         points_in_user_units = self.to_user_units(feasible_points.numpy())
-        # A seed may depend on its point. Points with the same projection must then get the same seed.
+        # A seed may be a hash of its point. It uses the projected point, because that is what the user's code gets.
         seeds = self.seeds_of(feasible_points, nodes).tolist()
         queries = []
         for node_points, node, node_seeds in zip(points_in_user_units, nodes, seeds, strict=True):
@@ -275,10 +281,10 @@ class OwnBlackBox(BlackBox):
         """Return the outcomes of the queries in their order. Several workers get a thread each."""
         if self._p.workers > 1 and self._pool is None:
             self._pool = ThreadPoolExecutor(self._p.workers)
-        apply = self._pool.map if self._pool else map
+        map_in_order = self._pool.map if self._pool else map
         try:
-            with seeded():
-                return list(apply(self._run_query, queries))
+            with seeded():  # restores the global random generators, which an evaluation in this process seeds
+                return list(map_in_order(self._run_query, queries))
         except BaseException:  # for example after Ctrl-C: end the remaining evaluations
             self._evaluate.stop()
             raise

@@ -36,11 +36,13 @@ def refuse_other_layout(record: tuple[int, ...], model: str) -> None:
     The shape must be `[colours, side, side]`, or this with neighbouring axes merged, which keeps the order of pixels.
     """
     axes = [length for length in record if length != 1]
-    if len(axes) < 2:
+    if len(axes) < 2:  # A flat record does not show its layout.
         return
     colours, side = shape(features=prod(axes), model=model, least=1)
-    image = [side, side] if colours == 1 else [colours, side, side]
-    if axes not in (image, [colours, side * side], [colours * side, side]):
+    unmerged = [side, side] if colours == 1 else [colours, side, side]
+    pixels_merged = [colours, side * side]
+    colours_and_rows_merged = [colours * side, side]
+    if axes not in (unmerged, pixels_merged, colours_and_rows_merged):
         raise InputError(
             f"problem.model: {model} needs square images [colours, side, side] with 1 or 3 colours, and these have "
             f"the shape {list(record)}. If the colours come last, use images.transpose(0, 3, 1, 2) of NumPy"

@@ -29,7 +29,8 @@ class Block(nn.Module):
         self.bias2 = nn.Parameter(torch.zeros(1))
         self.scale = nn.Parameter(torch.ones(1))
         # The first convolution has He's initialisation, reduced for depth. The second starts at 0, as in Fixup.
-        nn.init.normal_(self.conv1.weight, std=(2 / (9 * out_channels)) ** 0.5 * depth**-0.5)
+        fan_out = 3 * 3 * out_channels
+        nn.init.normal_(self.conv1.weight, std=(2 / fan_out) ** 0.5 * depth**-0.5)
         nn.init.zeros_(self.conv2.weight)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
@@ -38,7 +39,7 @@ class Block(nn.Module):
         if self._stride > 1:
             skip = nn.functional.avg_pool2d(x, self._stride, ceil_mode=True)
         if self._added_channels:
-            # The new channels of the shortcut are zeros.
+            # Append channels of zeros. The pairs of `pad` are (before, after) for the columns, rows and channels.
             skip = nn.functional.pad(skip, (0, 0, 0, 0, 0, self._added_channels))
         hidden = self.conv2(torch.relu(self.conv1(x) + self.bias1))
         return torch.relu(skip + self.scale * hidden + self.bias2)
@@ -88,7 +89,8 @@ class ResidualCNN(nn.Module):
         _check_sizes(widths, depth)
         self._colours, self._side = shape(features, "residual_cnn", least=8)
         self.conv = nn.Conv2d(self._colours, widths[0], kernel_size=3, padding=1)
-        nn.init.normal_(self.conv.weight, std=(2 / (9 * self._colours)) ** 0.5)
+        fan_in = 3 * 3 * self._colours
+        nn.init.normal_(self.conv.weight, std=(2 / fan_in) ** 0.5)  # He's initialisation
         nn.init.zeros_(self.conv.bias)  # pyright: ignore[reportArgumentType]
         self.blocks = _stages(widths, depth)
         self.linear = nn.Linear(widths[-1], outputs)

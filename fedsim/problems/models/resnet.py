@@ -27,7 +27,8 @@ class Block(nn.Module):
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         """Return `[batch, out_channels, side / stride, side / stride]` for `x [batch, in_channels, side, side]`."""
         subsampled = x[:, :, :: self._stride, :: self._stride]
-        skip = nn.functional.pad(subsampled, (0, 0, 0, 0, 0, self._added_channels))  # appends channels of zeros
+        # Append channels of zeros. The pairs of `pad` are (before, after) for the columns, rows and channels.
+        skip = nn.functional.pad(subsampled, (0, 0, 0, 0, 0, self._added_channels))
         return torch.relu(skip + self.bn2(self.conv2(torch.relu(self.bn1(self.conv1(x))))))
 
 

@@ -78,5 +78,6 @@ class Transformer(nn.Module):
         place = torch.arange(x.shape[1], device=x.device)
         hidden = self.character(x) + self.place(place)
         for block in self.blocks:
+            # The second argument is the causal mask: its entry (i, j) is true if place j comes after place i.
             hidden = block(hidden, place[None, :] > place[:, None])
         return self.linear(self.norm(hidden))
