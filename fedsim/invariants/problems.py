@@ -183,8 +183,8 @@ class _Subject:
             functions["Hessian product"] = self.hessian_product
         if self.problem.has_gradient:
             functions["gradient"] = self.gradient
-        if self.minibatch is not None:
-            functions["minibatch gradient"] = self.minibatch_gradient
+            if self.minibatch is not None:
+                functions["minibatch gradient"] = self.minibatch_gradient
         if self.has_dual:
             functions["dual gradient"] = self.dual_gradient
         return functions

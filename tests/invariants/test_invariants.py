@@ -188,6 +188,14 @@ def test_every_problem_keeps_the_laws_and_its_word(name):
     assert "holds: the gradient is that of the loss" in str(report)
 
 
+def test_a_problem_with_records_but_without_gradients_is_asked_for_none(monkeypatch):
+    """Its records allow minibatches of function values only."""
+    problem = build(PROBLEMS["logistic"], 8, 1, Path())
+    monkeypatch.setattr(type(problem), "has_gradient", False)
+    monkeypatch.setattr(type(problem), "gradient", None)
+    assert "minibatch gradient" not in str(testing.check(problem))
+
+
 @given(st.integers(2, 24), st.integers(1, 25), st.integers(1, 9), st.integers(0, 2**32))
 @settings(max_examples=40, deadline=None)
 def test_no_block_size_on_any_graph_changes_a_bit(n, block, dim, seed):
