@@ -61,21 +61,23 @@ class RunFolder:
     def write_pending(self, scenario: Scenario, **facts: Any) -> None:
         """Write `scenario.yaml` and `run.json` of a run that has not started, so that it can be read and resumed.
 
-        A process may be killed between the two files. `scenario.yaml` is therefore complete under its temporary name
-        before `run.json` appears, and `finish_pending` only has to rename it.
+        There are three steps: write `scenario.yaml` under a temporary name, write `run.json`, and rename the first
+        file. If the process is killed before the last step, `finish_pending` can make up for it.
         """
         with whole(self.path / SCENARIO) as file:
             file.write(scenario.to_yaml().encode())
             file.flush()
             os.fsync(file.fileno())
-            # `whole` writes to a temporary file, and renames it when this block ends. `run.json` must come before.
+            # This must be inside the block, since `whole` renames the temporary file when the block ends.
             self.write_run({"status": "waiting", **scenario.identity(), **scenario.resume_fingerprints(), **facts})
 
     def finish_pending(self) -> None:
         """Complete the files of `write_pending` if its process was killed before it finished."""
-        written = temporary(self.path / SCENARIO)
-        if written.exists() and (self.path / RUN).exists() and not (self.path / SCENARIO).exists():
-            os.replace(written, self.path / SCENARIO)
+        scenario_file = self.path / SCENARIO
+        temporary_file = temporary(scenario_file)
+        # `run.json` is written after the temporary file, so its existence shows that the latter is complete.
+        if temporary_file.exists() and (self.path / RUN).exists() and not scenario_file.exists():
+            os.replace(temporary_file, scenario_file)
 
     def write_run(self, facts: dict[str, Any]) -> None:
         """Write `run.json`: status, versions, machine, seed, digest, constants, totals."""
@@ -114,14 +116,17 @@ class RunFolder:
         _remove_unreferenced_files(root, entries)
 
     def write_manifest(self, checkpoints: Sequence[Mapping[str, Any]]) -> None:
-        """Write the facts of the valid checkpoints, the newest first."""
-        text = json.dumps(_non_finite_as_text({**checkpoints[0], "before": checkpoints[1:]}), allow_nan=False)
+        """Write the facts of the valid checkpoints, which are given with the newest first."""
+        # The manifest is the entry of the newest checkpoint, with a list of the older ones under "before".
+        manifest = {**checkpoints[0], "before": checkpoints[1:]}
+        text = json.dumps(_non_finite_as_text(manifest), allow_nan=False)
         write_whole(self.path / CHECKPOINT / MANIFEST, text + "\n")
 
     def remove_checkpoints(self) -> None:
         """Remove all checkpoints, the manifest first."""
         root = self.path / CHECKPOINT
         for file in (root / MANIFEST, *root.glob("*")):
+            # The manifest is listed twice, or may not exist. `patiently` retries if another program has the file open.
             patiently(lambda old=file: old.unlink(missing_ok=True))
         if root.exists():
             root.rmdir()
@@ -137,14 +142,15 @@ class RunFolder:
         Raises:
             InputError: there are checkpoints, but all of them are damaged or belong to other inputs.
         """
-        damages = []
+        damages = []  # a message for each checkpoint that was skipped
         metrics = read_metrics(self.path)
         for facts in self.checkpoints():
             state_file = self.path / CHECKPOINT / facts["file"]
             _refuse_other_inputs(state_file, facts, inputs)
             try:
-                metrics_hash = rows_hash_of(metrics.slice(0, facts["rows"]).to_pylist())
-                if metrics_hash != facts["metrics"]:
+                # The checkpoint has noted the number of rows of metrics that were recorded before it, and their hash.
+                hash_of_earlier_rows = rows_hash_of(metrics.slice(0, facts["rows"]).to_pylist())
+                if hash_of_earlier_rows != facts["metrics"]:
                     damages.append(f"{self.path}: its metrics are damaged (within the first {facts['rows']} rows)")
                     continue
                 arrays = _read_arrays(state_file, facts)
@@ -177,7 +183,7 @@ class RunFolder:
             if all(map(_is_valid_entry, entries)):
                 return entries
         except (ValueError, KeyError, TypeError, AttributeError):
-            pass
+            pass  # A file that cannot be parsed gets the same error as an invalid entry.
         raise InputError(f"{manifest} is damaged. Remove {manifest.parent} to start the run again")
 
 
@@ -252,8 +258,8 @@ def _refuse_other_inputs(state_file: Path, facts: Mapping[str, Any], inputs: Map
 
 
 def _is_valid_entry(facts: Mapping[str, Any]) -> bool:
-    """Return whether an entry of the manifest has its hashes, the name of a state file, and no negative amounts."""
-    has_hashes = {"sha256", "metrics"} <= facts.keys()
+    """Return whether an entry of the manifest is plausible. A missing key or a wrong type may also raise an error."""
+    has_hashes = {"sha256", "metrics"} <= facts.keys()  # those of the state file and of the rows of metrics
     return has_hashes and facts["wall_seconds"] >= 0 and bool(STATE.fullmatch(facts["file"])) and facts["rows"] >= 0
 
 
@@ -282,18 +288,27 @@ def to_json(facts: Any, indent: str = "") -> str:
             f"{inner_indent}{json.dumps(str(key))}: {to_json(value, inner_indent)}" for key, value in facts.items()
         ]
         return "{\n" + ",\n".join(lines) + f"\n{indent}}}"
-    # A list that contains dictionaries gets a line for each entry. Testing the distinct types is fast for long lists.
-    if isinstance(facts, list | tuple) and any(issubclass(kind, dict) for kind in set(map(type, facts))):
-        return "[\n" + ",\n".join(inner_indent + to_json(value, inner_indent) for value in facts) + f"\n{indent}]"
+    if isinstance(facts, list | tuple) and _contains_dictionary(facts):
+        lines = [inner_indent + to_json(value, inner_indent) for value in facts]
+        return "[\n" + ",\n".join(lines) + f"\n{indent}]"
     try:
         return json.dumps(facts, allow_nan=False, default=str, check_circular=False)
-    except ValueError:
+    except ValueError:  # It contains inf, -inf or nan.
         return json.dumps(_non_finite_as_text(facts), allow_nan=False, default=str)
+
+
+def _contains_dictionary(values: Sequence[Any]) -> bool:
+    # Testing only the distinct types is fast for long lists.
+    return any(issubclass(kind, dict) for kind in set(map(type, values)))
 
 
 def from_json(text: str) -> Any:
     """Read the output of `to_json`. Texts such as `inf` become numbers again, except in names."""
-    return json.loads(text, object_hook=lambda found: {k: _non_finite_from_text(k, v) for k, v in found.items()})
+
+    def restore_numbers(entries: dict[str, Any]) -> dict[str, Any]:
+        return {key: _non_finite_from_text(key, value) for key, value in entries.items()}
+
+    return json.loads(text, object_hook=restore_numbers)
 
 
 def _non_finite_as_text(value: Any) -> Any:
@@ -321,15 +336,18 @@ def _non_finite_from_text(key: str, value: Any) -> Any:
 
 def write_facts(file: Path, facts: Mapping[str, Any]) -> None:
     """Write `run.json` or `study.json`, with the folder's inode to recognise a copy, and a hash to recognise damage."""
-    # A matching inode marks a folder as the user's own, and so as trusted. While fedsim works on an untrusted copy, it
-    # writes no inode. Otherwise, the copy and the folders made from its scenarios would become trusted.
+    # fedsim trusts a folder whose inode equals the recorded one. So it records none while it works on an untrusted
+    # copy: that copy, and the folders made from its scenarios, must not become trusted.
     inode = None if is_distrusting() else file.parent.stat().st_ino
     without_old_hash = {name: fact for name, fact in facts.items() if name != "sha256"}
     write_whole(file, _with_own_hash(to_json(without_old_hash | {"inode": inode})))
 
 
 def _with_own_hash(text: str) -> str:
-    """Append the entry "sha256" to an object from `to_json`. It covers the other entries, written on one line."""
+    """Add a last entry "sha256" to the text of a JSON object from `to_json`.
+
+    It is the hash of the text without this entry, and in the one-line layout of `json.dumps`.
+    """
     sha256 = _hash(_on_one_line(text))
     return text.removesuffix("\n}") + _ending_with(sha256)
 
@@ -370,18 +388,21 @@ def _parse_facts(text: str, needed: Sequence[str]) -> dict[str, Any]:
             raise ValueError(f"it has no {name}")
     if stored_hash is not None and not _has_hash(text, facts, stored_hash):
         raise ValueError("it is not what was written")
-    # Non-finite numbers are stored as `NON_FINITE_TEXTS`, such as "inf". `from_json` restores them while it parses,
-    # which needs a second pass. Few files contain them, and a search is faster than a check of each value.
+    # Few files contain texts such as "inf" that stand for numbers. A search is faster than a check of each value.
     may_have_non_finite = any(f'"{word}"' in text for word in NON_FINITE_TEXTS)
-    return from_json(json.dumps(facts)) if may_have_non_finite else facts
+    if not may_have_non_finite:
+        return facts
+    # Parse the facts again with `from_json`, which turns these texts into numbers.
+    return from_json(json.dumps(facts))
 
 
 def _has_hash(text: str, facts: dict[str, Any], sha256: str) -> bool:
     """Return whether the `text` of a JSON file fits the hash in its last entry. `facts` are the other entries."""
+    # The fast way undoes `_with_own_hash`. It only works if the file still has the layout of `to_json`.
     text_without_hash = text.removesuffix(_ending_with(sha256)) + "\n}"
     if _hash(_on_one_line(text_without_hash)) == sha256:
         return True
-    # Another program may have changed only the layout.
+    # Another program may have changed only the layout, so hash the parsed entries instead.
     return _hash(json.dumps(facts)) == sha256
 
 

@@ -58,8 +58,9 @@ class Frames:
             np.savez(file, **vars(self))
 
     def at(self, clock: float) -> int:
-        """Return the number of the last frame up to a round or time."""
-        return max(int(np.searchsorted(self.clock, clock, side="right")) - 1, 0)
+        """Return the index of the last frame up to a round or time, or 0 if all frames are later."""
+        n_frames_until_then = int(np.searchsorted(self.clock, clock, side="right"))
+        return max(n_frames_until_then - 1, 0)
 
     def layout(self) -> NDArray[np.float64]:
         """Return coordinates `[n, 2]` for a drawing."""
@@ -72,17 +73,17 @@ class Frames:
 
         It leaves out Byzantine nodes, rounding errors, and the huge values of a run that diverges.
         """
-        # `log_error` is `[frames, nodes]`.
-        errors = np.delete(self.log_error, self.byzantine, axis=1).astype(float)
-        known = errors[np.isfinite(errors)]
-        if not len(known):
+        log_errors = np.delete(self.log_error, self.byzantine, axis=1).astype(float)  # `[frames, honest nodes]`
+        finite = log_errors[np.isfinite(log_errors)]
+        if not len(finite):
             return 0.0, 1.0
-        first_frame = next(frame for frame in errors if np.isfinite(frame).any())
-        initial_log_error = first_frame[np.isfinite(first_frame)].max()
-        lowest_without_outliers = float(np.quantile(known, 0.005))
-        # The scale spans at most 24 decades below the largest error of the start, and 6 above it.
-        low = max(lowest_without_outliers, initial_log_error - 24)
-        high = min(known.max(), initial_log_error + 6)
+        first_usable_frame = next(frame for frame in log_errors if np.isfinite(frame).any())
+        largest_at_start = first_usable_frame[np.isfinite(first_usable_frame)].max()
+        lowest_without_outliers = float(np.quantile(finite, 0.005))
+        max_decades_below_start = 24
+        max_decades_above_start = 6
+        low = max(lowest_without_outliers, largest_at_start - max_decades_below_start)
+        high = min(finite.max(), largest_at_start + max_decades_above_start)
         return low, high
 
 
@@ -107,7 +108,10 @@ def layout_of(n: int, edges: NDArray[np.integer]) -> NDArray[np.float64]:
 
 
 def _hops_to_pivots(n: int, edges: NDArray[np.integer]) -> NDArray[np.float64]:
-    """Return the distances `[n, pivots]` in a graph. Each pivot is the node that is farthest from the earlier ones."""
+    """Return the number of hops `[n, pivots]` from each node to a few reference nodes, the pivots.
+
+    The first pivot is node 0. Each further one is the node that is farthest from all earlier pivots.
+    """
     from scipy.sparse import csr_array
     from scipy.sparse.csgraph import shortest_path
 
@@ -116,14 +120,17 @@ def _hops_to_pivots(n: int, edges: NDArray[np.integer]) -> NDArray[np.float64]:
     pivot = 0
     for _ in range(N_PIVOTS):
         distances.append(shortest_path(adjacency, directed=False, unweighted=True, indices=pivot))
-        pivot = int(np.min(distances, axis=0).argmax())
+        to_nearest_pivot = np.min(distances, axis=0)  # `[n]`
+        pivot = int(to_nearest_pivot.argmax())
     return np.array(distances).T
 
 
 def _projected_layout(hops: NDArray[np.float64]) -> NDArray[np.float64]:
     """Return coordinates `[n, 2]` from distances `[n, pivots]`, by pivot MDS (Brandes & Pich, 2006)."""
     # Nodes without a path to a pivot count as one hop beyond the largest distance.
-    squares = np.minimum(hops, hops[np.isfinite(hops)].max() + 1) ** 2
+    largest_distance = hops[np.isfinite(hops)].max()
+    squares = np.minimum(hops, largest_distance + 1) ** 2
+    # Centre the rows and the columns, and project the rows onto their first two principal axes.
     centred = squares - squares.mean(0) - squares.mean(1, keepdims=True) + squares.mean()
     _, _, principal_axes = np.linalg.svd(centred, full_matrices=False)
     return centred @ principal_axes[:2].T

@@ -21,7 +21,7 @@ Facts = dict[str, dict[str, Any]]
 
 
 def save(root: Path, number: int, arrays: Mapping[str, np.ndarray], before: Facts) -> Facts:
-    """Write arrays to files in a folder, and return the facts that `load` needs, by name.
+    """Write each array to a file, and return for each name the file, type, shape and hash, which `load` needs.
 
     If an array begins with the values of the previous checkpoint, only the rest is appended to its file. The previous
     checkpoint stays valid, since its facts say how many bytes of the file belong to it.
@@ -37,11 +37,11 @@ def save(root: Path, number: int, arrays: Mapping[str, np.ndarray], before: Fact
     facts: Facts = {}
     for name, array in arrays.items():
         content = np.ascontiguousarray(array).reshape(-1).view(np.uint8).data  # the array's raw bytes
-        old = before.get(name)
-        sha256, extends_old = _hash_and_compare(content, old)
-        if old is not None and extends_old:
-            file = root / old["file"]
-            bytes_in_file = _n_bytes(old) if file.exists() else 0
+        old_entry = before.get(name)
+        sha256, begins_with_old_array = _hash_and_compare(content, old_entry)
+        if old_entry is not None and begins_with_old_array:
+            file = root / old_entry["file"]
+            bytes_in_file = _n_bytes(old_entry) if file.exists() else 0
         else:
             _, _, short_name = name.rpartition(".")  # "values" for "cluster.record.values"
             file = root / f"grown-{number:08d}-{short_name}.bin"
@@ -52,9 +52,10 @@ def save(root: Path, number: int, arrays: Mapping[str, np.ndarray], before: Fact
 
 
 def _hash_and_compare(content: memoryview, old: Mapping[str, Any] | None) -> tuple[str, bool]:
-    """Return the hash of an array's bytes, and whether they begin with the array that `old` describes.
+    """Return the hash of an array's bytes, and whether they begin with the array of the previous checkpoint.
 
-    Both come from one pass, since the hash of the beginning can be continued.
+    `old` has the type, shape and hash of that array, or is None if there was none. One pass gives both results: it
+    hashes as many bytes as the old array had, compares the hashes, and then continues with the rest.
     """
     old_bytes = _n_bytes(old) if old else 0
     sha256 = hashlib.sha256(content[:old_bytes])

@@ -41,11 +41,7 @@ class Journal:
     """
 
     def __init__(self, root: Path, scenario: Scenario, again: bool, inputs: Mapping[str, str]) -> None:
-        """Create and lock the folder of a run. For a new run, write `scenario.yaml` and `run.json`.
-
-        `again` is true if an interrupted run continues in its folder. `inputs` has the hashes of further inputs, which
-        a checkpoint must match.
-        """
+        """Create and lock the folder of a run. For a new run, write `scenario.yaml` and `run.json`."""
         self._input_hashes = {"scenario": scenario.digest(), **inputs}
         self._files = _create_folder(root)
         self._ended = False
@@ -98,15 +94,16 @@ class Journal:
             self._files.write_run(facts)
 
     def observe(self, row: dict[str, Any], is_last: bool = True) -> None:
-        """Write one row of metrics, unless it repeats the last one because a budget allowed no further step.
+        """Write one row of metrics, unless it repeats the previous one because a budget allowed no further step.
 
-        A caller that writes several rows at once sets `is_last` only for the last of them. All are then flushed to the
-        file together, where readers see them.
+        Args:
+            row: the value of each column.
+            is_last: whether to flush the file, so that readers see the rows. Pass False if more rows follow at once.
         """
         assert self._recorder is not None
         try:
             if self._recorder.needs_new_columns(row):
-                # Checkpoints are only valid together with the table that they belong to.
+                # A checkpoint contains a hash of the earlier rows, which new columns make invalid.
                 self._files.remove_checkpoints()
                 self._recorder.add_columns(row)
             if not self._recorder.ends_with(row):
@@ -130,11 +127,13 @@ class Journal:
         first = self._recorder.first
         last = self._recorder.last
         for name, factor in DIVERGENCE_FACTORS.items():
-            begin, end = first.get(name), last.get(name)
-            if begin is None or end is None:
+            initial, final = first.get(name), last.get(name)
+            if initial is None or final is None:
                 continue
-            if end > factor * abs(begin) > 0 and math.isfinite(end):
-                return [f"{name} grew from {begin:.3g} to {end:.3g}: the run diverges{self._scaling_hint}"]
+            limit = factor * abs(initial)
+            # A metric that starts at 0 has no scale to compare with.
+            if limit > 0 and final > limit and math.isfinite(final):
+                return [f"{name} grew from {initial:.3g} to {final:.3g}: the run diverges{self._scaling_hint}"]
         return []
 
     def note(self, facts: dict[str, Any]) -> None:
@@ -190,7 +189,7 @@ def note_lost_writer(folder: Path, facts: Mapping[str, Any]) -> None:
 
 
 def _scaling_hint(scenario: Scenario) -> str:
-    """Return advice for the end of the note on a run that diverges, or an empty text unless its data are unscaled."""
+    """Return the advice to normalise unscaled data, or else an empty text. It continues the note on divergence."""
     data = (scenario.problem or {}).get("data")
     is_unscaled = isinstance(data, Mapping) and data.get("normalise") in (None, "none")
     return ". If the features have different scales, set problem.data.normalise" if is_unscaled else ""

@@ -56,7 +56,10 @@ def guarded(folder: str | Path, allowed: Iterable[Code] = (), is_trusted: bool |
 
 
 def named_by_user(sections: Any, base: Path) -> list[Code]:
-    """Return the code that the user's own sections or overrides may refer to."""
+    """Return the references to code, such as `file.py:name`, in the user's own sections or overrides.
+
+    Each one is paired with the folder `base`, to which its file name is relative.
+    """
     return [(name, base) for name in _code_references(sections)]
 
 
@@ -153,7 +156,7 @@ def objects_needed_again(
 
     def lacks_object(variant: str | None) -> bool:
         passed_sections = objects_in(passed_by_variant[variant], result.folder).names
-        return not set(needed_by_variant[variant]) <= set(passed_sections)
+        return any(section not in passed_sections for section in needed_by_variant[variant])
 
     has_missing = any(map(lacks_object, needed_by_variant))
     if complaint := _complaint_about_objects(needed_by_variant, given, variants, has_missing):
@@ -181,12 +184,13 @@ def _complaint_about_objects(
     """
     needed = list(dict.fromkeys(section for sections in sections_by_variant.values() for section in sections))
     passed = {*for_all, *(section for objects in by_variant.values() for section in objects)}
-    unneeded = passed - set(needed)
-    if unneeded and not has_missing:
-        return f"{' and '.join(sorted(unneeded))} was not an object. Remove it"
-    unknown_variants = by_variant.keys() - set(map(str, sections_by_variant))
-    if not has_missing and not unknown_variants:
-        return ""
+    if not has_missing:
+        if unneeded := passed - set(needed):
+            return f"{' and '.join(sorted(unneeded))} was not an object. Remove it"
+        are_all_variants_known = by_variant.keys() <= set(map(str, sections_by_variant))
+        if are_all_variants_known:
+            return ""
+    # An object is missing, or the user has named an unknown variant. Both get a description of the original run.
     if not needed:
         return "no section was an object"
     return f"{_were_objects_phrase(needed)}, which the folder does not contain"
@@ -195,20 +199,24 @@ def _complaint_about_objects(
 def resume_call_text(folder: str, objects: Mapping[str | None, Sequence[str]]) -> str:
     """Return the text of the Python call that resumes a run or a study, such as `fedsim.resume('run', problem=...)`.
 
-    `objects` has for each variant the names of the sections that were Python objects. Its key is None for a run that
-    has no variant.
+    A study gets `fedsim.resume('study', variants={'a': {'problem': ...}})`.
+
+    Args:
+        folder: the first argument as Python code, including any quotation marks.
+        objects: the names of the sections that were Python objects, by variant. A run without a variant has the key
+            None.
     """
     if objects.get(None):
-        arguments = [f"{key}=..." for key in objects[None]]
+        arguments = [f"{section}=..." for section in objects[None]]
         return f"fedsim.resume({', '.join([folder, *arguments])})"
-    variants = []
-    for name, keys in objects.items():
-        if keys:
-            sections = ", ".join(f"{key!r}: ..." for key in keys)
-            variants.append(repr(name) + ": {" + sections + "}")
-    if not variants:
+    variant_entries = []
+    for variant, sections in objects.items():
+        if sections:
+            section_entries = ", ".join(f"{section!r}: ..." for section in sections)
+            variant_entries.append(repr(variant) + ": {" + section_entries + "}")
+    if not variant_entries:
         return f"fedsim.resume({folder})"
-    dictionary = "{" + ", ".join(variants) + "}"
+    dictionary = "{" + ", ".join(variant_entries) + "}"
     return f"fedsim.resume({folder}, variants={dictionary})"
 
 
@@ -248,12 +256,13 @@ def _code_in_scenarios(result: Result | StudyResult) -> Iterator[str]:
 
 
 def _code_in_sections(sections: Any) -> Iterator[str]:
+    """Yield the texts in a scenario that may refer to code. Its `name` and its `claim` are never code."""
     if isinstance(sections, Mapping):
         yield from _code_references({key: value for key, value in sections.items() if key not in ("name", "claim")})
 
 
 def _code_references(value: Any, key: str = "") -> Iterator[str]:
-    """Yield the texts in a nested value that may refer to code. `key` is the last part of the value's key.
+    """Yield the texts in a nested value that may refer to code. `key` is the key under which the value stands.
 
     These are texts with a colon, as in `file.py:name`, and the values of the keys `command` and `app`, which name
     programs. A text under the key `name` is only a label, even if it has a colon.
@@ -262,7 +271,8 @@ def _code_references(value: Any, key: str = "") -> Iterator[str]:
         for name, inner in value.items():
             is_label = name == "name" and isinstance(inner, str)
             if not is_label:
-                yield from _code_references(inner, str(name).rpartition(".")[2])
+                _, _, last_part = str(name).rpartition(".")  # An override has a dotted key, such as `problem.app`.
+                yield from _code_references(inner, key=last_part)
     elif isinstance(value, list | tuple):
         for inner in value:
             yield from _code_references(inner, key)

@@ -28,18 +28,19 @@ def write_queries(folder: Path, columns: dict[str, NDArray], layout: Layout) -> 
     `value`. Rows are sorted by the first two. In low dimensions, the column `x` has the evaluated point as a list, in
     the coordinates of the user's function.
     """
-    parts = layout.transport.gather_objects(columns)
+    columns_by_rank = layout.transport.gather_objects(columns)
     if layout.rank > 0:
         return
     import pyarrow as pa
     import pyarrow.parquet as pq
 
-    merged = {name: np.concatenate([p[name] for p in parts]) for name in columns}
-    order = np.lexsort((merged["number"], merged["node"]))
+    merged = {name: np.concatenate([of_rank[name] for of_rank in columns_by_rank]) for name in columns}
+    order = np.lexsort((merged["number"], merged["node"]))  # by node, and then by number
     table = {}
     for name, values in merged.items():
         in_order = values[order]
-        table[name] = pa.array(list(in_order) if in_order.ndim > 1 else in_order)
+        has_points = in_order.ndim > 1  # Arrow takes no matrix, so `x` becomes a list of its rows.
+        table[name] = pa.array(list(in_order) if has_points else in_order)
     with whole(folder / FILE) as file:
         # Earlier versions wrote `x` relative to the search box. This entry tells readers not to convert it from there.
         in_user_coordinates = {UNITS_KEY: "of the user"}

@@ -48,7 +48,7 @@ class _Folder:
         return str(self.folder)
 
     def __str__(self) -> str:
-        """Return the answer, so that `print` shows it."""
+        """Return the text of `fedsim.answer` for this folder, so that `print` shows it."""
         return str(fedsim.answer(load(self.folder)))
 
     def _repr_mimebundle_(self, **_: Any) -> dict[str, str]:
@@ -88,8 +88,7 @@ class Result(_Folder):
         A derived column, such as `gradients_per_node`, appears after a call of `has` with its name.
         """
         frame = self._table.to_pandas(use_threads=False)
-        # Columns such as `gradients_per_node` are not in the file, and only exist once `has` was asked for them.
-        # Until this property is first read and cached, `has` stores them in `_arrays`, so they are copied from there.
+        # Derived columns are not in the file. Copy those that earlier calls of `has` have added to `_arrays`.
         derived_names = [name for name in self._arrays if name not in frame]
         for name in derived_names:
             frame[name] = self._arrays[name]
@@ -102,11 +101,14 @@ class Result(_Folder):
 
     @cached_property
     def _arrays(self) -> dict[str, NDArray[Any]]:
-        return dict(zip(self._table.column_names, (column.to_numpy() for column in self._table.columns), strict=True))
+        """The metrics as a NumPy array for each column."""
+        arrays = (column.to_numpy() for column in self._table.columns)
+        return dict(zip(self._table.column_names, arrays, strict=True))
 
     @property
     def _columns(self) -> Any:
-        """The data frame if it exists, since its user may have changed it. Otherwise, arrays are much faster."""
+        """The columns by name: the data frame `metrics` if it has been built, or else the much faster `_arrays`."""
+        # A cached property appears in `vars` on its first use. From then on, the user may have changed the data frame.
         if "metrics" in vars(self):
             return self.metrics
         return self._arrays
@@ -162,7 +164,8 @@ class Result(_Folder):
         has_lost_process = is_on_this_host and is_abandoned(self.folder)
         if not has_lost_process:
             return "running"
-        # A run that has ended normally in the meantime stays "running", since the cached `facts` lack its results.
+        # The process may also have ended normally after `facts` was cached. This object then lacks the final results,
+        # so it keeps reporting "running".
         has_ended_since_caching = RunFolder(self.folder).read_run()["status"] != "running"
         return "running" if has_ended_since_caching else "interrupted"
 
@@ -236,7 +239,11 @@ class Result(_Folder):
 
     @property
     def base(self) -> Path:
-        """Folder for relative file names of the scenario: the original one, or else a folder above the results."""
+        """The folder in which relative file names of the scenario are looked up.
+
+        It is the original folder if that has all the files, or else the nearest folder above the results that has
+        them. If none has them, it is the original folder.
+        """
         original = Path(self.facts["base"])
         file_names = [os.path.expanduser(name) for name in self.facts.get("files", {})]
         for candidate in (original, *self.folder.resolve().parents):
@@ -322,7 +329,9 @@ class StudyResult(_Folder):
         """The metrics of all runs in one data frame. Its first columns are `variant`, `seed` and the swept keys."""
         import pandas as pd
 
-        frames = [_labelled_metrics(run) for run in self.runs] or [pd.DataFrame({"variant": [], "seed": []})]
+        frames = [_labelled_metrics(run) for run in self.runs]
+        if not frames:  # `pd.concat` needs at least one.
+            frames = [pd.DataFrame({"variant": [], "seed": []})]
         return pd.concat(frames, ignore_index=True)
 
     @property
@@ -335,11 +344,10 @@ class StudyResult(_Folder):
         is_tuning = "select" in self.facts and not self.facts["select"]["choices"]
         if is_tuning:
             tuning_runs = self.tuning.runs if self.tuning else []
-            unfinished = [run.status for run in tuning_runs if run.status not in ENDED_STATUSES]
+            not_ended = [run.status for run in tuning_runs if run.status not in ENDED_STATUSES]
             # Even if all tuning runs have ended, the reported runs still wait for their start.
-            statuses = [*unfinished, "waiting"]
-        else:
-            statuses = [run.status for run in self.runs]
+            return not_ended[0] if not_ended else "waiting"
+        statuses = [run.status for run in self.runs]
         return next((status for status in statuses if status not in ("finished", "pruned")), "finished")
 
     @property
@@ -428,7 +436,8 @@ def several(given: Folder | Iterable[Folder]) -> list[Result | StudyResult]:
     else:
         folders = [given]
     results = [folder if isinstance(folder, Result | StudyResult) else load(folder) for folder in folders]
-    return list({result.folder.resolve(): result for result in results}.values())
+    one_per_folder = {result.folder.resolve(): result for result in results}
+    return list(one_per_folder.values())
 
 
 def load(folder: Folder) -> Result | StudyResult:

@@ -16,7 +16,8 @@ CHANGELOG = 'see "Changed results" in the changelog'
 
 def version_of(facts: Mapping[str, Any]) -> str:
     """Return the version of fedsim that started a run; a resumed one keeps it."""
-    return str(facts.get("started_with") or facts.get("versions", {}).get("fedsim", "0.1.0"))
+    first_release = "0.1.0"  # assumed if the run has recorded no version
+    return str(facts.get("started_with") or facts.get("versions", {}).get("fedsim", first_release))
 
 
 def has_started(facts: Mapping[str, Any]) -> bool:
@@ -37,11 +38,12 @@ def notes_on_continuation(facts: Mapping[str, Any]) -> list[str]:
 def notes_on_versions(runs: Iterable[Result]) -> list[str]:
     """Return a note for every other version that has started some of these runs, with the names of their variants."""
     # The inner dictionaries serve as ordered sets of names.
-    variants: dict[str, dict[str, None]] = {}
+    variants_by_version: dict[str, dict[str, None]] = {}
     for run in runs:
         if has_started(run.facts) and version_of(run.facts) != __version__:
-            variants.setdefault(version_of(run.facts), {})[run.variant] = None
+            variant_names = variants_by_version.setdefault(version_of(run.facts), {})
+            variant_names[run.variant] = None
     return [
         f"{few(names)}: computed with fedsim {version}. Version {__version__} may give other numbers: {CHANGELOG}"
-        for version, names in variants.items()
+        for version, names in variants_by_version.items()
     ]

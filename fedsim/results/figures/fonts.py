@@ -29,14 +29,17 @@ def families(texts: Iterable[str]) -> list[str]:
 
 
 def use_fonts(figure: Any) -> None:
-    """Set fonts that contain the necessary characters for all texts of a figure."""
+    """Give the non-ASCII texts of a figure a list of font families that together contain their characters."""
     from matplotlib.text import Text
 
-    texts = [text for text in figure.findobj(Text) if not text.get_text().isascii()]
-    needed = families(text.get_text() for text in texts) if texts else []
-    if len(needed) > 1:
-        for text in texts:
-            text.set_fontfamily(needed)
+    non_ascii_texts = [text for text in figure.findobj(Text) if not text.get_text().isascii()]
+    if not non_ascii_texts:
+        return
+    family_names = families(text.get_text() for text in non_ascii_texts)
+    # A single family is matplotlib's default, so there is no fallback to add.
+    if len(family_names) > 1:
+        for text in non_ascii_texts:
+            text.set_fontfamily(family_names)
 
 
 @contextmanager
@@ -73,10 +76,11 @@ def _fallback_families(missing: str) -> tuple[str, ...]:
     return tuple(dict.fromkeys(names))
 
 
-def _font_file(usual: tuple[str, ...]) -> str:
+def _font_file(family_names: tuple[str, ...]) -> str:
+    """Return the file of the font that matplotlib chooses for these families."""
     from matplotlib import font_manager
 
-    return str(font_manager.findfont(font_manager.FontProperties(family=list(usual))))
+    return str(font_manager.findfont(font_manager.FontProperties(family=list(family_names))))
 
 
 @cache

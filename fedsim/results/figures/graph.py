@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 MAX_DEFAULT_VARIANTS = 4  # variants in a figure by default
 COLOUR_MAP = "RdYlBu_r"
+_END_OF_RUN = np.inf  # as a round or time, it selects the last frame of every run
 
 
 class _Recording(NamedTuple):
@@ -79,12 +80,20 @@ def _write_picture(
     graphs: dict[str, _Recording], at: Sequence[float] | None, width: Width | None, file: Path
 ) -> Drawing:
     """Write a still picture of the graphs at these rounds or times, by default at the end of the runs."""
-    return _draw_and_write(graphs, at or [np.inf], width, write=lambda figure, _: save(figure, file, FORMATS))
+
+    def write(figure: Any, _show: Callable[..., None]) -> Drawing:
+        return save(figure, file, FORMATS)
+
+    return _draw_and_write(graphs, at or [_END_OF_RUN], width, write)
 
 
 def _write_film(graphs: dict[str, _Recording], width: Width | None, file: Path) -> Drawing:
     """Write an animation of the graphs. The figure is laid out for the end of the runs, and redrawn for each frame."""
-    return _draw_and_write(graphs, [np.inf], width, write=lambda figure, show: _animate(figure, show, graphs, file))
+
+    def write(figure: Any, show: Callable[..., None]) -> Drawing:
+        return _animate(figure, show, graphs, file)
+
+    return _draw_and_write(graphs, [_END_OF_RUN], width, write)
 
 
 def _recordings(results: Sequence[Any], variants: Sequence[str] | None) -> dict[str, _Recording]:
@@ -96,11 +105,12 @@ def _recordings(results: Sequence[Any], variants: Sequence[str] | None) -> dict[
                 hint = did_you_mean(name, first_runs)
                 raise InputError(f"plot: there is no variant {name!r}{hint}. Use one of {', '.join(first_runs)}")
         graphs = dict(_with_frames(variants, first_runs))
-        n_needed = len(variants)
+        lacks_frames = len(graphs) < len(variants)
     else:
-        graphs = dict(islice(_with_frames(first_runs, first_runs), MAX_DEFAULT_VARIANTS))
-        n_needed = 1
-    if len(graphs) < n_needed:
+        all_variants = first_runs.keys()
+        graphs = dict(islice(_with_frames(all_variants, first_runs), MAX_DEFAULT_VARIANTS))
+        lacks_frames = not graphs
+    if lacks_frames:
         raise InputError(
             f"plot: {results[0].folder} has no frames of nodes and edges. Runs record them since version 0.3, unless"
             " they have a server, a privacy guarantee, engine.frames: false, or over 80,000 nodes and edges"
@@ -128,7 +138,7 @@ def _draw_and_write(
 
     Args:
         graphs: the frames of each variant, and its unit of time, "round" or "time".
-        times: the times to show, in this unit. Infinity selects the end of a run.
+        times: the times to show, in this unit, or `_END_OF_RUN`.
         width: the width for a paper, or None for the screen.
         write: writes the figure. It can call `show` to redraw the panels at other times.
     """
@@ -140,8 +150,8 @@ def _draw_and_write(
     scale = _colour_scale(all_frames)
     with panels(rows, columns, figure_size, paper=width is not None) as (figure, axes):
         axes_by_variant = axes.T if is_one_row else axes
-        # `updates_by_variant[variant][time]` is the function that redraws this panel.
-        updates_by_variant = [
+        # Each variant has a list of functions, one for each of the `times`. Each function redraws one panel.
+        redraws_by_variant = [
             [_draw_updatable_panel(axis, name, frames, unit, scale, panel_inches) for axis in variant_axes]
             for (name, (frames, unit)), variant_axes in zip(graphs.items(), axes_by_variant, strict=True)
         ]
@@ -150,8 +160,9 @@ def _draw_and_write(
             """Draw the graphs at these times, with a common scale for the edges at each time."""
             for time_index, shown_time in enumerate(shown_times):
                 widest_bytes = _bytes_of_widest_edge(all_frames, shown_time)
-                for updates in updates_by_variant:
-                    updates[time_index](shown_time, widest_bytes)
+                for redraws in redraws_by_variant:
+                    redraw_panel = redraws[time_index]
+                    redraw_panel(shown_time, widest_bytes)
 
         show(times)
         _add_colour_bar(figure, axes, scale, all_frames)
@@ -160,8 +171,11 @@ def _draw_and_write(
 
 def _sizes(rows: int, columns: int, width: Width | None) -> tuple[tuple[float, float], float]:
     """Return `(width, height)` of a figure of square panels, and the side of a panel, in inches."""
-    usual_panel_inches, colour_bar_inches, title_inches, most_inches = 3.2, 0.9, 0.4, 11.0
-    screen_inches = min(usual_panel_inches * columns + colour_bar_inches, most_inches)
+    usual_panel_inches = 3.2
+    colour_bar_inches = 0.9
+    title_inches = 0.4
+    max_screen_inches = 11.0
+    screen_inches = min(usual_panel_inches * columns + colour_bar_inches, max_screen_inches)
     figure_width = screen_inches if width is None else inches_of("plot", width)
     panel_inches = (figure_width - colour_bar_inches) / columns
     figure_height = rows * (panel_inches + title_inches)
@@ -172,17 +186,24 @@ def _colour_scale(all_frames: Sequence[Frames]) -> Any:
     """Return a logarithmic scale that covers the errors of all variants."""
     from matplotlib.colors import LogNorm
 
-    exponents = np.array([frames.span() for frames in all_frames])
+    exponents = np.array([frames.span() for frames in all_frames])  # `[variants, 2]`: the lowest and the highest
+    min_decades = 0.1  # The scale needs two different ends, even if all errors are equal.
     lowest = exponents.min()
-    highest = max(exponents.max(), lowest + 0.1)
+    highest = max(exponents.max(), lowest + min_decades)
     return LogNorm(10**lowest, 10**highest)
 
 
 def _bytes_of_widest_edge(all_frames: Sequence[Frames], clock: float) -> float:
-    """Return the traffic that is drawn with the largest width at this round or time."""
-    traffic = [frames.bytes[frames.at(clock)] for frames in all_frames]
-    # If all edges carry about the same, none needs the largest width.
-    return max(max(float(by_edge.max()), 2.2 * float(by_edge.mean())) for by_edge in traffic)
+    """Return the traffic that is drawn with the largest width at this round or time.
+
+    This is the traffic of the busiest edge of any variant, but at least a multiple of each variant's mean. Edges that
+    all carry about the same therefore get a medium width.
+    """
+    min_multiple_of_mean = 2.2
+    traffic_by_variant = [frames.bytes[frames.at(clock)] for frames in all_frames]  # `[edges]` each
+    return max(
+        max(float(traffic.max()), min_multiple_of_mean * float(traffic.mean())) for traffic in traffic_by_variant
+    )
 
 
 def _add_colour_bar(figure: Any, axes: Any, scale: Any, all_frames: Sequence[Frames]) -> None:
@@ -200,19 +221,17 @@ def _draw_updatable_panel(
     """Draw a graph, and return a function `show(clock, widest_bytes)` that updates it to a round or time.
 
     `unit` is "round" or "time", for the title. `scale` maps errors to colours. `inches` is the width of the panel.
-    Nodes are smaller if there are many, and the widths of all lines follow their size.
     """
     from matplotlib.collections import LineCollection
     from matplotlib.ticker import EngFormatter
 
     positions = frames.layout()
-    node_diameter = float(np.clip(inches * 19 / np.sqrt(len(positions)), 1.5, 11))  # in points
+    node_diameter = _node_diameter(len(positions), inches)
     edge_lines = LineCollection(list(positions[frames.edges]), colors="#566274", alpha=0.6, capstyle="round")
     axis.add_collection(edge_lines)
     style = {"edgecolors": "#2b3440", "linewidths": node_diameter / 20, "zorder": 2}
-    dots = axis.scatter(
-        *positions.T, s=node_diameter**2, c=np.ones(len(positions)), cmap=COLOUR_MAP, norm=scale, **style
-    )
+    placeholder_errors = np.ones(len(positions))  # `show` sets the real ones.
+    dots = axis.scatter(*positions.T, s=node_diameter**2, c=placeholder_errors, cmap=COLOUR_MAP, norm=scale, **style)
     # A black cross marks each Byzantine node.
     axis.scatter(
         *positions[frames.byzantine].T,
@@ -227,15 +246,23 @@ def _draw_updatable_panel(
 
     def show(clock: float, widest_bytes: float) -> None:
         """Show the frame at a round or time. An edge that has carried `widest_bytes` gets the largest width."""
-        k = frames.at(clock)
-        dots.set_array(_errors_within(scale, frames.log_error[k]))
+        frame = frames.at(clock)
+        dots.set_array(_errors_within(scale, frames.log_error[frame]))
+        bytes_by_edge = frames.bytes[frame]
         idle_width = 0.08  # points, for an edge without traffic
         largest_extra_width = 0.45 * node_diameter  # points
-        edge_lines.set_linewidth(list(idle_width + largest_extra_width * frames.bytes[k] / max(widest_bytes, 1)))
-        sent = EngFormatter("B", places=1)(float(frames.bytes[k].sum(dtype=float)))
-        axis.set_title(f"{as_label(name)}\n{unit} {frames.clock[k]:g}, {sent} on edges")
+        edge_lines.set_linewidth(list(idle_width + largest_extra_width * bytes_by_edge / max(widest_bytes, 1)))
+        total_bytes_text = EngFormatter("B", places=1)(float(bytes_by_edge.sum(dtype=float)))
+        axis.set_title(f"{as_label(name)}\n{unit} {frames.clock[frame]:g}, {total_bytes_text} on edges")
 
     return show
+
+
+def _node_diameter(n_nodes: int, panel_inches: float) -> float:
+    """Return the diameter of a node in points, in proportion to the distance between evenly spread nodes."""
+    points_per_inch_of_distance = 19
+    smallest, largest = 1.5, 11
+    return float(np.clip(panel_inches * points_per_inch_of_distance / np.sqrt(n_nodes), smallest, largest))
 
 
 def _errors_within(colour_scale: Any, log_errors: np.ndarray) -> np.ndarray:
@@ -251,7 +278,7 @@ def _animate(figure: Any, show: Callable[..., None], graphs: dict[str, _Recordin
     from fedsim.results.figures.fonts import use_fonts, without_glyph_warnings
 
     times_by_run = [graph.frames.clock for graph in graphs.values()]
-    frame_times = max(times_by_run, key=lambda times: times[-1])
+    frame_times = max(times_by_run, key=lambda times: times[-1])  # those of the run that ends last
     frames_per_second = 8
     pause_of_one_second = [frame_times[-1]] * frames_per_second
     writer = PillowWriter(fps=frames_per_second)

@@ -53,11 +53,16 @@ class Numbers(Formatter):
         has_short_decimals = low >= 0.01 and high < 1e5
         if spans_under_two_decades and has_short_decimals:
             return f"{x:g}"
-        # The small addend keeps a power of ten from being rounded down to the decade below.
-        exponent = math.floor(math.log10(x) + 1e-9)
-        factor = f"{x / 10.0**exponent:g}"
-        power = f"10{str(exponent).translate(TO_SUPERSCRIPT)}"
-        return power if factor == "1" else f"{factor}×{power}"
+        return _with_power_of_ten(x)
+
+
+def _with_power_of_ten(x: float) -> str:
+    """Write a positive number in scientific notation, such as `2×10³`. The factor 1 is left out, as in `10³`."""
+    # The small addend keeps a power of ten from being rounded down to the decade below.
+    exponent = math.floor(math.log10(x) + 1e-9)
+    factor = f"{x / 10.0**exponent:g}"
+    power = f"10{str(exponent).translate(TO_SUPERSCRIPT)}"
+    return power if factor == "1" else f"{factor}×{power}"
 
 
 def set_log_ticks(figure: Any) -> None:
@@ -66,6 +71,7 @@ def set_log_ticks(figure: Any) -> None:
     for axis in every_axis:
         if axis.get_scale() != "log":
             continue
+        # An axis of large costs keeps its labels, such as 1k or 1M.
         if not isinstance(axis.get_major_formatter(), EngFormatter):
             axis.set_major_formatter(Numbers())
         axis.set_major_locator(FewDecades())

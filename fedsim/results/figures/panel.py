@@ -90,13 +90,14 @@ class Panel:
 
     def _use_logarithmic_costs(self, axis: Axes) -> None:
         """Make the axis of the cost logarithmic, and let it begin just before the first observation after the start."""
-        # Clipped, the point at cost 0 would look like a long constant line.
+        # Hide the point at cost 0. By default, matplotlib would draw a long constant line to it.
         axis.set_xscale("log", nonpositive="mask")
-        # Some methods exchange a message before the start. Its tiny cost would take most of the axis.
-        costs = [run.column(self.cost) for runs in self.runs_by_variant.values() for run in observed(runs)]
-        first_costs = [float(column[1]) for column in costs if len(column) > 1 and column[1] != 0]
-        if first_costs:
-            axis.set_xlim(left=min(first_costs) / 1.2)
+        # Row 0 is the start. It is skipped, since the tiny cost of an initial message would take most of the axis.
+        costs_by_run = [run.column(self.cost) for runs in self.runs_by_variant.values() for run in observed(runs)]
+        costs_in_row_1 = [float(costs[1]) for costs in costs_by_run if len(costs) > 1 and costs[1] != 0]
+        if costs_in_row_1:
+            margin_factor = 1.2
+            axis.set_xlim(left=min(costs_in_row_1) / margin_factor)
 
     def _set_cost_ticks(self, axis: Axes) -> None:
         """Place few ticks on a linear axis of the cost, and write large costs as 1k or 1M."""
@@ -106,7 +107,8 @@ class Panel:
             is_count = column_of(self.cost).name in (*COUNTS, "round")
             most_intervals = 4 if self.narrow else 6
             axis.xaxis.set_major_locator(MaxNLocator(most_intervals, steps=[1, 2, 2.5, 5, 10], integer=is_count))
-        if self.largest_cost >= (1e3 if self.narrow else 1e4):
+        abbreviated_from = 1e3 if self.narrow else 1e4
+        if self.largest_cost >= abbreviated_from:
             axis.xaxis.set_major_formatter(EngFormatter(sep=""))
 
     def references(self) -> list[Reference]:
@@ -114,15 +116,17 @@ class Panel:
 
         The floor is the error that remains because of sampling. It is in the column `METRIC_floor`.
         """
-        observed_by_variant = {
-            name: started for name, runs in self.runs_by_variant.items() if (started := observed(runs))
-        }
+        observed_by_variant = {}
+        for name, runs in self.runs_by_variant.items():
+            if runs_with_observations := observed(runs):
+                observed_by_variant[name] = runs_with_observations
         references = []
         if self.theory:
             for name, runs in observed_by_variant.items():
                 bound = guarantee_line(runs, self.metric, self.cost, self.looks[name].colour)
                 if bound is not None:
                     references.append(bound)
+        # The panel has only one floor, which is that of its first run.
         first_run = next((runs[0] for runs in observed_by_variant.values()), None)
         floor_column = f"{self.metric}_floor"
         if first_run and first_run.has(floor_column):
@@ -135,7 +139,8 @@ class Panel:
 def default_limits(runs: Sequence[Result], metric: str) -> tuple[float | None, float | None]:
     """Return `(bottom, top)` of a metric's axis. None leaves a limit automatic.
 
-    The top cuts off the huge values of diverging runs, and the bottom cuts off rounding errors.
+    If the metric grows by more than `BLOW_UP_FACTOR`, the top is ten times its initial magnitude. If a logarithmic axis
+    would show rounding errors, the bottom is their level, rounded down to a power of ten.
     """
     values = np.concatenate([run.column(metric) for run in runs])
     initial_magnitude = max(abs(float(run.column(metric)[0])) for run in runs)
@@ -166,25 +171,26 @@ def label_of(name: str, runs: Sequence[Result]) -> str:
 def draw_line(axis: Axes, runs: Sequence[Result], metric: str, cost: str, label: str, look: Look) -> None:
     """Draw the median over runs and a band between their quartiles. For two runs, the band is between both.
 
-    Straight lines join the observations. Counts and the privacy loss are drawn as steps.
+    Straight lines join the observations. Counts and the privacy loss are drawn as steps. A run that diverged or failed
+    is drawn separately.
     """
     for run in filter(broke_off, runs):
         _draw_broken_off(axis, run, metric, cost, look)
     has_steps = _is_count_or_privacy_loss(metric)
     logarithmic = has_log_axis(runs, metric)
-    complete = [run for run in runs if not broke_off(run)]
-    median_band = band(complete, metric, cost, logarithmic)
+    healthy_runs = [run for run in runs if not broke_off(run)]
+    median_band = band(healthy_runs, metric, cost, logarithmic)
     if median_band is None:
         axis.plot([], [], label=label, **look.line)  # only an entry in the legend
         return
-    grid, low, middle, high = median_band
-    visible_points = _n_above_rounding_errors(middle, runs, metric) if logarithmic else len(grid)
-    marks = _marked_points(visible_points, look)
+    costs, lower, median, upper = median_band
+    n_visible_points = _n_above_rounding_errors(median, runs, metric) if logarithmic else len(costs)
+    marks = _marked_points(n_visible_points, look)
     style = "steps-post" if has_steps else "default"
-    axis.plot(grid, middle, markevery=marks, label=label, drawstyle=style, **look.line)
-    if len(complete) > 1:
+    axis.plot(costs, median, markevery=marks, label=label, drawstyle=style, **look.line)
+    if len(healthy_runs) > 1:
         step: Any = "post" if has_steps else None
-        axis.fill_between(grid, low, high, color=look.colour, alpha=0.18, linewidth=0, step=step)
+        axis.fill_between(costs, lower, upper, color=look.colour, alpha=0.18, linewidth=0, step=step)
 
 
 def _is_count_or_privacy_loss(column: str) -> bool:
@@ -202,7 +208,9 @@ def _marked_points(n_points: int, look: Look) -> tuple[int, int]:
     """Return the first point of a line that gets a marker, and the number of points from one marker to the next."""
     spacing = 1 if n_points <= MAX_FULLY_MARKED_POINTS else n_points // N_MARKERS
     # The first marker depends on the variant, so that markers alternate if lines coincide.
-    return look.index * 3 % spacing, spacing
+    shift_per_variant = 3  # in points of the line
+    first_point = (look.index * shift_per_variant) % spacing
+    return first_point, spacing
 
 
 def visible_part(run: Result, metric: str, cost: str) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
@@ -224,8 +232,8 @@ def _draw_broken_off(axis: Axes, run: Result, metric: str, cost: str, look: Look
 def guarantee_line(runs: Sequence[Result], metric: str, cost: str, colour: str) -> Reference | None:
     """Return the theoretical bound `prefactor * initial value * exp(-rate * time)` as a dashed line.
 
-    If its assumptions are violated, the line is dotted and has no prefactor, so that it only shows the slope. If the
-    runs have different data and therefore different bounds, the weakest one is used, which holds for all.
+    If its assumptions are violated, the line is dotted and has no prefactor, so that it only shows the slope. The
+    result is None if some run has no bound on this metric.
     """
     guarantees = [run.facts.get("guarantee") for run in runs]
     bounds = [bound for bound in guarantees if bound and bound["metric"] == metric]
@@ -233,6 +241,7 @@ def guarantee_line(runs: Sequence[Result], metric: str, cost: str, colour: str) 
         return None
     time_column = next(filter(runs[0].has, CLOCKS))  # "round" or "time"
     time = runs[0].column(time_column)
+    # Runs with different data have different bounds. The weakest value of each constant gives a bound for all of them.
     initial_value = max(float(run.column(metric)[0]) for run in runs)
     violates_assumptions = any(bound["broken"] for bound in bounds)
     prefactor = max(bound["prefactor"] for bound in bounds)
