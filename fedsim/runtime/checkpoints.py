@@ -33,6 +33,7 @@ class Checkpoints:
         self._limits_time_spent_saving = minutes is None
         self._interval_seconds = _seconds_between_checkpoints(minutes, self._every)
         has_interval = min(self._every, self._interval_seconds) < math.inf
+        # The default checkpoints, without a section, only serve to resume an interrupted run.
         self.saves_end = section is not None and has_interval
         self._started_at = self._last_saved_at = monotonic()  # in real seconds
         self._seconds_spent_saving = self._seconds_of_last_save = 0.0
@@ -64,12 +65,12 @@ def _seconds_between_checkpoints(minutes: float | None, every: float) -> float:
     """Return the real time between two checkpoints, or infinity if real time does not trigger any.
 
     Args:
-        minutes: the user's setting. 0 switches such checkpoints off. None means `MINUTES`, or off if `every` is set.
+        minutes: the user's setting, or None if there is none. 0 switches these checkpoints off.
         every: the rounds or simulated time between two checkpoints, or infinity if the user has not set it.
     """
     if minutes is None:
         is_every_set = every != math.inf
-        minutes = 0 if is_every_set else MINUTES
+        return math.inf if is_every_set else 60 * MINUTES
     return math.inf if float(minutes) == 0 else 60 * float(minutes)
 
 

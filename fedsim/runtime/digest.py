@@ -34,25 +34,31 @@ def digest(state: Mapping[str, NDArray], hashes: Mapping[str, NDArray[np.uint8]]
 
 
 def row_hashes(rows: NDArray | Kept | RowBlocks, count: int) -> NDArray[np.uint8]:
-    """Return the SHA-256 of each of `count` rows, `[count, 32]`.
-
-    The rows are an array, or `RowBlocks` that are hashed block by block, or the sparse form `Kept`. That form stores
-    `.rows` for the row numbers `.at`, and one row `.others` that all remaining ones share.
-    """
+    """Return the SHA-256 of each of `count` rows, as bytes `[count, 32]`."""
     if isinstance(rows, RowBlocks):
         return rows.of_each_row(lambda block: row_hashes(block.numpy(force=True), len(block)))
     if isinstance(rows, Kept):
-        if len(rows.at) == count:
-            return row_hashes(rows.rows, count)
-        of_all = row_hashes(rows.others, 1).repeat(count, axis=0)
-        of_all[rows.at] = row_hashes(rows.rows, len(rows.at))
-        return of_all
+        return _hashes_of_sparse_rows(rows, count)
     hashes = b"".join(hashlib.sha256(np.ascontiguousarray(row).data).digest() for row in rows)
     return np.frombuffer(hashes, np.uint8).reshape(count, 32)
 
 
+def _hashes_of_sparse_rows(kept: Kept, count: int) -> NDArray[np.uint8]:
+    """Return `row_hashes` for a field that stores only the rows that were written, and one default for all others."""
+    written_indices, written_rows, default_row = kept.at, kept.rows, kept.others
+    if len(written_indices) == count:
+        return row_hashes(written_rows, count)
+    hashes = row_hashes(default_row, 1).repeat(count, axis=0)
+    hashes[written_indices] = row_hashes(written_rows, len(written_indices))
+    return hashes
+
+
 def sample_of(field: NDArray | Kept | RowBlocks) -> NDArray:
-    """Return a field's array for `digest`. For rows, it only needs their type and shape."""
+    """Return the array that represents a field of the state in `digest`.
+
+    A plain array is returned as it is. `Kept` and `RowBlocks` give a single row: `digest` only reads its type and
+    shape, and gets the values from `row_hashes`.
+    """
     if isinstance(field, RowBlocks):
         return field.between(0, 1).numpy(force=True)
     return field.others if isinstance(field, Kept) else field

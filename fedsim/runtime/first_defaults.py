@@ -24,12 +24,14 @@ def first_defaults(scenario: Sections, facts: Sections) -> dict[str, Any]:
 
 
 def _is_lead_with_changed_defaults(scenario: Sections, facts: Sections) -> bool:
-    """Return whether LEAD now chooses other steps; those of small models with the default compressor are the same."""
+    """Return whether this is a run of LEAD that relies on a default which may have changed since version 0.1.0."""
     algorithm = scenario["algorithm"]
-    keys_with_default = {"gamma", "alpha", "compress"} - algorithm.keys()
-    if algorithm["kind"] != "lead" or not keys_with_default:
+    keys_left_to_default = {"gamma", "alpha", "compress"} - algorithm.keys()
+    if algorithm["kind"] != "lead" or not keys_left_to_default:
         return False
-    return "compress" in algorithm or facts["problem"]["dim"] > 64
+    # Today's default compressor works in blocks. Nothing has changed for a model that uses it and fits into one block.
+    default_block_size = 64
+    return "compress" in algorithm or facts["problem"]["dim"] > default_block_size
 
 
 def _is_gossip_method_with_coarse_compressor(scenario: Sections, facts: Sections) -> bool:

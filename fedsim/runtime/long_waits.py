@@ -17,14 +17,18 @@ LONG_SECONDS = 3.0  # of computation. Waiting for other programs, or for the com
 
 @contextmanager
 def announced_if_slow(what: str, remedy: str) -> Iterator[None]:
-    """Print a line on standard error if this context computes for long."""
+    """Tell the user `what` is being computed and how to skip it, once the block has used `LONG_SECONDS` of CPU time.
+
+    A background thread checks the time, and prints at most one line on standard error.
+    """
     done = threading.Event()
 
     def cpu_seconds_without_compilation() -> float:
         return time.process_time() - COMPILATION.seconds
 
     def watch(cpu_seconds_at_start: float) -> None:
-        while not done.wait(LONG_SECONDS / 3):
+        seconds_between_checks = LONG_SECONDS / 3
+        while not done.wait(seconds_between_checks):
             if COMPILATION.active:
                 continue
             cpu_seconds_used = cpu_seconds_without_compilation() - cpu_seconds_at_start

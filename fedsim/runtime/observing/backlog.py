@@ -40,8 +40,9 @@ class _Waiting(NamedTuple):
 
 
 def _group_key(entry: _Waiting) -> tuple[bool, Sequence[str]]:
-    """Return the traits that the observations of one call must share: whether all rows are equal, and the metrics."""
-    return alike(as_tensor(entry.observation.models)), entry.metrics
+    """Return a key that is equal for observations whose metrics can be computed in one call."""
+    nodes_share_one_row = alike(as_tensor(entry.observation.models))
+    return nodes_share_one_row, entry.metrics
 
 
 class Backlog:
@@ -114,7 +115,7 @@ class Backlog:
     def _adapt_group_size(self, last_size: int) -> None:
         """Choose the size of the next group so that it takes about `MOST_WAIT_SECONDS`, including its metrics."""
         now = time.perf_counter()
-        last_seconds = max(now - self._group_started_at, 1e-6)
-        n_within_delay = int(last_size * MOST_WAIT_SECONDS / last_seconds)
-        self._group_size = max(1, min(n_within_delay, self._largest_group))
+        seconds_of_last_group = max(now - self._group_started_at, 1e-6)  # never 0, since it is a divisor
+        size_at_same_speed = int(last_size * MOST_WAIT_SECONDS / seconds_of_last_group)
+        self._group_size = max(1, min(size_at_same_speed, self._largest_group))
         self._group_started_at = now

@@ -30,6 +30,7 @@ class CustomScore:
 
     def __call__(self, outputs: torch.Tensor, labels: torch.Tensor) -> float:
         """Return the score. The function gets copies, which it may change."""
+        # Outputs `[N, 1]` and labels `[N]` broadcast to `[N, N]`, which is harmless only for N = 1.
         may_broadcast = len(labels) != 1 and labels.dim() == 1 and outputs.shape == (len(labels), 1)
         if may_broadcast:
             return self._value_without_broadcast(outputs, labels)
@@ -53,6 +54,7 @@ class CustomScore:
         return value
 
     def _value(self, outputs: torch.Tensor, labels: torch.Tensor) -> float:
+        """Call the user's function with a fixed random seed, and report its errors as those of this score."""
         try:
             with seeded(0):
                 return float(self._function(outputs, labels))
@@ -86,7 +88,8 @@ class _BroadcastDetector(TorchFunctionMode):
         result_shape = result.shape if isinstance(result, torch.Tensor) else None
 
         reads_output_column = column_shape in other_shapes
-        if reads_output_column and vector_shape in label_shapes and self._pairs_all_records(name, result_shape):
+        reads_label_vector = vector_shape in label_shapes
+        if reads_output_column and reads_label_vector and self._pairs_all_records(name, result_shape):
             self.has_broadcast = True
         if reads_output_column and name in ("numpy", "__array__"):
             self.has_left_torch = True

@@ -47,10 +47,10 @@ class DivergenceTracker:
         self._growth_sentence = ""
 
     def update(self, x: Models, row: Mapping[str, Any]) -> None:
-        """Follow the metric through an observation, and describe the models when it first grows clearly.
+        """Note what `explanation` will need from an observation with the models `x` and the metrics `row`.
 
-        The description is a sentence with the layer and the node of the largest parameter. It is dropped if the metric
-        returns to its first value. The lowest value marks the time after which the growth began.
+        This is the lowest value of the watched metric, and a sentence on the models when it first grew clearly. The
+        sentence is dropped if the metric falls back to its first value.
         """
         value = row.get(self._metric)
         if value is None:
@@ -74,7 +74,7 @@ class DivergenceTracker:
         # This form also suits negative values. With the factor 10, the lowest value 2 gives 20, and -2 gives 16.
         grown_lowest = self._lowest_value + (GROWTH_FACTOR - 1) * abs(self._lowest_value)
         threshold = max(self._first_value, grown_lowest)
-        return not value <= threshold
+        return not value <= threshold  # Unlike `value > threshold`, this is true for NaN.
 
     def _describe_growth(self, x: Models, value: float) -> str:
         """Return a sentence such as "At round 20, it was 1e+06, and the largest parameter was on node 3."
@@ -95,14 +95,15 @@ class DivergenceTracker:
     def explanation(self) -> str:
         """Return sentences for the message of `Diverged`: when the metric began to grow, where, and what to try."""
         clock = self._prepared.kind.time_column
-        has_grown = bool(self._growth_sentence) or self._clock_of_lowest < self._last_clock
+        is_past_lowest_value = self._clock_of_lowest < self._last_clock
+        has_grown = bool(self._growth_sentence) or is_past_lowest_value
         history = ""
         if has_grown:
             history = (
                 f"The growth began after {clock} {self._clock_of_lowest:g},"
                 f" when {self._metric} was {self._lowest_value:.3g}."
             )
-        elif math.isfinite(self._lowest_value):
+        elif math.isfinite(self._lowest_value):  # The metric has been observed.
             history = f"Up to {clock} {self._last_clock:g}, {self._metric} did not grow (see record.every)."
         advice = _step_size_advice(self._prepared) + _hint_for_authors(self._prepared)
         return " ".join(filter(None, (history, self._growth_sentence, advice)))
@@ -139,6 +140,7 @@ def _largest_parameter_of_rank(p: Prepared, x: Models) -> tuple[float, int, int]
 def _describe_place(p: Prepared, node: int, index: int) -> str:
     """Return words such as `in fc.weight on node 3` for a parameter. Either part may be missing."""
     tensors, _ = p.problem.tensors()
+    # A trained tensor has the range `begin:end` of the parameters. A frozen one has no range, and never matches.
     layers = [tensor["name"] for tensor in tensors if tensor.get("begin", 0) <= index < tensor.get("end", 0)]
     words = [f"in {layers[0]}"] if layers else []
     if not p.topology.is_server:
@@ -147,7 +149,7 @@ def _describe_place(p: Prepared, node: int, index: int) -> str:
 
 
 def _hint_for_authors(p: Prepared) -> str:
-    """Return a sentence on the other likely cause if the method is a custom one."""
+    """Return a hint that a custom method may have a bug, or else an empty text. It continues the step size advice."""
     if comes_with_fedsim(p.algorithm):
         return ""
     return (
@@ -157,14 +159,15 @@ def _hint_for_authors(p: Prepared) -> str:
 
 
 def _step_size_advice(p: Prepared) -> str:
-    """Return a step size to try: the algorithm's default from theory, or else 1/L, or else a tenth."""
+    """Return the advice to try a smaller step: the default from theory, or else 1/L, or else a tenth of this one."""
+    # Unlike `p.algorithm`, this still shows which settings the user has left at "auto".
     as_given = p.scenario.provided.algorithm or p.scenario.make_algorithm()
     for key in ("eta", "gamma"):
         step = _smaller_automatic_step(p, as_given, key)
         if step is not None:
             return f"The step size is probably too large. Try algorithm.{key}=auto, which theory sets to {step:.3g}"
     eta = vars(p.algorithm).get("eta")
-    L = p.setting.L
+    L = p.setting.L  # the smoothness constant, if it is known
     if isinstance(eta, int | float) and L and eta > 1 / L:
         return f"The step size {eta:.3g} is probably too large. Try algorithm.eta={1 / L:.3g}, which is 1/L"
     other_cause = ""
@@ -183,7 +186,7 @@ def _smaller_automatic_step(p: Prepared, as_given: Any, key: str) -> float | Non
     if not has_replaced_auto:
         return None
     horizon = math.ceil(p.scenario.schedule["horizon"])
-    with suppress(InputError):
+    with suppress(InputError):  # Theory may need a constant that is unknown for this problem.
         with_auto = cast(Any, as_given).derived(**{key: "auto"})
         resolved = with_auto.scheduled(horizon, p.setting)
         automatic_step = vars(resolved)[key]

@@ -29,9 +29,10 @@ def drift_note(p: Prepared, runner: Runner, observer: Observer) -> list[str]:
     without gradients (a black box), the note says instead that the final point is infeasible.
     """
     # The check needs a loss, which may not exist if the method brings its own metrics.
-    own_metrics = p.algorithm_metrics()
+    if p.algorithm_metrics() is not None:
+        return []
     # Without communication, models are expected to differ.
-    if own_metrics is not None or not p.algorithm.communicates:
+    if not p.algorithm.communicates:
         return []
     if not p.problem.has_gradient:
         return _infeasible_note(p, runner, observer)
@@ -42,12 +43,14 @@ def drift_note(p: Prepared, runner: Runner, observer: Observer) -> list[str]:
 
 
 def _note_on_spread(p: Prepared, x: Models, observer: Observer) -> list[str]:
-    """Return a note if the final models x have drifted apart, and otherwise an empty list."""
+    """Return a note if the final models x have drifted apart, and otherwise an empty list.
+
+    Their spread is their mean squared distance from the mean model. They have drifted if it exceeds both the squared
+    norm of that mean and the spread at the start, and if their losses are clearly worse than at the start.
+    """
     mean = observer.mean_of(x)
     spread = observer.mean_square(x, mean)
     squared_norm_of_mean = float((mean[:, : p.problem.dim] ** 2).sum())
-    # The models have drifted if their spread exceeds both the size of their mean and the spread at the start,
-    # and if their losses are clearly worse than at the start.
     if spread <= squared_norm_of_mean:
         return []
     start = start_rows(p.scenario, p.problem, p.layout)
@@ -55,8 +58,9 @@ def _note_on_spread(p: Prepared, x: Models, observer: Observer) -> list[str]:
     if spread <= start_spread:
         return []
     final_loss = observer.own_loss(x)
-    initial_loss = observer.own_loss(x, parameters=start)  # x only provides the buffers
-    # This form also suits negative losses.
+    # The start has only parameters, so buffers such as the statistics of batch norm come from x.
+    initial_loss = observer.own_loss(x, parameters=start)
+    # This is `FAILED_LOSS_FACTOR * initial_loss`, in a form that is also above a negative initial loss.
     tolerated_loss = initial_loss + (FAILED_LOSS_FACTOR - 1) * abs(initial_loss)
     if math.isfinite(final_loss) and final_loss <= tolerated_loss:
         return []
@@ -81,10 +85,13 @@ def _describe_compressor(p: Prepared) -> str:
 
 
 def _infeasible_note(p: Prepared, runner: Runner, observer: Observer) -> list[str]:
-    """Return a note if a black box has no value at the final point. It is only evaluated if evaluations have failed."""
-    if not reduce_counts({"failures": runner.counts.failures}, p.layout)["failures"]:
+    """Return a note if a black box has no value at the final point, which is the mean of the models."""
+    # The extra evaluation is only made if some evaluation of the run has failed, on any rank.
+    n_failures = reduce_counts({"failures": runner.counts.failures}, p.layout)["failures"]
+    if not n_failures:
         return []
-    if not math.isnan(observer.objective(observer.mean_of(runner.models()))):
+    final_point = observer.mean_of(runner.models())
+    if not math.isnan(observer.objective(final_point)):
         return []
     return [
         "the final point is infeasible: the function of a client fails there. Failed evaluations do not keep a method "

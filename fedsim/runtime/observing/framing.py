@@ -45,16 +45,19 @@ def most_frames(p: Prepared) -> int:
         return 0
     values_per_frame = p.topology.n + p.topology.m  # one for each node and each edge
     limit = min(MOST_FRAMES, MOST_FRAME_VALUES // values_per_frame)
-    return limit if limit >= 3 else 0
+    fewest_useful_frames = 3  # the start, the end, and one between them
+    return limit if limit >= fewest_useful_frames else 0
 
 
 def _planned_observations(p: Prepared, every: float) -> float:
-    """Return the number of observations for which a run spaces its frames from the start, or 0 if it plans none.
+    """Return the number of observations until the horizon for a run of a sweep without `stop`, and 0 for other runs.
 
-    A run of a sweep without `stop` continues to its horizon, and so knows its final spacing.
+    Such a run reaches its horizon, so it can use its final spacing of frames from the start. `every` is the interval
+    between two observations.
     """
     until_horizon = float(p.scenario.schedule["horizon"]) // every
-    return until_horizon if p.scenario.cell and not p.scenario.stop else 0
+    is_in_sweep = bool(p.scenario.cell)
+    return until_horizon if is_in_sweep and not p.scenario.stop else 0
 
 
 class Frame(NamedTuple):
@@ -134,6 +137,7 @@ class Framer:
         self._last_clock = clock
         if self._max_frames == 0:
             return None
+        # Double the stride until all frames fit: those up to now, or up to the horizon if the run has planned for it.
         last_observation = max(observation, self._n_planned)
         # Besides one frame per full stride, there is one for the start, and a spare one for the end of the run.
         n_extra_frames = 2
@@ -159,7 +163,8 @@ class Framer:
 
     def add_final_frame(self) -> None:
         """Add the frame of the last observation, if it is missing."""
-        if self._max_frames and (self._n_observed - 1) % self._stride:
+        last_observation = self._n_observed - 1
+        if self._max_frames > 0 and last_observation % self._stride != 0:
             self.keep(self._frame_of(self._runner.models()))
 
     def write_and_get_state(self) -> dict[str, NDArray[Any]]:
@@ -171,21 +176,23 @@ class Framer:
         """Return the bytes that each edge has carried since the run first started, summed over the ranks."""
         if self._prepared.layout.size == 1:
             return self._traffic_offset + self._runner.traffic()
-        parts = self._prepared.layout.transport.all_gather(as_bytes(self._runner.traffic()))
-        return sum((part.view(np.float64) for part in parts), self._traffic_offset)
+        buffers_by_rank = self._prepared.layout.transport.all_gather(as_bytes(self._runner.traffic()))
+        traffic_by_rank = (buffer.view(np.float64) for buffer in buffers_by_rank)
+        return sum(traffic_by_rank, start=self._traffic_offset)
 
     def _frame_of(self, x: Models) -> Frame | None:
         """Return the nodes' errors and the edges' traffic at the latest observation. Only rank 0 gets them.
 
-        Both are stored with little precision, to keep the file small. Indexing by `position` sorts the rows by node
-        number.
+        Both are stored with little precision, to keep the file small.
         """
+        # All ranks take part in these two calls.
         errors = gather_rows(self._observer.errors(x), self._prepared.layout)
         traffic = self._traffic()
         if errors is None:
             return None
         with np.errstate(all="ignore"):
-            log_error = np.log10(errors[self._prepared.topology.position]).astype(np.float16)
+            row_of_node = self._prepared.topology.position
+            log_error = np.log10(errors[row_of_node]).astype(np.float16)
             short_traffic = traffic.astype(np.float32)
         return Frame(
             observation=self._n_observed - 1,

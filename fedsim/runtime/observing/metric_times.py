@@ -20,6 +20,12 @@ def _interval_key(metric: str, intervals: Mapping[str, float]) -> str:
     return metric if metric in intervals else metric.partition(".")[0]
 
 
+def _n_whole_intervals(clock: float, interval: float) -> int:
+    """Return how many intervals have ended by the round or time `clock`."""
+    # The small addend lets a time that was rounded to just below a multiple count as that multiple.
+    return math.floor(clock / interval + 1e-9)
+
+
 class MetricTimes:
     """The intervals of `record.intervals`, and the seconds that each metric has taken.
 
@@ -45,16 +51,15 @@ class MetricTimes:
         self.seconds = dict.fromkeys(names, 0.0)  # the real time that each metric has taken so far
 
     def skipped_at(self, now: float) -> list[str]:
-        """Return the metrics that have not reached a multiple of their interval since the observation before `now`.
+        """Return the metrics that are not due at the observation at round or time `now`.
 
-        Each metric has its own interval, whereas `_every` is the time between two observations. The 1e-9 lets a time
-        that was rounded to just below a multiple count as that multiple.
+        A metric is due if another one of its intervals has ended since the previous observation.
         """
         previous = now - self._every
         return [
             name
             for name, interval in self._intervals.items()
-            if math.floor(now / interval + 1e-9) == math.floor(previous / interval + 1e-9)
+            if _n_whole_intervals(now, interval) == _n_whole_intervals(previous, interval)
         ]
 
     def timed(self, name: str, compute: Callable[..., Value], *arguments: Any) -> Value:
@@ -90,12 +95,11 @@ class MetricTimes:
     def _slow_metrics(self) -> list[str]:
         """Return the metrics that the user is advised to record less often.
 
-        They are those that take at least a quarter of the time of the slowest one, and the accuracies that share their
-        forward pass with such a loss.
+        A metric is slow if it takes at least a quarter of the time of the slowest one.
         """
         slowest = max(self.seconds.values())
         slow = [name for name, seconds in self.seconds.items() if seconds >= slowest / 4]
-        # `test_accuracy` looks fast, since it reuses the forward pass of `test_loss`. On its own, it would be slow.
+        # If `test_loss` is slow, add `test_accuracy`, which only looks fast because it reuses that forward pass.
         fast = [name for name in self.seconds if name not in slow]
         accuracies_of_slow_losses = [name for name in fast if name.replace("accuracy", "loss") in slow]
         return [*slow, *accuracies_of_slow_losses]
