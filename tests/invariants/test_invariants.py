@@ -188,6 +188,16 @@ def test_every_problem_keeps_the_laws_and_its_word(name):
     assert "holds: the gradient is that of the loss" in str(report)
 
 
+@pytest.mark.parametrize("kind", ["ridge", "logistic", "multinomial"])
+def test_the_gradient_for_the_optimum_leaves_free_intercepts_alone(kind):
+    """It is the mean of the nodes' gradients, whose compiled code is separate."""
+    section = PROBLEMS[kind] | {"l2": 0.3, "penalise_bias": False, "data": PROBLEMS[kind]["data"] | {"bias": True}}
+    problem = build(section, 8, 1, Path())
+    x = torch.linspace(-1, 2, problem.dim, dtype=torch.float64)
+    of_nodes = problem.gradient(x.repeat(8, 1), np.arange(8))
+    assert problem.pooled_gradient(x.numpy()) == pytest.approx(of_nodes.mean(0).numpy())
+
+
 def test_a_problem_with_records_but_without_gradients_is_asked_for_none(monkeypatch):
     """Its records allow minibatches of function values only."""
     problem = build(PROBLEMS["logistic"], 8, 1, Path())
