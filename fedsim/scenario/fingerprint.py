@@ -50,13 +50,14 @@ class _HashingPickler(pickle.Pickler):
     """Writes objects for a hash. The output cannot be loaded."""
 
     def persistent_id(self, obj: Any) -> Any:
-        # Texts and sets are replaced, so that equal values give equal hashes: a pickle shows whether two equal texts
-        # are one object, and the order of a set differs between processes.
+        """Return what to write in place of a text or a set, so that equal ones give equal hashes, and else None."""
         if type(obj) is str:
+            # An ordinary pickle would show whether two equal texts are the same object.
             return obj.encode(errors="backslashreplace")
-        if type(obj) not in (set, frozenset):
-            return None
-        return sorted(map(fingerprint, obj))
+        if type(obj) in (set, frozenset):
+            # The order of a set differs between processes.
+            return sorted(map(fingerprint, obj))
+        return None
 
     def reducer_override(self, obj: Any) -> Any:
         """Tell pickle to write an object's content in place of the object. The output is hashed, and never loaded."""
@@ -69,22 +70,24 @@ class _HashingPickler(pickle.Pickler):
 
 
 def _function_content(function: FunctionType) -> Any:
-    """Return the values that identify a function in a hash.
-
-    A function of an installed package is identified by its name, and by the functions in its closure, because it may
-    wrap the user's code. The results of a call such as `package.make(0.1)` all have the same name, so their other
-    values count, too. Any other function is identified by its code and the values that it uses.
-    """
+    """Return the values that identify a function in a hash. For a user's function: its code and the values it uses."""
     closure = [cell.cell_contents for cell in function.__closure__ or ()]
     if _is_installed(function.__module__):
-        name = function.__module__, function.__qualname__
-        if not _is_found_by_name(function):
-            return *name, function.__code__, closure, function.__defaults__, function.__kwdefaults__
-        wrapped_functions = [value for value in closure if isinstance(value, FunctionType)]
-        return *name, wrapped_functions
+        return _installed_function_content(function, closure)
     global_values = function.__globals__
     used_globals = {name: global_values[name] for name in _used_names(function.__code__) if name in global_values}
     return function.__code__, function.__defaults__, function.__kwdefaults__, closure, used_globals
+
+
+def _installed_function_content(function: FunctionType, closure: list[Any]) -> tuple[Any, ...]:
+    """Return the values that identify a function of an installed package, given the values in its closure."""
+    name = function.__module__, function.__qualname__
+    if not _is_found_by_name(function):
+        # The functions that calls such as `package.make(0.1)` return all have the same name, but different values.
+        return *name, function.__code__, closure, function.__defaults__, function.__kwdefaults__
+    # The name suffices, unless the function wraps the user's code.
+    wrapped_functions = [value for value in closure if isinstance(value, FunctionType)]
+    return *name, wrapped_functions
 
 
 def _is_found_by_name(function: FunctionType) -> bool:

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 YAML_TYPES = Mapping, str, int, float, list, tuple, type(None)  # types that values from a file can have
 
 SCRIPT_FUNCTION_PREFIX = "function of a script"  # stands for a Python function in a saved scenario
+_HASH_DIGITS = 16  # digits of the fingerprint that identifies a Python object in a saved scenario
 
 
 @dataclass(frozen=True, eq=False)
@@ -108,7 +109,7 @@ def extract_score_functions(sections: dict[str, Any]) -> dict[str, Any]:
         function = score.get("function") if isinstance(score, Mapping) else score
         if isinstance(function, Provided):  # a script's function, rather than the name of one
             functions[name] = function.value
-            text = f"{SCRIPT_FUNCTION_PREFIX} {function.fingerprint[:16]}"
+            text = f"{SCRIPT_FUNCTION_PREFIX} {function.fingerprint[:_HASH_DIGITS]}"
             texts[name] = {**score, "function": text} if isinstance(score, Mapping) else text
     sections["record"] = {**sections["record"], "scores": texts}
     return functions
@@ -151,9 +152,10 @@ def plain_section(value: Any) -> Any:
 
 def with_objects_as_names(sections: Mapping[str, Any]) -> dict[str, Any]:
     """Return sections as plain data, with names in place of the functions and custom objects inside of them."""
-    named = as_data(_unwrapped(sections), lambda value: fingerprint(value)[:16])
-    # Runs share the sections that they do not change, which `SharedSections` recognises by their identity.
-    return {key: section if named[key] == section else named[key] for key, section in sections.items()}
+    converted = as_data(_unwrapped(sections), lambda value: fingerprint(value)[:_HASH_DIGITS])
+    # Keep the original dictionary if nothing in it has changed. `SharedSections` compares sections by identity, and
+    # would check an equal copy again for every run.
+    return {key: original if converted[key] == original else converted[key] for key, original in sections.items()}
 
 
 def _unwrapped(section: Any) -> Any:

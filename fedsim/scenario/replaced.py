@@ -21,9 +21,9 @@ def section_at(merged: Mapping[str, Any], path: tuple[str, ...]) -> Mapping[str,
 
 
 def settings_worth_warning(old_section: Mapping[str, Any], new_section: Any, base: Path) -> dict[str, Any]:
-    """Return the settings of a replaced algorithm whose loss deserves a warning. Its "kind" is always included.
+    """Return the settings that the user may miss after `new_section` has replaced the algorithm's `old_section`.
 
-    A setting is returned if the new method has the same key, and its default differs from the old value.
+    These are the old settings that the new method has, too, but with another default. The old "kind" is also included.
     """
     cls = algorithm_class(new_section, base)
     new_defaults = {field.name: field.default for field in fields(cls)} if cls else {}
@@ -58,9 +58,9 @@ def warnings_on_dropped_keys(merged: Mapping[str, Any], origin: Origin, base: Pa
 
 
 def _obsolete_step_keys(old_section: Mapping[str, Any], new_section: Mapping[str, Any], base: Path) -> set[str]:
-    """Return the old method's keys for the step size, which need no warning if the new method has a step size.
+    """Return the keys that held the old method's step size if `new_section` sets a step size, and else an empty set.
 
-    These are `lr`, the old method's own name for it, and a section `optimiser` that says no more than the step of SGD.
+    Their loss needs no warning. They are `lr`, the old method's name for it, and an `optimiser` that is plain SGD.
     """
     old_class = algorithm_class(old_section, base)
     new_class = algorithm_class(new_section, base)
@@ -80,7 +80,11 @@ def _obsolete_step_keys(old_section: Mapping[str, Any], new_section: Mapping[str
 
 
 def warnings_on_swept_overrides(merged: Mapping[str, Any], origin: Origin, axes: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a warning for each override that has no effect, because the sweep replaces its value."""
+    """Yield a warning for each override that has no effect, because the sweep replaces its value.
+
+    An override of the swept key itself only counts here if it is in the block `short`. On the command line, it narrows
+    the axis instead, and in a variant, `warnings_on_sweep_losses` reports it.
+    """
     for path, change in origin.changed.items():
         changed_key = ".".join(path)
         for swept_key, swept_values in axes.items():
@@ -88,7 +92,6 @@ def warnings_on_swept_overrides(merged: Mapping[str, Any], origin: Origin, axes:
             if is_inside_swept_section:
                 reason = f"since the sweep replaces {swept_key}"
                 yield f"{'.'.join(change.block)}: {changed_key} has no effect, {reason}. Set it on that axis"
-            # Other overrides of a swept key are handled elsewhere: they narrow the axis, or get the variant's warning.
             elif changed_key == swept_key and change.block == ("short",):
                 yield from _replaced_in_short(merged, path, swept_values)
 
@@ -120,23 +123,25 @@ def warnings_on_sweep_losses(
     algorithm = merged.get("algorithm")
     has_own_sweep = "sweep" in changes
     if has_own_sweep:
-        status_of_file_axes = _is_swept_by_key(common_axes, variant_axes, algorithm, base)
-        lost_axes = [key for key, is_still_swept in status_of_file_axes.items() if not is_still_swept]
+        _, lost_axes = _swept_and_unswept(common_axes, variant_axes, algorithm, base)
         yield from _warning_on_lost_axes(variant, lost_axes, variant_axes)
     else:
-        status_of_overrides = _is_swept_by_key(changes, variant_axes, algorithm, base)
-        replaced_keys = [key for key, is_swept in status_of_overrides.items() if is_swept]
+        replaced_keys, _ = _swept_and_unswept(changes, variant_axes, algorithm, base)
         yield from _warnings_on_replaced_values(variant, replaced_keys)
 
 
-def _is_swept_by_key(keys: Iterable[str], axes: Iterable[str], algorithm: Any, base: Path) -> dict[str, bool]:
-    """Return for each key whether it is one of the axes. `lr` counts as the algorithm's parameter for the step size.
+def _swept_and_unswept(
+    keys: Iterable[str], axes: Iterable[str], algorithm: Any, base: Path
+) -> tuple[list[str], list[str]]:
+    """Split dotted keys into those that are among the swept `axes`, and the others.
 
-    If the algorithm has no step size, `lr` resolves to None, and is left out.
+    `lr` and the algorithm's own name for its step size count as one key. Without a step size, `lr` is in neither list.
     """
-    resolved_keys = {key: resolve_lr_key(key, algorithm, base) for key in keys}
-    resolved_axes = {resolve_lr_key(axis, algorithm, base) for axis in axes}
-    return {key: resolved in resolved_axes for key, resolved in resolved_keys.items() if resolved}
+    real_key_by_key = {key: resolve_lr_key(key, algorithm, base) for key in keys}
+    real_axes = {resolve_lr_key(axis, algorithm, base) for axis in axes}
+    swept = [key for key, real_key in real_key_by_key.items() if real_key and real_key in real_axes]
+    unswept = [key for key, real_key in real_key_by_key.items() if real_key and real_key not in real_axes]
+    return swept, unswept
 
 
 def _warning_on_lost_axes(variant: str, lost_axes: list[str], variant_axes: Mapping[str, Any]) -> Iterator[str]:

@@ -123,21 +123,21 @@ def _for_each_combination(
     `axes` looks like {"topology.n": {"n = 8": 8, "n = 16": 16}}. The variant `fedavg` then first gives `fedavg, n = 8`.
     """
     # A name leaves out the keys with a single value, unless all keys have only one.
-    are_all_single = all(len(axis) == 1 for axis in axes.values())
-    is_axis_shown = [len(axis) > 1 or are_all_single for axis in axes.values()]
-    for labels in itertools.product(*axes.values()):
-        changes = {key: axes[key][label] for key, label in zip(axes, labels, strict=True)}
+    keys_in_name = [key for key, axis in axes.items() if len(axis) > 1] or list(axes)
+    for titles in itertools.product(*axes.values()):
+        title_by_key = dict(zip(axes, titles, strict=True))  # such as {"topology.n": "n = 8"}
+        changes = {key: axes[key][title] for key, title in title_by_key.items()}
         sections = dict(part.sections)
         origin = apply_in_place(sections, changes, ("report",), errors, base).origin
-        joined_labels = ", ".join(itertools.compress(labels, is_axis_shown))
-        name = f"{part.variant}, {joined_labels}" if part.variant else joined_labels
+        reported_title = ", ".join(title_by_key[key] for key in keys_in_name)
+        name = f"{part.variant}, {reported_title}" if part.variant else reported_title
         yield replace(
             part,
             variant=name,
             sections=sections,
             origin=origin,
             name_in_file=part.variant,
-            reported_title=joined_labels,
+            reported_title=reported_title,
             reported=changes,  # such as {"topology.n": 8}
         )
 
@@ -204,10 +204,10 @@ def _lies_in(path: tuple[str, ...], outer: tuple[str, ...]) -> bool:
 
 
 def _without_swept_keys(key: str, variants: Sequence[Variant], base: Path, value: Any) -> Any:
-    """Return one of the values that `report` lists for `key`, without the inner keys that a sweep replaces.
+    """Return `value`, which `report` lists for `key`, without the inner keys that any variant sweeps.
 
-    For example, if `key` is `topology` and a variant sweeps `topology.n`, `{kind: ring, n: 8}` becomes `{kind: ring}`.
-    A swept kind replaces its whole section, so with `topology.kind` nothing remains, and the result is None.
+    Take the key `topology` with the value `{kind: ring, n: 8}`. If `topology.n` is swept, the result is `{kind: ring}`.
+    If `topology.kind` is swept, the result is None, because a new kind replaces its whole section.
     """
     for variant in variants:
         # The method decides which parameter a swept `lr` means. If `report` lists methods, `value` is that method.
@@ -215,7 +215,8 @@ def _without_swept_keys(key: str, variants: Sequence[Variant], base: Path, value
         for swept_key in _swept_keys(variant, algorithm, base):
             if swept_key == f"{key}.kind":
                 return None
-            replaced_key = swept_key.removesuffix(".kind")  # An inner section is replaced whole by its kind, too.
+            # Likewise, a swept `problem.data.kind` replaces all of `problem.data`.
+            replaced_key = swept_key.removesuffix(".kind")
             if replaced_key.startswith(f"{key}."):
                 value = _without_key(value, replaced_key.removeprefix(f"{key}."))
     return value
@@ -285,12 +286,15 @@ def _titles_and_values(
 
 
 def _distinguishing_titles(key: str, values: Sequence[Any]) -> list[str]:
-    """Return a title for each value, which names the keys in which the values differ. Equal titles are numbered."""
-    leaves = [dict(_leaves(key, value)) for value in values]
-    shown = _differing_keys(leaves)
+    """Return a title for each value of `key`, which only shows how the values differ. Equal titles are numbered.
+
+    For example, `{kind: ring, n: 8}` and `{kind: ring, n: 16}` get the titles `n = 8` and `n = 16`.
+    """
+    flat_values = [dict(_leaves(key, value)) for value in values]  # Each is a dictionary without nesting.
+    shown_keys = _differing_keys(flat_values)
     titles: list[str] = []
-    for of_value in leaves:
-        title = printable(_title_of(of_value, shown, fallback=key))
+    for flat_value in flat_values:
+        title = printable(_title_of(flat_value, shown_keys, fallback=key))
         if title in titles:
             title = f"{title} ({len(titles) + 1})"
         titles.append(title)

@@ -9,6 +9,8 @@ from dataclasses import replace
 
 from fedsim.scenario.scenario import Scenario
 
+_MOST_SLUG_CHARACTERS = 100  # A longer name of a variant is cut off.
+
 
 def with_folders(runs: list[Scenario], title: str, sweep: bool) -> tuple[Scenario, ...]:
     """Give every run of a study a folder name with variant and seed, and in a sweep with a hash of its content."""
@@ -19,20 +21,21 @@ def with_folders(runs: list[Scenario], title: str, sweep: bool) -> tuple[Scenari
 
 
 def _slugs(variants: Iterable[str | None]) -> dict[str | None, str]:
-    """Return a name for the folders of each variant. Equal names are numbered."""
-    slugs: dict[str | None, str] = {None: ""}
-    used = {""}
-    # For each name that was needed twice, the numbers that are still free.
-    numbers: dict[str, itertools.count[int]] = {}
+    """Return the part of a folder's name (slug) for each variant. Equal ones are numbered: `fedavg`, `fedavg-2`."""
+    slug_by_variant: dict[str | None, str] = {None: ""}
+    used_slugs = {""}
+    counter_by_stem: dict[str, itertools.count[int]] = {}  # Each gives the next number to try.
     for variant in variants:
-        if variant not in slugs:
-            plain = slug = _slug(str(variant))
-            while slug in used:
-                free_numbers = numbers.setdefault(plain, itertools.count(2))
-                slug = f"{plain}-{next(free_numbers)}"
-            slugs[variant] = slug
-            used.add(slug)
-    return slugs
+        if variant in slug_by_variant:
+            continue
+        stem = _slug(str(variant))
+        slug = stem
+        while slug in used_slugs:
+            counter = counter_by_stem.setdefault(stem, itertools.count(2))
+            slug = f"{stem}-{next(counter)}"
+        slug_by_variant[variant] = slug
+        used_slugs.add(slug)
+    return slug_by_variant
 
 
 def _folder(run: Scenario, slug: str, is_sweep: bool) -> str:
@@ -46,4 +49,4 @@ def _slug(text: str) -> str:
     # Otherwise, 1e+06 would become 1e-06.
     without_plus_in_exponents = text.replace("e+", "e")
     hyphenated = re.sub(r"[^A-Za-z0-9.]+", "-", without_plus_in_exponents)
-    return hyphenated.strip("-.").lower()[:100] or "variant"
+    return hyphenated.strip("-.").lower()[:_MOST_SLUG_CHARACTERS] or "variant"

@@ -36,6 +36,8 @@ NOT_IN_KEY = ("transport", "block", "player", "timeout", "frames")  # keys of `e
 CODE = re.compile(r"(?P<module>.+\.py|\w+(\.\w+)*):[\w.]+")  # the name of a class or function
 GRAPH_FILE_KEYS = ("file", "network", "mbit", "latency_ms", "rtt_ms")  # keys whose files have a search path
 FILE_PATTERN_BY_KIND = {"huggingface": "**/*", "text": "*.txt"}  # the files that each kind of data reads from a folder
+_INLINE_DATA_LENGTH = 100  # A list with at least this many entries is taken for data rather than file names.
+_FILE_NAME_LIMIT = 1000  # A text with at least this many characters is not taken for a file name.
 
 
 @dataclass(frozen=True, eq=False)
@@ -129,12 +131,13 @@ class Scenario:
             return self.original_digest
         excluded = NOT_IN_DIGEST if self.depends_on_cluster else (*NOT_IN_DIGEST, "cluster")
         relevant = {key: value for key, value in self._content().items() if key not in excluded}
-        objects = self.objects
-        if objects and self.variant:  # Variants may have different objects.
-            objects = (*objects, self.variant)
-        # "live" names the sections that are Python objects. Renaming this key would change all digests.
-        text = json.dumps({**relevant, "sources": dict(self.sources), "live": objects}, sort_keys=True, default=str)
-        return hashlib.sha256(text.encode()).hexdigest()
+        # Python objects only count by the names of their sections, and by the variant, which may have its own objects.
+        object_names = self.objects
+        if object_names and self.variant:
+            object_names = (*object_names, self.variant)
+        # Renaming the key "live" would change all digests.
+        hashed = {**relevant, "sources": dict(self.sources), "live": object_names}
+        return hashlib.sha256(json.dumps(hashed, sort_keys=True, default=str).encode()).hexdigest()
 
     @property
     def depends_on_cluster(self) -> bool:
@@ -258,7 +261,10 @@ def _names_of_code(value: Any) -> Iterator[tuple[str, str]]:
 
 
 def files_of_section(key: str, values: Any, component: Any, base: Path) -> tuple[str, ...]:
-    """Return the `named_files` of a section, and those of its graphs, its command or its cluster's file."""
+    """Return the names of the files that the section `key` refers to, each once.
+
+    `values` is the section as plain data, and `component` is the object that was built from it, or None.
+    """
     names = [*named_files(values, base)]
     if key in ("topology", "rates"):
         names += _graph_files(values, base)
@@ -267,8 +273,9 @@ def files_of_section(key: str, values: Any, component: Any, base: Path) -> tuple
 
         names += named_files(code_of_command(str(values.get("command"))), base)
     if key == "cluster" and component is not None:
-        merged = asdict(component)
-        names += [*named_files(merged, base), *_graph_files(merged["network"], base)]
+        # The built cluster also has the keys that were read from a cluster file, which may name further files.
+        cluster_values = asdict(component)
+        names += [*named_files(cluster_values, base), *_graph_files(cluster_values["network"], base)]
     return tuple(dict.fromkeys(names))
 
 
@@ -293,18 +300,15 @@ def _relative_graph_file(name: str, base: Path) -> Iterator[str]:
 
 
 def named_files(value: Any, base: Path) -> Iterator[str]:
-    """Yield the files that the values of a section refer to.
-
-    Some kinds of data read a whole folder; `FILE_PATTERN_BY_KIND` has the pattern of their files. A list of 100 or more
-    entries is taken for inline data rather than file names, and is not searched.
-    """
+    """Yield the existing files that the values of a section name, at any depth. Long lists are not searched."""
     if isinstance(value, Mapping):
-        if str(value.get("kind")) in FILE_PATTERN_BY_KIND:
+        reads_whole_folder = str(value.get("kind")) in FILE_PATTERN_BY_KIND
+        if reads_whole_folder:
             yield from _files_in_folder(str(value.get("file")), FILE_PATTERN_BY_KIND[value["kind"]], base)
         for inner in value.values():
             yield from named_files(inner, base)
     elif isinstance(value, list):
-        is_data = len(value) >= 100
+        is_data = len(value) >= _INLINE_DATA_LENGTH
         if not is_data:
             for inner in value:
                 yield from named_files(inner, base)
@@ -316,7 +320,7 @@ def _existing_file(value: Any, base: Path) -> str | None:
     """Return the file that a value such as `data.csv` or `file.py:Class` names, or None if there is none."""
     names_code = ".py:" in str(value)
     name = str(value).rpartition(":")[0] if names_code else value
-    is_plausible = isinstance(name, str) and 0 < len(name) < 1000
+    is_plausible = isinstance(name, str) and 0 < len(name) < _FILE_NAME_LIMIT
     return name if is_plausible and user_code.exists(_path_of(name, base)) else None
 
 

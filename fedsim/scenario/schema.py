@@ -103,7 +103,9 @@ def _keys_of_study() -> dict[str, Any]:
         "report": {
             "type": "object",
             "description": "dotted keys and their values: every variant is run, tuned and shown for each of them",
-            "additionalProperties": {"anyOf": [{"type": "array", "minItems": 1}, _log_range_schema(), _named_values()]},
+            "additionalProperties": {
+                "anyOf": [{"type": "array", "minItems": 1}, _log_range_schema(), _named_values_schema()]
+            },
         },
         "short": {
             **_overrides_schema(),
@@ -120,7 +122,7 @@ def _sections_of_components(definitions: dict[str, Any]) -> dict[str, Any]:
         definitions[section] = _component_schema(section, definitions)
     properties["problem"] = _problem_schema(definitions)
     properties["algorithm"] = _component_schema("algorithm", definitions)
-    properties["algorithm"]["anyOf"] += _for_all_methods()
+    properties["algorithm"]["anyOf"] += _generic_algorithm_schemas()
     return properties
 
 
@@ -131,7 +133,7 @@ def _problem_schema(definitions: dict[str, Any]) -> dict[str, Any]:
     problem = _component_schema("problem", definitions)
     alternatives = problem["anyOf"]  # one for each kind of problem
     (module_alternative,) = (choice for choice in alternatives if choice.get("title") == "module")
-    module_alternative["allOf"] = argument_schemas
+    module_alternative["allOf"] = argument_schemas  # With `kind: module`, the valid `arguments` depend on the model.
     alternatives.append(_flower_app_schema(definitions))
     return problem
 
@@ -142,7 +144,7 @@ def _flower_app_schema(definitions: dict[str, Any]) -> dict[str, Any]:
     return _kind_schema(apps.APP_KIND, class_with_keys, _docstring_summary(class_with_keys), definitions)
 
 
-def _for_all_methods() -> list[dict[str, Any]]:
+def _generic_algorithm_schemas() -> list[dict[str, Any]]:
     """Return two JSON schemas that the section `algorithm` may match instead of the schema of a specific method."""
     step = {"type": ["number", "array", "object"], "description": "step size, under whichever name the method has it"}
     # Any method (`kind`) may give its step size as `lr`. The pattern matches exactly this key.
@@ -195,7 +197,7 @@ def _around_schema() -> dict[str, Any]:
     }
 
 
-def _named_values() -> dict[str, Any]:
+def _named_values_schema() -> dict[str, Any]:
     return {"type": "object", "description": "values by their names", "not": {"required": ["log"]}, "minProperties": 1}
 
 
@@ -207,13 +209,12 @@ def _overrides_schema() -> dict[str, Any]:
 def _topology_schema() -> dict[str, Any]:
     """Return the schema of a topology: a kind with its parameters, a file, or a generator of networkx.
 
-    fedsim's own kinds are the graphs with a short form such as `ring:8`, and `server`. Each is described by the
-    docstring of its generator. The schemas of nested classes are not kept, so they go into a throwaway
-    `definitions={}`.
+    The description of each built-in kind is the first line of its generator's docstring.
     """
     from fedsim.topology.generators import BUILT_IN_GENERATORS, generator_of_kind, keys_of_kind
 
     names = [*BUILT_IN_GENERATORS, "server"]
+    # Passing `definitions={}` discards the schemas of nested classes.
     choices = [
         _kind_schema(kind, keys_of_kind(kind), _docstring_summary(generator_of_kind(kind)), definitions={})
         for kind in names
@@ -228,14 +229,17 @@ def _docstring_summary(documented: Any) -> str:
     return str(inspect.getdoc(documented)).partition("\n")[0].rstrip(".")
 
 
-def _kind_schema(kind: str, cls: type, summary: str, definitions: dict[str, Any], **more: Any) -> dict[str, Any]:
-    """Return the schema of one kind."""
-    of_class = _schema_of_class(cls, definitions)
-    keys = {
-        "properties": {"kind": {"const": kind}, **of_class["properties"]},
-        "required": ["kind", *of_class.get("required", [])],
+def _kind_schema(kind: str, cls: type, summary: str, definitions: dict[str, Any], **extra: Any) -> dict[str, Any]:
+    """Return the schema of a section that has this `kind`, and whose other keys are the fields of `cls`.
+
+    The schemas of nested classes are added to `definitions`. `extra` has further entries of the result.
+    """
+    class_schema = _schema_of_class(cls, definitions)
+    with_key_kind = {
+        "properties": {"kind": {"const": kind}, **class_schema["properties"]},
+        "required": ["kind", *class_schema.get("required", [])],
     }
-    return {"title": kind, "description": summary, **more, **of_class, **keys}
+    return {"title": kind, "description": summary, **extra, **class_schema, **with_key_kind}
 
 
 def _component_schema(section: str, definitions: dict[str, Any]) -> dict[str, Any]:
@@ -278,7 +282,7 @@ def _alias_choice(section: str, name: str, choices: list[dict[str, Any]]) -> dic
 
 
 def _model_schemas() -> tuple[dict[str, Any], list[dict[str, Any]]]:
-    """Return the schema of a model's name, and the schemas of the `arguments` of each model."""
+    """Return the schema of `problem.model`, and for each model a rule that says which `problem.arguments` it takes."""
     name_schemas, argument_schemas = [], []
     for kind in registry.kinds("model"):
         model = registry.find("model", kind, Path())
@@ -305,13 +309,15 @@ class _KeysOnly(GenerateJsonSchema):
 
 def _schema_of_class(cls: type, definitions: dict[str, Any]) -> dict[str, Any]:
     """Return the schema of a dataclass. Schemas of nested dataclasses are added to the definitions."""
-    whole = _with_references(adapter(cls).json_schema(ref_template="#/$defs/{model}", schema_generator=_KeysOnly))
-    nested = whole["$defs"]
-    # The adapter describes a tuple, whose only item refers to the class.
-    name = whole["prefixItems"][0]["$ref"].rpartition("/")[2]
-    of_class = nested.pop(name)
-    definitions.update(nested)
-    return {key: of_class[key] for key in ("type", "properties", "required", "additionalProperties") if key in of_class}
+    # The adapter validates `tuple[cls]`. In its schema, the tuple's only item refers to the class's entry in "$defs".
+    generated = adapter(cls).json_schema(ref_template="#/$defs/{model}", schema_generator=_KeysOnly)
+    tuple_schema = _with_references(generated)
+    schema_by_class = tuple_schema["$defs"]
+    reference = tuple_schema["prefixItems"][0]["$ref"]  # such as "#/$defs/Select"
+    class_schema = schema_by_class.pop(reference.rpartition("/")[2])
+    definitions.update(schema_by_class)  # Only the nested classes remain.
+    kept_keys = ("type", "properties", "required", "additionalProperties")
+    return {key: class_schema[key] for key in kept_keys if key in class_schema}
 
 
 def _with_references(schema: Any) -> Any:

@@ -216,7 +216,7 @@ class Select:
     def with_scores(self, record: Any) -> Select:
         """Return a copy that knows the directions of the custom scores in the section `record`."""
         twin = copy(self)
-        vars(twin)["_directions"] = score_directions(record)
+        vars(twin)["_directions"] = score_directions(record)  # An ordinary assignment fails on a frozen dataclass.
         return twin
 
 
@@ -246,16 +246,18 @@ def higher_is_better(name: str, declared: Mapping[str, str | None]) -> bool:
 
 
 def overlap_note(metric: str, problem_facts: Mapping[str, Any], n_data_seeds: int = 1) -> str | None:
-    """Return a note if tuning by this metric sees the test records, directly or through other seeds of the data."""
+    """Return a warning if the tuning on `metric` uses the test records that the study reports, or else None.
+
+    This happens if the metric is a score on the test records. It also happens if each seed of the data holds out other
+    records, since the tuning runs then see the test records of the reported runs.
+    """
     score = score_in(metric)
     if score is None or not problem_facts.get("held_out"):
         return None
     if score["records"] == "test":
+        # Suggest the same score on the validation records, but the loss in place of a perplexity.
         validation_metric = metric.replace("test_perplexity", "test_loss").replace("test_", "validation_", 1)
-        if problem_facts.get("validation"):
-            missing_key = ""
-        else:
-            missing_key = "problem.partition.validation: 0.2 and "
+        missing_key = "" if problem_facts.get("validation") else "problem.partition.validation: 0.2 and "
         return (
             f"select tunes on {metric}, which uses the test records that the study reports, so its results are too "
             f"optimistic. Set {missing_key}select.metric: {validation_metric}"

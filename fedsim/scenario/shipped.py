@@ -54,7 +54,7 @@ def located(scenario: str | PathLike[str]) -> Path:
     for candidate in (name.as_posix(), name.as_posix().removeprefix("scenarios/")):
         if candidate in shipped_by_name:
             return shipped_by_name[candidate]
-    if file.is_dir():
+    if file.is_dir():  # A folder without results comes last, so that it does not hide a scenario of the same name.
         return file
     hint = did_you_mean(name.name, shipped_by_name)
     raise InputError(

@@ -85,7 +85,9 @@ class Origin:
     def _block_and_file_path(self, key_path: KeyPath) -> tuple[KeyPath, KeyPath]:
         """Return the block of overrides that has set a key, and the chain of keys under which it was written.
 
-        The innermost overridden section around the key decides. For an unchanged key, the block is empty.
+        If the variant `fast` sets `algorithm.batch`, the path ("algorithm", "batch", "size") gives the block
+        ("variants", "fast") and the chain ("variants", "fast", "algorithm.batch", "size"). The innermost override
+        counts. For an unchanged key, the block is empty.
         """
         for length in range(len(key_path), 0, -1):
             if change := self.changed.get(key_path[:length]):
@@ -102,12 +104,7 @@ class Origin:
             yield
         except InputError as error:
             if not error.placed:
-                # The key that the error names gives a more exact line, if it lies in this section.
-                path = _path_named_by(error)
-                is_in_section = path[:1] == section[:1]
-                position, _ = self.of(path if is_in_section else section)
-                error.args = (f"{position}: {error}",)
-                error.placed = True
+                self._prefix_position(error, section)
             raise
         except (MemoryError, OverflowError, ValueError, RuntimeError) as error:
             if not is_too_large(error):
@@ -116,6 +113,15 @@ class Origin:
             raise InputError(
                 f"{position}: {key}: too large for this machine: {str(error)[:200] or 'no memory'}"
             ) from error
+
+    def _prefix_position(self, error: InputError, section: KeyPath) -> None:
+        """Put the file and line in front of the message of an error in `section`, and mark the error as `placed`."""
+        # The key that the error names gives a more exact line, if it lies in the same top-level section.
+        named_path = _path_named_by(error)
+        is_in_section = named_path[:1] == section[:1]
+        position, _ = self.of(named_path if is_in_section else section)
+        error.args = (f"{position}: {error}",)
+        error.placed = True
 
 
 def is_too_large(error: Exception) -> bool:
@@ -279,7 +285,7 @@ def _build_algorithm(values: Mapping[str, Any], base: Path) -> Any:
             raise
         mistakes = []
         for path, text in error.mistakes:
-            suggestion = _suggestion(cls, path[1:])
+            suggestion = _suggestion(cls, path[1:])  # the path without the leading "algorithm"
             mistakes.append((path, text + suggestion if text == MISSING else text))
         raise refusal(mistakes) from None
 
@@ -288,30 +294,36 @@ def _suggestion(cls: type, path: KeyPath) -> str:
     """Return a sentence with a value to try for a missing key of a method, or an empty text."""
     key = ".".join(path)
     advice_to_tune = "or let fedsim tune it with `baselines: []` and `select`"
-    # The key is the step size, or a section that contains it, such as `optimiser` for `optimiser.step`.
-    if f"{step_key(cls)}.".startswith(f"{key}."):
+    # The key may be the step size itself, or a section that contains it, such as `optimiser` for `optimiser.step`.
+    holds_step_size = f"{step_key(cls)}.".startswith(f"{key}.")
+    if holds_step_size:
         return f". Set a step size such as lr: 0.1, {advice_to_tune}"
     search_space = space_of(cls, Scales())  # for default constants, since the problem has not been built
     axis = search_space.get(key)
     if axis is None:
         return ""
-    return f". Try {key}: {axis.start if isinstance(axis, Around) else axis[0]}, {advice_to_tune}"
+    first_value = axis.start if isinstance(axis, Around) else axis[0]
+    return f". Try {key}: {first_value}, {advice_to_tune}"
 
 
 def is_section(path: KeyPath, value: Any, errors: ValidationErrors) -> bool:
     """Return whether a value is a section with keys, and add an error if it is not."""
     if isinstance(value, Mapping):
         return True
-    example = ""
+    errors.add(path, f"got {quoted(value)}. Write a section with keys{_example_of_section(path, value)}")
+    return False
+
+
+def _example_of_section(path: KeyPath, value: Any) -> str:
+    """Return the section that a bare value probably stands for, as ", such as topology: {kind: ring}", or else ""."""
     if isinstance(value, str):
         key = "file" if path == ("cluster",) else "kind"
         # A topology may have been written in its short form, such as `ring:8`.
         name = value.partition(":")[0] if path == ("topology",) else value
-        example = f", such as {path[-1]}: {{{key}: {name}}}"
-    elif isinstance(value, int | float) and path == ("schedule",):
-        example = f", such as schedule: {{horizon: {value}}}"
-    errors.add(path, f"got {quoted(value)}. Write a section with keys{example}")
-    return False
+        return f", such as {path[-1]}: {{{key}: {name}}}"
+    if isinstance(value, int | float) and path == ("schedule",):
+        return f", such as schedule: {{horizon: {value}}}"
+    return ""
 
 
 def _path_named_by(error: InputError) -> tuple[str, ...]:
