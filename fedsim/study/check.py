@@ -69,6 +69,7 @@ def check(
 
 def describe(p: Prepared, precision: float, ranks: int | None = None) -> dict[str, Any]:
     """Return the facts of one prepared run as plain data."""
+    # This rehearses a round. It is not the user's run, so prints and breakpoints in custom classes are suppressed.
     with unseen() if p.has_custom_classes else nullcontext():
         return _rehearse_and_describe(p, precision, ranks)
 
@@ -109,7 +110,11 @@ def _basic_facts(p: Prepared) -> dict[str, Any]:
 
 
 def _communication_facts(p: Prepared) -> dict[str, Any]:
-    """Return the gossip rates with their costs, or the properties of the mixing matrix, or nothing without either."""
+    """Return the facts on how the nodes communicate.
+
+    A run with gossip rates gets the entries "rates" and "schedule", which has the expected costs up to the horizon. A
+    run with a mixing matrix gets "mixing". Other runs get an empty dictionary.
+    """
     setting = p.setting
     if p.rates is not None:
         rates = {
@@ -124,12 +129,13 @@ def _communication_facts(p: Prepared) -> dict[str, Any]:
         return {"rates": rates, "schedule": {"horizon": horizon, **_expected_costs(p, horizon)}}
     if setting.mixing is None:
         return {}
-    sequence = setting.mixing if isinstance(setting.mixing, WeightSequence) else None
+    sequence = setting.mixing if isinstance(setting.mixing, WeightSequence) else None  # time-varying matrices
     mixing = {
         "spectral_gap": setting.mixing_gap,
+        # Without a period, the gap is estimated from the first rounds.
         "is_estimate": sequence is not None and sequence.period is None,
         "changes": setting.mixing_changes,
-        "exact_after": None if sequence is None else sequence.exact_after,
+        "exact_after": None if sequence is None else sequence.exact_after,  # rounds that give the exact average
     }
     return {"mixing": mixing}
 
@@ -143,7 +149,10 @@ def _data_facts(p: Prepared) -> dict[str, Any]:
 
 
 def _costs_to_precision(p: Prepared, rate: float, prefactor: float, precision: float) -> dict[str, float]:
-    """Return the time (or rounds) and the costs until the bound is below `precision`, relative to the start."""
+    """Return the time t at which the bound `prefactor * exp(-rate * t)` reaches `precision`, and the costs until then.
+
+    For a synchronous method, t is a number of rounds, and no further costs are returned.
+    """
     time = max(0.0, math.log(prefactor / precision) / rate)
     if p.kind.in_rounds:
         return {"precision": precision, "rounds": time}
@@ -151,23 +160,18 @@ def _costs_to_precision(p: Prepared, rate: float, prefactor: float, precision: f
 
 
 def _expected_costs(p: Prepared, time: float) -> dict[str, float]:
-    """Return the expected costs of an asynchronous algorithm in this time, from the rates of nodes and edges.
-
-    In a dual method, both ends of an edge compute a dual gradient in each exchange. In a method without `node_clocks`,
-    nodes have no gradient events, so only exchanges count.
-    """
-    if isinstance(p.algorithm, DynamicsAlgorithm):
-        dynamics = p.algorithm.dynamics(p.setting)
-    else:
-        dynamics = None
+    """Return the expected costs of an asynchronous algorithm in this time, from the rates of nodes and edges."""
+    dynamics = p.algorithm.dynamics(p.setting) if isinstance(p.algorithm, DynamicsAlgorithm) else None
     exchanges = time * float(p.setting.rates.sum())
     if dynamics is not None and dynamics.dual:
+        # In each exchange, both ends of the edge compute a dual gradient.
         return {"dual_gradients": 2 * exchanges, "communications": exchanges}
     if dynamics is not None and not dynamics.node_clocks:
+        # The nodes have no gradient events.
         return {"gradients": 0.0, "communications": exchanges}
-    node_rates = node_rates_of(p)
-    total_rate = p.topology.n if node_rates is None else float(node_rates.sum())
-    return {"gradients": time * total_rate, "communications": exchanges}
+    node_rates = node_rates_of(p)  # None means that every node has the rate 1.
+    gradients_per_time = p.topology.n if node_rates is None else float(node_rates.sum())
+    return {"gradients": time * gradients_per_time, "communications": exchanges}
 
 
 def _warnings(p: Prepared) -> list[str]:
@@ -255,7 +259,8 @@ def _heading_lines(facts: dict[str, Any]) -> list[str]:
     problem = facts["problem"]
     name = f"variant {facts['variant']}" if facts["variant"] else "scenario"
     citation = facts["paper"]
-    followed_source = facts["provenance"]  # "paper", or else what the code follows, such as the authors' code
+    # The implementation follows either the cited paper ("paper"), or another source, such as the authors' code.
+    followed_source = facts["provenance"]
     distinct_sources = dict.fromkeys((citation, followed_source))
     sources = [text for text in distinct_sources if text != "paper"]  # Following the paper needs no mention.
     return [
@@ -297,13 +302,17 @@ def _table_line(table: dict[str, Any]) -> str:
 
 
 def _certified_lines(certificate: dict[str, Any]) -> list[str]:
+    """Return two lines with the rate that fedsim has proved, if any. "about" says which cases the proof is for."""
     if certificate["proved"] is None:
         return [f"  certified  no rate {certificate['about']};", "             `fedsim certify` explains why"]
     return [f"  certified  {certificate['proved']},", f"             {certificate['about']}"]
 
 
 def _guarantee_lines(bound: dict[str, Any], expected: dict[str, float] | None) -> list[str]:
-    """Return the lines about a proved bound, and about the costs that follow from it."""
+    """Return the lines about a proved bound, and about the `expected` costs that follow from it.
+
+    `bound["broken"]` says which assumptions of the bound this run violates. If there are any, `expected` is None.
+    """
     metric = bound["metric"]
     rate = f"{bound['rate']:.6g}"
     prefactor = f"{bound['prefactor']:.4g}"
