@@ -45,7 +45,7 @@ def events(folder: str | Path, until: float | None = None) -> pd.DataFrame:
         )
     if until is None and not run.observations:
         raise InputError(f"{run.folder}: there are no observations yet. Give `until`")
-    # Every process of a job gets the events of all nodes.
+    # With the local transport, the runner covers all nodes, even if this process is one of a job of several.
     engine = {**scenario.engine, "transport": "local"}
     prepared = prepare(replace(scenario, sections={**scenario.sections, "engine": engine}))
     runner = prepared.runner()

@@ -39,7 +39,9 @@ if TYPE_CHECKING:
 
 # Default number of jobs on submitit. Each of them spends some seconds on imports, and waits in the queue.
 DEFAULT_JOBS = 100
-MOST_AT_ONCE = 100_000
+MOST_AT_ONCE = 100_000  # jobs that submitit may run at the same time, which is no limit in practice
+# Attempts in a row that neither end a run nor save a checkpoint, after which a sweep gives up.
+_MOST_FRUITLESS_ATTEMPTS = 2
 # These tell a worker the user's hooks, and which code a copied folder may run.
 FORWARDED_VARIABLES = (HOOKS_ENV_VARIABLE, RESTRICTIONS_VARIABLE)
 # Runs share global random generators, so the threads of one worker take turns.
@@ -105,9 +107,9 @@ class Workers:
         if not runs:
             return
         waiting = list(runs)
-        # An error of an earlier call may have been corrected.
+        # Failed runs are tried again, since the cause of their error may have been corrected.
         for folder in waiting:
-            _update_if_unlocked(folder, ("failed",), status="waiting")
+            _update_if_unlocked(folder, if_status_in=("failed",), status="waiting")
         objects = {str(folder.resolve()): _objects_of(run) for folder, run in runs.items()}
         message = "stopped by a signal; the tasks on the executor were cancelled"
         with stopped_on_sigterm(message), shipped(waiting[0].parent, objects) as shipment:
@@ -126,6 +128,7 @@ class Workers:
         while waiting:
             free = _recover_free_runs(waiting)
             if not free:
+                # Other processes hold the remaining runs, or have just ended them.
                 time.sleep(PAUSE_SECONDS)
                 remove_ended_from_waiting()
                 continue
@@ -134,9 +137,10 @@ class Workers:
             _clear_earlier_errors(free)
             futures = self._submit(free, until, shipment)
             errors = _wait_for(futures, remove_ended_from_waiting)
+            # A run that has ended is no longer in `waiting`, so it counts as progress, like a new checkpoint.
             has_progressed = _checkpointed_seconds(waiting) != work_before
             fruitless_attempts = 0 if has_progressed else fruitless_attempts + 1
-            if fruitless_attempts == 2:
+            if fruitless_attempts == _MOST_FRUITLESS_ATTEMPTS:
                 raise _mark_killed_and_describe(waiting, errors)
 
     def _submit(self, folders: Sequence[Path], until: Until | None, shipment: Shipment) -> list[Any]:
@@ -144,14 +148,14 @@ class Workers:
 
         The `shipment` has the user's code and Python objects.
         """
-        submitit = sys.modules.get("submitit")
         executor: Any = self.executor
-        has_job_arrays = submitit is not None and isinstance(executor, submitit.Executor)
-        default_jobs = DEFAULT_JOBS if has_job_arrays else len(folders)
+        is_submitit = _is_of_submitit(executor)
+        default_jobs = DEFAULT_JOBS if is_submitit else len(folders)
         jobs = min(self.jobs or default_jobs, len(folders))
         tasks = self._tasks(folders, jobs, until, shipment)
         try:
-            with executor.batch() if has_job_arrays else nullcontext():
+            # In `batch()`, submitit collects the tasks, and submits them as one job array.
+            with executor.batch() if is_submitit else nullcontext():
                 return [executor.submit(advance, task) for task in tasks]
         except Exception as error:
             raise RunError(
@@ -166,6 +170,12 @@ class Workers:
             Task(share, until, shipment, environment, version=__version__, sweep=self._sweep, token=uuid.uuid4().hex)
             for share in _shares_of_tasks(folders, jobs)
         ]
+
+
+def _is_of_submitit(executor: Executor) -> bool:
+    """Return whether an executor is one of submitit's, without importing this optional package."""
+    submitit = sys.modules.get("submitit")
+    return submitit is not None and isinstance(executor, submitit.Executor)
 
 
 def _shares_of_tasks(folders: Sequence[Path], jobs: int) -> list[tuple[str, ...]]:
@@ -202,7 +212,7 @@ def _untried_first(folders: Sequence[Path]) -> list[Path]:
 
 def _clear_earlier_errors(folders: Sequence[Path]) -> None:
     for folder in folders:
-        _update_if_unlocked(folder, ("interrupted", "failed"), error=None)
+        _update_if_unlocked(folder, if_status_in=("interrupted", "failed"), error=None)
 
 
 def _objects_of(run: Scenario) -> dict[str, Any]:
@@ -210,12 +220,13 @@ def _objects_of(run: Scenario) -> dict[str, Any]:
 
 
 def _wait_for(futures: Sequence[Any], collect: Callable[[], bool]) -> list[str]:
-    """Wait for all tasks, and return their errors.
+    """Wait until all tasks have returned or all runs have ended, and return the errors of the tasks.
 
-    `collect` reports the runs that have ended, and returns whether all have. The wait then ends early, and the tasks
-    that still run are cancelled.
+    `collect` is called from time to time. It reports the runs that have ended, and returns whether all have. Tasks that
+    still run after the wait are cancelled.
     """
     errors: list[str] = []
+    # `future.result()` blocks, so a thread waits for it, while this one watches the folders.
     waiter = threading.Thread(target=_gather_errors, args=(futures, errors), daemon=True)
     waiter.start()
     try:
@@ -229,7 +240,7 @@ def _wait_for(futures: Sequence[Any], collect: Callable[[], bool]) -> list[str]:
                 with suppress(Exception):
                     future.cancel()
     collect()
-    return list(errors)
+    return list(errors)  # This is a copy, since the thread may still append errors.
 
 
 def _gather_errors(futures: Sequence[Any], errors: list[str]) -> None:
@@ -262,20 +273,29 @@ def _is_settled_and_unlocked(folder: Path, until: Until | None) -> bool:
 
 
 def _recover_free_runs(folders: Sequence[Path]) -> list[Path]:
-    """Return the runs that no process simulates. Those still marked as running have lost their worker: correct that."""
-    return [folder for folder in folders if _update_if_unlocked(folder, ("running",), status="interrupted")]
+    """Return the runs that have not ended, and that no process has locked.
+
+    If such a run is still marked as running, it has lost its worker, and is marked as interrupted.
+    """
+    free = []
+    for folder in folders:
+        is_free = _update_if_unlocked(folder, if_status_in=("running",), status="interrupted")
+        if is_free:
+            free.append(folder)
+    return free
 
 
-def _update_if_unlocked(folder: Path, statuses: Sequence[str], **facts: Any) -> bool:
-    """Return whether a run is free: it has not ended, and no other process has locked it.
+def _update_if_unlocked(folder: Path, if_status_in: Sequence[str], **facts: Any) -> bool:
+    """Write `facts` into the `run.json` of a free run, if its status is one of `if_status_in`.
 
-    If it is free and has one of these `statuses`, also write `facts` into its `run.json`.
+    A run is free if it has not ended, and no other process has locked it. Return whether it is free, even if its
+    status is another one and nothing was written.
     """
     with claim(folder) as state:
         files = RunFolder(folder)
         if state is State.ACQUIRED:
             before = files.read_run()
-            if before["status"] in statuses:
+            if before["status"] in if_status_in:
                 files.write_run({**before, **facts})
         return state is State.ACQUIRED
 
@@ -289,14 +309,15 @@ def _checkpointed_seconds(folders: Sequence[Path]) -> dict[Path, float]:
 
 
 def _mark_killed_and_describe(folders: Sequence[Path], task_errors: Sequence[str]) -> RunError:
-    """Return the error for runs that made no progress in two attempts, and mark the silent ones as killed.
+    """Return the error for runs that made no progress in two attempts. Mark those without an error as killed.
 
-    A run that has recorded no error was ended from outside, together with its task. The first run's error, or else the
-    executor's first one (`task_errors`), serves as the reason for all.
+    A run that has recorded no error was ended from outside, together with its task. `task_errors` are the errors that
+    the executor has reported.
     """
     run_errors = {folder: RunFolder(folder).read_run().get("error") for folder in folders}
     first_task_error = task_errors[0] if task_errors else "its time ended before the first checkpoint"
-    reason = run_errors[folders[0]] or first_task_error
+    first_run_error = run_errors[folders[0]]
+    reason = first_run_error or first_task_error  # This one reason is given for all runs.
     for folder, error in run_errors.items():
         if not error:
             _mark_killed(folder, reason)
@@ -309,7 +330,7 @@ def _mark_killed_and_describe(folders: Sequence[Path], task_errors: Sequence[str
 def _mark_killed(folder: Path, reason: str) -> None:
     """Record that the task of a running or interrupted run was lost, unless another process has taken the run."""
     _update_if_unlocked(
-        folder, statuses=("running", "interrupted"), status="killed", error=f"its task was lost ({reason})"
+        folder, if_status_in=("running", "interrupted"), status="killed", error=f"its task was lost ({reason})"
     )
 
 
@@ -343,8 +364,9 @@ def _simulate_in_worker(
     if len(object_cache) > MOST_CACHED_OBJECTS:
         object_cache.clear()
     facts = RunFolder(folder).read_run()
-    # Every task may have this run in its list, so only the submitting process may repeat a failed one.
-    if facts["status"] in ("failed", "interrupted") and facts.get("error"):
+    has_recorded_error = facts["status"] in ("failed", "interrupted") and facts.get("error")
+    if has_recorded_error:
+        # Other tasks may list this run, too, and would all repeat it. The submitting process decides on a retry.
         return
     # The cache identifies objects by address, which a later task may reuse. So runs with objects bypass it.
     simulate_folder(folder, shared={} if objects else object_cache, until=until, objects=objects)
@@ -376,11 +398,11 @@ def slurm_executor(settings: Sequence[str], logs: Path) -> Executor:
     except RuntimeError:
         raise InputError("--on slurm: srun was not found. Start the command on a login node of the cluster") from None
     options = _parse_sbatch_options(settings)
-    # submitit sets these options itself, and passes on all others.
+    # submitit has its own parameters for these options. The others stay in `options`, which it passes to sbatch.
     defaults = {"job-name": "fedsim", "time": 60, "signal-delay-s": 90}
-    of_submitit = {key.replace("-", "_"): options.pop(key, default) for key, default in defaults.items()}
+    submitit_parameters = {key.replace("-", "_"): options.pop(key, default) for key, default in defaults.items()}
     # fedsim limits the number of jobs itself. By default, submitit would run at most 256 of them at once.
-    executor.update_parameters(**of_submitit, array_parallelism=MOST_AT_ONCE, additional_parameters=options)
+    executor.update_parameters(**submitit_parameters, array_parallelism=MOST_AT_ONCE, additional_parameters=options)
     return executor
 
 

@@ -102,7 +102,8 @@ def _refuse_other_parameters(run: Result, old_scenario: Scenario, new_scenario: 
     if old.kind.in_rounds:
         horizon_to_compare = old_scenario.schedule["horizon"]
     else:
-        # Fast asynchronous nodes have made more steps than were planned, all with the last planned step size.
+        # Fast asynchronous nodes have already made steps beyond the old horizon, with the last planned step size.
+        # The new schedule must therefore agree with the old one there, too.
         horizon_to_compare = new_scenario.schedule["horizon"]
     _check_same_schedules(old.algorithm, new.algorithm, steps=math.ceil(horizon_to_compare))
     _check_same_derived_values(old.algorithm, new.algorithm)
@@ -122,7 +123,7 @@ def _check_same_schedules(old: Algorithm, new: Algorithm, steps: int) -> None:
 
 def _check_same_derived_values(old: Algorithm, new: Algorithm) -> None:
     """Raise an error if a parameter without a schedule differs between the old and the new horizon."""
-    # These hold the schedules, which are compared separately, and the number of rounds itself.
+    # `_changing` holds the schedules, which are compared separately. `_rounds_planned` follows the horizon itself.
     allowed_to_differ = ("_changing", "_rounds_planned")
     for name, old_value in vars(old).items():
         if name in allowed_to_differ:
@@ -171,9 +172,14 @@ def extend_run(scenario: Scenario, folder: Path, progress: Progress | None) -> N
 
 
 def _copy_as_interrupted(scenario: Scenario, folder: Path, copy: Path) -> None:
-    """Copy a finished run, and mark the copy as an interrupted run of `scenario`. Keep such a copy if it exists."""
+    """Copy the finished run in `folder` to `copy`, where it becomes an interrupted run of the longer `scenario`.
+
+    The copy keeps the checkpoints from which the longer run can continue. If an earlier attempt has left a copy for the
+    same scenario, that one is kept as it is.
+    """
     run = Result(folder)
-    if (copy / RUN).exists() and Result(copy).facts.get("scenario_digest") == scenario.digest():
+    is_already_copied = (copy / RUN).exists() and Result(copy).facts.get("scenario_digest") == scenario.digest()
+    if is_already_copied:
         return
     shutil.rmtree(copy, ignore_errors=True)
     # Two files are not copied: the report would be outdated, and `run.json` is written last to mark a complete copy.
@@ -199,12 +205,14 @@ def _assign_checkpoints_to(scenario: Scenario, checkpoints: list[dict[str, Any]]
 def _usable_checkpoints(finished: Result, longer: Scenario, files: RunFolder) -> list[dict[str, Any]]:
     """Return the checkpoints of the finished run from which the longer run can continue.
 
-    The finished run has observed its metrics at its horizon, which the longer run may not do.
+    Every run observes its metrics at its horizon. The longer run may have no observation at the old horizon, so
+    nothing that depends on this observation can be reused.
     """
     old_horizon = finished.settings["schedule"]["horizon"]
-    if longer.keep is not None and not _observes_at(longer, old_horizon):
+    keeps_best_model = longer.keep is not None
+    if keeps_best_model and not _observes_at(longer, old_horizon):
         return []  # The saved best model may stem from an observation that the longer run does not make.
-    # Only checkpoints from before the last observation are usable.
+    # `rows` counts the observations before a checkpoint. These must not include the last one, at the old horizon.
     return [checkpoint for checkpoint in files.checkpoints() if checkpoint["rows"] < finished.observations]
 
 
@@ -234,14 +242,25 @@ def finish_swaps(folder: Path) -> None:
     `X.shorter` thus marks an unfinished swap. `folder` is a run, or a study that contains runs.
     """
     folder = folder.resolve()
-    for old_run in (folder.with_name(folder.name + SHORTER_SUFFIX), *folder.glob(f"*{SHORTER_SUFFIX}")):
-        destination = old_run.with_suffix("")
-        is_renamed = destination.exists()
-        extended_run = destination if is_renamed else old_run.with_suffix(LONGER_SUFFIX)
-        if (old_run / RUN).exists() and _is_extended_run(extended_run):
-            if not is_renamed:
-                extended_run.rename(destination)
-            shutil.rmtree(old_run)
+    old_single_run = folder.with_name(folder.name + SHORTER_SUFFIX)
+    old_runs_of_study = list(folder.glob(f"*{SHORTER_SUFFIX}"))
+    for old_run in (old_single_run, *old_runs_of_study):
+        _finish_swap(old_run)
+
+
+def _finish_swap(old_run: Path) -> None:
+    """Given the path `X.shorter`, rename `X.longer` to X unless X exists, and delete `X.shorter`.
+
+    Nothing changes unless both the old run and its extended version exist.
+    """
+    destination = old_run.with_suffix("")
+    is_renamed = destination.exists()
+    extended_run = destination if is_renamed else old_run.with_suffix(LONGER_SUFFIX)
+    if not (old_run / RUN).exists() or not _is_extended_run(extended_run):
+        return
+    if not is_renamed:
+        extended_run.rename(destination)
+    shutil.rmtree(old_run)
 
 
 def _is_extended_run(folder: Path) -> bool:

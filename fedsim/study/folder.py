@@ -67,7 +67,10 @@ def refuse_results(root: Path, scenario_yaml: str | None = None) -> None:
 
 
 def _hint_on_existing_results(root: Path) -> str:
-    """Return a hint how to resume an interrupted run in this folder, or how to load finished results."""
+    """Return how a sentence that starts with "Choose another folder" continues, or an empty text.
+
+    The hint says how to resume an interrupted run in this folder, or else how to get a new, numbered folder.
+    """
     with suppress(InputError):
         results = load(root)
         if any(run.status not in ENDED_STATUSES for run in results.runs):
@@ -114,9 +117,10 @@ def _new_folder(name: str, root: Path) -> Path:
 
 @contextmanager
 def attach_folder_to_errors(root: Path, removes_if_rejected: bool) -> Iterator[None]:
-    """Attach the folder of the run or study to every exception. After an invalid input, remove the empty folder.
+    """Give every exception in this context the attribute `folder`, which is `root`.
 
-    It is only removed with `removes_if_rejected`, which is for folders that fedsim has chosen itself.
+    With `removes_if_rejected`, an `InputError` also removes the folder if it is empty. This is meant for folders that
+    fedsim has chosen itself.
 
     Raises:
         RunError: replaces an `OSError` if the disk is full or has become read-only.

@@ -23,7 +23,7 @@ from fedsim.system import processes
 
 
 def may_fork() -> bool:
-    """Return whether a copy of this process computes like a new one."""
+    """Return whether workers may start as forks of this process, because they then compute like new interpreters."""
     if sys.platform != "linux" or not processes.is_command_line or "mpi4py.MPI" in sys.modules:
         return False
     return torch.get_num_threads() == 1 and not torch.cuda.device_count()
@@ -51,7 +51,8 @@ class Fork:
         self.stdout = os.fdopen(from_child, "rb")
         self.returncode: int | None = None
         self._wait_lock = threading.Lock()
-        # A child must close the parent's ends of all pipes, or its siblings would never end.
+        # A worker ends when its input is closed in all processes. A child inherits the parent's pipes to all workers,
+        # so they are listed here for the child to close.
         Fork._parent_ends = [pipe for pipe in (*Fork._parent_ends, self.stdin, self.stdout) if not pipe.closed]
         self.pid = os.fork()
         is_child = self.pid == 0
@@ -87,9 +88,11 @@ class Fork:
         self._inherited_streams = sys.stdin, sys.stdout, sys.stderr
         for pipe in Fork._parent_ends:
             os.close(pipe.fileno())
-        for descriptor, standard in ((input_descriptor, 0), (output_descriptor, 1)):
-            os.dup2(descriptor, standard)
-            os.close(descriptor)
+        # The descriptors 0, 1 and 2 are the standard input, output and error.
+        os.dup2(input_descriptor, 0)
+        os.close(input_descriptor)
+        os.dup2(output_descriptor, 1)
+        os.close(output_descriptor)
         sys.stdin = os.fdopen(0)
         sys.stdout = os.fdopen(1, "w", buffering=1)
         sys.stderr = os.fdopen(2, "w", buffering=1)

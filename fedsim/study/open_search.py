@@ -125,8 +125,9 @@ class _Search:
         # Only rank 0 reads the results. It sends the choice to the others as plain data.
         choice_fields = on_root(partial(_choice_fields, self.select, name, tuning, self.folder, has_converged))
         choice = Choice(**choice_fields)
-        # If the data depend on the seed, the tuned step size is reduced, since it may diverge on other data.
-        self.choices[variant] = _with_smaller_step(choice, self.step_key_by_variant.get(variant))
+        # A tuned step size may diverge on other data, so it is reduced if the variant's data depend on the seed.
+        step_key_to_reduce = self.step_key_by_variant.get(variant)  # None if nothing is reduced
+        self.choices[variant] = _with_smaller_step(choice, step_key_to_reduce)
         self._report_end(name, tuning, choice)
 
     def _report_end(self, name: str, tuning: _VariantSearch, choice: Choice) -> None:
@@ -162,8 +163,9 @@ def _tuning_runs(study: Study, cells: Mapping[str | None, Cell]) -> Iterator[Sce
     try:
         yield from load_study(**study.source, cells=proposals).tuning
     except InputError:
-        if len(cells) <= 1:
-            return  # These are the rejected values, which get no runs.
+        is_single_variant = len(cells) <= 1
+        if is_single_variant:
+            return  # Its method has rejected the values, so they get no runs.
         # The error does not say whose values were rejected, so each variant is loaded alone.
         for variant, cell in cells.items():
             yield from _tuning_runs(study, {variant: cell})
@@ -187,13 +189,12 @@ def _choice_fields(
     runs = [(dict(run.cell), Result(folder / run.folder)) for run in tuning.runs]
     try:
         (choice,) = choose(select, {name: runs}, {name: tuning.axes})
-    except RunError:
+    except RunError:  # No cell has a result.
         choice = _first_cell_as_choice(select, name, runs, n_cells=len(tuning.history))
-    # A search that ran out of trials only gets a caveat if more trials look promising.
     if not has_converged and _needs_more_trials(tuning):
-        caveats = [*choice.edges, UNSETTLED_CAVEAT]  # the reasons why better values may exist
-        choice = replace(choice, edges=caveats)
-    # Near the optimum, many trials have the same cost, so neither the ties nor their tie-breaker are reported.
+        # `edges` lists the reasons why better values may exist, such as a best value at the edge of its range.
+        choice = replace(choice, edges=[*choice.edges, UNSETTLED_CAVEAT])
+    # Near the optimum, many trials have the same cost, so neither `ties` nor their tie-breaker `decided` is reported.
     without_ties = replace(choice, ties=[], decided="")
     return asdict(without_ties)
 
@@ -203,9 +204,9 @@ def _first_cell_as_choice(select: Select, name: str, runs: Sequence[tuple[Cell, 
     first_cell, _ = runs[0]
     n_failed = sum(broke_off(run) for _, run in runs)
     return Choice(
-        name,
-        first_cell,
-        math.nan,
+        variant=name,
+        cell=first_cell,
+        value=math.nan,
         cells=n_cells,
         failed=n_failed,
         edges=[],
@@ -230,17 +231,17 @@ def _still_gains(scores: Sequence[list[float]]) -> bool:
     A score is `[metric]`, or, if there is a target, `[seeds that miss it, cost to reach it, metric]`. Scores compare
     entry by entry, and lower is better.
     """
-    if len(scores) < 4:
-        return True
-    last_quarter = len(scores) // 4
-    earlier_best = min(scores[:-last_quarter])
+    n_recent_trials = len(scores) // 4
+    if n_recent_trials == 0:
+        return True  # There are too few trials to tell.
+    earlier_best = min(scores[:-n_recent_trials])
     best = min(scores)
     has_target = len(best) > 1
     if not has_target:
         return _is_clear_gain(earlier_best[-1], best[-1])
-    earlier_failed_seeds, earlier_cost, earlier_metric = earlier_best
-    failed_seeds, cost_to_target, metric = best
-    if failed_seeds < earlier_failed_seeds:
+    earlier_misses, earlier_cost, earlier_metric = earlier_best
+    misses, cost_to_target, metric = best
+    if misses < earlier_misses:
         return True
     if math.isfinite(cost_to_target):
         return _is_clear_gain(earlier_cost, cost_to_target)
@@ -254,7 +255,10 @@ def _is_clear_gain(before: float, now: float) -> bool:
 
 
 def _with_smaller_step(choice: Choice, key: str | None) -> Choice:
-    """Return the choice with the step size under `key` multiplied by `STEP_SAFETY_FACTOR`, if there is a key."""
+    """Return the choice with its step size, the value of `key`, multiplied by `STEP_SAFETY_FACTOR`.
+
+    The field `tuned` keeps the cell as it was tuned. Without a key, the choice is returned unchanged.
+    """
     if key is None:
         return choice
     smaller_step = float(f"{STEP_SAFETY_FACTOR * choice.cell[key]:.3g}")  # rounded to three digits

@@ -37,6 +37,7 @@ def is_machine_fault(error: BaseException) -> bool:
 
 
 def _causes(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an error, then the error that led to it, and so on."""
     while error is not None:
         yield error
         error = error.__cause__ or error.__context__
@@ -52,10 +53,10 @@ def note_failure(folder: Path, error: Exception) -> None:
         # With this status, a later command continues the run.
         facts |= {"status": "interrupted", "error": error_text}
     else:
-        failed_while_running = facts["status"] == "failed"  # A run that has started writes this status itself.
-        was_rejected_before_start = isinstance(error, InputError) and not failed_while_running
-        # `is_result` says that the scenario is to blame and not the machine, so the run does not count as missing.
-        # This also holds for a rejected input.
+        # A run that fails after its start has already written the status "failed" itself.
+        had_started = facts["status"] == "failed"
+        was_rejected_before_start = isinstance(error, InputError) and not had_started
+        # The scenario is to blame, so this failure is the run's result (`is_result`), and the run is not missing.
         facts |= {"status": "failed", "error": error_text, "is_result": True, "refused": was_rejected_before_start}
     if is_unexpected:
         facts["traceback"] = traceback.format_exception(error)

@@ -18,19 +18,19 @@ if TYPE_CHECKING:
 
 
 def reset_outdated_runs(runs: Sequence[Scenario], root: Path) -> None:
-    """Reset the runs whose files have changed since an earlier sweep in this folder, and say which files.
+    """Tell the user which files have changed since an earlier sweep in `root`, and remove outdated results.
 
-    A folder's name has a hash of the files that the scenario names or imports, so changing those just leads to a new
-    folder. Files that custom code loads in other ways are not in this hash. If they change, the old results are
-    removed. Call this before the folders are written.
+    Call this before the folders are written. There are two kinds of files:
+
+    - Files that the scenario names or imports are hashed into the name of a run's folder. After a change, the run gets
+      a new folder, so nothing is removed.
+    - Files that custom code loads in other ways are not in this hash. After a change, the run's results are removed.
     """
+    # Only runs that use the user's files or code can be outdated.
     runs = [run for run in runs if run.named_files or run.modules or run.needs_script]
     if not runs or not (root / STUDY).exists():
         return
-    current_folders = {run.folder for run in runs}
-    # A run that gets a new folder replaces an old run. The old one's file hashes show which files have changed.
-    replaced = [run.facts for run in StudyResult(root).runs if run.folder.name not in current_folders]
-    earlier_facts = {(facts["variant"], facts["seed"]): facts for facts in replaced}
+    earlier_facts = _facts_of_replaced_runs(runs, root)
     changed_files_by_run = []
     for run in runs:
         facts_of_replaced_run = earlier_facts.get((run.variant, run.seed), {})
@@ -41,23 +41,28 @@ def reset_outdated_runs(runs: Sequence[Scenario], root: Path) -> None:
         say("repeat", f"{names} changed since the last sweep in this folder, so {n_repeated} runs are repeated")
 
 
+def _facts_of_replaced_runs(runs: Sequence[Scenario], root: Path) -> dict[tuple[Any, Any], Mapping[str, Any]]:
+    """Return the `run.json` of each earlier run in `root` whose folder none of `runs` uses, by (variant, seed)."""
+    current_folders = {run.folder for run in runs}
+    replaced = [run.facts for run in StudyResult(root).runs if run.folder.name not in current_folders]
+    return {(facts["variant"], facts["seed"]): facts for facts in replaced}
+
+
 def _reset_if_outdated(run: Scenario, folder: Path, earlier_facts: Mapping[str, Any]) -> Sequence[str]:
-    """Return the changed files that make a run repeat, and remove its outdated results.
+    """Return the names of the files that have changed for a run, and remove its results if they are outdated.
 
-    A run with a new folder has no results yet. Its files are compared with the hashes in `earlier_facts`, the
-    `run.json` of the run that it replaces.
-
-    A run with an existing folder has the same named files, since their hash is in the folder's name. Only files that
-    the user's code has loaded dynamically can differ.
+    If the run's folder is new, it has no results yet. `earlier_facts` is then the `run.json` of the run that it
+    replaces, or empty if there is none.
     """
     has_new_folder = not (folder / RUN).exists()
     if has_new_folder:
         return _changed_since(earlier_facts, run)
-    loaded = RunFolder(folder).read_run().get("loaded", {})
-    files = user_code.changed(loaded, run.base)
-    if files:
+    # The folder's name has a hash of the named files, so only files that the user's code loads itself can differ.
+    hashes_of_loaded_files = RunFolder(folder).read_run().get("loaded", {})
+    changed_files = user_code.changed(hashes_of_loaded_files, run.base)
+    if changed_files:
         reset_run(run, folder)
-    return files
+    return changed_files
 
 
 def _changed_since(facts: Mapping[str, Any], run: Scenario) -> list[str]:

@@ -67,10 +67,10 @@ class Waiting(Generic[T]):
         return run in self._runs
 
     def take(self, preferred: Iterable[T] = (), avoided: Container[T] = ()) -> T:
-        """Remove and return the next run: if possible a preferred one, or else one that is not avoided.
+        """Remove and return the next run. Afterwards, tell `requeue_if_held` whether another command has locked it.
 
-        Another command that works on the same study may have locked runs. After a locked run, the preferences are
-        ignored. If all runs were locked, this call first sleeps briefly.
+        The first choice is a `preferred` run, the second one a run that is not `avoided`, and the last one any run.
+        After a locked run, the queue is simply taken in order. If all runs were locked, this call first sleeps briefly.
         """
         self._pause_if_all_are_locked()
         last_run_was_locked = self._n_locked_in_a_row > 0
@@ -133,9 +133,10 @@ def reset_run(scenario: Scenario, folder: Path) -> None:
 
 
 def _changed_part(fact_key: str, before: Any, now: Any) -> str:
-    """Return the words for what has changed since a run started, given an entry of `run.json` that differs.
+    """Return a short text that names what has changed since a run started, for an error message.
 
-    These are the names of changed files if the entry shows any, and otherwise a part of the scenario.
+    The entry `fact_key` of `run.json` had the value `before`, and would have the value `now`. The text lists the
+    changed files, such as "a.csv, model.py", or else names a part of `scenario.yaml`.
     """
     has_hashes_by_name = fact_key in ("files", "modules")
     if has_hashes_by_name:
@@ -200,23 +201,30 @@ def _with_facts_of_study(scenario: Scenario, facts: Mapping[str, Any]) -> Scenar
 
 
 def _accept_earlier_version_or_raise(scenario: Scenario, folder: Path, facts: Mapping[str, Any]) -> Scenario:
-    """Return the scenario of a run that an earlier version, with fewer defaults or checks, may have started.
+    """Return a scenario that does not match its `run.json` (`facts`), if only an update of fedsim explains this.
 
-    Defaults that were added since then change the digest, but not the run, which then keeps its old digest.
+    An earlier version may have had fewer defaults, or recorded fewer files. New defaults change the scenario's digest
+    but not its results, so such a run keeps its old digest.
 
     Raises:
         Unavailable: the run has really changed.
     """
-    written, _ = read_yaml(folder / SCENARIO)
-    sections = {name: written.get(name, section) for name, section in scenario.sections.items()}
-    without_new_defaults = replace(scenario, sections=sections)
+    without_new_defaults = _with_sections_as_written(scenario, folder)
     old_style_digest = without_new_defaults.digest()
     files = _files_to_compare(scenario, facts)
     if old_style_digest == facts.get("scenario_digest"):
         _check_unchanged_since_start(without_new_defaults, files, folder, facts)
         return replace(scenario, original_digest=old_style_digest)
+    # New defaults do not explain the mismatch. It is then only harmless if it concerns facts that were not recorded.
     _check_unchanged_since_start(scenario, files, folder, facts)
     return scenario
+
+
+def _with_sections_as_written(scenario: Scenario, folder: Path) -> Scenario:
+    """Return a scenario with the sections of the folder's `scenario.yaml`, without the defaults that loading adds."""
+    written, _ = read_yaml(folder / SCENARIO)
+    sections = {name: written.get(name, section) for name, section in scenario.sections.items()}
+    return replace(scenario, sections=sections)
 
 
 def _check_unchanged_since_start(scenario: Scenario, files: set[str], folder: Path, facts: Mapping[str, Any]) -> None:
@@ -267,9 +275,10 @@ def has_ended(folder: Path, until: Until | None = None) -> bool:
 
 
 def is_settled(folder: Path, until: Until | None = None) -> bool:
-    """Return whether a run has ended (`has_ended`), or has failed for a reason that is not the machine's.
+    """Return whether the current command is done with a run.
 
-    In the second case, the current command is done with the run, but a later one tries it again.
+    This holds if the run has ended (`has_ended`), or has failed for a reason other than the machine. Unlike an ended
+    run, a failed one is tried again by a later command.
     """
     return has_ended(folder, until) or has_failed_by_own_fault(folder)
 
@@ -311,14 +320,17 @@ def reopen(folder: Path, until: Until | None) -> None:
     files = RunFolder(folder)
     facts = files.read_run()
     if facts["status"] == "pruned" and not _was_observed_at(folder, until):
-        files.write_run({key: value for key, value in facts.items() if key != "pruned_at"} | {"status": "waiting"})
+        without_pruning = {key: value for key, value in facts.items() if key != "pruned_at"}
+        files.write_run(without_pruning | {"status": "waiting"})
 
 
 @contextmanager
 def claim(folder: Path, until: Until | None = None) -> Iterator[State]:
     """Lock the folder of a run for this job, if it is free, and yield its state on all ranks."""
     transport = connected()
-    with _locked(folder, until) if transport.rank == 0 else nullcontext(State.HELD_BY_OTHER) as state:
+    # Only rank 0 takes the lock. The other ranks have a placeholder, which the broadcast replaces.
+    lock = _locked(folder, until) if transport.rank == 0 else nullcontext(State.HELD_BY_OTHER)
+    with lock as state:
         state_on_root = transport.broadcast(np.array([state], np.uint8))[0]
         yield State(int(state_on_root))
 
@@ -366,7 +378,7 @@ def simulate_folder(
 
     def attempt() -> Exception | None:
         """Simulate the run from its last checkpoint, if it has one. Return the error, if there is one."""
-        # With several processes, other errors may have hit only this one, so they must end the whole job.
+        # In a job of several processes, only errors that all of them raise are caught. Any other must end the job.
         caught = Exception if connected().size == 1 else (Diverged, InputError)
         try:
             run = scenario or read_run_of_study(folder, objects)

@@ -35,6 +35,7 @@ STEP_SAFETY_FACTOR = 0.9
 COMPUTATION_COSTS = ("gradients", "samples", "dual_gradients", "hessian_products", "queries")
 TRAFFIC = ("communications", "messages", "bytes", "bytes_up", "bytes_down", "exchanges")
 MOST_LISTED_VARIANTS = 40  # variants that the plan shows
+_MOST_LISTED_VALUES = 6  # values of an axis that the plan shows
 
 
 def fitted_to_problem(study: Study) -> Study:
@@ -43,14 +44,13 @@ def fitted_to_problem(study: Study) -> Study:
     Raises:
         InputError: the problem cannot be built, no method applies, or a baseline named by the user does not apply.
     """
-    is_fitted_already = "survey" in study.source  # This argument of `load_study` holds the findings of this function.
+    # `source` has the arguments of `load_study`. `_reloaded` adds the argument "survey" to them.
+    is_fitted_already = "survey" in study.source
     if not study.baselines or is_fitted_already:
         return study
     object_cache: dict[str, Any] = {}
-    constants = {
-        variant: scales_as_facts(_problem_scales(run, object_cache)) for variant, run in _first_runs(study).items()
-    }
-    left_out = dict(study.baselines["left_out"])
+    constants = _constants_by_variant(study, object_cache)
+    left_out = dict(study.baselines["left_out"])  # the reason for each baseline that does not apply
     # Baselines can only be tried with their search spaces, which depend on the constants of the problems.
     study_with_spaces = _reloaded(study, constants, left_out)
     left_out.update(_unsuitable_baselines(study_with_spaces, object_cache))
@@ -60,9 +60,16 @@ def fitted_to_problem(study: Study) -> Study:
     return _reloaded(study_with_spaces, remaining_constants, left_out)
 
 
+def _constants_by_variant(study: Study, object_cache: dict[str, Any]) -> dict[str | None, Any]:
+    """Return L, mu and the Laplacian's eigenvalues for each variant, as plain data."""
+    return {variant: scales_as_facts(_problem_scales(run, object_cache)) for variant, run in _first_runs(study).items()}
+
+
 def _reloaded(study: Study, constants: dict[str | None, Any], left_out: dict[Any, str]) -> Study:
     """Load a study again, with the constants of each variant's problem, and without the baselines in `left_out`."""
-    return load_study(**{**study.source, "survey": {"scales": constants, "left_out": left_out}})
+    survey = {"scales": constants, "left_out": left_out}
+    arguments = {**study.source, "survey": survey}
+    return load_study(**arguments)
 
 
 def _unsuitable_baselines(study: Study, object_cache: dict[str, Any]) -> dict[str | None, str]:
@@ -128,15 +135,16 @@ def _reason_not_applicable(study: Study, run: Scenario, object_cache: dict[str, 
     algorithm = run.provided.algorithm or run.make_algorithm()
     if reason := _topology_mismatch(algorithm, has_server=topology.is_server):
         return reason
-    reason = _reason_meant_for_other_scenarios(run, algorithm, kind, question, problem.has_gradient)
+    other_purpose = _reason_meant_for_other_scenarios(run, algorithm, kind, question, problem.has_gradient)
     # Only `baselines: all` leaves out methods for other purposes. A method that the user has listed is tried.
-    if reason and study.baselines["asked"] == "all":
-        return reason
+    if other_purpose and study.baselines["asked"] == "all":
+        return other_purpose
     try:
         prepared = _prepare_and_try_start(study, run, object_cache)
     except (InputError, Unsupported) as error:
-        # An error's text begins with its key. One about `select` is the scenario's fault, and not the method's.
-        if str(error).startswith("select"):
+        # An error's text starts with the key that it is about.
+        is_fault_of_scenario = str(error).startswith("select")
+        if is_fault_of_scenario:
             raise
         return reason_without_location(str(error), run.origin.file)
     return _reason_cost_ignores_work(prepared, kind, _column_of_cost(question))
@@ -207,16 +215,16 @@ def _reason_cost_ignores_work(prepared: Prepared, method: str, cost: str) -> str
 
 
 def step_keys_to_reduce(study: Study) -> dict[str | None, str]:
-    """Return the swept key of the step size for each variant whose tuned step must be reduced for safety.
+    """Return the variants whose tuned step size is reduced for safety, each with its key, such as `algorithm.lr`.
 
-    The best step size is close to one that diverges, and may diverge on other data. So it is reduced if the variant's
-    runs have different data, and its axis is `{around: ...}` without a lower limit that a smaller step could violate.
+    The best step size is close to one that diverges, and may diverge on other data. It is reduced on two conditions:
+
+    - The variant's runs have different data.
+    - The step size is searched with `{around: ...}`, without a lower limit that a smaller step could violate.
     """
     keys = {}
     for variant, run in _first_runs(study).items():
-        runs_of_variant = [other for other in (*study.tuning, *study.runs) if other.parent_variant == variant]
-        has_varying_data = len({other.data_seed for other in runs_of_variant}) > 1
-        if not has_varying_data:
+        if not _has_varying_data(study, variant):
             continue
         algorithm = run.provided.algorithm or run.components["algorithm"]  # a script's object, or one from a section
         spellings_of_step = (LR, f"algorithm.{step_key(type(algorithm))}")  # such as algorithm.lr, algorithm.gamma
@@ -226,6 +234,12 @@ def step_keys_to_reduce(study: Study) -> dict[str | None, str]:
             if is_searched_without_lower_limit:
                 keys[variant] = key
     return keys
+
+
+def _has_varying_data(study: Study, variant: str | None) -> bool:
+    """Return whether the runs of a variant, including its tuning runs, differ in the seed of their data."""
+    runs_of_variant = [run for run in (*study.tuning, *study.runs) if run.parent_variant == variant]
+    return len({run.data_seed for run in runs_of_variant}) > 1
 
 
 def study_notes(study: Study) -> list[str]:
@@ -239,8 +253,9 @@ def study_notes(study: Study) -> list[str]:
 
 
 def plan_lines(study: Study) -> Iterator[tuple[str, str]]:
-    """Yield labels and lines that say what a study will run."""
+    """Yield pairs (label, line) that say what a study will run. An empty label continues the previous one."""
     yield from _effort_lines(study)
+    # Each variant gets a line with its swept keys. One without such keys is only listed if the study tunes.
     swept = [(variant or study.name, axes) for variant, axes in study.axes.items() if axes or study.select]
     for name, axes in swept[:MOST_LISTED_VARIANTS]:
         keys = ", ".join(f"{key.removeprefix('algorithm.')} {_axis_as_text(axis)}" for key, axis in axes.items())
@@ -270,11 +285,12 @@ def _seed_word(count: int) -> str:
 
 
 def _axis_as_text(axis: Axis) -> str:
+    """Return the values of a swept key in words, such as "around 0.1", "from 1 to 8" or "in [1, 2, 4]"."""
     if isinstance(axis, Around):
         return f"around {axis.start:.3g}"
     if isinstance(axis, Range):
         return f"from {value_as_text(axis.low)} to {value_as_text(axis.high)}"
-    return f"in [{few(map(value_as_text, axis), 6)}]"
+    return f"in [{few(map(value_as_text, axis), _MOST_LISTED_VALUES)}]"
 
 
 def announce(study: Study, prints_plan: bool, notes: Sequence[str] = ()) -> None:

@@ -24,7 +24,11 @@ T = TypeVar("T")
 
 
 def on_root(compute: Callable[[], T]) -> T:
-    """Return plain values that only rank 0 computes, since the folders may be on its disk. All ranks call this."""
+    """Call `compute` on rank 0 only, and return its result, which must be plain data, on every rank.
+
+    All ranks must call this. It is for work on folders, which may be on a disk that only rank 0 can see.
+    """
+    # `compute_on_root` only sends dictionaries, so the value is wrapped in one.
     return compute_on_root(lambda: {"value": compute()}, connected())["value"]
 
 
@@ -36,15 +40,20 @@ def refuse_disagreement(runs: Sequence[Scenario], transport: Transport) -> None:
     """
     if transport.size == 1:
         return
-    message = json.dumps(_description_of_rank(runs), default=str)
-    messages = transport.all_gather(np.frombuffer(message.encode(), np.uint8))
-    descriptions = [json.loads(encoded.tobytes()) for encoded in messages]
+    descriptions = _gather_as_json(_description_of_rank(runs), transport)
     of_root = descriptions[0]
     for rank, of_rank in enumerate(descriptions):
         is_same_host = of_rank["host"] == of_root["host"]
         place = f"rank {rank}" if is_same_host else f"rank {rank} ({of_rank['host']})"
         _check_same_files(of_root["files"], of_rank["files"], place)
         _check_same_settings(of_root["same"], of_rank["same"], place)
+
+
+def _gather_as_json(description: dict[str, Any], transport: Transport) -> list[dict[str, Any]]:
+    """Send this rank's description to all ranks as JSON, and return the descriptions of all ranks in their order."""
+    message = json.dumps(description, default=str)
+    messages = transport.all_gather(np.frombuffer(message.encode(), np.uint8))
+    return [json.loads(encoded.tobytes()) for encoded in messages]
 
 
 def _description_of_rank(runs: Sequence[Scenario]) -> dict[str, Any]:
@@ -80,10 +89,12 @@ def _check_same_files(root_hashes: dict[str, str], other_hashes: dict[str, str],
     if difference is None:
         return
     name, root_hash, other_hash = difference
-    root_has_file = bool(root_hash)
-    other_has_file = bool(other_hash)
-    how = "has another content" if root_has_file and other_has_file else "is missing"
-    where = "rank 0" if other_has_file and not root_has_file else place
+    if not other_hash:
+        how, where = "is missing", place
+    elif not root_hash:
+        how, where = "is missing", "rank 0"
+    else:
+        how, where = "has another content", place
     raise RunError(f"ranks disagree: {name} {how} on {where}. Every host needs the same file")
 
 

@@ -89,11 +89,11 @@ def run(
     """
     prepare_machine()
     connected()  # This connects the processes of a job, if there are several.
-    given = {"topology": topology, "problem": problem, "algorithm": algorithm}
-    sections |= {name: value for name, value in given.items() if value is not None}
+    named_sections = {"topology": topology, "problem": problem, "algorithm": algorithm}
+    sections |= {name: value for name, value in named_sections.items() if value is not None}
     if isinstance(scenario, str | PathLike):
         scenario = located(scenario)
-    if isinstance(scenario, Path) and scenario.is_dir():
+    if isinstance(scenario, Path) and scenario.is_dir():  # This is a folder of finished runs.
         changes = {**sections, **parse_overrides(overrides)}
         with _restricting_custom_code(scenario, changes):
             study, earlier = _changed_study_and_old_runs(scenario, changes, short)
@@ -104,20 +104,20 @@ def run(
 def _restricting_custom_code(folder: str | Path, changes: Mapping[str, Any]) -> AbstractContextManager[None]:
     """Return a context that limits which custom code may run during work on a folder of results.
 
-    A folder that the user has made (`is_own`) is not limited. In one that was copied from elsewhere, only the code that
-    the user names in `changes` may run. Such names are relative to the base folders of the runs.
+    If the user has created the folder, there is no limit. If it was copied from elsewhere, only the code that the user
+    names in the overrides `changes` may run.
     """
 
     def read_ownership_and_bases() -> dict[str, Any]:
         results = load(folder)
         is_users_own = is_own(results)
-        # Without changes, no code is named, so no base folders are needed.
+        # A run's base is the folder in which relative file names, such as those in `changes`, are looked up.
         bases = {str(run.base) for run in results.runs} if changes else set()
         return {"is_own": is_users_own, "bases": sorted(bases)}
 
-    facts = on_root(read_ownership_and_bases)
-    allowed = [code for base in facts["bases"] for code in named_by_user(changes, Path(base))]
-    return guarded(folder, allowed, facts["is_own"])
+    origin = on_root(read_ownership_and_bases)
+    allowed_code = [code for base in origin["bases"] for code in named_by_user(changes, Path(base))]
+    return guarded(folder, allowed_code, is_trusted=origin["is_own"])
 
 
 def _run(
@@ -153,15 +153,17 @@ def _run_single(study: Study, root: Path, progress: Progress | None, earlier: Ma
 
 
 def _n_usable_threads() -> int:
-    """Return the number of threads for runs outside of a sweep. It is 1 if the cores may be in use.
+    """Return the number of threads that a run outside of a sweep may use.
 
-    With `FEDSIM_THREADS`, the user has given the cores to torch's own threads, so fedsim adds none.
+    It is 1 if the cores may be in use: by other workers, by other ranks, or by torch's own threads, to which the user
+    gives them with `FEDSIM_THREADS`.
     """
     is_child_process = multiprocessing.parent_process() is not None
     is_side_thread = threading.current_thread() is not threading.main_thread()
     is_worker = is_child_process or is_side_thread
     if is_worker or connected().size > 1 or "FEDSIM_THREADS" in os.environ:
         return 1
+    # The variable may list a number for each level of nesting, such as "4,2". The first is the outermost.
     limit = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0]
     allowed = int(limit) if limit.isdigit() else MOST_THREADS
     return max(1, min(free_cores(), MOST_THREADS, allowed))
@@ -229,7 +231,7 @@ def _changed_scenario(result: Result, overrides: dict[str, Any], short: bool, ro
 
 def _question_of(results: Result | StudyResult) -> dict[str, Any]:
     """Return the criterion by which finished results compare methods, such as a metric, or {} if they have none."""
-    # A tuned study has recorded its criterion under "select", and another one under "question".
+    # A tuned study has recorded its criterion under "select". A study without tuning has it under "question".
     recorded = results.facts.get("select") or results.facts.get("question") or {}
     criterion = {key: recorded[key] for key in ("metric", "best", "at", "to", "cost") if key in recorded}
     # Reports show a score on test records in place of the one on validation records.
@@ -317,9 +319,12 @@ def _load_saved_runs(
     results = load(readable)
     _check_sweep_can_resume(results, changes)
     is_unfinished = any(run.status != "finished" for run in results.runs)
-    # If nothing is left to simulate and no objects were passed, missing objects are no error.
-    needs_objects = bool(common_objects or variant_objects or changes or is_unfinished)
-    objects_by_variant = objects_needed_again(results, common_objects, variant_objects) if needs_objects else {}
+    will_simulate = bool(changes) or is_unfinished
+    has_passed_objects = bool(common_objects or variant_objects)
+    if will_simulate or has_passed_objects:
+        objects_by_variant = objects_needed_again(results, common_objects, variant_objects)
+    else:
+        objects_by_variant = {}  # Nothing needs the objects, so it is no error if they are missing.
     return _SavedRuns(results, root, readable, objects_by_variant)
 
 
@@ -374,7 +379,9 @@ class _SavedRuns:
         """Return the arguments with which a sweep is loaded again, or None if this is no sweep."""
         if isinstance(self.results, Result) or "source" not in self.results.facts:
             return None
-        return self.results.facts["source"] | {"base": str(self.results.cells[0].base)}
+        saved_arguments = self.results.facts["source"]
+        # The base is the folder to which the scenario's file names are relative.
+        return saved_arguments | {"base": str(self.results.cells[0].base)}
 
     def pending(self) -> list[tuple[Scenario, Path]]:
         """Return the scenario and the real folder of each run to continue. A single run counts even if it has ended."""
@@ -383,7 +390,10 @@ class _SavedRuns:
         return [self._with_real_folder(scenario, run) for scenario, run in zip(scenarios, runs, strict=True)]
 
     def _with_real_folder(self, scenario: Scenario, run: Result) -> tuple[Scenario, Path]:
-        """Return a run with its name and its real folder. Runs of a study are named after their folders."""
+        """Return the scenario of `run`, and its folder under `root`, since `run` may have been read from a copy.
+
+        In a study, the scenario also gets the folder's name, which identifies the run.
+        """
         if isinstance(self.results, StudyResult):
             scenario = replace(scenario, folder=run.folder.name)
         return scenario, self.root / run.folder.relative_to(self.readable)
@@ -419,8 +429,8 @@ def _is_half_created_study(root: Path) -> bool:
 def _repair_and_check_folder(folder: str | Path, trust: bool) -> None:
     """Prepare a folder for `resume`, and raise an error if it cannot be written to or is unsafe to run.
 
-    First, this completes what a killed process has left half done: replacing a run by its extension, or creating the
-    folder's files. With `trust`, a copied folder is then adopted as the user's own.
+    A killed process may have left the folder half done. This completes the replacement of a run by its extension, and
+    the creation of a single run's files. With `trust`, a copied folder is adopted as the user's own.
     """
     root = Path(folder)
     finish_swaps(root)

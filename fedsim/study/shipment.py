@@ -27,13 +27,13 @@ class Shipment:
 
     @contextmanager
     def opened(self) -> Iterator[Objects]:
-        """Run the user's code of the sender in this context, and yield the objects.
+        """Yield the shipped objects. In this context, the user's files are loaded with the text that the sender read.
 
         Raises:
             OSError: the file cannot be read.
             RunError: it has changed.
         """
-        # The objects are pickled separately, because loading them needs the user's code.
+        # The objects have a second layer of pickling, because they can only be loaded once the code is in place.
         sources, pickled_objects = pickle.loads(self._verified_content()) if self.file else ({}, b"")
         with user_code.pinned_as(sources):
             yield pickle.loads(pickled_objects) if pickled_objects else {}
@@ -56,7 +56,8 @@ def shipped(folder: Path, objects: Objects) -> Iterator[Shipment]:
     """
     with user_code.pinning() as sources:
         pickled_objects = _pickled(objects) if any(objects.values()) else b""
-        code = dict(sources)  # all files that were read since the outermost context began, including by the pickling
+        # `sources` has the files read since the outermost `pinning` started. The pickling may have added some.
+        code = dict(sources)
     if not code and not pickled_objects:
         yield Shipment()
         return

@@ -49,7 +49,8 @@ def _similar_runs(runs_with_folders: Iterable[tuple[Scenario, Path]]) -> list[li
         if "seconds" in (run.stop or {}):
             continue
         sections = {**run.sections, "algorithm": _with_floats_masked(run.algorithm)}
-        similar[json.dumps([run.seed, run.data_seed, sections], sort_keys=True, default=str)].append(folder)
+        group_key = json.dumps([run.seed, run.data_seed, sections], sort_keys=True, default=str)
+        similar[group_key].append(folder)
     return list(similar.values())
 
 
@@ -61,7 +62,11 @@ def _with_floats_masked(value: Any) -> Any:
 
 
 class Family:
-    """The cells in these folders, for the worker that simulates them. They are read when one of them needs a stack."""
+    """Similar runs of a sweep that one worker simulates, one after another.
+
+    If possible, their rounds are computed together, in a stack. The scenarios of all runs are only read together when
+    the first run asks for this stack.
+    """
 
     def __init__(self, folders: Sequence[str], object_cache: dict[str, Any]) -> None:
         """Remember the folders of similar runs, whose rounds can be computed together. Nothing is read yet."""
@@ -76,7 +81,7 @@ class Family:
 
     @property
     def computes_runs_together(self) -> bool:
-        """Whether a cell was suitable for a stack, so that this worker should simulate the others, too."""
+        """Whether the rounds of these runs are computed together, so that this worker should get all of them."""
         return self._siblings.stack is not None
 
     def close(self) -> None:
@@ -86,8 +91,7 @@ class Family:
 
     def simulate(self, folder: str, until: Until | None) -> State:
         """Simulate one of the cells; see `simulate_folder`."""
-        self._siblings.cell = self.folders.index(folder)
+        self._siblings.cell = self.folders.index(folder)  # the run of the stack that is simulated now
         siblings = self._siblings if len(self.folders) > 1 else None
-        return simulate_folder(
-            Path(folder), self._scenarios.get(folder), self._object_cache, until=until, siblings=siblings
-        )
+        scenario = self._scenarios.get(folder)  # If it has not been read yet, `simulate_folder` reads it.
+        return simulate_folder(Path(folder), scenario, shared=self._object_cache, until=until, siblings=siblings)

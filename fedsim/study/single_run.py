@@ -67,6 +67,7 @@ def run_one(
             _mark_pending_if_not_started(scenario, folder)
         raise
     except (MemoryError, ValueError, RuntimeError) as error:
+        # NumPy and torch report a lack of memory with these general errors, too. Only that case gets a new message.
         if isinstance(error, InputError) or not is_too_large(error):
             raise
         text = str(error)[:200] or "no memory"

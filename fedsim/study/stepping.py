@@ -106,11 +106,18 @@ def _close_unfinished() -> None:
 
 
 def _steps(prepared: Prepared) -> Generator[Step]:
+    """Simulate a run, and yield a `Step` at each observation. The runner is closed even if the loop ends early."""
     with with_user_traceback():
         runner = prepared.runner()
         try:
             for row in observations(prepared, runner):
-                yield Step(row.get("round"), row.get("time"), _copy_of_state(prepared, runner), row, runner.notes())
+                yield Step(
+                    round=row.get("round"),
+                    time=row.get("time"),
+                    state=_copy_of_state(prepared, runner),
+                    metrics=row,
+                    notes=runner.notes(),
+                )
         finally:
             runner.close()
 

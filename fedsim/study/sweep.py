@@ -141,9 +141,12 @@ def _restricting_copied_code(study: Study, folder: Path) -> AbstractContextManag
 
 
 def _needs_code_restriction(folder: Path, allowed_code: set[Any]) -> bool:
-    """Return whether `folder` has results from elsewhere, and the code that they may load is not limited yet.
+    """Return whether the code that may be loaded from `folder` must now be limited to `allowed_code`.
 
-    Raise an error if such results are unsafe, for example because their files name code outside `allowed_code`.
+    This is needed if the folder has results that were copied from elsewhere, and no limit is active yet.
+
+    Raises:
+        InputError: such results are unsafe, for example because their files name other code.
     """
     is_already_restricted = is_distrusting()  # The caller has loaded the study from this folder, and restricts it.
     if is_already_restricted:
@@ -154,6 +157,7 @@ def _needs_code_restriction(folder: Path, allowed_code: set[Any]) -> bool:
 
 def _checked_copies(root: Path, allowed_code: set[Any]) -> list[Path]:
     """Return the folders of results in `root` that this user did not create there. Raise an error if one is unsafe."""
+    # A study is checked as a whole. Without a `study.json`, each run below `root` is checked separately.
     folders = [root] if (root / STUDY).exists() else [file.parent for file in root.rglob(RUN)]
     copies = [folder for folder in folders if not is_own(load(folder))]
     for folder in copies:

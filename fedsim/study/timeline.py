@@ -22,8 +22,9 @@ from fedsim.runtime.previews.cluster_forecast import without_gradients
 from fedsim.scenario.scenario import Scenario
 from fedsim.study.retime import replayed_rounds
 
-# Nodes also communicate while they compute.
+# "overlapping" means that a node communicates while it computes.
 SHOWN_AS = {"overlapping": "communicating"}
+# The colour and the height of the bars of each activity.
 BAR_STYLES = {"computing": (COLOURS[0], 0.8), "communicating": (COLOURS[1], 0.4)}
 # Rounds, or units of time, that are shown by default.
 DEFAULT_ROUNDS, DEFAULT_UNITS = 3, 20
@@ -87,16 +88,19 @@ def _spans_of_rounds(run: Result, scenario: Scenario, end: float | None) -> tupl
             f"{run.folder}: there is no {ACTIVITY}. Only finished runs on a cluster have it, unless they are very large"
         )
     spans, append_to_spans = _span_recorder()
-    # `clocks.now` has the time of each node. `clocks.latest` is one time, at which the last of them is ready.
-    latest = 0.0
-    for rounds, clocks in enumerate(replayed_rounds(run, scenario, append_to_spans)):
-        latest = clocks.latest
-        # Rounds in which all nodes are offline take no time.
-        has_enough_rounds = end is None and rounds >= DEFAULT_ROUNDS and latest > 0
-        has_passed_end = end is not None and clocks.now.min() > end
-        if has_enough_rounds or has_passed_end:
+    elapsed_seconds = 0.0
+    # The replay fills `spans`. It stops as soon as it has covered the plot.
+    for n_rounds, clocks in enumerate(replayed_rounds(run, scenario, watch=append_to_spans)):
+        elapsed_seconds = clocks.latest
+        if end is None:
+            # Rounds in which all nodes are offline take no time, and would give an empty plot.
+            covers_plot = n_rounds >= DEFAULT_ROUNDS and elapsed_seconds > 0
+        else:
+            covers_plot = clocks.now.min() > end  # The clock of every node has passed the end.
+        if covers_plot:
             break
-    return spans, latest if end is None else end
+    plot_end = elapsed_seconds if end is None else end
+    return spans, plot_end
 
 
 def _spans_of_pooled_records(run: Result, prepared: Prepared, end: float | None) -> tuple[list[Span], float]:
@@ -107,7 +111,8 @@ def _spans_of_pooled_records(run: Result, prepared: Prepared, end: float | None)
     assert prepared.platform is not None
     fastest_node = prepared.platform.fastest_node(prepared.problem.records)
     run_seconds = run.last("cluster_seconds")
-    return [Span("computing", fastest_node, 0.0, run_seconds)], run_seconds if end is None else end
+    plot_end = run_seconds if end is None else end
+    return [Span("computing", fastest_node, start=0.0, stop=run_seconds)], plot_end
 
 
 def _spans_of_events(scenario: Scenario, end: float | None) -> tuple[list[Span], float]:
@@ -147,7 +152,8 @@ def _span_recorder() -> tuple[list[Span], Watch]:
     spans = list[Span]()
 
     def watch(what: str, nodes: np.ndarray, begin: np.ndarray, end: np.ndarray) -> None:
-        spans.extend(Span(what, *span) for span in zip(nodes.tolist(), begin.tolist(), end.tolist(), strict=True))
+        for node, start, stop in zip(nodes.tolist(), begin.tolist(), end.tolist(), strict=True):
+            spans.append(Span(what, node, start, stop))
 
     return spans, watch
 
@@ -155,16 +161,17 @@ def _span_recorder() -> tuple[list[Span], Watch]:
 def _spans_of_gossip(gossip, until: float, unit: float) -> Iterator[Span]:
     """Simulate the gossip up to the time `until`, and yield the activities of all nodes, in seconds.
 
-    A gradient lasts from the event READ to APPLY. An exchange lasts from OFFER to ANSWER, at the node that started it.
+    `until` and the times of events are in the method's time, of which one unit lasts `unit` seconds. A gradient lasts
+    from the event READ to APPLY. An exchange lasts from OFFER to ANSWER, at the node that started it.
     """
-    # The start of each open activity, by its node and first event. Times are in units of `unit` seconds.
+    # The start of each activity that has not ended, by (node, READ) or (node, OFFER).
     start_times: dict[tuple[int, int], float] = {}
     while True:
-        # Each call gives the next batch of events, as columns: node, kind, time and edge.
-        entries = gossip.until(until)
-        if not len(entries.time):
+        batch = gossip.until(until)  # the next events, with one array for each of node, kind, time and edge
+        if not len(batch.time):
             break
-        for node, kind, t, _ in zip(*(column.tolist() for column in entries), strict=True):
+        columns = [column.tolist() for column in batch]
+        for node, kind, t, _edge in zip(*columns, strict=True):
             if kind in (READ, OFFER):
                 start_times[node, kind] = t
             elif kind == APPLY:
@@ -181,14 +188,15 @@ def _draw(spans: list[Span], begin: float, end: float, out: Path, width: Width |
     from matplotlib.ticker import MaxNLocator
 
     n_nodes = max((span.node for span in spans), default=0) + 1
-    inches = 7.0 if width is None else inches_of("timeline", width)
-    height = min(12.0, 1.2 + 0.14 * n_nodes)
+    width_inches = 7.0 if width is None else inches_of("timeline", width)
+    height_inches = min(12.0, 1.2 + 0.14 * n_nodes)  # a margin, and one row for each node
     is_for_paper = width is not None
-    with panels(1, 1, (inches, height), is_for_paper) as (figure, axes):
+    with panels(1, 1, (width_inches, height_inches), is_for_paper) as (figure, axes):
         axis = axes[0, 0]
         for kind in BAR_STYLES:
             _draw_bars(axis, spans, kind)
         axis.barh(0, 0, color="white", edgecolor="grey", linewidth=0.5, label="waiting")  # only for the legend
+        # The vertical axis is reversed, so that node 0 is at the top.
         axis.set(xlim=(begin, end), ylim=(n_nodes - 0.4, -0.6), xlabel="cluster time (s)", ylabel="node")
         axis.yaxis.set_major_locator(MaxNLocator(integer=True))
         figure.legend(loc="outside upper center", ncols=3)

@@ -77,20 +77,24 @@ def check_variants_can_run(study: Study, shared: dict[str, Any], with_notes: boo
 
 
 def _one_run_per_cell(study: Study) -> list[list[Scenario]]:
-    """Return one list for each variant, with one run for each cell, that is, each combination of swept values.
+    """Return a list of runs for each variant: the first run of each of its cells (combinations of swept values).
 
-    The runs of a cell differ in their seeds, and the first is taken. A study that tunes tries the combinations in
-    `study.tuning`, so these runs are used.
+    In a study that tunes, these are tuning runs.
     """
-    variants: dict[str | None, dict[str, Scenario]] = {}
+    runs_by_variant: dict[str | None, dict[str, Scenario]] = {}
     for run in study.tuning or study.runs:
-        cells = variants.setdefault(run.parent_variant or run.variant, {})
-        cells.setdefault(repr(run.cell), run)
-    return [list(cells.values()) for cells in variants.values()]
+        # In a sweep, `run.variant` also names the cell, and `parent_variant` is the variant that the user wrote.
+        first_run_by_cell = runs_by_variant.setdefault(run.parent_variant or run.variant, {})
+        first_run_by_cell.setdefault(repr(run.cell), run)
+    return [list(first_run_by_cell.values()) for first_run_by_cell in runs_by_variant.values()]
 
 
 def _try_until_valid(study: Study, cells: list[Scenario], object_cache: dict[str, Any], with_notes: bool) -> list[str]:
-    """Prepare cells until one is valid, and return its notes if wanted. If none is, raise the error of the first."""
+    """Prepare the runs in `cells` until one is valid. Return its notes, or an empty list without `with_notes`.
+
+    Raises:
+        InputError: no run is valid. The error is that of the first one.
+    """
     refusals = []
     for scenario in cells:
         try:
@@ -101,7 +105,7 @@ def _try_until_valid(study: Study, cells: list[Scenario], object_cache: dict[str
         except InputError as error:
             refusals.append(error)
     first_refusal = refusals[0]
-    # A study may report each value of an axis separately. Then the error names the value to which it applies.
+    # With the section `report`, the variant stands for one value of a key, such as "n = 8". The error names it.
     if value := cells[0].reported_as.get("value"):
         first_refusal.args = (f"{first_refusal} (for {value}, see report)",)
     raise first_refusal
@@ -246,11 +250,14 @@ def _note_on_node_numbers(p: Prepared) -> list[str]:
         scenario.cluster,
         scenario.adversary,
     )
-    has_matrix = bool((scenario.mixing or {}).get("file"))
-    if not has_matrix and not any(_is_by_node(section, len(names)) for section in sections):
+    has_mixing_file = bool((scenario.mixing or {}).get("file"))  # The rows of its matrix follow the node numbers.
+    if not has_mixing_file and not any(_is_by_node(section, len(names)) for section in sections):
         return []
-    first = ", ".join(f"{number} is {name}" for number, name in enumerate(names[:4]))
-    return [f"values per node are assigned by number: {first}{', ...' if len(names) > 4 else ''} (run.json names all)"]
+    most_shown = 4
+    examples = ", ".join(f"{number} is {name}" for number, name in enumerate(names[:most_shown]))
+    if len(names) > most_shown:
+        examples += ", ..."
+    return [f"values per node are assigned by number: {examples} (run.json names all)"]
 
 
 def _is_by_node(value: Any, n: int) -> bool:
@@ -262,10 +269,9 @@ def _is_by_node(value: Any, n: int) -> bool:
 
 def _warning_on_restart_phase(p: Prepared) -> list[str]:
     """Return a warning if every observation is in the same phase of the algorithm's restarts."""
-    if isinstance(p.algorithm, DIFF2GD):
-        period = p.algorithm.restart_period
-    else:
-        period = 1
+    if not isinstance(p.algorithm, DIFF2GD):
+        return []
+    period = p.algorithm.restart_period
     every = p.scenario.record["every"]
     has_restarts = isinstance(period, int) and period >= 2
     if not has_restarts or every % period != 0:

@@ -38,8 +38,11 @@ Families = Mapping[Path, Sequence[Path]]
 
 
 def should_parallelise(seconds: float, n_done: int, n_waiting: int) -> bool:
-    """Return whether several processes would save time, judging by the duration of the finished runs."""
-    return n_done > 0 and n_waiting > 1 and free_cores() > 1 and seconds / n_done * n_waiting > LONG_WAIT_SECONDS
+    """Return whether several processes would save time, given that the `n_done` finished runs took `seconds`."""
+    if n_done <= 0 or n_waiting <= 1 or free_cores() <= 1:
+        return False
+    remaining_seconds = seconds / n_done * n_waiting
+    return remaining_seconds > LONG_WAIT_SECONDS
 
 
 class Pool(ExitStack):
@@ -52,8 +55,8 @@ class Pool(ExitStack):
 
     def start_worker(self, gpus: Sequence[str]) -> Worker:
         """Start a worker on the least used of the `gpus`, and return it. The worker sees no other GPU."""
-        used = [gpu for worker, gpu in self._gpus.items() if worker.returncode is None]
-        gpu = min(gpus, key=used.count, default="")
+        gpus_of_live_workers = [gpu for worker, gpu in self._gpus.items() if worker.returncode is None]
+        gpu = min(gpus, key=gpus_of_live_workers.count, default="")  # empty if the runs use no GPU
         worker = self.enter_context(_worker(gpu))
         self._gpus[worker] = gpu
         return worker
@@ -100,22 +103,25 @@ def play_all(
 
 def _next_run(
     waiting: Waiting[Path],
-    similar_runs: Families,
-    own_group: Sequence[Path],
-    groups_of_other_workers: Iterable[Sequence[Path]],
+    families: Families,
+    own_family: Sequence[Path],
+    families_of_other_workers: Iterable[Sequence[Path]],
 ) -> tuple[Path, Sequence[Path]]:
-    """Take the next run for a worker, and return it with the group of runs that the worker may compute together.
+    """Take the next run for a worker. Return it with its family: the runs that the worker may compute together.
 
-    The first choice is a run of the worker's `own_group`, which it keeps. The second is a run that nobody has reserved,
-    which forms a new group with its waiting `similar_runs`. A run from another worker's group is simulated alone.
+    A family is reserved for its worker. In order of preference, the worker gets:
+
+    1. a run of its `own_family`, which it keeps;
+    2. a run that is not reserved, whose waiting relatives in `families` become its new family;
+    3. a run that another worker has reserved, which it simulates alone.
     """
-    reserved_by_others = set(chain.from_iterable(groups_of_other_workers))
-    folder = waiting.take(preferred=own_group, avoided=reserved_by_others)
+    reserved_by_others = set(chain.from_iterable(families_of_other_workers))
+    folder = waiting.take(preferred=own_family, avoided=reserved_by_others)
     if folder in reserved_by_others:
         return folder, [folder]
-    if folder in own_group:
-        return folder, own_group
-    waiting_siblings = [other for other in similar_runs.get(folder, ()) if other in waiting]
+    if folder in own_family:
+        return folder, own_family
+    waiting_siblings = [other for other in families.get(folder, ()) if other in waiting]
     return folder, [folder, *waiting_siblings]
 
 
@@ -220,11 +226,19 @@ class _Dispatcher:
         folder, family = _next_run(self.waiting, self.families, last_family, self.reserved.values())
         self.busy[worker] = folder
         self.reserved[worker] = family
-        request = _Request(str(folder), self.until, list(map(str, family)), astuple(self.code))
+        request = _Request(
+            folder=str(folder),
+            until=self.until,
+            similar_folders=list(map(str, family)),
+            code_file_and_hash=astuple(self.code),
+        )
         threading.Thread(target=_ask, args=(worker, request, self.answers), daemon=True).start()
 
     def _take_back_run(self, worker: Worker, state: State) -> Path:
-        """Note the state of a worker's run, and return its folder. The worker becomes idle, or is replaced if dead."""
+        """Handle a worker's answer `state`, and return the folder of its run. A dead worker is replaced.
+
+        A run that was attempted without a result is added to `lost`. One that another command has locked waits again.
+        """
         folder = self.busy.pop(worker)
         has_died = worker.returncode is not None
         if has_died:
@@ -254,7 +268,7 @@ def _most_workers(gpus: Sequence[str]) -> int:
 
 @contextmanager
 def _terminate_workers_on_error(busy: Mapping[Worker, Path]) -> Iterator[None]:
-    """If this process must stop, stop all workers at the same time, so that each has as much time as possible."""
+    """On any exception, ask all busy workers at once to stop, so that each has the most time for its checkpoint."""
     try:
         yield
     except BaseException:
@@ -264,11 +278,14 @@ def _terminate_workers_on_error(busy: Mapping[Worker, Path]) -> Iterator[None]:
 
 
 def main() -> None:
-    """Run a worker: for each `_Request` on standard input, simulate its run, and print an `Answer` as two integers."""
+    """Run a worker: for each `_Request` on standard input, simulate its run, and print one line as the answer.
+
+    The line has two integers: the `State` of the run, and whether the worker computes the run's family together.
+    """
     # `requests` is a duplicate of the standard input. Windows cannot load libraries while a thread reads the original.
     requests, answers = pipes_to_parent()
     cached_objects = dict[str, Any]()
-    family = Family([], cached_objects)
+    family = Family([], cached_objects)  # the runs that this worker may compute together, so far none
     prepare()
     for line in _lines_of_parent(requests):
         if len(cached_objects) > MOST_CACHED_OBJECTS:
@@ -374,8 +391,9 @@ def _ask(worker: Worker, request: _Request, answers: SimpleQueue[Answer]) -> Non
         worker.stdin.write(json.dumps(request).encode() + b"\n")
         worker.stdin.flush()
     line = worker.stdout.readline()
-    if not line:
-        worker.wait()  # Not even a line break was read, so the pipe is closed and the worker has died.
+    has_died = not line  # Only a closed pipe gives not even a line break.
+    if has_died:
+        worker.wait()  # This sets its `returncode`, by which the dispatcher notices the death.
     if line.strip():
         state, computes_runs_together = map(int, line.split())
         answers.put(Answer(worker, State(state), bool(computes_runs_together)))
