@@ -15,14 +15,16 @@ from fedsim.surrogate.history import History
 def _kept_and_final_counts(
     f: Oracle, counts: NDArray[np.int64], n_new_queries: int, memory: int | None
 ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """Return the number of old queries that each client keeps, and its total with the new ones of this round.
+    """Return two arrays `[n]`: the old queries that each client keeps, and its total with those of this round.
 
-    Participating clients drop their oldest queries, so that they never store more than `memory`.
+    `counts [n]` are the numbers of stored queries. Participating clients drop old queries until the new ones fit into
+    `memory`. The other clients keep all, and add none.
     """
-    takes_part = np.ones(f.n, dtype=bool) if f.cohort is None else np.isin(np.arange(f.n), f.cohort)
-    max_kept = np.inf if memory is None else max(0, memory - n_new_queries)
-    n_kept = np.where(takes_part, np.minimum(counts, max_kept).astype(np.int64), counts)
-    return n_kept, n_kept + n_new_queries * takes_part
+    participates = np.ones(f.n, dtype=bool) if f.cohort is None else np.isin(np.arange(f.n), f.cohort)
+    room_for_old = np.inf if memory is None else max(0, memory - n_new_queries)
+    n_fitting = np.minimum(counts, room_for_old).astype(np.int64)
+    n_kept = np.where(participates, n_fitting, counts)
+    return n_kept, n_kept + n_new_queries * participates
 
 
 class Clients:

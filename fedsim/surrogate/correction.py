@@ -28,8 +28,10 @@ def theoretical_gamma(history: History, x: torch.Tensor, heterogeneity: float, c
     the random features. Call `history.gradient(x)` first: it sets `history.noise` and `history.value_range` for the
     queries near x.
     """
-    # The paper's error is `omega * variance + N epsilon` for N clients. It gives only the order of epsilon, 1/features.
-    omega = len(x) + 2.0 * (math.sqrt(len(x)) + 1.0) * math.log(10.0)  # The logarithm is ln(1/delta), for delta = 0.1.
+    dim = len(x)
+    log_inverse_delta = math.log(10.0)  # The error bound may fail with the probability delta = 0.1.
+    omega = dim + 2.0 * (math.sqrt(dim) + 1.0) * log_inverse_delta
+    # The paper's error is `omega * variance + clients * epsilon`. It gives only the order of epsilon, 1 / features.
     scaled_error = omega * _remaining_gradient_variance(history, x) + clients / features
     # The error refers to values that are scaled to [0, 1]. Their squared range converts it to the function's units.
     twice_error_in_function_units = 2.0 * history.value_range**2 * scaled_error
