@@ -51,6 +51,8 @@ def build_mixing(
 ) -> WeightSequence:
     """Return the mixing matrices of all rounds, from the `mixing` section of a scenario.
 
+    The matrices come from the key `file`, or else from `matrix`, or else from the rule `kind` (default: metropolis).
+
     Args:
         spec: the section, with the keys of `fedsim.topology.sections.Mixing`.
         topology: the graph.
@@ -70,28 +72,26 @@ def build_mixing(
     kind = section.kind or "metropolis"
     lazy = section.lazy
     if section.file is not None:
-        return _checked_user_matrices(
-            _read_matrices(section.file, topology, folder), repr(section.file), topology, lazy
-        )
+        user_matrices = _read_matrices(section.file, topology, folder)
+        return _checked_user_matrices(user_matrices, repr(section.file), topology, lazy)
     if section.matrix is not None:
         return _checked_user_matrices([_sparse(section.matrix, topology)], "this matrix", topology, lazy)
     is_custom_kind = ":" in kind  # a reference to the user's code, such as `file.py:name`
     if kind in changing.KINDS or is_custom_kind:
         sequence = changing.build(kind, topology, draws, agree, section.budget, folder)
-    elif topology.one_way:
+        return sequence.lazy() if lazy else sequence
+    if topology.one_way:
         sequence = WeightSequence.in_turn([_directed_weights(topology, kind)])
-    else:
-        matrix = _matrix_of_edge_weights(topology, _edge_weights(topology, kind, agree), lazy)
-        return WeightSequence.in_turn([checked(matrix, topology)])
-    return sequence.lazy() if lazy else sequence
+        return sequence.lazy() if lazy else sequence
+    matrix = _matrix_of_edge_weights(topology, _edge_weights(topology, kind, agree), lazy)
+    return WeightSequence.in_turn([checked(matrix, topology)])
 
 
 def _directed_weights(topology: Topology, kind: str) -> Weights:
     """Return mixing weights for a directed graph: a row-stochastic matrix and a column-stochastic one.
 
-    The first uses the in-degrees, and the second the out-degrees. If the first is doubly stochastic, it serves as both.
-    This happens with `max_degree` on a balanced graph (in-degree = out-degree at each node), and with metropolis on a
-    regular graph (all degrees are the same number).
+    If the row-stochastic matrix is doubly stochastic, it serves as both. This happens with metropolis if all degrees
+    are equal, and with `max_degree` if each node's in-degree equals its out-degree.
     """
     assert topology.arcs is not None
     if kind not in ("metropolis", "max_degree"):
@@ -194,7 +194,8 @@ def _read_matrices(file: str, topology: Topology, base: Path) -> list[csr_array]
         )
     try:
         if ending in (".csv", ".tsv", ".txt"):
-            return [csr_array(_matrix_of_table(name, rows(name, decoded(data, name), keep_empty=True), topology))]
+            table = rows(name, decoded(data, name), keep_empty=True)
+            return [csr_array(_matrix_of_table(name, table, topology))]
         content = formats.array(name, data)
         stack = content if content.ndim == 3 else [content]
         return [csr_array(matrix) for matrix in stack]
@@ -236,16 +237,14 @@ def _sparse(rows: Sequence[Sequence[float]], topology: Topology) -> csr_array:
 def _checked_user_matrices(
     user_matrices: Sequence[csr_array], name: str, topology: Topology, lazy: bool
 ) -> WeightSequence:
-    """Return the user's matrices, after checking that they fit the topology.
-
-    A single doubly stochastic matrix with negative entries is also checked for divergence. It diverges if its spectral
-    gap, which is 1 minus its norm on vectors with sum 0, is negative.
-    """
+    """Return the user's matrices as a sequence, after checking that they fit the topology. Errors call them `name`."""
     sequence = WeightSequence.in_turn([checked(matrix, topology) for matrix in user_matrices])
     sequence = sequence.lazy() if lazy else sequence
+    # With negative entries, repeated averaging with one matrix can diverge. The gap is then negative: it is 1 minus the
+    # norm of the matrix on vectors with sum 0.
     W = sequence.at(0).W  # None unless the matrix is doubly stochastic
-    is_fixed_and_signed = len(user_matrices) == 1 and W is not None and W.data.min() < 0
-    if is_fixed_and_signed and mixing_gap(W, topology) < -TOLERANCE:
+    may_diverge = len(user_matrices) == 1 and W is not None and W.data.min() < 0
+    if may_diverge and mixing_gap(W, topology) < -TOLERANCE:
         raise InputError(
             f"mixing on {topology.name!r}: {name} has negative entries and an eigenvalue of magnitude "
             f"{1 - mixing_gap(W, topology):.6g}, so that averaging with it diverges. Use eigenvalues between -1 and 1"

@@ -18,9 +18,10 @@ N_NEAREST = 4  # number of eigenvalues near a shift, since the nearest one need 
 
 
 def refined_contraction(matrices: Sequence[Sparse], estimate: float) -> float:
-    """Return the p-th root of the spectral radius of the product of p mixing matrices, without the eigenvalue 1.
+    """Return the factor per round by which p mixing matrices, used in turn, shrink the deviation from the mean.
 
-    `estimate` is a positive result of power iteration. It is returned if no eigenvalue converges.
+    The factor is the p-th root of the spectral radius of their product, without the eigenvalue 1. `estimate` is a
+    positive approximation from power iteration. It is returned if no eigenvalue converges.
     """
     period = len(matrices)
 
@@ -33,9 +34,19 @@ def refined_contraction(matrices: Sequence[Sparse], estimate: float) -> float:
     scaled_eigenvalues = _largest_eigenvalues(mix_for_one_period, n=matrices[0].shape[0], count=1)
     if len(scaled_eigenvalues):
         return estimate * float(np.abs(scaled_eigenvalues).max()) ** (1 / period)
+    # The Arnoldi method has not converged. The estimate is good enough unless the mixing is slow.
     if estimate < SLOW_CONTRACTION:
         return estimate
-    # The largest eigenvalues are too close. Such graphs have small cuts, so a sparse factorisation is affordable.
+    return _contraction_by_factorisation(matrices, estimate)
+
+
+def _contraction_by_factorisation(matrices: Sequence[Sparse], estimate: float) -> float:
+    """Return the contraction per round from the product's eigenvalues near 1 and -1, at least `estimate`.
+
+    This is for slow mixing, where the largest eigenvalues are too close for the plain Arnoldi method. Such graphs have
+    small cuts, so a sparse factorisation is affordable.
+    """
+    period = len(matrices)
     product = reduce(lambda earlier, matrix: matrix @ earlier, matrices)
     eigenvalues = np.concatenate([_eigenvalues_near(product, shift) for shift in (SHIFT, -SHIFT)])
     if not len(eigenvalues):
@@ -44,15 +55,22 @@ def refined_contraction(matrices: Sequence[Sparse], estimate: float) -> float:
 
 
 def _eigenvalues_near(matrix: Sparse, shift: float) -> NDArray[np.complex128]:
-    """Return some eigenvalues of a stochastic matrix that are nearest to `shift`, without that of the mean."""
+    """Return some eigenvalues of a stochastic matrix that are nearest to `shift`, apart from the eigenvalue 1.
+
+    Each eigenvalue e becomes `1 / (e - shift)` in the inverse of `matrix - shift I`, so the nearest become the largest.
+    """
     n = matrix.shape[0]
     solver = linalg.splu((matrix - shift * eye_array(n)).tocsc())
+    # Centring removes the constant vector, which has the eigenvalue 1.
     inverted = _largest_eigenvalues(lambda x: _centred(solver.solve(_centred(x))), n, N_NEAREST)
     return shift + 1 / inverted
 
 
 def _largest_eigenvalues(apply: Callable[[Vector], Vector], n: int, count: int) -> NDArray[np.complex128]:
-    """Return those of an operator's `count` eigenvalues of largest magnitude that converge (relative error 1e-8)."""
+    """Return the `count` eigenvalues of largest magnitude of the linear map `apply`, on vectors of length n.
+
+    Eigenvalues that do not converge to a relative error of 1e-8 are left out, so the result may be empty.
+    """
     # This alias only serves to exempt the calls from type checks.
     solvers: Any = linalg
     operator = solvers.LinearOperator((n, n), matvec=apply, dtype=float)

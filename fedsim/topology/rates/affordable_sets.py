@@ -45,15 +45,15 @@ class RateSet:
         return self.arcs_to_loads.shape[1]
 
     def largest_relative_load(self, rates: Vector) -> float:
-        """Return the smallest `g` such that `rates` are in `g` times the set."""
+        """Return the largest ratio of a load to its cap, for edge rates `[m]`. Up to 1, they fit the set."""
         arc_rates = self.split(rates)
         return float(((self.arcs_to_loads @ arc_rates) / self.caps).max())
 
     def split(self, rates: Vector) -> Vector:
-        """Split each edge's rate between its two ends, so that the largest load of a node is as small as possible.
+        """Return the rates of the arcs, given the `rates [m]` of the edges.
 
-        For the kind `node_rate`, the result has two rates per edge, one for each end that starts an exchange. Other
-        kinds do not distinguish the ends, and return `rates [m]` unchanged.
+        For the kind `node_rate`, an edge has two arcs, one for each end that can start an exchange. Its rate is split
+        between them so that the largest relative load is as small as possible. For other kinds, an arc is an edge.
         """
         if self.kind != "node_rate":
             return rates
@@ -109,19 +109,20 @@ class RateSet:
         return float(self.caps @ best_gain_of_node)
 
     def _bandwidth_support(self, per_cost: Vector) -> float:
-        """Return the maximum of `per_cost . x` over amounts x >= 0 on the edges, with at most `caps[i]` at node i.
+        """Return the maximum of `per_cost . x` over amounts x >= 0 on the edges, whose sum at node i is <= `caps[i]`.
 
-        The amount at a node is the sum over its edges. The code solves the dual program, which has the same optimum:
-        minimise `caps . y` over prices `y >= 0` of the nodes, with `y_i + y_j >= per_cost` for each edge (i, j).
+        The code solves the dual program, which has the same optimum. It has a price for each node:
+
+            minimise caps . prices   subject to   prices >= 0,   prices[i] + prices[j] >= per_cost for each edge (i, j)
         """
         from scipy.optimize import linprog
 
         incidence = (self.arcs_to_loads > 0).astype(float)  # `[nodes, edges]`: 1 where the node is an end of the edge
         solution = linprog(self.caps, A_ub=-incidence.T.tocsr(), b_ub=-per_cost, method="highs")
-        y = np.maximum(solution.x, 0)
-        # Raising all entries by half the largest violation makes y feasible despite the solver's tolerance.
-        violation = max(0.0, float((per_cost - incidence.T @ y).max()))
-        return float(self.caps @ (y + violation / 2))
+        prices = np.maximum(solution.x, 0)
+        # The solver may violate constraints slightly. Adding half the largest violation at both ends repairs each edge.
+        violation = max(0.0, float((per_cost - incidence.T @ prices).max()))
+        return float(self.caps @ (prices + violation / 2))
 
 
 def rate_set(topology: Topology, kind: SetKind = "total", caps: float | Vector | None = None) -> RateSet:
@@ -162,24 +163,28 @@ def _checked_caps(topology: Topology, count: int, given: float | Vector | None) 
 
 
 def _arcs_to_loads_and_edges(kind: SetKind, topology: Topology, costs: Vector) -> tuple[Sparse, Sparse]:
-    """Return two matrices that map the rate variables of a constraint set to its loads, and to the edges' rates."""
+    """Return the matrices `arcs_to_loads [caps, arcs]` and `arcs_to_edges [m, arcs]` of a `RateSet`.
+
+    An arc is one variable of the set. Multiplied by the rates of the arcs, the matrices give the load on each cap, and
+    the rate of each edge.
+    """
     from scipy.sparse import coo_array, csr_array, eye_array, hstack
 
     m = topology.m
     identity = eye_array(m, format="csr")
     if kind == "total":
-        # Each edge has one variable, and all share one budget.
+        # Each edge has one arc, and all share one budget.
         return csr_array(costs[None, :]), identity
     paying_nodes = np.concatenate(topology.edges.T)  # all first ends, and then all second ends
     to_edge_rates: Sparse
     if kind == "node_rate":
-        # Each edge has two variables, and each end pays for its own.
+        # Each edge has two arcs, and each end pays for its own.
         to_edge_rates = hstack([identity, identity], format="csr")
-        paid_variables = np.arange(2 * m)
+        paid_arcs = np.arange(2 * m)
     else:
-        # With `node_bandwidth`, each edge has one variable, for which both ends pay.
+        # With `node_bandwidth`, each edge has one arc, for which both ends pay.
         to_edge_rates = identity
-        paid_variables = np.tile(np.arange(m), 2)
+        paid_arcs = np.tile(np.arange(m), 2)
     shape = (topology.n, to_edge_rates.shape[1])
-    to_loads = coo_array((np.tile(costs, 2), (paying_nodes, paid_variables)), shape=shape).tocsr()
+    to_loads = coo_array((np.tile(costs, 2), (paying_nodes, paid_arcs)), shape=shape).tocsr()
     return to_loads, to_edge_rates

@@ -80,7 +80,10 @@ class Rates:
 
     @property
     def slowdown(self) -> float:
-        """Factor by which nodes must compute gradients more slowly than once per unit of time to satisfy the set."""
+        """Factor, at least 1, by which the nodes must slow their gradients so that the exchanges fit the set.
+
+        With one gradient per unit of time, convergence needs the rates multiplied by `sqrt(2 chi1 chi2)`.
+        """
         return max(1.0, self.chi.communications)
 
     @property
@@ -233,6 +236,7 @@ def _given_or_computed_chi(topology: Topology, rates: Vector, given: Chi | None)
     """
     if given is None:
         return chi(topology, rates)
+    # Both constants have this lower bound on any graph. The comparison allows for rounding errors.
     lower_bound = (topology.n - 1) / (2 * float(rates.sum()))
     if min(given.chi1, given.chi2) < lower_bound * (1 - 1e-9):
         raise InputError(

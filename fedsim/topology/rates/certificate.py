@@ -84,13 +84,18 @@ def _connectivity_slopes(topology: Topology, matrix: Matrix) -> Vector:
 def _mean_resistance_and_slopes(
     topology: Topology, edge_weights: Vector, laplacian_inverse: Matrix
 ) -> tuple[float, Vector]:
-    """Return the weighted mean of the edges' effective resistances, and how fast it falls with each edge's rate."""
+    """Return the weighted mean of the edges' effective resistances, and how fast it falls with each edge's rate.
+
+    `edge_weights [m]` are the weights in this mean, and not the rates. The rates enter by `laplacian_inverse`.
+    """
     weights = np.maximum(edge_weights, 0)
     weights = weights / weights.sum()
+    # `edge_quadratic_forms(A)` is `A_uu + A_vv - 2 A_uv` for each edge (u, v).
     slopes = edge_quadratic_forms(
         laplacian_inverse @ weighted_laplacian(weights, topology) @ laplacian_inverse, topology
     )
-    return float(weights @ edge_quadratic_forms(laplacian_inverse, topology)), slopes
+    resistances = edge_quadratic_forms(laplacian_inverse, topology)
+    return float(weights @ resistances), slopes
 
 
 def _centre(matrix: Matrix) -> Matrix:
@@ -104,7 +109,10 @@ def _positive_part(matrix: Matrix) -> Matrix:
 
 
 def _golden_section_minimum(function, near: float) -> float:
-    """Minimise a quasi-convex function of `s > 0` by golden section in `log s` around `near`."""
+    """Return the smallest value of a quasi-convex function of `s > 0`, by golden-section search in `log s`.
+
+    The search covers `log(near) - 4` to `log(near) + 4`. It narrows an interval with `low < left < right < high`.
+    """
     ratio = (np.sqrt(5) - 1) / 2
     low = np.log(near) - 4
     high = np.log(near) + 4

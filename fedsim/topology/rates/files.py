@@ -41,12 +41,13 @@ def read_rates(file: str, topology: Topology, base: Path | None = None) -> Vecto
 
 def _rates_of_table(path: Path, topology: Topology) -> Vector:
     """Return the rates `[m]` in a table `node,node,rate`, with NaN for the edges that it does not list."""
-    # A name may also be written in the form that a spreadsheet does not take for a formula.
+    # `write_rates` escapes names that a spreadsheet would take for a formula. Both spellings are accepted here.
     node_numbers = {no_formula(name): i for i, name in enumerate(topology.names)}
     node_numbers |= {name: i for i, name in enumerate(topology.names)}
     edge_numbers = {(int(u), int(v)): edge_number for edge_number, (u, v) in enumerate(topology.edges)}
     rates = np.full(topology.m, np.nan)
     for line, first, second, rate_text in _rows_of_rates(path):
+        # An unknown name becomes -1, which matches no edge.
         u, v = sorted((node_numbers.get(first, -1), node_numbers.get(second, -1)))
         edge_number = edge_numbers.get((u, v))
         if edge_number is None:
@@ -89,19 +90,21 @@ def write_rates(path: Path, topology: Topology, rates: Vector) -> None:
 def _listed_rates(path: Path, topology: Topology) -> Vector:
     """Return the list `rates` of a YAML file, in the order of the topology's edges."""
     content = files.load_yaml(path)
-    listed = content.get("rates")
-    if isinstance(listed, list):
+    listed_rates = content.get("rates")
+    if isinstance(listed_rates, list):
         labels, pairs = files.listed_edges(path, content)
     else:
         labels, pairs = [], []
-    if not isinstance(listed, list) or len(listed) != len(pairs):
+    if not isinstance(listed_rates, list) or len(listed_rates) != len(pairs):
         raise InputError(f"{path.name}: 'rates' must list one number per entry of 'edges'")
+    # Sort the file's edges like those of a topology: the lower node comes first, and the rows are in ascending order.
     ends = np.sort(np.array(pairs).reshape(-1, 2), axis=1)
     edge_order = np.lexsort((ends[:, 1], ends[:, 0]))
     has_same_nodes = labels == [topology.label(i) for i in range(topology.n)]
     if not has_same_nodes or not np.array_equal(ends[edge_order], topology.edges):
         raise InputError(f"{path.name}: its edges are not those of {topology.name!r}")
-    rates = np.array([_checked_rate(path, None, str(rate)) for rate in listed])[edge_order]
+    rates_in_file_order = np.array([_checked_rate(path, line=None, text=str(rate)) for rate in listed_rates])
+    rates = rates_in_file_order[edge_order]
     check_rates(topology, rates)
     return rates
 

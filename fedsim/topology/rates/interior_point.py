@@ -40,6 +40,7 @@ Matrix = NDArray[np.float64]
 STEPS = 60
 INTERRUPTED_SOLVER = "interior_point, stopped before its end"  # after Ctrl-C, the result is the best rates so far
 LOG = logging.getLogger(__name__)
+_BOUNDARY_SHARE = 0.95  # share of the way to the nearest constraint that a step may go
 
 
 def solve(topology: Topology, constraints: RateSet, tolerance: float) -> Answer:
@@ -83,7 +84,11 @@ class _BestSoFar:
 
 
 def _follow_central_path(point: _Point, best: _BestSoFar, tolerance: float, began: float) -> None:
-    """Take Newton steps and update `best`, until it is provably within `tolerance` of the optimum or the steps fail."""
+    """Move `point` by Newton steps, and record the best rates and the best lower bound in `best`.
+
+    This ends when `best` is provably within the relative `tolerance` of the optimum, when the steps fail or stall, or
+    after `STEPS` steps. `began` is the solver's start time, for the log.
+    """
     stalled_step_length = 1e-3
     max_stalled_steps = 2  # in a row
     communication_cost = partial(required_communication, point.topology, point.constraints)
@@ -103,7 +108,8 @@ def _follow_central_path(point: _Point, best: _BestSoFar, tolerance: float, bega
         # A proven lower bound is expensive. It is only computed when the estimated gap is small, or at a stall.
         if point.estimated_gap < 3 * tolerance or n_stalled_steps > 0:
             best.bound = max(best.bound, point.bound())
-            if lowest_cost - best.bound < tolerance * lowest_cost:
+            is_proven_accurate = lowest_cost - best.bound < tolerance * lowest_cost
+            if is_proven_accurate:
                 return
         if n_stalled_steps > max_stalled_steps:
             return
@@ -139,7 +145,8 @@ def _feasible_start(topology: Topology, constraints: RateSet) -> _Point:
     max_resistance = resistances.max()
     margin = 1.1  # Each strict inequality holds by this factor.
     threshold = float(np.sqrt(lambda_2 * max_resistance))
-    # With the rates multiplied by `scale`, `lambda_2 = margin * threshold` and `resistances <= threshold / margin`.
+    # Multiplying the rates by `scale` multiplies lambda_2 and the loads by it, and divides the resistances by it.
+    # This choice gives `lambda_2 = margin * threshold` and `max_resistance = threshold / margin`.
     scale = margin * np.sqrt(max_resistance / lambda_2)
     load = ((constraints.arcs_to_loads @ arc_rates) / constraints.caps).max()
     return _Point(
@@ -165,7 +172,7 @@ class _Point:
         self.arc_rates = arc_rates
         self.threshold = threshold
         self.cap_multiple = cap_multiple
-        self._update_slacks()
+        self._update_slacks()  # This sets `cap_slack`, `resistance_slack` and `inverse_slack`, among others.
         # On the central path, each dual variable times its slack is mu. This mu gives `caps . cap_dual = 1`, which
         # optimality in `cap_multiple` requires.
         mu = 1 / (constraints.caps / self.cap_slack).sum()
@@ -218,10 +225,11 @@ class _Point:
 
     def step(self) -> float:
         """Move towards the central path; return the smaller of the primal and dual step lengths."""
-        # The step aims at a share of the mean product of a slack and its dual variable.
-        # The constraint on lambda_2 is a matrix of rank n - 1, so it counts as that many products.
-        n_products = self.topology.n - 1 + len(self.resistance_dual) + len(self.rate_dual) + len(self.cap_dual)
-        centring = min(0.8, max(0.1, 1 - self.last_step_length))  # more centring after short steps
+        # Each scalar constraint has one product `slack * dual`. That on lambda_2 is a matrix of rank n - 1.
+        n_spectral_products = self.topology.n - 1
+        n_products = n_spectral_products + len(self.resistance_dual) + len(self.rate_dual) + len(self.cap_dual)
+        # The target `mu` of all products is 10 % to 80 % of their current mean: the more, the shorter the last step.
+        centring = min(0.8, max(0.1, 1 - self.last_step_length))
         mu = centring * self.complementarity / n_products
         direction = _Direction(self, mu)
         primal_length = self._take_primal_step(direction)
@@ -255,11 +263,11 @@ class _Point:
         """Return the step length, at most 1, that goes 95 % of the way to the nearest linearised constraint."""
         length = min(
             1.0,
-            0.95 * _longest_step(self.arc_rates, change.arc_rates),
-            0.95 * _longest_step(self.cap_slack, change.cap_slack),
-            0.95 * _longest_step(self.resistance_slack, change.resistance_slack),
+            _BOUNDARY_SHARE * _longest_step(self.arc_rates, change.arc_rates),
+            _BOUNDARY_SHARE * _longest_step(self.cap_slack, change.cap_slack),
+            _BOUNDARY_SHARE * _longest_step(self.resistance_slack, change.resistance_slack),
         )
-        return min(length, 0.95 * _longest_psd_step(self.spectral_slack, change.spectral_slack))
+        return min(length, _BOUNDARY_SHARE * _longest_psd_step(self.spectral_slack, change.spectral_slack))
 
     def _take_dual_step(self, change: _Direction) -> float:
         """Move the dual variables along a direction, at most 95 % of the way to their bounds. Return the length."""
@@ -269,7 +277,7 @@ class _Point:
             _longest_step(self.resistance_dual, change.resistance_dual),
             _longest_psd_step(self.spectral_dual, change.spectral_dual),
         )
-        length = min(1.0, 0.95 * room)
+        length = min(1.0, _BOUNDARY_SHARE * room)
         self.spectral_dual = self.spectral_dual + length * change.spectral_dual
         self.resistance_dual = self.resistance_dual + length * change.resistance_dual
         self.rate_dual = self.rate_dual + length * change.rate_dual
@@ -297,20 +305,22 @@ class _EdgeChange(NamedTuple):
 
 
 def _eliminate_arcs(point: _Point, mu: float) -> _EliminatedArcs:
-    """Eliminate the arc rates from Newton's system, which is cheap because their block is diagonal.
+    """Eliminate the arc rates from Newton's system, and return the terms that they leave in the other equations.
 
-    An edge has one or two arcs, whose rates add up. A "scale" is the inverse of a diagonal entry of that block, summed
-    over the arcs for an edge. A "pull" is a term of the right side. `mu` is the weight of the barrier that keeps the
-    rates positive. `caps_block [caps, caps]` is the Schur complement for the limits on the loads.
+    This is cheap, because their block is diagonal, with the entries `1 / arc_scales`. An edge has one or two arcs,
+    whose rates add up. `mu` is the weight of the barrier that keeps the rates positive.
     """
     arcs_to_loads, arcs_to_edges = point.constraints.arcs_to_loads, point.constraints.arcs_to_edges
-    arc_scales = point.arc_rates / point.rate_dual
-    edge_scales = arcs_to_edges @ arc_scales
-    sparse_loads_per_edge = ((arcs_to_loads * arc_scales) @ arcs_to_edges.T) / edge_scales
-    caps_block = ((arcs_to_loads * arc_scales) @ arcs_to_loads.T).toarray()
+    arc_scales = point.arc_rates / point.rate_dual  # `[arcs]`
+    edge_scales = arcs_to_edges @ arc_scales  # `[edges]`
+    scaled_loads = arcs_to_loads * arc_scales  # sparse `[caps, arcs]`
+    # This is the load `[caps, edges]` of an edge's rate, if it is split among the arcs in proportion to their scales.
+    sparse_loads_per_edge = (scaled_loads @ arcs_to_edges.T) / edge_scales
+    # This is the Schur complement `[caps, caps]` for the limits on the loads.
+    caps_block = (scaled_loads @ arcs_to_loads.T).toarray()
     caps_block = caps_block - (sparse_loads_per_edge * edge_scales) @ sparse_loads_per_edge.T
     loads_per_edge = sparse_loads_per_edge.toarray()
-    # The barrier that keeps the arc rates positive adds these terms to the right side.
+    # A "pull" is the term that the barrier adds to the right side.
     edge_pull = arcs_to_edges @ (arc_scales * (mu / point.arc_rates))
     caps_pull = arcs_to_loads @ (arc_scales * mu / point.arc_rates) - loads_per_edge @ edge_pull
     return _EliminatedArcs(arc_scales, edge_scales, loads_per_edge, caps_block, edge_pull, caps_pull)
@@ -320,27 +330,27 @@ class _Direction:
     """Newton's direction for complementarity products equal to `mu`."""
 
     def __init__(self, point: _Point, mu: float) -> None:
-        """Compute Newton's change of each variable and slack of `point`. Each change gets the name of its variable.
+        """Compute Newton's change of each variable and slack of `point`, which aims at `slack * dual = mu`.
 
-        The constraints are `resistances <= threshold <= lambda_2`, and limits on the loads and rates. The direction
-        aims at `slack * dual = mu` for each of them. Without the limits, the changes of the edge rates and of the
-        threshold would solve
-
-            newton_matrix @ edge_rates = right_side + threshold * threshold_column.
+        Each change gets the name of its variable: `self.threshold` is the change of `point.threshold`.
         """
         self.point = point
         self.mu = mu
-        transfer_resistances = _edge_pair_forms(point.laplacian_inverse, point)
+        transfer_resistances = _edge_pair_forms(point.laplacian_inverse, point)  # `[edges, edges]`
         self.resistance_slopes = transfer_resistances**2  # how fast each resistance falls with each edge's rate
-        # A "ratio" is a dual variable divided by its slack, and a "pull" is the barrier's term on the right side.
-        # Each term below has one part from the constraint on lambda_2, and one from those on the resistances.
+
+        # The threshold enters Newton's system with a column `[edges]` and a diagonal entry. Each has one part from
+        # `lambda_2 >= threshold` and one from `resistances <= threshold`. A "ratio" is a dual divided by its slack.
         spectral_ratio = point.inverse_slack @ point.spectral_dual
         resistance_ratios = point.resistance_dual / point.resistance_slack
         spectral_column = edge_quadratic_forms(0.5 * (spectral_ratio + spectral_ratio.T), point.topology)
         self.threshold_diagonal = float(np.trace(spectral_ratio) + resistance_ratios.sum())
         self.threshold_column = spectral_column - self.resistance_slopes @ resistance_ratios
+
+        # The barriers of the same two constraints give the right side `[edges]`.
         spectral_pull = edge_quadratic_forms(point.inverse_slack, point.topology)
         self.right_side = mu * (spectral_pull + self.resistance_slopes @ (1 / point.resistance_slack))
+
         self._solve_for_primal_changes(self._newton_matrix(transfer_resistances))
         self._set_slack_and_dual_changes()
 
@@ -400,11 +410,12 @@ class _Direction:
         return arcs.arc_scales * (self.mu / point.arc_rates - arc_prices + arcs_to_edges.T @ edge_multipliers)
 
     def _eliminate_edges(self, newton_matrix: Matrix, arcs: _EliminatedArcs) -> _EdgeChange:
-        """Express the change of the edge rates by the other unknowns of Newton's system.
+        """Express the change of the edge rates by the other unknowns of Newton's system. The rows of the edges are
 
-        The rows of the edges are `M change = constant_side + threshold_column * change_of_threshold - loads_per_edge'
-        new_cap_dual`, where M is `newton_matrix` plus a diagonal from the eliminated arcs. The result has the solution
-        for each of the three terms. `newton_matrix` is overwritten by the Cholesky factor of M.
+            M @ change = constant_side + threshold_column * change_of_threshold - loads_per_edge.T @ new_cap_dual
+
+        M is `newton_matrix` plus a diagonal from the eliminated arcs. The result has one solution for each of the three
+        terms on the right. `newton_matrix` is overwritten by the Cholesky factor of M.
         """
         from scipy.linalg import cho_factor, cho_solve
 
@@ -418,8 +429,7 @@ class _Direction:
     def _solve_reduced_system(self, arcs: _EliminatedArcs, edges: _EdgeChange) -> tuple[Vector, float, float]:
         """Solve the part of Newton's system that remains after the rates are eliminated (see `_reduced_matrix`).
 
-        Return the new dual variables of the limits on the loads (caps), followed by the changes of `threshold` and
-        `cap_multiple`. Each has one equation. A "side" is its right side, and a "pull" is the barrier's term in it.
+        Return the new dual variables of the caps, the change of `threshold`, and the change of `cap_multiple`.
         """
         point = self.point
         loads_per_edge = arcs.loads_per_edge
@@ -428,6 +438,7 @@ class _Direction:
             border=-(loads_per_edge @ edges.per_threshold),
             corner=self.threshold_column @ edges.per_threshold - self.threshold_diagonal,
         )
+        # The right side has one part for each of the three unknowns. A "pull" is the term of a barrier in it.
         side_of_caps = self.mu / point.cap_dual + arcs.caps_pull + loads_per_edge @ edges.constant
         threshold_pull = self.mu * (np.trace(point.inverse_slack) - (1 / point.resistance_slack).sum())
         side_of_threshold = threshold_pull - self.threshold_column @ edges.constant
@@ -501,15 +512,15 @@ def _longest_step(x: Vector, dx: Vector) -> float:
 
 
 def _longest_psd_step(matrix: Matrix, change: Matrix) -> float:
-    """Return the largest step length for which a matrix stays positive semidefinite on vectors with sum 0."""
+    """Return the largest t for which `matrix + t * change` is positive semidefinite on vectors with sum 0."""
     from scipy.linalg import cholesky, eigh, solve_triangular
 
     n = len(matrix)
     # Adding a constant to all entries makes the matrix positive definite, and does not affect vectors with sum 0.
     shift = np.trace(matrix) / n / n
-    lower = cholesky(matrix + shift, lower=True, check_finite=False)
-    # The smallest eigenvalue of `lower^-1 change lower^-T` limits the step.
-    half = solve_triangular(lower, change, lower=True, check_finite=False)
-    relative_change = solve_triangular(lower, half.T, lower=True, check_finite=False)
-    smallest = eigh(relative_change, eigvals_only=True, subset_by_index=(0, 0))[0]
-    return -1 / smallest if smallest < 0 else np.inf
+    factor = cholesky(matrix + shift, lower=True, check_finite=False)
+    # With `relative_change = factor^-1 change factor^-T`, the condition becomes `I + t * relative_change >= 0`.
+    half = solve_triangular(factor, change, lower=True, check_finite=False)
+    relative_change = solve_triangular(factor, half.T, lower=True, check_finite=False)
+    smallest_eigenvalue = eigh(relative_change, eigvals_only=True, subset_by_index=(0, 0))[0]
+    return -1 / smallest_eigenvalue if smallest_eigenvalue < 0 else np.inf

@@ -26,6 +26,7 @@ MAX_QUICK_EDGES = 600  # number of edges up to which the interior-point method n
 MAX_EDGES_IN_MEMORY = 4000  # number of edges up to which the matrices of the interior-point method fit into memory
 DENSE_EDGES_PER_NODE = 8  # number of edges per node above which the surrogate is faster
 ACCEPTED_GAP = 3e-4  # certified gap below which the result of cvxpy is accepted
+_ACCEPTED_SURROGATE_GAP = 5e-3  # certified gap below which the result of the surrogate is accepted
 # This limit of the surrogate's steps times n^3 is about 15 minutes on one core, instead of hours for 300 steps.
 SURROGATE_WORK_LIMIT = 2e11
 NODES = 2000  # largest number of nodes for the SDP
@@ -108,7 +109,7 @@ def _solve_by_graph_size(topology: Topology, constraints: RateSet) -> Answer:
     if interior_point_fits and not is_dense:
         return _solve_with("interior_point", topology, constraints)
     answer = _solve_with("surrogate", topology, constraints)
-    if not interior_point_fits or _certified_gap(topology, constraints, answer) < 5e-3:
+    if not interior_point_fits or _certified_gap(topology, constraints, answer) < _ACCEPTED_SURROGATE_GAP:
         return answer
     return _improved_by_interior_point(topology, constraints, answer)
 
@@ -153,22 +154,25 @@ def _solve_with(solver: str, topology: Topology, constraints: RateSet) -> Answer
 
 
 def _tolerance(topology: Topology) -> float:
-    """Return the certified gap at which the solver stops. It is larger for large graphs, whose steps take seconds."""
-    if topology.m <= MAX_QUICK_EDGES and topology.n <= 300:
+    """Return the certified relative gap at which the interior-point method stops.
+
+    Larger graphs get a looser tolerance, because each of their steps takes seconds.
+    """
+    is_small = topology.m <= MAX_QUICK_EDGES and topology.n <= 300
+    if is_small:
         return 2e-5
-    return 1e-3 if topology.m <= 1500 else 4e-3
+    is_medium = topology.m <= 1500
+    return 1e-3 if is_medium else 4e-3
 
 
 def prune_and_resolve(topology: Topology, constraints: RateSet, solver: Solver, answer: Answer) -> Answer:
-    """Remove the edges with the smallest rates and solve again, as long as the result improves.
+    """Improve `answer` by removing the edges with the smallest rates and solving again, as long as this helps.
 
-    Fewer edges can need fewer exchanges. The SDP is a relaxation: its `chi2` is the maximum over all edges of the
-    graph, including those with almost zero rates (Nabli & Oyallon, JMLR 2025, section 4). Removed edges no longer count
-    in this maximum.
+    It can help because the SDP takes `chi2` as the maximum over all edges, even those with almost zero rates (Nabli &
+    Oyallon, JMLR 2025, section 4). Removed edges no longer count in this maximum.
 
-    Each step removes 15 % of the edges. If the result does not improve, this share is halved. Edges with
-    equal rates are removed together, and a maximum spanning tree is always kept. The returned rates `[m]` are 0 for
-    removed edges, and the certified lower bound is that for the remaining edges.
+    At first, each attempt removes 15 % of the edges. An attempt without success halves this share. The returned rates
+    `[m]` are 0 for removed edges, and the certified lower bound is that for the remaining edges.
     """
     kept_edges = np.arange(topology.m)
     rates = answer.rates
@@ -183,7 +187,8 @@ def prune_and_resolve(topology: Topology, constraints: RateSet, solver: Solver, 
         subgraph_constraints = rate_set(subgraph, constraints.kind, constraints.caps)
         new_answer = _solve_and_compare_with_rules(subgraph, subgraph_constraints, solver)
         new_communication = required_communication(subgraph, subgraph_constraints, new_answer.rates)
-        if new_communication >= communication * (1 - 1e-6):
+        is_no_real_gain = new_communication >= communication * (1 - 1e-6)
+        if is_no_real_gain:
             share_to_remove /= 2
             continue
         kept_edges = fewer_edges
@@ -203,10 +208,9 @@ def _subgraph(topology: Topology, kept: NDArray[np.int64]) -> Topology:
 def _without_smallest_rates(
     topology: Topology, kept: NDArray[np.int64], rates: Vector, share: float
 ) -> NDArray[np.int64]:
-    """Return the edges `kept` without the fraction `share` of them that has the smallest `rates`.
+    """Return the edge indices `kept` without the `share` of them that has the smallest rates.
 
-    A maximum spanning tree always remains, so that the graph stays connected. Rates that are equal up to 0.1 % are
-    removed together.
+    `rates` has one entry for each of `kept`. A maximum spanning tree always remains, so that the graph stays connected.
     """
     is_protected = _spanning_tree(topology, kept, rates)
     removable_rates = np.sort(rates[~is_protected])
@@ -215,7 +219,7 @@ def _without_smallest_rates(
         return kept
     n_removed = min(n_wanted, len(removable_rates))
     largest_removed_rate = removable_rates[n_removed - 1]
-    limit = largest_removed_rate * (1 + 1e-3)
+    limit = largest_removed_rate * (1 + 1e-3)  # Rates that are equal up to 0.1 % are removed together.
     return kept[is_protected | (rates > limit)]
 
 
@@ -225,7 +229,8 @@ def _spanning_tree(topology: Topology, kept: NDArray[np.int64], rates: Vector) -
     from scipy.sparse.csgraph import minimum_spanning_tree
 
     u, v = topology.edges[kept].T.astype(np.int32)  # older versions of scipy accept only int32 here
-    # The ranks start at 1 for the largest rate. They are distinct, so they identify the edges of the tree.
+    # The largest rate has rank 1, so a minimum tree of the ranks is a maximum tree of the rates. All ranks differ, so
+    # the weights in the result identify its edges.
     ranks = np.empty(len(kept))
     ranks[np.argsort(-rates, kind="stable")] = np.arange(1, len(kept) + 1)
     tree = minimum_spanning_tree(coo_array((ranks, (u, v)), shape=(topology.n, topology.n)).tocsr())

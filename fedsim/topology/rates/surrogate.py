@@ -59,6 +59,7 @@ def minimise(
             bounds=[(FLOOR, None)] * n_arcs,
             options={"maxiter": steps, "maxcor": 20, "ftol": 1e-11, "gtol": 1e-9},
         )
+        # The objective does not depend on the scale of the rates, so each stage starts with the mean 1.
         arc_rates = np.maximum(solution.x / solution.x.mean(), FLOOR)
         if certify:
             bound = max(bound, certified_lower_bound(topology, constraints, arc_rates, power))
@@ -83,19 +84,23 @@ def _value_and_slope(arc_rates: Vector, topology: Topology, constraints: RateSet
 
 def _smooth_log_chi1(topology: Topology, eigenvalues: Vector, vectors: Matrix, power: float) -> tuple[float, Vector]:
     """Return a smooth form of `log(1 / lambda_2)` of the Laplacian, and its gradient by the edge rates."""
+    # `1 / lambda_2` is the largest inverse of the positive `eigenvalues`, whose eigenvectors are `vectors [n, n - 1]`.
     value, weights = _smooth_maximum(-np.log(eigenvalues), power)
-    # The derivative of an eigenvalue by an edge's rate is `(b . eigenvector)^2`. b is +1 and -1 at the edge's ends.
-    return value, -edge_quadratic_forms((vectors * (weights / eigenvalues)) @ vectors.T, topology)
+    fall_per_eigenvalue = weights / eigenvalues  # minus the derivative of `value` by each eigenvalue
+    # The derivative of an eigenvalue by the rate of the edge (u, v) is `(vector[u] - vector[v])^2`. The quadratic forms
+    # add these up over all eigenvectors.
+    return value, -edge_quadratic_forms((vectors * fall_per_eigenvalue) @ vectors.T, topology)
 
 
 def _smooth_log_resistance(topology: Topology, laplacian_inverse: Matrix, power: float) -> tuple[float, Vector]:
     """Return a smooth form of `log(largest effective resistance)`, and its gradient by the edge rates."""
     resistances = edge_quadratic_forms(laplacian_inverse, topology)
     value, weights = _smooth_maximum(np.log(resistances), power)
+    rise_per_resistance = weights / resistances  # the derivative of `value` by each resistance
     # The derivative of the resistance of edge f by the rate of edge e is `-(b_e' laplacian_inverse b_f)^2`, where b is
-    # +1 and -1 at an edge's ends.
-    laplacian = weighted_laplacian(weights / resistances, topology)
-    return value, -edge_quadratic_forms(laplacian_inverse @ laplacian @ laplacian_inverse, topology)
+    # +1 and -1 at an edge's ends. The chain rule sums over f, and `sum_f rise_f b_f b_f'` is a weighted Laplacian.
+    sum_over_edges = weighted_laplacian(rise_per_resistance, topology)
+    return value, -edge_quadratic_forms(laplacian_inverse @ sum_over_edges @ laplacian_inverse, topology)
 
 
 def _smooth_log_load(constraints: RateSet, arc_rates: Vector, power: float) -> tuple[float, Vector]:
@@ -110,6 +115,7 @@ def decompose(topology: Topology, weights: Vector) -> tuple[Vector, NDArray[np.f
     from scipy.linalg import eigh
 
     values, vectors = eigh(weighted_laplacian(weights, topology), driver="evd", check_finite=False)
+    # The first eigenvalue is 0 and is left out. Rounding errors must not make another one zero or negative.
     values = np.maximum(values[1:], 1e-300)
     vectors = vectors[:, 1:]
     return values, vectors, (vectors / values) @ vectors.T

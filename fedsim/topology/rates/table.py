@@ -38,11 +38,9 @@ class RatesTable:
 
     @property
     def measure(self) -> str:
-        """The label of the quantity by which the table compares ways to choose the rates.
+        """The label of the quantity by which the table compares the schemes.
 
-        `self.set` is the kind of constraint. If each node has a limit, the quantity is the load: the communication that
-        convergence needs, divided by what the limits allow. A load above 1 is a slowdown. With one `total` budget, the
-        quantity is the cost if the edges have costs, and otherwise the number of communications.
+        If each node has a limit, this is the load: the communication that convergence needs, relative to the limits.
         """
         if self.set != "total":
             return "load sqrt(2 chi1 chi2)"
@@ -52,9 +50,10 @@ class RatesTable:
 
     @property
     def best(self) -> str:
-        """The recommended scheme: the last one from the SDP, or the best simple rule if there is no SDP."""
-        last = list(self.schemes)[-1]
-        return self.best_simple_rule() if last in SCHEMES else last
+        """The recommended scheme: `sdp_pruned` if it was computed, or else `sdp`, or else the best simple rule."""
+        last = list(self.schemes)[-1]  # The simple rules come first, then `sdp`, and then `sdp_pruned`.
+        is_simple_rule = last in SCHEMES
+        return self.best_simple_rule() if is_simple_rule else last
 
     def as_dict(self) -> dict[str, Any]:
         """Return the object that `fedsim rates --json` prints.
@@ -151,6 +150,7 @@ class RatesTable:
 
 def percent(share: float) -> str:
     """Return a share as a percentage. Zero never has a minus sign."""
+    # Adding 0.0 turns -0.0 into 0.0.
     return f"{round(100 * share, 1) + 0.0:.1f} %"
 
 
