@@ -235,13 +235,16 @@ def _named_ends(file: str, table: Sequence[Row], source: int, target: int) -> li
 
 def without_empty_ends(table: Iterable[Row]) -> list[Row]:
     """Return the table without empty rows and without empty last columns, which spreadsheets add."""
-    filled_rows = [row for row in table if any(row[1])]
+    filled_rows = [(number, cells) for number, cells in table if any(cells)]
     n_used_columns = max((place + 1 for _, cells in filled_rows for place, cell in enumerate(cells) if cell), default=0)
     return [(number, cells[:n_used_columns]) for number, cells in filled_rows]
 
 
 def _with_name_above_row_labels(table: list[Row]) -> list[Row]:
-    """Return the table with an empty name for the column of row labels. Files from R do not contain this cell."""
+    """Return the table with an empty cell above the row numbers, if it lacks this cell as files from R do.
+
+    For example, the header `from to` above the rows `1 a b` and `2 b c` becomes `"" from to`.
+    """
     first_row, *other_rows = (cells for _, cells in table)
     labels = [cells[0] for cells in other_rows]
     is_numbered_from_one = labels == [str(place + 1) for place in range(len(other_rows))]
@@ -295,46 +298,43 @@ def _demanded_matrix(
 
 
 def _has_columns_of_edges(square: matrices.TextMatrix, table: list[Row]) -> bool:
-    """Return whether the first row of a square table names the two ends of edges.
+    """Return whether the headings of a square table, such as `source` and `target`, show that it lists edges.
 
-    The columns of a matrix can have similar names: V1, V2, V3 (as in R), or the letters from a to z.
+    `table` has all rows of the file, and `square` is its block of numbers.
     """
     looks_like_matrix = matrices.is_adjacency(square.values)
     is_too_wide_for_edges = len(square.values) > matrices.MAX_EDGE_LIST_WIDTH
     if looks_like_matrix and is_too_wide_for_edges:
         return False
 
-    _, headings = table[0]
-    # If the numbers look like a matrix, only usual headings such as `source` and `target` count. Otherwise, a pair of
-    # similar ones such as `a` and `b` is enough.
-    return (
-        _node_columns_by_name([name.lower() for name in headings], accepts_similar_names=not looks_like_matrix)
-        is not None
-    )
+    _, first_row = table[0]
+    headings = [name.lower() for name in first_row]
+    # Similar names such as `a` and `b`, or `V1` and `V2`, may also head a matrix. So they only count if the numbers do
+    # not look like one.
+    node_columns = _node_columns_by_name(headings, accepts_similar_names=not looks_like_matrix)
+    return node_columns is not None
 
 
 def _is_rather_matrix(file: str, square: matrices.TextMatrix, table: list[Row], header: bool | None) -> bool:
     """Return whether the numbers of a square table are a matrix, and not a list of edges.
 
-    The first of these rules that applies decides:
-
-    1. If the first two columns are no valid edges, it is a matrix, unless it is narrow and not typical of one.
-    2. If the user has set `header: false`, or it looks like a list and is not typical of a matrix, it is a list.
-    3. If it is wider than any list of edges, it is a matrix.
-
-    A typical matrix is symmetric, triangular or stochastic, or has a constant diagonal, or only zeros and ones.
+    `header` is the user's setting. A "typical" matrix is symmetric, triangular or stochastic, or has a constant
+    diagonal, or only zeros and ones.
 
     Raises:
-        InputError: no rule applies.
+        InputError: the table could be either.
     """
     values = square.values
     n = len(values)
     is_narrow = n <= 3  # like most lists of edges
     if not _first_columns_may_be_edges(square, table):
+        # A narrow table may still be a list, for example with repeated edges. So it must be a typical matrix.
         return not is_narrow or matrices.is_typical(values)
+
+    # The rows would be valid edges, so both readings are possible.
     looks_like_list = is_narrow or _has_fractions_only_after_two_columns(values)
     if header is False:
-        return False
+        return False  # The error below offers this setting as the way to choose the list.
     if looks_like_list and not matrices.is_typical(values):
         return False
     is_wider_than_any_list = n > matrices.MAX_EDGE_LIST_WIDTH
@@ -437,39 +437,33 @@ def _first_listings(ends: list[tuple[str, str]]) -> list[tuple[str, str]]:
 def _neighbours_by_node(lists: Sequence[Sequence[str]]) -> dict[str, set[str]] | None:
     """Read each row as a node followed by its neighbours, and return the neighbours of each node.
 
-    Return None if this reading fails: there are fewer than three nodes, a node does not have exactly one row, or a row
-    contains a name twice.
+    Return None if the rows do not fit this reading, or if there are fewer than three nodes.
     """
-    neighbours = {fields[0]: {*fields[1:]} for fields in lists if fields}
-    all_have_a_row = neighbours.keys() >= {*chain.from_iterable(neighbours.values())}
-    if len(neighbours) < len(lists) or len(neighbours) < 3 or not all_have_a_row:
+    neighbours = {fields[0]: set(fields[1:]) for fields in lists if fields}
+    has_empty_or_repeated_row = len(neighbours) < len(lists)
+    every_neighbour_has_row = neighbours.keys() >= set(chain.from_iterable(neighbours.values()))
+    if has_empty_or_repeated_row or len(neighbours) < 3 or not every_neighbour_has_row:
         return None
-    if any(len({*fields}) < len(fields) for fields in lists):
-        return None
-    return neighbours
+    some_row_repeats_name = any(len(set(fields)) < len(fields) for fields in lists)
+    return None if some_row_repeats_name else neighbours
 
 
 def _row_lengths_suggest_edges(lengths: set[int], is_mutual: bool) -> bool:
-    """Return whether rows of these lengths are rather edges than lists of neighbours.
+    """Return whether rows with these numbers of cells are more likely edges than lists of neighbours.
 
-    `is_mutual` says whether, read as lists of neighbours, the rows would list each edge at both its ends.
+    `is_mutual` says whether each node would be listed by all its neighbours, if the rows were such lists.
     """
-    # An edge has two cells, or three with a weight.
+    # Rows of edges only differ in length if some have a weight. They then have two or three cells.
     too_uneven_for_edges = len(lengths) > 1 and (min(lengths) == 1 or max(lengths) > 3)
-    has_several_mutual_neighbours = is_mutual and max(lengths) > 2
-    return not (too_uneven_for_edges or has_several_mutual_neighbours)
+    if too_uneven_for_edges:
+        return False
+    # If the further cells were weights, they would hardly match the other rows as mutual neighbours.
+    further_cells_are_neighbours = is_mutual and max(lengths) > 2
+    return not further_cells_are_neighbours
 
 
 def _refuse_other_tables(file: str, table: Sequence[Row], head: _Header, is_konect_file: bool) -> None:
-    """Raise an error if the rows are not a list of edges.
-
-    Rows of any width are accepted if the columns have names, or if a row ends in a dictionary `{...}` of attributes, as
-    networkx writes it. With more than three unnamed columns, the first two must look like nodes, unless the file is
-    from the KONECT collection, where such columns are usual.
-
-    Raises:
-        InputError: the message explains what the table may contain, and how to correct it.
-    """
+    """Raise an InputError with advice if the rows below the header `head` are not a list of edges."""
     if not table:
         raise InputError(f"topology {file!r}: the file has a header and no edges")
     for number, fields in table:
@@ -477,6 +471,7 @@ def _refuse_other_tables(file: str, table: Sequence[Row], head: _Header, is_kone
             raise InputError(
                 f"{file}:{number}: two nodes are needed, got {fields[0]!r} (lists of neighbours end in .adjlist)"
             )
+    # Any number of cells is fine if the columns have names, or if rows end in attributes `{...}` as from networkx.
     if head.columns:
         return
     has_attribute_dictionaries = any(fields[-1].startswith("{") for _, fields in table)
@@ -484,6 +479,7 @@ def _refuse_other_tables(file: str, table: Sequence[Row], head: _Header, is_kone
         return
     _, first_fields = table[0]
     width = len(first_fields)
+    # Files of the KONECT collection often have more than three unnamed columns.
     is_unusually_wide = width > 3 and not is_konect_file
     if any(len(fields) != width for _, fields in table):
         _refuse_several_widths(file, table)
@@ -524,16 +520,20 @@ def _advice_on_uneven_rows(rows: Sequence[Sequence[str]]) -> str:
 
 
 def _may_be_ends(pairs: Sequence[Sequence[str]]) -> bool:
-    """Return whether two columns can contain nodes: no fractions, and either numbers or words in both columns."""
+    """Return whether pairs of cells can be the two nodes of edges.
+
+    They cannot if a column has fractional numbers, or if one column has only numbers and the other one has words.
+    """
     first, second = ({pair[side] for pair in pairs} for side in (0, 1))
-    return not _are_fractional(first) and not _are_fractional(second) and _are_numbers(first) == _are_numbers(second)
+    if _are_fractional(first) or _are_fractional(second):
+        return False
+    return _are_numbers(first) == _are_numbers(second)
 
 
 def _node_columns_by_name(columns: Sequence[str], accepts_similar_names: bool = True) -> tuple[int, int] | None:
-    """Return the indices of the two columns with the nodes of edges, according to the column names.
+    """Return the indices of the two columns with the nodes of edges, or None if their names do not show them.
 
-    With `accepts_similar_names`, two adjacent names such as `city1` and `city2` count, too, if they are among the first
-    three. A row with a number is probably data, so this rule does not apply to it.
+    With `accepts_similar_names`, adjacent names such as `city1` and `city2` among the first three count, too.
     """
     stems = [NODE_WORDS.sub("", name) for name in columns]  # For example, `source_id` becomes `source`.
     ends = _columns_with_usual_names(columns) or _columns_with_usual_names(stems)
@@ -542,8 +542,10 @@ def _node_columns_by_name(columns: Sequence[str], accepts_similar_names: bool = 
     # A table of a tree lists each node with its parent.
     if "id" in columns and "parent" in stems:
         return columns.index("id"), stems.index("parent")
-    if not accepts_similar_names or any(map(_is_number, columns)):
+    if not accepts_similar_names:
         return None
+    if any(map(_is_number, columns)):
+        return None  # A row with a number is probably data, and not a header.
     for place, (name, next_name) in enumerate(pairwise(columns[:3])):
         if _differ_only_in_counter(name, next_name):
             return place, place + 1
@@ -576,9 +578,11 @@ def _columns_with_usual_names(names: Sequence[str]) -> tuple[int, int] | None:
 
 
 def _is_node_table(columns: Sequence[str]) -> bool:
-    """Return whether column names belong to a table of nodes, with their labels or coordinates."""
-    first = columns[0] if columns else ""
-    return len(columns) > 1 and columns[1] in NODE_TABLE and (first in ID_COLUMN_NAMES or not NODE_WORDS.sub("", first))
+    """Return whether column names belong to a table of nodes, such as `id, label` or `node, lat, lon`."""
+    if len(columns) < 2 or columns[1] not in NODE_TABLE:
+        return False
+    has_only_node_words = not NODE_WORDS.sub("", columns[0])  # such as `node` or `station_id`
+    return columns[0] in ID_COLUMN_NAMES or has_only_node_words
 
 
 def _node_columns(file: str, columns: Sequence[str], table: Sequence[Row], header: bool | None) -> tuple[int, int]:
@@ -643,7 +647,7 @@ def _has_relations_in_middle(rows: Sequence[Sequence[str]]) -> bool:
     if all(fields[2].startswith("{") for fields in rows) or _are_numbers(third):
         return False
     if second & first:
-        return False
+        return False  # The middle column has nodes, because it shares names with the first.
 
     # Nodes usually occur at both ends of edges, and there are fewer types of edges than nodes and than rows.
     outer_columns_share_names = bool(third & first)
@@ -721,9 +725,9 @@ def _may_be_title(cells: Sequence[str]) -> bool:
 
 
 def _one_line_header(file: str, lines: list[list[str]], header_setting: bool | None) -> _Header:
-    """Read the first line as the counts of nodes and edges, or as column names. For an edge, the header is empty.
+    """Return the header in the first line: the counts of nodes and edges, or column names. It is empty for an edge.
 
-    The other lines decide which it is, unless the user's `header_setting` rules out an edge.
+    If the user's `header_setting` is True, the line is never an edge. If it is None, the other lines decide.
     """
     first_row, *other_rows = lines
     has_only_numbers = len(first_row) > 1 and all(field.isdecimal() for field in first_row)
@@ -775,13 +779,14 @@ def _is_row_of_counts(file: str, first: list[str], rest: list[list[str]]) -> boo
     edges_below = {frozenset(fields[:2]) for fields in rest}
     # These would be the node numbers if the first row were an edge.
     numbers = {int(name) for name in (*nodes_below, *first) if name.isdecimal()}
+    are_consecutive = max(numbers) - min(numbers) + 1 == len(numbers)
     return _decide_whether_counts(
         file,
         (int(first[0]), int(first[1])),
         n_nodes=len(nodes_below),
         n_edges=len(rest),
         pair_occurs_below=frozenset(first) in edges_below,
-        would_leave_gap=max(numbers) - min(numbers) >= len(numbers),
+        would_leave_gap=not are_consecutive,
         both_are_nodes=nodes_below.issuperset(first),
     )
 
@@ -850,13 +855,15 @@ def _of_numbers(file: str, table: NumberTable, header: bool | None, is_konect_fi
         n_nodes = int(table.columns[0][0])
         table = _with_first_row_as_header(table)
     columns = table.columns
-    source, target = _node_columns_by_name([name.lower() for name in column_names]) or (0, 1)
+    named_node_columns = _node_columns_by_name([name.lower() for name in column_names])
+    source, target = named_node_columns or (0, 1)
     ids, edges = _ids_and_edges(file, (columns[source], columns[target]), n_nodes)
     attributes = {}
     for place, values in enumerate(columns):
         if place not in (source, target):
             name = column_names[place] if column_names else "weight"
             attributes[name] = values
+    # A third column without a name is the cost, except in files of the KONECT collection.
     unnamed_weight_is_cost = not column_names and not is_konect_file
     return ListedGraph(
         file,
@@ -879,8 +886,7 @@ def _with_first_row_as_header(table: NumberTable) -> NumberTable:
 def _may_start_with_row_numbers(table: NumberTable, names: Sequence[str]) -> bool:
     """Return whether the first of three or more columns may number the edges, instead of containing nodes.
 
-    Either sign is enough: the column never repeats a value, or there is a header that does not show which columns have
-    the nodes, as `source` and `target` would.
+    It may if it never repeats a value. It also may if there are column `names`, but none like `source` and `target`.
     """
     if len(table.columns) <= 2:
         return False
@@ -962,13 +968,14 @@ def _is_pair_of_counts(file: str, first: tuple[int, int], rest: Sequence[NDArray
     n_new_nodes = len({a, b}) - int(np.isin(nodes_below, first).sum())
     lowest = min(a, b, int(nodes_below[0]))
     highest = max(a, b, int(nodes_below[-1]))
+    n_numbers_in_range = highest - lowest + 1
     return _decide_whether_counts(
         file,
         first,
         n_nodes=len(nodes_below),
         n_edges=len(sources),
         pair_occurs_below=bool((is_same | is_reversed).any()),
-        would_leave_gap=highest - lowest >= len(nodes_below) + n_new_nodes,
+        would_leave_gap=n_numbers_in_range > len(nodes_below) + n_new_nodes,
         both_are_nodes=n_new_nodes == 0,
     )
 

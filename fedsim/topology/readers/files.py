@@ -49,8 +49,8 @@ def read(options: GraphFile, base: Path, is_order_given: bool = False) -> Topolo
     - `.yaml`: either `kind` with its parameters (random graphs without `seed` use seed 0), or `nodes` or `n` with
       `edges` and optionally `positions` and `costs`.
 
-    A YAML file may have `name` and `order`. The name in `options` replaces its name, but its order has priority. With
-    `is_order_given`, the user has set `options.order`, and a conflict gets a note.
+    A YAML file may also have `name` and `order`. `options.name` overrides the file's name, whereas the file's order
+    overrides `options.order`. If the user has set another order (`is_order_given`), a note reports the conflict.
 
     All formats except YAML can be compressed (`.gz .bz2 .xz .zip`).
 
@@ -67,7 +67,8 @@ def read(options: GraphFile, base: Path, is_order_given: bool = False) -> Topolo
             f"{_hint_on_similar_files(options.file, base)}"
         )
     if path.suffix.lower() in (".yaml", ".yml"):
-        if options != GraphFile(options.file, options.name, options.order):
+        has_other_keys = options != GraphFile(options.file, options.name, options.order)
+        if has_other_keys:
             raise InputError(f"topology {path.name!r}: graph files in YAML only support the keys file, name and order")
         return _topology_of_yaml(path, options.name, options.order if is_order_given else None)
     file, data = _name_and_content(path)
@@ -99,12 +100,14 @@ def _read(file: str, data: bytes, options: GraphFile) -> ListedGraph:
     start = _start_as_utf8(data)
     detected_reader = next((reader for sign, reader in READER_BY_SIGNATURE if sign.match(start)), None)
     reader = detected_reader or READERS.get(ending, _table)
+    # `TABLES` are the readers that may read the file as a text table. A null byte shows that it is binary.
     if reader in TABLES and b"\0" in start:
         raise InputError(f"topology {file!r}: the file contains bytes that are no text. {_conversion_advice(ending)}")
     try:
         return reader(file, data, options)
     except InputError as error:
-        if detected_reader or ending in READERS:
+        is_known_format = detected_reader is not None or ending in READERS
+        if is_known_format:
             raise InputError(str(error)) from None
         known = ", ".join(sorted(READERS))
         raise InputError(f"{error} (unknown ending {ending!r}, read as a table; known are {known})") from None
@@ -129,6 +132,7 @@ def _missing_package(error: ImportError) -> str:
     """Return the name of the package that could not be imported. pandas only names it in the message."""
     if error.name:
         return error.name
+    # The first match counts: a word in single quotes, or `openpyxl` or `pyarrow` with an optional backtick.
     mention = re.search(r"'(\w+)'|`?(openpyxl|pyarrow)", str(error))
     return mention[0].strip("'`") if mention else "another package"
 
@@ -173,9 +177,9 @@ def _topology_of_yaml(path: Path, name: str | None, order: Order | None) -> Topo
     """
     content = load_yaml(path)
     title = name or str(content.get("name", path.stem))
-    node_order = content.get("order", order or GraphFile.order)
+    node_order = content.get("order", order or GraphFile.order)  # `GraphFile.order` is the default.
     topology = _topology_of_content(path, content, title, node_order)
-    if order in (None, node_order):
+    if order is None or order == node_order:
         return topology
     note = f"topology.order has no effect, because {path.name} sets order: {node_order}. Remove one of them"
     return topology.with_details(notes=(*topology.notes, note))
@@ -259,14 +263,12 @@ def _reader_of_text(reader: Callable[[str, str], ListedGraph]) -> Reader:
 def _reader_without_options(reader: Callable[[str, bytes], ListedGraph], as_utf8: bool = True) -> Reader:
     """Turn a function of a file's name and bytes into a `Reader`, for a format that has no options.
 
-    The reader rejects the options `header` and `matrix: false`, which only apply to text tables.
+    With `as_utf8`, the bytes are converted to UTF-8 first.
     """
 
     def read(file: str, data: bytes, options: GraphFile) -> ListedGraph:
-        """Read the file, unless an option for text tables is set.
-
-        `matrix: true` is accepted, because some of these formats do contain a matrix.
-        """
+        """Read the file, or raise an error if the user has set an option that only applies to text tables."""
+        # `matrix: true` is accepted, because some of these formats do contain a matrix.
         if options.header is not None or options.matrix is False:
             key = "header" if options.header is not None else "matrix"
             raise InputError(f"topology {file!r}: {key} is for lists of edges and matrices as text")

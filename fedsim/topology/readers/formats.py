@@ -87,6 +87,7 @@ def _titles(nodes: list[dict[str, Any]]) -> list[Any] | None:
 def _layout(nodes: list[dict[str, Any]]) -> np.ndarray | None:
     """Return the coordinates of the nodes in a figure or on a map, if all nodes have them."""
     for x, y in (("Longitude", "Latitude"), ("x", "y")):
+        # The attribute `pos` has both coordinates, and has priority. A missing coordinate becomes NaN.
         pairs = [data.get("pos") or (data.get(x), data.get(y)) for data in nodes]
         try:
             positions = np.array(pairs, dtype=np.float64)
@@ -136,9 +137,11 @@ def adjlist(file: str, data: bytes) -> ListedGraph:
 
     lines = [line for line in decoded(data, file).split("\n") if line.strip() and not line.startswith("#")]
     delimiter = separator(lines[:1000])
-    cells = [[cell.strip().removesuffix(":") for cell in line.split(delimiter)] for line in lines]
-    rows = ["\t".join(filter(None, row)) for row in cells]
-    return of_networkx(file, nx.parse_adjlist(rows, delimiter="\t"), "lists of neighbours")
+    tab_separated_lines = []
+    for line in lines:
+        names = [cell.strip().removesuffix(":") for cell in line.split(delimiter)]  # `a: b c` equals `a b c`.
+        tab_separated_lines.append("\t".join(name for name in names if name))
+    return of_networkx(file, nx.parse_adjlist(tab_separated_lines, delimiter="\t"), "lists of neighbours")
 
 
 def gml(file: str, data: bytes) -> ListedGraph:
@@ -212,12 +215,15 @@ def _matched_to_ends(nodes_by_id: _Nodes, edges: list[_Edge]) -> tuple[_Nodes, l
     """Return nodes and edges that use the same keys. The edges may refer to nodes by id, by name or by index."""
     ends = [end for u, v, _ in edges for end in (u, v)]
     if not nodes_by_id:
+        # The file has no list of nodes, so the edges define them.
         return {end: {} for end in ends}, edges
-    if not nodes_by_id.keys().isdisjoint(ends):
+    edges_use_ids = any(end in nodes_by_id for end in ends)
+    if edges_use_ids:
         return nodes_by_id, edges
     nodes_by_name = {hashable(node.get("name", node.get("label"))): node for node in nodes_by_id.values()}
     names_are_unique = len(nodes_by_name) == len(nodes_by_id)
-    if edges and names_are_unique and nodes_by_name.keys() >= set(ends):
+    edges_use_names = bool(edges) and names_are_unique and nodes_by_name.keys() >= set(ends)
+    if edges_use_names:
         return nodes_by_name, edges
     # In old versions of D3, links use list indices although nodes have an id.
     id_of_index: dict[Hashable, Hashable] = dict(enumerate(nodes_by_id))
@@ -266,15 +272,16 @@ def _edges_from(file: str, node: str, neighbours: list[Any] | dict[str, Any]) ->
 
 
 def _nodes_and_links(file: str, content: Any) -> tuple[list[dict[str, Any]], list[Any]]:
-    """Return the attributes of nodes and links.
+    """Return the nodes and the links of a JSON graph, with their nested attributes moved to the top level.
 
-    Cytoscape stores the attributes under `data`, with nodes and links in two lists or in one.
+    Each node is a dictionary. A link is a dictionary, or a list of its ends.
     """
     if isinstance(content, dict):
-        content = content.get("elements", content)
+        content = content.get("elements", content)  # Cytoscape keeps the graph under this key.
     if isinstance(content, dict):
         nodes, links = _node_and_link_lists(file, content)
     elif isinstance(content, list) and all(isinstance(item, dict) for item in content):
+        # Nodes and links are mixed in one list.
         nodes = [item for item in content if not _is_link(item)]
         links = [item for item in content if _is_link(item)]
     else:
@@ -345,14 +352,21 @@ def matrix(file: str, data: bytes) -> ListedGraph:
     is_edge_list = are_integers and content.ndim == 2 and 2 in content.shape and content.shape != (2, 2)
     if not is_edge_list:
         return of_matrix(file, content)
-    ends = content if content.shape[1] == 2 else content.T
-    names, edges = np.unique(ends, return_inverse=True)
-    count = int(names[-1]) + 1
-    # Keep the numbers if at least half of 0, 1, ..., count - 1 occur. Sparser numbers are only names.
-    are_node_numbers = names[0] >= 0 and count <= 2 * len(names)
-    if are_node_numbers:
-        return ListedGraph(file, range(count), ends.astype(np.int64))
-    return ListedGraph(file, names.tolist(), edges.reshape(-1, 2))
+    return _of_edge_array(file, content if content.shape[1] == 2 else content.T)
+
+
+def _of_edge_array(file: str, ends: np.ndarray) -> ListedGraph:
+    """Return the graph of an array of whole numbers `[edges, 2]`.
+
+    The numbers are indices of nodes if none is negative, and at least half of those from 0 to the largest occur.
+    Otherwise, they are only names, and there is no node for a number that does not occur.
+    """
+    distinct, index_of_end = np.unique(ends, return_inverse=True)
+    n_up_to_largest = int(distinct[-1]) + 1
+    are_indices = distinct[0] >= 0 and n_up_to_largest <= 2 * len(distinct)
+    if are_indices:
+        return ListedGraph(file, range(n_up_to_largest), ends.astype(np.int64))
+    return ListedGraph(file, distinct.tolist(), index_of_end.reshape(-1, 2))
 
 
 def array(file: str, data: bytes) -> Any:
@@ -408,6 +422,7 @@ def _of_matlab(file: str, content: dict[str, Any]) -> Any:
     """Return the square matrix among the variables of a MATLAB file. Files of SuiteSparse have it in `Problem.A`."""
     squares = dict[str, Any]()
     for name, value in content.items():
+        # A MATLAB struct is an array with named fields. Entries such as `__header__` are no arrays at all.
         field_names = getattr(getattr(value, "dtype", None), "names", None) or ()
         shape = getattr(value, "shape", ())
         if "A" in field_names:
@@ -415,7 +430,8 @@ def _of_matlab(file: str, content: dict[str, Any]) -> Any:
         elif len(shape) == 2 and shape[0] == shape[1] > 1:
             squares[name] = value
     if len(squares) != 1:
-        names = ", ".join(squares or [name for name in content if not name.startswith("__")])
+        variables = [name for name in content if not name.startswith("__")]
+        names = ", ".join(squares or variables)
         raise InputError(f"topology {file!r}: one square matrix is needed, and it holds {names}. Save one variable")
     return next(iter(squares.values()))
 

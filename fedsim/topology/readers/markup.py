@@ -92,20 +92,30 @@ def _graphml_defaults(root: Element, names: dict[str | None, str], kind: str) ->
 
 
 def _graphml_attributes(element: Element, names: dict[str | None, str]) -> dict[str, Any]:
-    """Return the attributes of a node or an edge by name. From drawings of yEd, they include label and coordinates."""
+    """Return the attributes of a node or an edge by name. `names` has the name of each key's id.
+
+    The editor yEd stores a drawing as XML inside `<data>`. Only its first label and its coordinates are read.
+    """
     attributes = dict[str, Any]()
     for data in element.findall("data"):
         name = names.get(data.get("key"), data.get("key") or "")
-        is_drawing = len(data) > 0
-        if is_drawing:
-            labels = [_text(label) for label in (*data.iter("NodeLabel"), *data.iter("EdgeLabel"))]
-            if any(labels):
-                attributes["label"] = next(filter(None, labels))
-            geometry = next(data.iter("Geometry"), None)
-            if geometry is not None:
-                attributes |= {side: geometry.get(side) for side in "xy"}
+        has_child_elements = len(data) > 0
+        if has_child_elements:
+            attributes |= _label_and_position(data)
         elif _text(data) not in MISSING:
             attributes[name] = _text(data)
+    return attributes
+
+
+def _label_and_position(drawing: Element) -> dict[str, Any]:
+    """Return the attributes `label`, `x` and `y` from a drawing of yEd, as far as it has them."""
+    attributes = dict[str, Any]()
+    labels = [_text(label) for label in (*drawing.iter("NodeLabel"), *drawing.iter("EdgeLabel"))]
+    if any(labels):
+        attributes["label"] = next(label for label in labels if label)
+    geometry = next(drawing.iter("Geometry"), None)
+    if geometry is not None:
+        attributes |= {"x": geometry.get("x"), "y": geometry.get("y")}
     return attributes
 
 
@@ -138,9 +148,10 @@ def _gexf(file: str, root: Element) -> ListedGraph:
 
 
 def _gexf_declarations(graph: Element) -> tuple[dict[str | None, str], dict[str, dict[str, Any]]]:
-    """Return the names of the declared attributes, and their defaults for each class (`node` or `edge`).
+    """Return the names and the default values of the attributes that a GEXF file declares.
 
-    Nodes and edges number their attributes separately, so the key of a name is the class followed by the id.
+    For example, the names are `{"node0": "size", "edge0": "cost"}`, and the defaults `{"edge": {"cost": "1"}}`. The key
+    of a name is the class followed by the id, because nodes and edges number their attributes separately.
     """
     names = dict[str | None, str]()
     defaults = dict[str, dict[str, Any]]()
@@ -185,10 +196,10 @@ def _gexf_attributes(element: Element, kind: str, names: dict[str | None, str]) 
 def _without_groups(
     file: str, nodes: dict[str, Node], edges: list[Edge], two_way: list[bool], groups: Iterable[str | None], form: str
 ) -> ListedGraph:
-    """Return the graph without the groups that have no edges, and delete these groups from `nodes`.
+    """Return the graph without its mere groups, and delete them from `nodes`. A note reports their number.
 
-    A group is a node that contains other nodes, which stay in the graph. `groups` has their ids, or None for a group
-    without one. A note tells the user how many groups were dropped.
+    A group is a node that contains other nodes, and `groups` has their ids. A mere group is not an end of any edge.
+    The nodes inside it stay in the graph.
     """
     edge_ends = {end for edge in edges for end in edge[:2]}
     mere_groups = [group for group in groups if group in nodes and group not in edge_ends]
