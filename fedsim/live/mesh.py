@@ -76,7 +76,7 @@ class Mesh:
                 " Open the ports between their hosts"
             )
         self._selector = _selector_for(self._connections.values())
-        # For each rank, a buffer for one frame, and the number of bytes that it holds.
+        # For each peer: a buffer with room for one frame, and the number of bytes received into it so far.
         self._inbox = {rank: (np.empty(self._full_frame_bytes, np.uint8), 0) for rank in self._connections}
         self._arrived_frames: deque[tuple[int, Frame]] = deque()
         for rank, connection in self._connections.items():
@@ -100,10 +100,9 @@ class Mesh:
         self.slots = share(transport, edges_within_host, self._dim, self._dtype)
 
     def send(self, rank: int, frame: Frame) -> None:
-        """Send a frame. While the peer accepts no data, receive frames, because the peer may be sending to this rank.
+        """Send a frame: its header, followed by the message `frame.m` unless that is in shared memory.
 
-        A frame has a header of fixed fields, and the node's message `frame.m`, which is left out if it is in shared
-        memory.
+        While the peer accepts no data, this rank receives frames, because the peer may be blocked in sending to it.
 
         Raises:
             RunError: a peer has exited, or the bytes that arrive meanwhile are not a frame.
@@ -131,10 +130,13 @@ class Mesh:
                 unsent[0] = unsent[0][sent_bytes:]
 
     def _wait_until_writable(self, rank: int) -> None:
-        """Block until a peer accepts more data, and receive meanwhile. The job's watch detects peers that never do."""
+        """Block until the connection to `rank` accepts more data. Meanwhile, receive from all peers.
+
+        There is no timeout, because the job's watchdog detects ranks that are stuck.
+        """
         connection = self._connections[rank]
-        read_or_write = selectors.EVENT_READ | selectors.EVENT_WRITE
-        self._selector.modify(connection, read_or_write, rank)
+        # Only this connection is watched for writing, so any write event ends the wait.
+        self._selector.modify(connection, selectors.EVENT_READ | selectors.EVENT_WRITE, data=rank)
         ready: list[tuple[selectors.SelectorKey, int]] = []
         try:
             while not any(events & selectors.EVENT_WRITE for _, events in ready):
@@ -144,7 +146,7 @@ class Mesh:
                         sender_rank = key.data
                         self._receive(sender_rank)
         finally:
-            self._selector.modify(connection, selectors.EVENT_READ, rank)
+            self._selector.modify(connection, selectors.EVENT_READ, data=rank)
 
     def arrived(self, wait: float) -> Iterator[tuple[int, Frame]]:
         """Block for at most `wait` seconds, then yield (rank, frame) for all received frames.
@@ -152,13 +154,15 @@ class Mesh:
         Raises:
             RunError: a connection is closed, or the received bytes are not a frame.
         """
-        for key, _ in self._selector.select(0.0 if self._arrived_frames else max(wait, 0.0)):
-            self._receive(key.data)
+        # `send` may have received frames already. In that case, do not wait for more.
+        timeout = 0.0 if self._arrived_frames else max(wait, 0.0)
+        for key, _ in self._selector.select(timeout):
+            self._receive(rank=key.data)
         while self._arrived_frames:
             yield self._arrived_frames.popleft()
 
     def _receive(self, rank: int) -> None:
-        """Receive the bytes that a rank has sent so far."""
+        """Read bytes from a rank into its buffer, and move the complete frames to `_arrived_frames`."""
         buffer, filled = self._inbox[rank]
         try:
             received = self._connections[rank].recv_into(buffer[filled:].data)
@@ -170,7 +174,7 @@ class Mesh:
         self._arrived_frames.extend((rank, frame) for frame in self._take_complete_frames(rank))
 
     def _take_complete_frames(self, rank: int) -> Iterator[Frame]:
-        """Yield the complete frames in the bytes received from a rank. Their messages are views, and not copies.
+        """Remove the complete frames from a rank's buffer, and yield them. Their messages are views, not copies.
 
         Two kinds of frame consist only of a header: one whose message is in shared memory, and one that says that the
         rank has finished (`QUIET`).
@@ -185,7 +189,7 @@ class Mesh:
             if n_received < frame_bytes:
                 return
 
-            # The frame keeps the buffer, so the bytes after the frame move to a new one.
+            # The message may be a view of `buffer`, which must not be overwritten. Later bytes go to a new buffer.
             n_left = n_received - frame_bytes
             next_buffer = np.empty(self._full_frame_bytes, np.uint8)
             next_buffer[:n_left] = buffer[frame_bytes:n_received]

@@ -47,14 +47,15 @@ class Moves:
     def read(self, row: int, t: float) -> NDArray:
         """Update a row to the time t, and return the point of its next gradient, `[dim]`."""
         point = np.empty_like(self.scratch.x)
+        # The kernel writes the point to the field `x` of its working memory.
         _read(self.state, self.table, self.scratch._replace(x=point), row, t)
         return point
 
     def apply(self, row: int, t: float, gradient: NDArray) -> bool:
         """Update a row to the time t, and apply a gradient. Return whether the update is finite."""
-        writable = np.require(gradient, self.state.v.dtype, ["C", "W"])
-        # Some methods add a combination of the row's variables to the gradient, with the weights `table.residual`.
-        # The kernel does so in place, which must not change the caller's array.
+        # This only copies the gradient if it has another type, or is not contiguous (C) or not writable (W).
+        writable = np.require(gradient, self.state.v.dtype, requirements=["C", "W"])
+        # If `table.residual` is not 0, the kernel adds to the gradient in place. The caller's array must not change.
         if writable is gradient and self.table.residual.any():
             writable = gradient.copy()
         # The kernel reads the gradient from the field `g` of its working memory.
@@ -67,7 +68,10 @@ class Moves:
         return self.messages[row * dim : (row + 1) * dim]
 
     def write_message(self, row: int, t: float, m: NDArray) -> int:
-        """Update a row to the time t, write its message to `m [dim]`, and return its depth."""
+        """Update a row to the time t, write its message to `m [dim]`, and return its depth.
+
+        The depth is the length of the longest chain of exchanges that led to the row's state.
+        """
         _write_message(self.state, self.table, self.scratch, row, t, m)
         return int(self.state.depth[row])
 
@@ -99,16 +103,20 @@ def _apply(state, table, scratch, i, t):  # pragma: no cover - compiled
 
 @njit(cache=True, error_model="numpy", nogil=True, _nrt=False)
 def _write_message(state, table, scratch, i, t, m):  # pragma: no cover - compiled
+    """Update row i to the time t, and write its message to `m [dim]`, from the offset 0."""
     start_remote_exchange(state, table, scratch, i, t, m, 0)
 
 
 @njit(cache=True, error_model="numpy", nogil=True, _nrt=False)
-def _finish_exchange(state, table, scratch, i, t, e, first, own, theirs, depth):  # pragma: no cover - compiled
+def _finish_exchange(state, table, scratch, i, t, edge, first, own, theirs, depth):  # pragma: no cover - compiled
+    """Do the work of `Moves.finish_exchange` for row i. See there for the arguments."""
     advance_row_to_time(state, table, scratch, i, t)
-    return finish_remote_exchange(state, table, scratch, i, e, 1.0 if first else -1.0, own, 0, theirs, 0, depth)
+    # The sign is 1 for the first node of the edge. Each 0 is the offset at which a message starts in its array.
+    return finish_remote_exchange(state, table, scratch, i, edge, 1.0 if first else -1.0, own, 0, theirs, 0, depth)
 
 
 def gradient_of(gradients: RowGradients, row: int, point: NDArray, moves: Moves) -> NDArray:
-    """Return the gradient of a row at a given point, with the records of its next sample."""
-    draws = moves.state.gradients[row : row + 1]
-    return gradients.primal(np.array([row]), torch.from_numpy(point[None]), draws)[0].numpy()
+    """Return the gradient `[dim]` of one row at `point [dim]`, on the row's next minibatch."""
+    # The number of gradients that the row has applied determines its next minibatch.
+    n_applied = moves.state.gradients[row : row + 1]
+    return gradients.primal(np.array([row]), torch.from_numpy(point[None]), n_applied)[0].numpy()

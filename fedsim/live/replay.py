@@ -65,22 +65,18 @@ class Underway(NamedTuple):
     def empty(cls, rows: int, n_starters: int, dim: int, dtype: np.dtype[Any]) -> Underway:
         """Return the state in which no gradient and no exchange has started.
 
-        `n_starters` is the number of nodes that may start an exchange. The depth of a message is the length of the
-        longest chain of exchanges that led to it.
+        `n_starters` is the number of nodes that may start an exchange. Each has room for one offer and its answer.
         """
-        is_gradient_known = np.ones(rows, np.bool_)  # only False while a row waits for its gradient to be computed
-        n_records_applied = np.zeros(1, np.int64)
-        offer_depths = np.zeros(n_starters, np.int64)
-        answer_depths = np.zeros(n_starters, np.int64)
         return cls(
             gradients=np.zeros(rows * dim, dtype),
-            known=is_gradient_known,
+            known=np.ones(rows, np.bool_),  # only False while a row waits for its gradient to be computed
             records=np.zeros(rows, np.int64),  # the size of the minibatch of each row's gradient
-            n_records_applied=n_records_applied,
+            n_records_applied=np.zeros(1, np.int64),
             offers=np.zeros(n_starters * dim, dtype),
             answers=np.zeros(n_starters * dim, dtype),
-            offered=offer_depths,
-            answered=answer_depths,
+            # These are the depths of the messages: the lengths of the longest chains of exchanges that led to them.
+            offered=np.zeros(n_starters, np.int64),
+            answered=np.zeros(n_starters, np.int64),
         )
 
 
@@ -161,30 +157,28 @@ def _move_table(trace: Trace, order: Ints, row_of_node: Ints, ends: Ints) -> Mov
     )
 
 
-def _play_table(events: MoveTable, moves: Moves, gradients: RowGradients, n_rows: int) -> None:
-    """Replay all events in the compiled loop, which pauses whenever it needs a gradient from Python.
+def _play_table(events: MoveTable, nodes: Moves, gradients: RowGradients, n_rows: int) -> None:
+    """Replay all events, which changes `nodes.state`.
 
-    `moves` holds the state of the nodes, which the replay changes.
+    The compiled loop `play_on` pauses at an event that needs a gradient. Python computes it, and the loop resumes at
+    the same event.
     """
-    coefficients = moves.table
-    scratch = moves.scratch
-    dim = len(scratch.x)
-    in_progress = Underway.empty(rows=n_rows, n_starters=n_rows, dim=dim, dtype=moves.state.v.dtype)
+    dim = len(nodes.scratch.x)
+    underway = Underway.empty(rows=n_rows, n_starters=n_rows, dim=dim, dtype=nodes.state.v.dtype)
     # The loop writes a row's point into this view, and expects the gradient at that point in its place.
-    point_or_gradient = in_progress.gradients.reshape(-1, dim)
-    is_gradient_known = in_progress.known
+    point_or_gradient = underway.gradients.reshape(-1, dim)
     n_events = len(events.time)
     next_event = 0
     while next_event < n_events:
-        next_event, is_finite = play_on(moves.state, coefficients, scratch, in_progress, events, next_event)
+        next_event, is_finite = play_on(nodes.state, nodes.table, nodes.scratch, underway, events, next_event)
         if not is_finite:
-            # A live run does not stop at a value that is not finite, but at its next observation. So continue, too.
+            # The event has been applied. A live run continues until its next observation, so the replay continues too.
             next_event += 1
         elif next_event < n_events:
             # Compute one gradient at a time, as the live run did. A batch of them could be rounded differently.
             row = int(events.row[next_event])
-            point_or_gradient[row] = gradient_of(gradients, row, point_or_gradient[row].copy(), moves)
-            is_gradient_known[row] = True
+            point_or_gradient[row] = gradient_of(gradients, row, point_or_gradient[row].copy(), nodes)
+            underway.known[row] = True
 
 
 @njit(cache=True)
@@ -203,10 +197,12 @@ def _messages_first(kind, edge, offer_number, by_node, begins, n_edges):  # prag
         n_edges: the number of edges.
     """
     n = len(begins) - 1
-    n_ready = n  # of the nodes on `ready_stack`, which can advance
+    n_ready = n
     result = np.empty(len(kind), np.int64)
     n_ordered = 0
+    # For each node, this is the index in `by_node` of its first entry that is not in the result yet.
     next_place = begins[:-1].copy()
+    # The first `n_ready` nodes on this stack can advance. At the start, all can.
     ready_stack = np.arange(n)
     # For each edge: the kind and number of the message under way, and the node that waits for one. -1 means none.
     sent_kind = np.full(n_edges, -1)
@@ -267,11 +263,14 @@ def play(gradient, state, coefficients, scratch, data, underway, moves):  # prag
 
 @njit(cache=True, error_model="numpy", nogil=True, _nrt=False)
 def play_on(state, coefficients, scratch, underway, moves, move_index):  # pragma: no cover - compiled
-    """Replay moves from `move_index` on, until one needs an unknown gradient or gives a value that is not finite.
+    """Replay moves from `move_index` on. Return the index at which the replay stops, and whether values are finite.
 
-    Return the index of this move, and whether all values are finite. If no move stops the replay, the index is
-    `len(moves.time)`. A move is one event of a node: READ takes the point for a gradient, APPLY uses that gradient
-    later, and the others are steps in an exchange of messages.
+    A move is one event of a node: READ takes the point for a gradient, APPLY uses that gradient later, and the others
+    are steps in an exchange of messages. The possible results are:
+
+    - `(i, True)`: move i needs a gradient that the caller must compute. It has not been made.
+    - `(i, False)`: move i has been made, and gave a value that is not finite.
+    - `(len(moves.time), True)`: all moves have been made.
 
     Args:
         state, coefficients, scratch: the state of the rows, the algorithm's coefficients, and working memory.
@@ -296,10 +295,14 @@ def play_on(state, coefficients, scratch, underway, moves, move_index):  # pragm
 
 @lean
 def _apply_or_exchange(state, coefficients, scratch, underway, moves, move_index):  # pragma: no cover - compiled
-    """Apply a gradient, or do one side of an exchange, as a move says. Return whether the result is finite.
+    """Make any move other than a READ. Return whether the result is finite.
 
-    `underway` holds the gradients and messages between two moves. Its `offered` and `answered` are the depths of the
-    messages: the lengths of the longest chains of exchanges that led to them.
+    - APPLY: the node applies its stored gradient.
+    - OFFER: the node starts an exchange, and stores its message in `underway.offers`.
+    - ACCEPT: the other end stores its message in `underway.answers`, and updates itself from both messages.
+    - ANSWER: the node that started updates itself from both messages.
+
+    `underway.offered` and `underway.answered` store the senders' depths, that is, their longest chains of exchanges.
     """
     dim = len(scratch.x)
     row = moves.row[move_index]
@@ -322,6 +325,7 @@ def _apply_or_exchange(state, coefficients, scratch, underway, moves, move_index
     if moves.kind[move_index] == ACCEPT:
         start_remote_exchange(state, coefficients, scratch, row, t, underway.answers, offset)
         underway.answered[starter_row] = state.depth[row]
+        # The node's own message comes first, followed by the other end's message and depth.
         return finish_remote_exchange(
             state,
             coefficients,
@@ -335,7 +339,7 @@ def _apply_or_exchange(state, coefficients, scratch, underway, moves, move_index
             offset,
             underway.offered[starter_row],
         )
-    # The answer to this node's offer has arrived.
+    # The move is an ANSWER. Here, the node's own message is the offer.
     advance_row_to_time(state, coefficients, scratch, row, t)
     return finish_remote_exchange(
         state,
@@ -365,8 +369,8 @@ def passes(node, kind, edge, starter, answerer, rank_of_node, node_pass, arrival
         starter: int64 `[m]`, the node that starts the exchanges over each edge.
         answerer: int64 `[m]`, the other node of the edge.
         rank_of_node: `[n]`, the rank of each node.
-        node_pass: int64 `[n]` of zeros. The function stores the next possible pass of each node here.
-        arrival_pass: int64 `[m]` of zeros. It stores here in which pass the last message over an edge can be read.
+        node_pass: working memory, int64 `[n]` of zeros: the pass that each node has reached.
+        arrival_pass: working memory, int64 `[m]` of zeros: the pass in which each edge's last message arrives.
     """
     pass_of = np.empty(len(node), np.int64)
     for entry in range(len(node)):
@@ -378,7 +382,7 @@ def passes(node, kind, edge, starter, answerer, rank_of_node, node_pass, arrival
         if kind[entry] != OFFER:  # ACCEPT and ANSWER receive a message, so they wait for its arrival.
             node_pass[i] = max(node_pass[i], arrival_pass[e])
         pass_of[entry] = node_pass[i]
-        # OFFER and ACCEPT send a message. If it goes to another rank, it arrives in the next pass. After an ANSWER, the
-        # value is not used, because the edge's next OFFER overwrites it.
+        # A message arrives in the same pass within a rank, and one pass later on another rank.
+        # An ANSWER sends nothing. The value that it writes is harmless, because the edge's next OFFER overwrites it.
         arrival_pass[e] = node_pass[i] + (rank_of_node[starter[e]] != rank_of_node[answerer[e]])
     return pass_of

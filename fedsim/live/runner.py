@@ -33,6 +33,12 @@ MAX_GOSSIP_SHARE = 0.5
 MIN_PLANNED_EXCHANGES = 200
 # If a smaller fraction of the planned exchanges is completed, the unit of time is increased from then on.
 MIN_ACHIEVED_SHARE = 0.9
+# Largest factor by which one such increase lengthens the unit.
+_MAX_STRETCH_AT_ONCE = 4.0
+# Number of times that an exchange is timed. The fastest time counts, which excludes compilation.
+_N_EXCHANGE_TIMINGS = 6
+# Largest number of edges that the result lists, which keeps it small.
+_MAX_LISTED_EDGES = 1000
 
 
 def _compile_gradient_steps(trial: Moves, gradient: NDArray) -> None:
@@ -50,6 +56,13 @@ def _seconds_of_update(trial: Moves, received: NDArray) -> float:
     trial.write_message(row=0, t=0.0, m=trial.message(0))
     trial.finish_exchange(row=0, t=0.0, edge=0, first=True, own=trial.message(0), theirs=received, depth=0)
     return time.perf_counter() - begun
+
+
+def _check_in_scenario(name: str, numbers: NDArray[np.int32], count: int) -> None:
+    """Raise Unsupported unless a trace's numbers of nodes or edges are below the scenario's `count` of them."""
+    largest = int(numbers.max(initial=-1))
+    if largest >= count:
+        raise Unsupported(f"the trace mentions {name} {largest}, which this scenario does not have")
 
 
 class LiveEvents(Events):
@@ -129,12 +142,13 @@ class LiveEvents(Events):
     def _edges_by_peer(self) -> dict[int, list[int]]:
         """Return for each other rank the edges between its nodes and those of this rank."""
         layout = self._layout
-        owners = layout.owner(layout.topology.position[self._ends])  # `[m, 2]`
-        is_ours = (owners == layout.rank).any(axis=1)
-        crossing = np.flatnonzero(is_ours & (owners[:, 0] != owners[:, 1]))
-        # One of the two owners is this rank, so the rest of their sum is the other one.
-        peers = owners[crossing].sum(axis=1) - layout.rank
-        return {int(peer): crossing[peers == peer].tolist() for peer in np.unique(peers)}
+        ranks_of_ends = layout.owner(layout.topology.position[self._ends])  # `[edges, 2]`
+        has_own_end = (ranks_of_ends == layout.rank).any(axis=1)
+        joins_two_ranks = ranks_of_ends[:, 0] != ranks_of_ends[:, 1]
+        edges = np.flatnonzero(has_own_end & joins_two_ranks)
+        # One of the two ranks is this one, so subtracting it from their sum leaves the other one.
+        peer_of_edge = ranks_of_ends[edges].sum(axis=1) - layout.rank
+        return {int(peer): edges[peer_of_edge == peer].tolist() for peer in np.unique(peer_of_edge)}
 
     def _choose_unit(self) -> None:
         """Choose the real seconds of one unit of time, unless the scenario gives them.
@@ -142,7 +156,9 @@ class LiveEvents(Events):
         A unit is as long as one gradient of every node takes on an average rank, or longer if gossip needs more time.
         """
         computing_by_rank, gossiping_by_rank = self._measure_seconds_per_unit()
-        needed_for_gradients = float(computing_by_rank.mean()) or 1e-3  # one millisecond for a method without gradients
+        # A method without gradients has the mean 0, and gets one millisecond instead.
+        needed_for_gradients = float(computing_by_rank.mean()) or 1e-3
+        # Gossip may only take a share of the unit, even on the busiest rank.
         needed_for_gossip = float(gossiping_by_rank.max()) / MAX_GOSSIP_SHARE
         if not self._is_unit_given:
             self._unit = max(needed_for_gradients, needed_for_gossip)
@@ -183,10 +199,7 @@ class LiveEvents(Events):
         return Moves(state, self.moves.table, kernel.scratch(self.state.v), self.moves.messages.copy())
 
     def _exchange_seconds(self) -> float:
-        """Return the duration of an exchange: a node's own work, measured on a copy of the state, plus the transfer.
-
-        The fastest of six measurements counts, which excludes compilation.
-        """
+        """Measure the seconds of an exchange: a node's update, plus the transfer if there are several ranks."""
         trial = self._copy_of_moves()
         zeros = np.zeros(self._problem.dim, self.state.v.dtype)
         _compile_gradient_steps(trial, zeros)
@@ -195,10 +208,12 @@ class LiveEvents(Events):
         uses_shared_memory = bool(self._mesh.slots)
         body = as_bytes(zeros)[:1] if uses_shared_memory else as_bytes(zeros)
         update_seconds, transfer_seconds = [], []
-        for _ in range(6):
+        for _ in range(_N_EXCHANGE_TIMINGS):
             update_seconds.append(_seconds_of_update(trial, received=zeros))
             transfer_seconds.append(self._seconds_of_transfer(body))
-        return min(update_seconds) + (min(transfer_seconds) if self._layout.transport.size > 1 else 0.0)
+        if self._layout.transport.size > 1:
+            return min(update_seconds) + min(transfer_seconds)
+        return min(update_seconds)
 
     def _seconds_of_transfer(self, body: NDArray[np.uint8]) -> float:
         """Return the seconds in which all ranks send each other these bytes. All ranks call this."""
@@ -215,12 +230,14 @@ class LiveEvents(Events):
     def advance(self, until: float) -> None:
         """Run up to the simulated time `until`. Then complete the exchanges that are still in progress.
 
+        This thread computes gradients, while a second thread exchanges messages.
+
         Raises:
             Diverged: a value is not finite.
         """
         if until <= self._now:
             return
-        ticks = self._clocks.until(until)
+        ticks = self._clocks.until(until)  # the times at which this rank starts exchanges
         simulated_time_at_start = self._now
         transport = self._layout.transport
         transport.barrier()
@@ -230,15 +247,17 @@ class LiveEvents(Events):
             """Return the simulated time, in which one unit lasts `_unit` real seconds. It stops at `until`."""
             return min(simulated_time_at_start + (time.perf_counter() - wall_time_at_start) / self._unit, until)
 
-        with ThreadPoolExecutor(1, "fedsim gossip") as thread:
-            gossip_future = thread.submit(self._gossip.serve, ticks, run_time, until, self._unit)
+        with ThreadPoolExecutor(max_workers=1, thread_name_prefix="fedsim gossip") as executor:
+            gossip_future = executor.submit(self._gossip.serve, ticks, run_time, until, self._unit)
             try:
                 self._compute_gradients(run_time, until, gossip_future)
-                transport.waiting = True  # lets the watch for deadlocks see that this rank waits for others
+                # The job's watchdog reads this flag to detect deadlocks.
+                transport.waiting = True
                 gossip_future.result()
                 transport.waiting = False
             except BaseException:
-                self._gossip.is_cancelled = True  # stops the gossip thread, for which the executor would wait
+                # Leaving the `with` block waits for the gossip thread, so tell it to stop.
+                self._gossip.is_cancelled = True
                 raise
         self._finish_interval(until)
 
@@ -255,6 +274,7 @@ class LiveEvents(Events):
                 continue
             # The row with the fewest gradients comes next.
             row = int(np.argmin(self.state.gradients))
+            # The gossip thread changes the state too. It can take the lock while the gradient is being computed.
             with self._lock:
                 t = now()
                 point = self.moves.read(row, t)
@@ -276,23 +296,27 @@ class LiveEvents(Events):
         exchanges_by_edge = self._gossip.n_exchanges_by_edge
         self._gossip.n_exchanges_by_edge = np.zeros_like(exchanges_by_edge)
         self._charge(exchanges_by_edge)
-        # One message per rank has its number of exchanges, and 1 if its values are finite.
-        by_rank = self._layout.transport.gather(np.array([exchanges_by_edge.sum(), self._gossip.is_finite]))
-        n_exchanges, n_finite_ranks = np.sum(by_rank, axis=0)
+
+        # Add up both numbers over the ranks in one message. `is_finite` counts as 0 or 1.
+        own_counts = np.array([exchanges_by_edge.sum(), self._gossip.is_finite])
+        n_exchanges, n_finite_ranks = np.sum(self._layout.transport.gather(own_counts), axis=0)
         if n_finite_ranks < self._layout.size:
             raise Diverged(f"at time {until:g}, a value is not finite")
         if not self._is_unit_given:
             self._stretch_unit_if_behind(n_exchanges, n_planned=self._rates.sum() * elapsed)
 
     def _stretch_unit_if_behind(self, n_exchanges: float, n_planned: float) -> None:
-        """If gossip has fallen behind its rates, let the unit of time grow by the shortfall, at most fourfold."""
+        """If too few of the planned exchanges were completed, lengthen the unit of time so that they would fit."""
         if n_planned > MIN_PLANNED_EXCHANGES and n_exchanges < MIN_ACHIEVED_SHARE * n_planned:
-            factor = min(n_planned / max(n_exchanges, 1.0), 4.0)
+            factor = min(n_planned / max(n_exchanges, 1.0), _MAX_STRETCH_AT_ONCE)
             self._unit *= factor
             self.total_stretch *= factor
 
     def _charge(self, exchanges_by_edge: NDArray[np.int64]) -> None:
-        self._count_exchanges(np.repeat(np.arange(len(exchanges_by_edge)), exchanges_by_edge))
+        """Add completed exchanges to the run's costs and counts. The argument has their number for each edge."""
+        # For example, the numbers [2, 0, 1] give the edges [0, 0, 2].
+        edge_of_exchange = np.repeat(np.arange(len(exchanges_by_edge)), exchanges_by_edge)
+        self._count_exchanges(edge_of_exchange)
         self._exchanges_by_edge = self._exchanges_by_edge + exchanges_by_edge
         self._n_events += int(exchanges_by_edge.sum())
 
@@ -316,7 +340,7 @@ class LiveEvents(Events):
         self._n_trace_parts = int(saved["trace_parts"])
         if "exchanges_by_edge" not in saved:  # Older checkpoints have neither the exchanges nor the stretch.
             return
-        # Rank 0 takes the totals, and the others start at 0, so the sum is right.
+        # The saved exchanges are totals over all ranks. Only rank 0 restores them, so that later sums count them once.
         if self._layout.rank == 0:
             self._exchanges_by_edge = np.array(saved["exchanges_by_edge"])
         self._stretch_unit_to(float(saved["stretch"]))
@@ -352,17 +376,19 @@ class LiveEvents(Events):
         return {"player": "live", "live": live}
 
     def _achieved_rates(self, exchanges: NDArray[np.int64]) -> dict[str, Any]:
-        """Compare the `exchanges [m]` over each edge with its rate: in total, for the worst edge, and edge by edge.
+        """Compare the completed `exchanges [m]` over each edge with the planned ones, `rate * duration`.
 
-        The share of the worst edge is at most 1, even if all edges have exceeded their rates by chance. Only the first
-        1000 edges are listed, to keep the result small.
+        - achieved: completed divided by planned exchanges, over all edges.
+        - worst_edge: the smallest such ratio of an edge, but at most 1.
+        - edges: `[node, node, rate, exchanges]` for the first edges with a positive rate.
         """
         edges = np.flatnonzero(self._rates > 0)
         rates = self._rates[edges]
+        # The two tiny lower limits prevent a division by 0.
         duration = max(self._now, 1e-9)
         share_by_edge = exchanges[edges] / np.maximum(rates * duration, 1e-300)
         listed_edges = []
-        for edge in edges[:1000]:
+        for edge in edges[:_MAX_LISTED_EDGES]:
             first_node, second_node = map(int, self._ends[edge])
             listed_edges.append([first_node, second_node, float(self._rates[edge]), int(exchanges[edge])])
         return {
@@ -376,11 +402,9 @@ class LiveEvents(Events):
 
         `now` is the time of the run at the end of the trace.
         """
-        for name, numbers, count in (("node", trace.node, self._layout.n), ("edge", trace.edge, len(self._ends))):
-            largest = int(numbers.max(initial=-1))
-            if largest >= count:
-                raise Unsupported(f"the trace mentions {name} {largest}, which this scenario does not have")
-        # The function of `live.replay` changes the state in `self.moves`.
+        _check_in_scenario("node", trace.node, count=self._layout.n)
+        _check_in_scenario("edge", trace.edge, count=len(self._ends))
+        # This is the function from `fedsim.live.replay`, not this method. It changes the state in `self.moves`.
         exchanges = replay(trace, moves=self.moves, gradients=self._gradients, row=self._row_of_node, ends=self._ends)
         self._now = now
         self._charge(exchanges)

@@ -50,7 +50,9 @@ def share(transport: Transport, edges: dict[int, list[int]], dim: int, dtype: np
     """
     message_bytes = dim * dtype.itemsize
     slots: Slots = {}
-    for peer, memory in _memory_by_peer(transport, _file_size_by_peer(edges, message_bytes)).items():
+    file_sizes = _file_size_by_peer(edges, message_bytes)
+    for peer, memory in _memory_by_peer(transport, file_sizes).items():
+        # Each edge has two consecutive buffers in the memory, one for each direction.
         for index, edge in enumerate(edges[peer]):
             from_lower_rank = np.frombuffer(memory, dtype, dim, _offset_of_buffer(2 * index, message_bytes))
             from_higher_rank = np.frombuffer(memory, dtype, dim, _offset_of_buffer(2 * index + 1, message_bytes))
@@ -92,20 +94,24 @@ def _memory_by_peer(transport: Transport, sizes: dict[int, int]) -> dict[int, mm
     memory = {}
     files = {}
     try:
-        # In each pair, the lower rank creates the file, and the higher rank opens it.
+        # In each pair of ranks, the lower one creates the file.
         higher_peers = sorted(peer for peer in sizes if peer > own_rank)
         for peer in higher_peers:
             with contextlib.suppress(OSError):
                 files[peer], memory[peer] = _create_file(sizes[peer])
-        # Send each higher peer the path of the file, and the random id at its start. The id proves that the peer has
-        # opened the same file, since ranks in containers may have different files under one path.
-        own_offers = {peer: (files[peer], memory[peer][:FILE_ID_BYTES]) for peer in memory}
-        offers_by_creator = transport.gather_objects(own_offers)
-        offering_peers = sorted(peer for peer in sizes if own_rank in offers_by_creator[peer])
-        for peer in offering_peers:
+
+        # It announces the path, and the random id by which the higher rank recognises the file.
+        created_here = {peer: (files[peer], memory[peer][:FILE_ID_BYTES]) for peer in memory}
+        created_by_rank = transport.gather_objects(created_here)
+
+        # The higher rank opens the file.
+        creators = sorted(peer for peer in sizes if own_rank in created_by_rank[peer])
+        for peer in creators:
             with contextlib.suppress(OSError, ValueError):
-                file, file_id = offers_by_creator[peer][own_rank]
+                file, file_id = created_by_rank[peer][own_rank]
                 memory[peer] = _open_file(file, file_id, sizes[peer])
+
+        # Both learn whether the other side has succeeded.
         mapped_peers_by_rank = transport.gather_objects(list(memory))
     finally:
         for file in files.values():

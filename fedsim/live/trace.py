@@ -68,13 +68,13 @@ def load(root: Path, parts: int) -> Trace:
     Raises:
         InputError: the run has no complete trace.
     """
-    places = [root / FOLDER / f"{part:06d}.npz" for part in range(parts)]
-    if not parts or not all(place.exists() for place in places):
+    files = [root / FOLDER / f"{part:06d}.npz" for part in range(parts)]
+    if not parts or not all(file.exists() for file in files):
         raise InputError(
             f"{root}: there is no complete trace. Only finished runs in real time have one (schedule: {{kind: live}})"
         )
-    pieces_by_column = zip(*map(_read, places), strict=True)
-    return Trace(*map(np.concatenate, pieces_by_column))
+    traces = [_read(file) for file in files]
+    return Trace(*(np.concatenate(pieces_of_column) for pieces_of_column in zip(*traces, strict=True)))
 
 
 def _read(source: Path) -> Trace:
