@@ -42,6 +42,12 @@ def _warn_of_ignored_keys(rule: Balancing, given_keys: Collection[str]) -> None:
         warnings.warn(f"LoadBalancer: {note}", stacklevel=3)
 
 
+def _copy_without_padding(scores: torch.Tensor, mask: torch.Tensor | None) -> torch.Tensor:
+    """Return a copy of `scores [..., E]` as `[tokens, E]`, without the tokens whose `mask [...]` is 0."""
+    by_token = scores.flatten(0, -2)
+    return by_token.clone() if mask is None else by_token[mask.flatten().bool()]
+
+
 class LoadBalancer(torch.nn.Module):
     """Selects experts by biased scores, and adjusts the biases so that all experts have the same load.
 
@@ -157,17 +163,13 @@ class LoadBalancer(torch.nn.Module):
             raise InputError(f"LoadBalancer: got logits of {logits.shape[-1]} experts, but it has {len(self.bias)}")
 
     def _select_and_count(self, logits: torch.Tensor, mask: torch.Tensor | None) -> torch.Tensor:
-        """Return the experts `[..., K]` of the tokens. In training, also keep what the next update needs.
-
-        The update needs the number of tokens of each expert. The rule qb, quantile balancing, needs the scores too.
-        """
+        """Return the experts `[..., K]` of the tokens. In training, also count them for the next update."""
         with torch.no_grad():
-            # `scores_of` computes the sigmoid from tanh in several steps. torch's own function needs only one.
+            # torch's own sigmoid takes one step, whereas that of `scores_of` takes several.
             scores = logits.sigmoid() if self.score_func == "sigmoid" else scores_of(logits, self.score_func)
             if self.training and self.rule.bias_rule == "qb":
-                by_token = scores.flatten(0, -2)
-                self._scores = by_token.clone() if mask is None else by_token[mask.flatten().bool()]
-            experts = self._choose(scores)
+                self._scores = _copy_without_padding(scores, mask)  # Quantile balancing also needs the scores.
+            experts = self._top_experts(scores)  # This overwrites `scores`.
             if self.training:
                 self._count_tokens(experts, mask)
         return experts
@@ -181,9 +183,9 @@ class LoadBalancer(torch.nn.Module):
         self.counts.scatter_add_(0, experts.flatten(), increments.expand(experts.shape).flatten())
 
     def _scores_of_chosen(self, logits: torch.Tensor, experts: torch.Tensor) -> torch.Tensor:
-        """Return the scores `[..., K]` of these experts. Only they need gradients, which saves memory."""
+        """Return the differentiable scores `[..., K]` of the chosen experts. Leaving out the others saves memory."""
         chosen_logits = logits.gather(-1, experts)
-        if self.score_func == "softmax":
+        if self.score_func == "softmax":  # Its denominator needs the logits of all experts.
             return (chosen_logits - logits.logsumexp(dim=-1, keepdim=True)).exp()
         return scores_of(chosen_logits, self.score_func)
 
@@ -195,7 +197,7 @@ class LoadBalancer(torch.nn.Module):
         shared_gates = gates.new_ones(*token_shape, self.shared)
         return torch.cat([experts, shared_experts], dim=-1), torch.cat([gates, shared_gates], dim=-1)
 
-    def _choose(self, scores: torch.Tensor) -> torch.Tensor:
+    def _top_experts(self, scores: torch.Tensor) -> torch.Tensor:
         """Return each token's experts with the largest biased scores, within its best groups if these are limited.
 
         The rule "mult" multiplies the scores by `1 + bias`, and the other rules add the bias. Both overwrite `scores`.
@@ -229,32 +231,29 @@ class LoadBalancer(torch.nn.Module):
     @torch.no_grad()
     def _update(self, across_processes: bool) -> None:
         """Turn the counts into loads, optionally summed over all processes, and update the biases."""
-        dist = torch.distributed
         self.loads.copy_(self.counts)
         self.counts.zero_()
         if across_processes:
-            dist.all_reduce(self.loads)
+            torch.distributed.all_reduce(self.loads)
         self.steps += 1
-        uses_quantile_balancing = self._scores is not None  # Only that rule stores scores. The others use the loads.
-        if uses_quantile_balancing:
-            self._follow_quantiles(dist.get_world_size() if across_processes else 1)
+        if self._scores is not None:  # Only quantile balancing stores scores. The other rules use the loads.
+            self._follow_quantiles(n_processes=torch.distributed.get_world_size() if across_processes else 1)
         elif bool(self.loads.any()):  # without loads, the biases stay as they are
             bias, velocity = updated(self.rule, self.bias, self.velocity, self.loads, self.top_k, int(self.steps))
             self.bias.copy_(bias)
             self.velocity.copy_(velocity)
 
     def _follow_quantiles(self, n_processes: int) -> None:
-        """Update the biases by quantile balancing if the schedule says so. Discard the stored scores in any case.
+        """Move the biases towards those that would have balanced the stored scores, averaged over the processes.
 
-        The target is the bias that would have balanced the stored scores, which comes from their quantiles. It is
-        summed over the processes in place, and then averaged.
+        The biases only change if the schedule has an update in this step. The stored scores are always discarded.
         """
-        target_bias = self._balancing_bias()
+        sum_of_targets = self._balancing_bias()  # So far, this is the target of this process alone.
         if n_processes > 1:
-            torch.distributed.all_reduce(target_bias)
+            torch.distributed.all_reduce(sum_of_targets)
         if self._is_update_scheduled():
             old_weight = self.rule.ema
-            self.bias.copy_(old_weight * self.bias + (1 - old_weight) * target_bias / n_processes)
+            self.bias.copy_(old_weight * self.bias + (1 - old_weight) * sum_of_targets / n_processes)
         self._scores = None
 
     def _balancing_bias(self) -> torch.Tensor:
@@ -276,11 +275,15 @@ class LoadBalancer(torch.nn.Module):
         return float(self.loads.max()) / mean - 1 if mean else 0.0
 
     def _apply(self, fn: Any, recurse: bool = True) -> LoadBalancer:
-        """Move the module to another device, but keep the data type of the biases."""
+        """Convert the module's tensors with `fn`, but keep the data type of `bias` and `velocity`.
+
+        torch calls this method in `to`, `half` and the like. Half precision would round the biases' small steps to 0.
+        """
         before = {"bias": self.bias, "velocity": self.velocity}
         super()._apply(fn, recurse)
         for name, old in before.items():
             new = self.get_buffer(name)
+            # Undo a change of type, but follow a change of device. A meta tensor has no values to restore.
             if new.dtype != old.dtype and not old.is_meta:
                 setattr(self, name, old.to(new.device))
         return self

@@ -115,12 +115,15 @@ class ByteLanguage(Problem):
         bytes_per_sequence = p.sequence + 1  # The last byte is only a target.
         training_bytes = len(text) - n_validation_sequences * bytes_per_sequence
         self.held_out = self.text[training_bytes:].view(n_validation_sequences, bytes_per_sequence)
+
         self.parts = self._ranges_of_hosts(training_bytes)
         begins, ends = self.parts.T
-        self.records = ends - begins - p.sequence  # for each host, the number of places at which a sequence can begin
+        # A host has one record for each place in its part of the text at which a sequence can start.
+        self.records = ends - begins - p.sequence
 
         self.n_common_weights = model.count(self.shape.common_sizes())
-        self.n_weights_per_host = model.count(self.shape.expert_sizes()) * self.shape.layers * p.moe_num_experts // n
+        n_weights_per_expert = model.count(self.shape.expert_sizes())
+        self.n_weights_per_host = n_weights_per_expert * self.shape.layers * p.moe_num_experts // n
         self.dim = self.n_common_weights + n * self.n_weights_per_host
         self.initial = self._initial_model(seed)
         # The cache of `evaluate`: its last arguments as bytes, and its last result.
@@ -165,11 +168,16 @@ class ByteLanguage(Problem):
 
     def sequences(self, node: int, places: torch.Tensor) -> torch.Tensor:
         """Return a host's sequences `[count, sequence + 1]`, which start at `places` in its part of the text."""
-        steps = torch.arange(self.p.sequence + 1, device=places.device)
-        return self.text[(places + int(self.parts[node, 0]))[:, None] + steps]
+        offsets_in_sequence = torch.arange(self.p.sequence + 1, device=places.device)
+        start_of_part = int(self.parts[node, 0])
+        starts = places + start_of_part
+        return self.text[starts[:, None] + offsets_in_sequence]
 
     def evaluate(self, weights: torch.Tensor, bias: NDArray[np.float64], rule: str) -> dict[str, Any]:
-        """Return `loss` (nats per byte) and `loads [layers, E]` on the validation text, with constant biases."""
+        """Return `loss` (nats per byte) and `loads [layers, E]` on the validation text, with constant biases.
+
+        The balancing `rule` only decides whether the bias is added or multiplied. The last result is cached.
+        """
         key = weights.numpy().tobytes() + bias.tobytes() + rule.encode()
         if self._last_evaluation is not None:
             last_key, last_result = self._last_evaluation
@@ -183,19 +191,15 @@ class ByteLanguage(Problem):
         return result
 
     def split_weights(self, whole: torch.Tensor) -> tuple[Weights, list[list[Weights]]]:
-        """Split a model `[dim]` into the common weights by name, and the experts of every layer in order."""
+        """Split a model `[dim]` into the common weights, and the experts' weights as `[layer][expert]`."""
         common_weights = model.named(whole[: self.n_common_weights], self.shape.common_sizes())
+        # The vector is ordered by host first, so each layer collects its experts from all hosts.
         experts_by_host = [self.host_experts(part) for part in whole[self.n_common_weights :].view(self.n, -1)]
         expert_sizes = self.shape.expert_sizes()
         by_layer = []
         for layer in range(self.shape.layers):
-            by_layer.append(
-                [
-                    model.named(expert, expert_sizes)
-                    for experts_of_host in experts_by_host
-                    for expert in experts_of_host[layer]
-                ]
-            )
+            flat_experts = [expert for experts_of_host in experts_by_host for expert in experts_of_host[layer]]
+            by_layer.append([model.named(expert, expert_sizes) for expert in flat_experts])
         return common_weights, by_layer
 
     def gradient(self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None) -> torch.Tensor:

@@ -92,7 +92,11 @@ class Host:
         self._residual, _ = model.before_experts(self.shape, self.weights, 0, model.embed(self.weights, text[:, :-1]))
 
     def dispatch(self, layer: int) -> tuple[torch.Tensor, NDArray[np.int64]]:
-        """Return the rows to send, ordered by expert, and the number of rows for each expert, int64 `[E]`."""
+        """Run a layer's attention and router. Return the rows to send, and their number for each expert, `[E]`.
+
+        There is one row for each token and each of its experts, unless the expert is full. The rows are ordered by
+        expert. `combine` finishes the layer when the results have returned.
+        """
         block = layer + 1  # block 0 is dense
         residual, expert_inputs = model.before_experts(self.shape, self.weights, block, self._residual)
         gating = model.gate(self.shape, self.weights, block, expert_inputs, self.bias[layer], self.rule)
@@ -127,10 +131,10 @@ class Host:
         self._residual = model.combined(residual_leaf, gates_leaf, slots, results_leaf)
 
     def backpropagate_loss(self, share: float) -> float:
-        """Run the backward pass of the last piece, and return the loss in nats.
+        """Return the unweighted loss in nats, and backpropagate it as far as the last results of experts.
 
         Args:
-            share: weight of this micro-batch.
+            share: weight of this micro-batch in the gradients.
         """
         value = model.cross_entropy(self.weights, self._residual, self._targets)
         (value * share).backward()
@@ -155,19 +159,23 @@ class Host:
             share: weight of this micro-batch in the balancing losses. The other gradients already include it.
         """
         cut = self._cuts[layer]  # the tensors that the forward pass has kept
+        # Collect every output of this part of the layer with its gradient, for a single call of autograd.
         outputs_with_gradients = [
             (cut.sent, sent_gradient),
             (cut.residual, _gradient_or_zeros(cut.residual_leaf)),
             (cut.gating.gates, _gradient_or_zeros(cut.gates_leaf)),
         ]
-        if bool(mean_score_gradient.any()):
+
+        if bool(mean_score_gradient.any()):  # It is 0 without an auxiliary loss, or if `losses` includes that loss.
             mean_scores = cut.gating.mean
             outputs_with_gradients.append((mean_scores, mean_score_gradient.to(mean_scores)))
+
         block = layer + 1  # `layer` counts only the blocks with experts, and block 0 has none.
         router = self.weights[f"{block}.router"]
         balancing_loss = losses.of(self.shape, cut.gating, router, sequences=len(self._targets))
         if balancing_loss is not None:
             outputs_with_gradients.append((balancing_loss, torch.full_like(balancing_loss, share)))
+
         outputs, gradients = zip(*outputs_with_gradients, strict=True)
         torch.autograd.backward(outputs, gradients)
 
@@ -182,11 +190,9 @@ class Host:
         """
         detached_inputs = received.detach().clone().requires_grad_()
         # Group the rows by expert, run each expert once, and put the results back in the order of arrival.
-        n_hosts, n_local_experts = counts.shape
-        expert_of_count = np.tile(np.arange(n_local_experts), n_hosts)
-        expert_of_row = expert_of_count.repeat(counts.ravel())
-        order = torch.from_numpy(np.argsort(expert_of_row, kind="stable")).to(detached_inputs.device)
-        parts = detached_inputs[order].split(counts.sum(axis=0).tolist())
+        order = torch.from_numpy(_order_by_expert(counts)).to(detached_inputs.device)
+        n_rows_by_expert = counts.sum(axis=0).tolist()
+        parts = detached_inputs[order].split(n_rows_by_expert)
         outputs = [model.feed_forward(w, part) for w, part in zip(self.experts[layer], parts, strict=True)]
         results = torch.empty_like(detached_inputs).index_copy(0, order, torch.cat(outputs))
         self._expert_passes.append(ExpertPass(detached_inputs, results))
@@ -207,13 +213,26 @@ class Host:
             return torch.argsort(gating.experts.reshape(-1), stable=True), gating.loads
         n_experts = self.shape.experts
         chosen_experts = gating.experts.numpy(force=True)  # `[tokens, K]`
-        dense_gates = np.zeros((len(chosen_experts), n_experts))  # 0 for the experts that a token has not chosen
+        # `kept` expects scores `[tokens, E]`. It gets the gates, with 0 for the experts that a token has not chosen.
+        dense_gates = np.zeros((len(chosen_experts), n_experts))
         np.put_along_axis(dense_gates, chosen_experts, gating.gates.numpy(force=True), axis=1)
         kept_slots = np.flatnonzero(kept(chosen_experts, dense_gates, self._capacity, self._drop_policy))
+
         expert_of_slot = chosen_experts.ravel()[kept_slots]
         sorted_slots = kept_slots[np.argsort(expert_of_slot, kind="stable")]
         counts = np.bincount(expert_of_slot, minlength=n_experts)
         return torch.from_numpy(sorted_slots).to(gating.experts.device), counts
+
+
+def _order_by_expert(counts: NDArray[np.int64]) -> NDArray[np.int64]:
+    """Return the indices that sort received rows by expert. The rows arrive sorted by source host, then by expert.
+
+    `counts [hosts, experts]` has the numbers of rows. For `[[1, 2], [1, 0]]`, the rows belong to the experts 0, 1, 1,
+    0, and the result is `[0, 3, 1, 2]`.
+    """
+    n_hosts, n_experts = counts.shape
+    expert_of_row = np.tile(np.arange(n_experts), n_hosts).repeat(counts.ravel())
+    return np.argsort(expert_of_row, kind="stable")
 
 
 def _gradient_or_zeros(leaf: torch.Tensor) -> torch.Tensor:

@@ -66,9 +66,9 @@ def _search_with_growing_slack(
 ) -> NDArray[np.bool_]:
     """Return the best balanced assignment `[T, E]`, by solving integer programs over more and more candidates.
 
-    Forcing a token to use an expert lowers the token's best sum of biased scores by some loss. The expert is a
-    candidate if this loss is at most `slack`. Once a result is within `slack` of `upper_bound`, no other expert can be
-    part of a better one. Each row of `group_sets` lists groups of experts that a token may use together.
+    An expert is a candidate for a token if using it costs the token at most `slack` of its best biased total. Any
+    assignment with another expert is therefore more than `slack` below `upper_bound`. So a result within `slack` of
+    that bound is optimal. Each row of `group_sets` lists groups of experts that a token may use together.
     """
     groups_per_token = group_sets.shape[1]
     best_by_set = _best_choices(scores + biases, group_sets, n_groups, top_k)
@@ -83,6 +83,7 @@ def _search_with_growing_slack(
         slack_admits_all_experts = slack > 2 * np.ptp(scores) * top_k
         if slack_admits_all_experts:
             raise RunError("exact assignment: no balanced one within the group limits was found")
+        # A slack of `gap` is enough to end the search. The gap may be large or infinite, so the growth is limited.
         slack = min(gap + ROUNDING_MARGIN, MAX_SLACK_GROWTH * slack)
 
 
@@ -130,11 +131,12 @@ def _loads_of_best_choices(
     experts = biased.shape[1]
     group_of_expert = np.arange(experts) * groups // experts
     best_set = choices.total.argmax(axis=1)
-    open_groups = group_sets[best_set]  # [T, limited]
-    is_in_group = open_groups[:, :, None] == group_of_expert  # [T, limited, E]
-    is_open = is_in_group.any(axis=1)  # [T, E]
+    groups_of_token = group_sets[best_set]  # `[T, groups per token]`
+    is_in_group = groups_of_token[:, :, None] == group_of_expert  # `[T, groups per token, E]`
+    is_usable = is_in_group.any(axis=1)  # `[T, E]`
+    # A token takes every usable expert that reaches its K-th best score.
     kth_best_score = np.take_along_axis(choices.kth_score, best_set[:, None], axis=1)
-    return (is_open & (biased >= kth_best_score)).sum(axis=0)
+    return (is_usable & (biased >= kth_best_score)).sum(axis=0)
 
 
 def _candidate_experts(
@@ -160,18 +162,19 @@ def _candidate_experts(
 
 
 class _Variables:
-    """The variables of the integer program, which are 0 or 1, and the matrices of their sums.
+    """The variables of the integer program, which are 0 or 1, and the matrices of its constraints.
 
-    The first `n_uses` say whether a token uses an allowed expert. The other `n_pairs` say whether it uses a group.
+    The first `n_uses` variables say whether a token uses an expert. The other `n_pairs` variables say whether a token
+    uses a group. Each matrix has a column for each variable.
     """
 
     def __init__(self, allowed: NDArray[np.bool_], groups: int) -> None:
-        """Number the 0-1 variables of the integer program.
+        """Number the variables, leaving out those that `allowed [T, E]` forbids.
 
-        A "use" is a (token, expert) that `allowed [T, E]` marks. A "pair" is a (token, group) with at least one use.
-        Each has one variable. `_pair_of_use` gives the index of the pair to which each use belongs.
+        A "use" is an allowed (token, expert). A "pair" is a (token, group) with at least one use.
         """
         self._n_tokens, self._n_experts = allowed.shape
+        # These three arrays have one entry for each use.
         self.token, self.expert = np.nonzero(allowed)
         group = self.expert * groups // self._n_experts
         pairs, pair_of_use = np.unique(np.c_[self.token, group], axis=0, return_inverse=True)
@@ -181,25 +184,28 @@ class _Variables:
         self._pair_of_use = pair_of_use.ravel()
 
     def experts_per_token(self) -> Any:
+        """Return the matrix whose row t counts the experts of token t."""
         return self._ones_at(self.token, np.arange(self.n_uses), n_rows=self._n_tokens)
 
     def tokens_per_expert(self) -> Any:
+        """Return the matrix whose row e counts the tokens of expert e."""
         return self._ones_at(self.expert, np.arange(self.n_uses), n_rows=self._n_experts)
 
     def groups_per_token(self) -> Any:
-        return self._ones_at(self._token_of_pair, self.n_uses + np.arange(self.n_pairs), n_rows=self._n_tokens)
+        """Return the matrix whose row t counts the groups of token t."""
+        group_variables = self.n_uses + np.arange(self.n_pairs)
+        return self._ones_at(self._token_of_pair, group_variables, n_rows=self._n_tokens)
 
     def expert_minus_its_group(self) -> Any:
-        """Return the constraint matrix for `x[token, expert] - y[token, group of the expert]`.
+        """Return the matrix with a row `x[token, expert] - y[token, group of the expert]` for each allowed expert.
 
-        x is 1 if the token uses the expert, and y is 1 if it uses the group. The matrix has one row for each allowed
-        (token, expert). Its first `n_uses` columns are the variables x, and the variables y follow. `_pair_of_use` maps
-        the index of each x to the index of its y.
+        x is 1 if the token uses the expert, and y is 1 if it uses the group.
         """
-        uses = np.arange(self.n_uses)
-        of_experts = self._ones_at(uses, uses, n_rows=self.n_uses)
-        of_groups = self._ones_at(uses, self.n_uses + self._pair_of_use, n_rows=self.n_uses)
-        return of_experts - of_groups
+        rows = expert_variables = np.arange(self.n_uses)
+        group_variables = self.n_uses + self._pair_of_use
+        x = self._ones_at(rows, expert_variables, n_rows=self.n_uses)
+        y = self._ones_at(rows, group_variables, n_rows=self.n_uses)
+        return x - y
 
     def _ones_at(self, rows: NDArray[np.int64], variables: NDArray[np.int64], n_rows: int) -> Any:
         """Return a sparse matrix with a column for each variable, and ones in these places."""
@@ -211,23 +217,22 @@ class _Variables:
 def _solve_integer_program(
     scores: Floats, top_k: int, n_groups: int, groups_per_token: int, allowed: NDArray[np.bool_]
 ) -> NDArray[np.bool_] | None:
-    """Return the best balanced assignment `[T, E]` among the allowed choices, or None if there is none.
-
-    The first `n_uses` variables say whether a token uses an expert. The other `n_pairs` say whether it uses a group,
-    and cost nothing.
-    """
+    """Return the best balanced assignment `[T, E]` among the allowed choices, or None if there is none."""
     from scipy.optimize import Bounds, LinearConstraint, milp
 
     tokens, experts = scores.shape
     least_load, remainder = divmod(tokens * top_k, experts)
+    largest_load = least_load + (remainder > 0)
+    # The first `n_uses` variables say whether a token uses an expert, and the other `n_pairs` whether it uses a group.
     variables = _Variables(allowed, n_groups)
     constraints = [
-        LinearConstraint(variables.experts_per_token(), top_k, top_k),
-        LinearConstraint(variables.tokens_per_expert(), least_load, least_load + (remainder > 0)),
+        LinearConstraint(variables.experts_per_token(), lb=top_k, ub=top_k),
+        LinearConstraint(variables.tokens_per_expert(), lb=least_load, ub=largest_load),
         # A token may only use an expert if it uses its group.
-        LinearConstraint(variables.expert_minus_its_group(), -np.inf, 0),
-        LinearConstraint(variables.groups_per_token(), -np.inf, groups_per_token),
+        LinearConstraint(variables.expert_minus_its_group(), lb=-np.inf, ub=0),
+        LinearConstraint(variables.groups_per_token(), lb=-np.inf, ub=groups_per_token),
     ]
+    # `milp` minimises, so an expert costs minus its score. A group costs nothing.
     costs = np.r_[-scores[variables.token, variables.expert], np.zeros(variables.n_pairs)]
     answer = milp(costs, constraints=constraints, bounds=Bounds(0, 1), integrality=1, options={"mip_rel_gap": 0})
     if answer.x is None:

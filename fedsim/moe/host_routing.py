@@ -48,17 +48,19 @@ class HostRouting:
         self.selected = self._select(tokens_on_earlier_hosts)
 
     def _select(self, n_earlier_tokens: int) -> Selected:
-        """Return each token's experts under the balancing rule. `n_earlier_tokens` counts those of earlier hosts.
+        """Return each token's experts under the balancing rule, with their loads and total scores.
 
-        The result includes the total score of the selection. `problem.select` computes both. But some rules rank the
-        experts by other values, such as logits. `_selection_of` then recomputes the total from the true scores.
+        A rule that ranks the experts by other values than the scores gets the true totals from `_selection_of`.
+
+        Args:
+            n_earlier_tokens: the number of tokens on earlier hosts. Only the rule `force_balanced` uses it.
         """
         problem = self.problem
         scores = self.scores
         match self.rule.bias_rule:
             case "force_balanced":  # The tokens take the experts in turn, whatever their scores.
                 experts = rules.forced_assignment(
-                    len(scores), n_earlier_tokens, problem.experts, problem.top_k, problem.n
+                    len(scores), first=n_earlier_tokens, experts=problem.experts, top_k=problem.top_k, hosts=problem.n
                 )
                 return self._selection_of(experts)
             case "bip":  # The bias comes from an integer program for this batch.
@@ -71,7 +73,7 @@ class HostRouting:
             case "expert_choice":
                 return self._let_experts_choose()
             case "aux_loss":  # The stored bias shifts the logits, and not the scores.
-                experts = problem.select(self._shifted_scores(), bias=np.zeros(problem.experts)).experts
+                experts = problem.select(self._scores_of_biased_logits(), bias=np.zeros(problem.experts)).experts
                 return self._selection_of(experts)
             case "mult":  # by `scores * (1 + bias)`
                 return problem.select(scores, self.bias, multiply=True)
@@ -98,7 +100,8 @@ class HostRouting:
         loads = np.bincount(experts.ravel(), minlength=self.problem.experts)
         return Selected(experts, loads, score=total, biased_score=total)
 
-    def _shifted_scores(self) -> NDArray[np.float64]:
+    def _scores_of_biased_logits(self) -> NDArray[np.float64]:
+        """Return the scores `[T, E]` of the rule `aux_loss`, which adds its bias before the score function."""
         assert self.logits is not None
         return to_scores(self.logits + self.bias, self.problem.p.score_func)
 
@@ -112,7 +115,8 @@ class HostRouting:
         if self.rule.bias_rule == "qb":
             return rules.quantile_bias(self.scores, self.bias, problem.top_k, self.rule.rule_rounds)
         if self.rule.bias_rule == "aux_loss":
-            return _aux_loss_gradient(self._shifted_scores(), self.logits, self.bias, self.selected.loads, problem)
+            scores = self._scores_of_biased_logits()
+            return _aux_loss_gradient(scores, self.logits, self.bias, self.selected.loads, problem)
         return np.zeros(problem.experts)
 
     def sums(self, best_bias: NDArray[np.float64] | None) -> dict[str, float]:
@@ -134,17 +138,19 @@ class HostRouting:
         if self.rule.capacity_factor is not None:
             sums["dropped"], sums["kept"] = self._dropped_count_and_kept_score(self.rule.capacity_factor)
         if self.rule.bias_rule == "aux_loss":
-            mean_loss, _ = rules.aux_loss(self._shifted_scores(), selected.loads, self.problem.top_k)
+            mean_loss, _ = rules.aux_loss(self._scores_of_biased_logits(), selected.loads, self.problem.top_k)
             sums["aux"] = mean_loss * len(self.scores)
         if best_bias is not None:
             sums["regret"] = self._regret(best_bias[self.layer])
         return sums
 
     def _gate_sum(self) -> float:
-        """Return the sum of all gates. Normalised gates add up to 1 for each token that has an expert."""
+        """Return the sum of all gates. A gate is the weight with which a token uses the output of an expert."""
         options = self.problem.p
-        are_normalised = options.route_norm and self.problem.top_k > 1
-        return options.route_scale * (self._n_routed_tokens if are_normalised else self.selected.score)
+        if options.route_norm and self.problem.top_k > 1:
+            # Normalised gates add up to 1 for each token that has an expert.
+            return options.route_scale * self._n_routed_tokens
+        return options.route_scale * self.selected.score
 
     def _dropped_count_and_kept_score(self, capacity_factor: float) -> tuple[float, float]:
         """Return how many selected (token, expert) pairs exceed their expert's capacity, and the others' score."""
@@ -172,16 +178,19 @@ def _aux_loss_gradient(
 ) -> NDArray[np.float64]:
     """Return the gradient of the auxiliary loss with respect to the bias that shifts the logits, `[experts]`.
 
-    A token with the scores s has the loss `sum_k r_k s_k / sum_k s_k`, and the result is a mean over the tokens. r_k is
-    expert k's load divided by the mean load, and counts as constant.
+    `scores [tokens, experts]` are those of `logits + bias`. A token with the scores s has the loss
+    `sum_k r_k s_k / sum_k s_k`, where r are the `relative_loads`, which count as constant. The result is a mean over
+    the tokens.
     """
     assert logits is not None
     score_func = problem.p.score_func
     relative_loads = problem.experts * loads / (len(scores) * problem.top_k)
     if score_func == "softmax":
-        # Softmax scores are coupled, and already add up to 1.
+        # The scores add up to 1, and the chain rule gives d loss / d bias_k = s_k (r_k - loss).
         token_loss = (scores @ relative_loads)[:, None]
         return (scores * relative_loads - scores * token_loss).mean(axis=0)
+
+    # With the other functions, each score depends only on its own logit.
     if score_func == "sigmoid":
         score_derivative = scores * (1 - scores)
     else:

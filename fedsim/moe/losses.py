@@ -47,16 +47,18 @@ class Losses:
 def sequence_loss(shape: Shape, scores: torch.Tensor, sequences: int) -> torch.Tensor:
     """Return DeepSeek-V3's balancing loss within each sequence, averaged over the sequences.
 
-    With E experts, K of them per token, and S tokens per sequence, `scores` has the shape `[sequences * S, E]`. The
-    loss of a sequence is `sum_k f_k P_k`, which is 1 for uniform routing. `f_k` is `E/(K S)` times the number of tokens
-    that have expert k among their K highest scores, without biases. It is not differentiated. `P_k` is the expert's
-    mean score after normalisation over the experts.
+    With E experts, K of them per token, and S tokens per sequence, `scores` is `[sequences * S, E]`. The loss of a
+    sequence is `sum_k f_k P_k`, which is 1 for uniform routing.
+
+    - f_k is `E / (K S)` times the number of tokens that select expert k without biases. It is not differentiated.
+    - P_k is the expert's mean score, after each token's scores are divided by their sum.
     """
     zero_bias = np.zeros(shape.experts)
     chosen, _ = selected(scores, zero_bias, shape.top_k)  # from all experts, without group limits
-    counts = torch.zeros_like(scores).scatter(1, chosen, 1.0)
-    f = counts.view(sequences, -1, shape.experts).mean(dim=1) * (shape.experts / shape.top_k)
-    P = (scores / scores.sum(dim=1, keepdim=True)).view(sequences, -1, shape.experts).mean(dim=1)
+    is_chosen = torch.zeros_like(scores).scatter(1, chosen, 1.0)
+    by_sequence = (sequences, -1, shape.experts)  # `[sequences, S, E]`
+    f = is_chosen.view(by_sequence).mean(dim=1) * (shape.experts / shape.top_k)
+    P = (scores / scores.sum(dim=1, keepdim=True)).view(by_sequence).mean(dim=1)
     return (f * P).sum(dim=1).mean()
 
 
@@ -67,6 +69,7 @@ def importance_loss(scores: torch.Tensor) -> torch.Tensor:
     router does not have.
     """
     importance = scores.sum(dim=0)
+    # variance / mean^2 = mean of squares / mean^2 - 1
     return len(importance) * (importance * importance).sum() / importance.sum() ** 2 - 1
 
 

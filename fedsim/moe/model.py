@@ -53,7 +53,7 @@ class Shape:
     route_scale: float = 1.0
 
     def common_sizes(self) -> Sizes:
-        """Return the sizes of the common weights: embeddings, attention, dense and shared experts, routers."""
+        """Return the shapes of all weights other than the routed experts, by name, such as `2.qkv` in block 2."""
         d = self.d
         sizes: Sizes = {"embedding": (VOCABULARY_SIZE, d), "position": (self.sequence, d), "norm": (d,)}
         for block in range(self.layers + 1):  # `layers` counts only the blocks with experts
@@ -64,9 +64,9 @@ class Shape:
                 f"{block}.out": (d, d),
             }
             width = self._feed_forward_width(block)
-            if width:  # The matrix `up` has two halves: one for the gate, and one for the value.
+            if width > 0:  # The matrix `up` has two halves: one for the gate, and one for the value.
                 sizes |= {f"{block}.up": (d, 2 * width), f"{block}.down": (width, d)}
-            if block:
+            if block > 0:
                 sizes[f"{block}.router"] = (d, self.experts)  # one logit for each routed expert
         return sizes | {"head": (d, VOCABULARY_SIZE)}
 
@@ -159,7 +159,10 @@ def attend(shape: Shape, w: Weights, block: int, x: torch.Tensor) -> torch.Tenso
 
 
 def feed_forward(w: Weights, h: torch.Tensor, prefix: str = "") -> torch.Tensor:
-    """Return a gated linear unit, `silu(h U1) * (h U2)` times D. Rows are tokens, and there may be none."""
+    """Apply a gated linear unit to the tokens `h [..., d]`, of which there may be none.
+
+    The result is `(silu(h U1) * (h U2)) D`. U1 and U2 are the halves of the weight `up`, and D is the weight `down`.
+    """
     gate, up = (h @ w[f"{prefix}up"]).chunk(2, dim=-1)
     return (gate * logistic(gate) * up) @ w[f"{prefix}down"]
 
@@ -180,9 +183,10 @@ def before_experts(shape: Shape, w: Weights, block: int, x: torch.Tensor) -> tup
 def gate(shape: Shape, w: Weights, block: int, h: torch.Tensor, bias: NDArray[np.float64], rule: str) -> Gating:
     """Select each token's experts by biased scores, and compute their gates from unbiased scores.
 
-    `h [tokens, width]` is the router's input in the transformer block number `block`. `shape` also has the routing
-    options, such as the number of groups of experts that a token may use (`limited`). The balancing rule "mult" selects
-    by `scores * (1 + bias)`, and the others by `scores + bias`.
+    Args:
+        shape: the sizes and the routing options. Its `limited` is the number of groups that a token may use.
+        h: the input of the router in this block, `[tokens, d]`.
+        rule: the balancing rule. "mult" selects by `scores * (1 + bias)`, and the others by `scores + bias`.
     """
     logits = h @ w[f"{block}.router"]
     scores = scores_of(logits, shape.score_func)
@@ -206,8 +210,9 @@ def scores_of(logits: torch.Tensor, score_func: str) -> torch.Tensor:
         return logits.softmax(dim=-1)
     if score_func == "sigmoid":
         return logistic(logits)
-    # The last bit of torch's own softplus may depend on the number of rows in a call (see `fedsim.invariants`).
-    # At 0, `maximum` has the derivative 1/2, as softplus does. That of `clamp` is 1.
+    # softplus(z) = max(z, 0) + log(1 + exp(-|z|)) is written out, because the last bit of torch's own function may
+    # depend on the number of rows in a call (see `fedsim.invariants`).
+    # Do not use `clamp` here: at 0, only `maximum` gives softplus its derivative of 1/2.
     positive_part = torch.maximum(logits, logits.new_zeros(()))
     return (positive_part + torch.log1p(torch.exp(-logits.abs()))).sqrt()
 
@@ -215,20 +220,25 @@ def scores_of(logits: torch.Tensor, score_func: str) -> torch.Tensor:
 def cross_entropy(w: Weights, x: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
     """Return the mean cross-entropy over the bytes, in nats."""
     logits = normalised(x, w["norm"]) @ w["head"]
-    return (logits.logsumexp(dim=-1) - logits.gather(-1, targets[..., None])[..., 0]).mean()
+    log_normaliser = logits.logsumexp(dim=-1)
+    logit_of_target = logits.gather(-1, targets[..., None])[..., 0]
+    return (log_normaliser - logit_of_target).mean()
 
 
 def combined(x: torch.Tensor, gates: torch.Tensor, slot_of_result: torch.Tensor, results: torch.Tensor) -> torch.Tensor:
-    """Return x plus the experts' results, weighted by the gates. Dropped slots add nothing.
+    """Return x plus the experts' results, weighted by the gates.
+
+    A slot is one of a token's K choices of an expert. A slot without a result was dropped, and adds nothing.
 
     Args:
-        x: `[B, S, d]`.
+        x: `[sequences, length, d]`, which are T tokens.
         gates: `[T, K]`.
         slot_of_result: `token * K + choice` for each result, int64.
         results: results of the experts, `[items, d]`.
     """
     results_by_slot = results.new_zeros(gates.numel(), x.shape[-1]).index_copy(0, slot_of_result, results)
-    return x + (results_by_slot.view(*gates.shape, -1) * gates[..., None]).sum(dim=1).view(x.shape)
+    results_by_token = results_by_slot.view(*gates.shape, -1)  # `[T, K, d]`
+    return x + (results_by_token * gates[..., None]).sum(dim=1).view(x.shape)
 
 
 def dense_loss(

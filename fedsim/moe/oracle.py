@@ -44,9 +44,11 @@ class Assignment(NamedTuple):
 def dual_value(biased_total: float, bias: Floats, tokens: int, top_k: int) -> float:
     """Return the upper bound that a bias proves for the total score of any balanced assignment.
 
-    `biased_total` is the sum of every token's `top_k` largest biased scores. The bound subtracts the least total bias
-    that balanced loads can have. If the mean load is no whole number, the smallest biases get an extra token for this.
+    `biased_total` is the sum of every token's `top_k` largest biased scores. The bound is this sum, minus the smallest
+    value of `sum_k load_k * bias_k` over all balanced loads.
     """
+    # Balanced loads give each expert `base_load` tokens, and `n_extra` experts one more. The value is smallest if these
+    # are the experts with the smallest biases.
     base_load, n_extra = divmod(tokens * top_k, len(bias))
     return float(biased_total - base_load * bias.sum() - np.sort(bias)[:n_extra].sum())
 
@@ -62,8 +64,7 @@ def exact_assignment(scores: NDArray, top_k: int, rounds: int = 200) -> Assignme
         rounds: number of subgradient steps before the search for paths. More steps lead to fewer paths.
 
     Raises:
-        RunError: the total score misses the upper bound that the biases (`prices`) prove by more than 1e-9, because of
-            rounding errors.
+        RunError: rounding errors have spoilt the proof. The total score and its upper bound must agree to 1e-9.
     """
     scores64 = np.ascontiguousarray(scores, dtype=np.float64)
     chosen, may_take_extra_token, base_load = _nearly_balanced_start(scores64, top_k, rounds)
@@ -95,6 +96,7 @@ def _checked_upper_bound(scores: Floats, biases: Floats, top_k: int, value: floa
     """Return the bound that `biases` give for any balanced total score. Raise a RunError unless `value` reaches it."""
     total_biased_score = select(scores, biases, top_k).biased_score
     bound = dual_value(total_biased_score, biases, len(scores), top_k)
+    # With `not ... <=`, a NaN raises the error too.
     if not abs(bound - value) <= 1e-9 * max(1.0, abs(value)):
         raise RunError(f"exact assignment: value {value!r} and bound {bound!r} differ; this is a bug in fedsim")
     return bound
@@ -167,8 +169,8 @@ def _add_moves_of_token(scores, chosen, token, expert, cost, cheapest_token):  #
 def _edge_cost(cost, has_permit, start, end):  # pragma: no cover - compiled
     """Return the cost of an edge in the graph along which surplus tokens move. Infinity means no edge.
 
-    The graph has a vertex for each expert, and a last one, the pool. If the mean load is no whole number, some experts
-    hold a permit to take one extra token. The pool passes these permits from one expert to another.
+    If the mean load is no whole number, some experts hold a permit to take one extra token. The graph has a vertex for
+    each expert, and a last one, the pool. The path `a -> pool -> b` moves no token, but passes b's permit to a.
     """
     pool = len(has_permit)
     if start == pool:
@@ -192,7 +194,7 @@ def _relax_edges(cost, has_permit, distance, predecessor):  # pragma: no cover -
             if end == start:
                 continue
             through_start = distance[start] + _edge_cost(cost, has_permit, start, end)
-            if through_start < distance[end] - 1e-15:
+            if through_start < distance[end] - 1e-15:  # Smaller gains count as rounding errors.
                 distance[end] = through_start
                 predecessor[end] = start
                 has_changed = True
@@ -230,7 +232,7 @@ def _nearest_underloaded(excess, distance):  # pragma: no cover - compiled
 
 @inner_kernel
 def _path_to(end, predecessor):  # pragma: no cover - compiled
-    """Return the edges (from, to) of the shortest path to `end`, last edge first."""
+    """Return the shortest path to `end` as rows (from, to), last edge first. Its start has the predecessor -1."""
     path = np.empty((2 * len(predecessor), 2), np.int64)
     length = 0
     node = end
@@ -244,13 +246,15 @@ def _path_to(end, predecessor):  # pragma: no cover - compiled
 
 @njit(cache=True)
 def _balance_by_paths(scores, chosen, has_permit, base_load):  # pragma: no cover - compiled
-    """Move tokens along shortest paths until the loads are balanced. Return the optimal biases `[experts]`.
+    """Move tokens between experts until the loads are balanced. Return the optimal biases `[experts]`.
+
+    Each iteration finds the cheapest chain of moves from an overloaded to an underloaded expert, and makes them.
 
     Args:
         scores: `[tokens, experts]`.
         chosen: the assignment, bool `[tokens, experts]`. It is changed in place.
-        has_permit: the experts that get one token more than the others. A path may pass a permit from one expert to
-            another instead of moving a token, so this is changed in place, too.
+        has_permit: bool `[experts]`, the experts that get one token more than the others. It is changed in place too,
+            because a chain may pass a permit on instead of moving a token.
         base_load: the number of tokens of an expert without a permit.
     """
     experts = scores.shape[1]
@@ -275,8 +279,9 @@ def _balance_by_paths(scores, chosen, has_permit, base_load):  # pragma: no cove
         path = _path_to(_nearest_underloaded(excess, distance), predecessor)
         moves = _move_along(path, chosen, has_permit, loads, cheapest_token)
         _update_cheapest_moves(scores, chosen, moves, cost, cheapest_token)
-    # Shortest distances satisfy `distance[b] <= distance[a] + cost[a, b]`. With them as biases, no token gains by
-    # moving from expert a to b, which proves the assignment optimal.
+
+    # The biases are the shortest distances from any node. These satisfy `distance[b] <= distance[a] + cost[a, b]`.
+    # So no token gains biased score by moving from expert a to b, which proves the assignment optimal.
     all_nodes = np.ones(experts + 1, np.bool_)
     _write_shortest_paths(cost, has_permit, all_nodes, distance, predecessor)
     return distance[:experts].copy()
@@ -323,17 +328,16 @@ def _update_cheapest_moves(scores, chosen, transfers, cost, cheapest_token):  # 
         cheapest_token: at `[a, b]`, that token.
     """
     n_experts = scores.shape[1]
-    # An expert is stale if its row of the tables may name a move that has become impossible: it has lost a token, or
-    # the target of a move has got that token already. Such rows are recomputed at the end, and the others are patched.
+    # An expert is stale if its row of the tables may name an impossible move. Stale rows are recomputed at the end.
     is_stale = np.zeros(n_experts, np.bool_)
     for index in range(len(transfers)):
         token, old_expert, new_expert = transfers[index]
-        is_stale[old_expert] = True
-        # At each expert that the token uses now, moves of the token may have disappeared or become possible.
+        is_stale[old_expert] = True  # It no longer has the token.
+        # From each of its current experts, the token can now move to `old_expert`, but no longer to `new_expert`.
         for expert in range(n_experts):
             if not chosen[token, expert] or is_stale[expert]:
                 continue
-            if cheapest_token[expert, new_expert] == token:  # impossible now, since the token already uses `new_expert`
+            if cheapest_token[expert, new_expert] == token:
                 is_stale[expert] = True
             else:
                 _add_moves_of_token(scores, chosen, token, expert, cost, cheapest_token)

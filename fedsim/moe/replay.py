@@ -53,11 +53,13 @@ class ReplayState:
 def _switching_benefit(new_biased_total: float, bias: torch.Tensor, last: ReplayState, row: int, layer: int) -> float:
     """Return the biased score that one host's tokens gain in one layer by switching experts under a new `bias [E]`.
 
-    Had they kept their last experts, they would have their last total score, plus the new bias of each of these.
+    The gain is `new_biased_total` minus the biased score that the tokens would have with their last experts.
     """
     last_loads = last.own[row, layer]
-    last_score = float(last.sums[row].reshape(len(SUM_NAMES), -1)[SUM_NAMES.index("score"), layer])
-    return new_biased_total - float((bias * last_loads).sum()) - last_score
+    new_bias_of_last_experts = float((bias * last_loads).sum())
+    last_totals = last.sums[row].reshape(len(SUM_NAMES), -1)  # `[SUM_NAMES, layers]`
+    score_of_last_experts = float(last_totals[SUM_NAMES.index("score"), layer])
+    return new_biased_total - new_bias_of_last_experts - score_of_last_experts
 
 
 @dataclass(frozen=True)
@@ -155,11 +157,10 @@ class RouterReplay(Balancing, SyncAlgorithm):
             )
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
-        """Return the theoretical values for this problem: the target load, the imbalance from sampling, and so on.
+        """Return the theoretical values for this problem, each with a text for the user.
 
-        The texts are for the user. Each of T tokens selects K of E experts, so the target load is `L = K T / E`. MaxVio
-        is `max load / L - 1`. At the best fixed bias p*, its mean is `kappa_E * sqrt(((1 - K/E) / L) * (E / (E - 1)))`,
-        where kappa_E is the expected maximum of E standard normals.
+        Each of T tokens selects K of E experts, and MaxVio is `max load / mean load - 1`. In the texts, p* is the best
+        fixed bias, and kappa_E is the expected maximum of E standard normals.
         """
         problem = self._problem
         floor = theory.sampling_floor(problem.tokens, problem.experts, problem.top_k)
@@ -180,9 +181,11 @@ class RouterReplay(Balancing, SyncAlgorithm):
         return self._selects_by_common_added_bias and bool(self._problem.bias_and_curvatures)
 
     def _regret_constant(self, growth: theory.Growth) -> Constant:
-        """Describe one layer's `growth` of the regret by its factor for all layers, or else by its exponent."""
-        # Only the law `N^power` has no factor (`rate`).
-        value = growth.power if growth.rate is None else growth.rate * self._problem.layers
+        """Return the predicted growth of the regret over N steps in all layers, from the `growth` in one layer."""
+        if growth.rate is None:
+            value = growth.power  # The law `N^power` only predicts the exponent.
+        else:
+            value = growth.rate * self._problem.layers  # the factor of ln N, sqrt N or N
         return Constant("regret", float(value or 0.0), f"predicted growth per {growth.law}")
 
     def _curvature_constants(self) -> list[Constant]:
@@ -205,7 +208,8 @@ class RouterReplay(Balancing, SyncAlgorithm):
     def _text_of_stable_rate(self) -> str:
         """Return the formula for the largest rate u at which steps in proportion to the load error do not oscillate.
 
-        The text begins with the unit of that error. Each of T tokens selects K of E experts, and d is `bias_delay`.
+        An example is "fraction u below 2 sin(pi/(2(2d+1))) 1/lambda_max is stable". The first word is `error_unit`, d
+        is `bias_delay`, and lambda_max is the largest curvature. Each of T tokens selects K of E experts.
         """
         factor_by_unit = {"relative": "K/(E lambda_max)", "fraction": "1/lambda_max", "tokens": "1/(T lambda_max)"}
         return f"{self.error_unit} u below 2 sin(pi/(2(2d+1))) {factor_by_unit[self.error_unit]} is stable"
@@ -285,14 +289,14 @@ class RouterReplay(Balancing, SyncAlgorithm):
 
     async def round(self, s: ReplayState, k: int, f: Oracle, rng: Draws) -> ReplayState:
         """Update the biases from the last loads, then route batch k + 1."""
-        bias, velocity = await self._next_biases(s, k + 1)
-        return await self._route(self._problem.batch(k + 1, rng.shared("router scores")), bias, velocity, s, f)
+        bias, velocity = await self._next_biases(s, step=k + 1)
+        batch = self._problem.batch(k + 1, rng.shared("router scores"))
+        return await self._route(batch, bias, velocity, last=s, f=f)
 
     def local_model(self, s: ReplayState, f: Oracle) -> torch.Tensor:
-        """Return each host's measurements as one vector. The engine averages these vectors for the metrics.
+        """Return each host's measurements as one vector, which takes the place of a model in this algorithm.
 
-        The engine calls this hook to get models, but this algorithm has none. A vector has the biases of all hosts, the
-        loads, the totals over tokens, and the optimum. `View` unpacks it in this order.
+        The engine averages the vectors over the hosts, and `View` unpacks the mean for the metrics.
         """
         n_local_hosts = len(s.bias)
         # Each host fills only its own place, so that the mean over hosts still contains every host's biases.
@@ -339,11 +343,12 @@ class RouterReplay(Balancing, SyncAlgorithm):
         }
 
     def _metric(self, name: str, mean: torch.Tensor) -> float:
-        return View(mean[0].numpy(), self._problem).metric(name, self.bias_rule == "mult")
+        """Compute a metric from the mean of the hosts' vectors of `local_model`, which is the first row of `mean`."""
+        return View(mean[0].numpy(), self._problem).metric(name, multiply=self.bias_rule == "mult")
 
     @property
     def _selects_by_common_added_bias(self) -> bool:
-        """Whether the selection is the best response to additive biases that are equal on all hosts."""
+        """Whether every token takes its best experts by `score + bias`, with the same bias on all hosts."""
         additive = self.bias_rule in ("none", "sign", "prop", "tanh", "qb")
         return additive and self.bias_sync == "global" and not self._problem.has_group_limits
 
@@ -372,26 +377,27 @@ class RouterReplay(Balancing, SyncAlgorithm):
         return problem.best_fixed
 
     async def _next_biases(self, s: ReplayState, step: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the biases and their momentum (velocity) after a step, according to the balancing rule.
-
-        For two rules, the hosts have computed a proposal: the gradient of the auxiliary loss, or the bias that would
-        have balanced the last batch (quantile balancing). All other rules use the loads, or keep the biases.
-        """
+        """Return the biases and their momentum (velocity) after a step, according to the balancing rule."""
         if self.bias_rule == "aux_loss":
             gradient = await self._synchronised_proposal(s)
             return s.bias - self.rate(step) * gradient, s.velocity
-        if self.bias_rule == "qb":  # quantile balancing
+        if self.bias_rule == "qb":
+            # Quantile balancing moves towards the bias that would have balanced the last batch.
             balancing_bias = await self._synchronised_proposal(s)
             is_update_due = self.rate(step) > 0  # This rule has no step size, but skips the steps with the rate 0.
             if is_update_due:
                 return self.ema * s.bias + (1 - self.ema) * balancing_bias, s.velocity
             return s.bias, s.velocity
+        # All other rules use the loads, or keep the biases.
         load_history = s.known  # `[hosts, bias_delay + 1, layers, experts]`, the newest first
         delayed_loads = load_history[:, -1]
         return rules.updated(self, s.bias, s.velocity, delayed_loads, self._problem.top_k, step)
 
     async def _synchronised_proposal(self, s: ReplayState) -> torch.Tensor:
-        """Return the hosts' inputs to the update of the bias. With `bias_sync: global`, return their mean."""
+        """Return each host's gradient (aux_loss) or balancing bias (qb), `[rows, layers, E]`.
+
+        With `bias_sync: global`, return their mean over all hosts instead.
+        """
         if self.bias_sync == "global":
             proposal = await Mean(s.proposal.flatten(1))
         else:
@@ -438,6 +444,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
         With `bias_sync: local`, a host only sees its own loads. At the start, the first batch fills the whole history.
         """
         newest = loads_by_host if self.bias_sync == "local" else global_loads.expand_as(loads_by_host)
+        # The history is `[rows, age, layers, E]`.
         if last is None:
             return newest[:, None].repeat(1, self.bias_delay + 1, 1, 1)
         return torch.cat([newest[:, None], last.known[:, :-1]], dim=1)
@@ -445,17 +452,19 @@ class RouterReplay(Balancing, SyncAlgorithm):
     def _route_on_hosts(
         self, batch: Batch, bias: torch.Tensor, last: ReplayState | None, nodes: NDArray[np.int64]
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        """Route each host's tokens. Return the loads, the proposals for the next update, and the totals over tokens.
+        """Route the tokens of each local host (row) in each layer. `last` is the previous step's state, if any.
 
-        Loads and proposals are `[rows, layers, E]`. The totals are `[rows, SUM_NAMES, layers]`, with 0 for those that
-        do not apply. `last` is the previous step's state, or None at the start. It is needed for the total "benefit":
-        the biased score that tokens gain by switching experts after the update of the bias.
+        Returns:
+            loads: `[rows, layers, E]`.
+            proposal: the inputs to the next update of the bias, `[rows, layers, E]`.
+            totals: sums over the tokens, `[rows, SUM_NAMES, layers]`, with 0 for those that do not apply.
         """
         problem: RouterScores = self._problem
         best_fixed_bias = self._best
         loads = torch.zeros_like(bias, dtype=torch.int64)
         proposal = torch.zeros_like(bias)
         totals = bias.new_zeros(len(bias), len(SUM_NAMES), problem.layers)
+        # The loop fills these tensors through `numpy()`, which shares their memory.
         for row, layer in np.ndindex(len(bias), problem.layers):
             routing = HostRouting(self, problem, batch, int(nodes[row]), layer, bias[row, layer].numpy())
             loads.numpy()[row, layer] = routing.selected.loads

@@ -28,10 +28,13 @@ class View:
         n_hosts = problem.n
         n_loads = problem.layers * problem.experts
         sum_over_hosts = mean * n_hosts
-        lengths = [n_hosts * n_loads, n_loads, len(SUM_NAMES) * problem.layers]
-        biases, loads, totals, _ = np.split(sum_over_hosts, np.cumsum(lengths))
+        n_biases = n_hosts * n_loads
+        n_totals = len(SUM_NAMES) * problem.layers
+        biases, loads, totals, _ = np.split(sum_over_hosts, np.cumsum([n_biases, n_loads, n_totals]))
+
         self.biases_by_host = biases.reshape(n_hosts, problem.layers, problem.experts)
         self.bias_of_host_0 = self.biases_by_host[0]
+        # The loads are whole numbers, but taking the mean may have caused rounding errors.
         self.loads = np.round(loads).reshape(problem.layers, problem.experts)
         totals_by_layer = totals.reshape(len(SUM_NAMES), problem.layers)
         self.sums: dict[str, NDArray[np.float64]] = dict(zip(SUM_NAMES, totals_by_layer, strict=True))
@@ -81,10 +84,12 @@ class View:
         return float(by_layer.sum())
 
     def _lagrangian(self) -> float:
+        """Return the total biased score, minus the target load times the sum of the biases."""
         target_load = self.problem.tokens * self.problem.top_k / self.problem.experts
         return float(self.sums["biased"].sum() - target_load * self.bias_of_host_0.sum())
 
     def _dual_value(self) -> float:
+        """Return the upper bound of the total score under balanced loads that the biases prove, over all layers."""
         layers = zip(self.sums["biased"], self.bias_of_host_0, strict=True)
         return sum(dual_value(biased, bias, self.problem.tokens, self.problem.top_k) for biased, bias in layers)
 

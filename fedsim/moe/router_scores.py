@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 MAX_SAMPLED_SCORES = 2**23  # largest number of scores from which the best fixed bias is computed
 HELD_OUT = 2**15  # number of tokens that represent the stream's distribution in estimates
+_MIN_STEPS_OF_PERIOD = 32  # A sample with new noise covers a period with at least this many steps, if it has them.
+_MIN_TOKENS_PER_EXPERT_FOR_CURVATURE = 40
 
 
 @dataclass(frozen=True)
@@ -231,17 +233,13 @@ class RouterScores(Problem):
     def sample(self, tokens: int) -> NDArray:
         """Return representative scores `[layers, T, E]` of about `tokens` tokens.
 
-        They come from a recording of several steps, from the one batch that all steps repeat, or from new random
-        batches. A recording of a single step counts as a repeated batch. A changing distribution is sampled over one
-        whole period.
+        If all steps use one batch, recorded or random, the result is that batch, whatever its size.
         """
         is_recording_of_several_steps = self.steps > 1
         if is_recording_of_several_steps:
             return self._sample_of_recording(tokens)
         if self.repeats_one_batch:
-            # All steps use one batch. It is the whole distribution, whatever number of tokens is asked for.
-            return self.batch(0, generator(self._seed, "router scores")).scores
-
+            return self.batch(step=0, rng=generator(self._seed, "router scores")).scores
         return self._sample_of_random_stream(tokens)
 
     def _sample_of_recording(self, tokens: int) -> NDArray:
@@ -257,11 +255,12 @@ class RouterScores(Problem):
         """
         options = self.p
         n_batches = self._n_batches_for_sample(n_wanted)
-        # New noise gives other tokens than the simulation's. With the generator None, all batches have the same noise.
-        has_new_noise = options.fresh
-        rngs = generators(self._seed, "router sample", range(n_batches)) if has_new_noise else [None] * n_batches
+        # With `fresh`, separate generators give other tokens than the simulation's. None means the fixed noise.
+        rngs = generators(self._seed, "router sample", range(n_batches)) if options.fresh else [None] * n_batches
         evenly_spaced_steps = [k * options.period // n_batches for k in range(n_batches)]
         batches = [self._draw_logits(step, rng) for step, rng in zip(evenly_spaced_steps, rngs, strict=True)]
+
+        # The batches may have more tokens than are wanted, so each contributes an equal part.
         tokens_per_batch = math.ceil(n_wanted / n_batches)
         logits = np.concatenate([batch[:, :tokens_per_batch] for batch in batches], axis=1)
         return to_scores(logits, options.score_func)
@@ -273,15 +272,20 @@ class RouterScores(Problem):
         if not self.distribution_changes:
             return n_needed
         if self.p.fresh:
-            # Every batch has new noise. Cover the period with at least 32 of its steps, or all if it has fewer.
-            return max(n_needed, min(self.p.period, 32))
+            # Every batch has new noise. Even a small sample must cover the period over which the distribution changes.
+            return max(n_needed, min(self.p.period, _MIN_STEPS_OF_PERIOD))
         # All batches have the same noise, so there are only `period` different ones.
         return min(n_needed, self.p.period)
 
     @cached_property
     def held_out(self) -> NDArray:
         """Scores `[layers, T, E]` that represent the stream's distribution."""
-        return self.sample(min(HELD_OUT, max(1, MAX_SAMPLED_SCORES // self.dim)))
+        return self.sample(min(HELD_OUT, self._max_sampled_tokens()))
+
+    def _max_sampled_tokens(self) -> int:
+        """Return the number of tokens that have `MAX_SAMPLED_SCORES` scores together, but at least 1."""
+        scores_per_token = self.layers * self.experts
+        return max(1, MAX_SAMPLED_SCORES // scores_per_token)
 
     @cached_property
     def best_fixed(self) -> NDArray[np.float64]:
@@ -289,19 +293,15 @@ class RouterScores(Problem):
         from fedsim.moe.theory import best_fixed as best_bias_of_layer
 
         is_recording_of_several_steps = self.steps > 1
-        if is_recording_of_several_steps:
-            tokens = self.steps * self.tokens
-        else:
-            scores_per_token = self.dim
-            tokens = max(1, MAX_SAMPLED_SCORES // scores_per_token)
-        return np.stack([best_bias_of_layer(part, self.top_k) for part in self.sample(tokens)])
+        tokens = self.steps * self.tokens if is_recording_of_several_steps else self._max_sampled_tokens()
+        return np.stack([best_bias_of_layer(layer_scores, self.top_k) for layer_scores in self.sample(tokens)])
 
     @cached_property
     def bias_and_curvatures(self) -> list[tuple[NDArray[np.float64], Curvature]]:
         """Pairs of the optimal bias `[E]` and the curvature of the dual function at this bias.
 
         A recording has one pair for each layer. Random layers all have the same distribution, and share a single pair.
-        The list is empty if there is no estimate: every token uses all experts, there are fewer than 40 tokens per
+        The list is empty if there is no estimate: every token uses all experts, there are too few tokens per
         expert, or all scores are equal.
         """
         from fedsim.moe.oracle import exact_prices
@@ -310,7 +310,7 @@ class RouterScores(Problem):
         has_random_layers = self._recording is None
         scores_by_layer = self.held_out[:1] if has_random_layers else self.held_out
         n_tokens = scores_by_layer.shape[1]
-        if self.top_k == self.experts or n_tokens < 40 * self.experts:
+        if self.top_k == self.experts or n_tokens < _MIN_TOKENS_PER_EXPERT_FOR_CURVATURE * self.experts:
             return []
         biases = [exact_prices(scores, self.top_k) for scores in scores_by_layer]
         curvatures = [curvature(scores, bias, self.top_k) for scores, bias in zip(scores_by_layer, biases, strict=True)]

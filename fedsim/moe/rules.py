@@ -176,11 +176,11 @@ def stable_rate(top_k: int, experts: int, largest: float, delay: int = 0) -> flo
 def quantile_bias(scores: NDArray, bias: NDArray, top_k: int, rounds: int) -> NDArray[np.float64]:
     """Return the biases of quantile balancing for one batch `[T, E]`, with zero mean, starting at `bias [E]`.
 
-    Two thresholds are computed in turn, so that each token keeps K experts above its threshold, and each expert
-    K T / E tokens. The bias is minus the experts' threshold (Megatron-LM, `quantile_balancing`). If K = E, every token
-    uses all experts, and the bias only loses its mean.
+    Each token and each expert has a threshold, and a score counts if it exceeds the sum of the two. Each round sets the
+    tokens' thresholds so that K scores count for each token. It then sets the experts' thresholds so that K T / E
+    scores count for each expert. The bias is minus the experts' threshold (Megatron-LM, `quantile_balancing`).
     """
-    if top_k == scores.shape[1]:
+    if top_k == scores.shape[1]:  # Every token uses all experts, whatever the bias.
         return bias - bias.mean()
     expert_threshold = -bias
     for _ in range(rounds):
@@ -192,16 +192,16 @@ def quantile_bias(scores: NDArray, bias: NDArray, top_k: int, rounds: int) -> ND
 def integer_programme_bias(scores: NDArray, top_k: int, rounds: int) -> NDArray[np.float64]:
     """Return the biases `[E]` of balancing by a binary integer program (BIP, arXiv 2502.15451).
 
-    It alternates between two thresholds, the program's dual variables: each token keeps K experts above its threshold,
-    and each expert its target load. Unlike in `quantile_bias`, they start at 0 and are never negative. The bias is
-    minus the experts' threshold.
+    The program's dual variables are a threshold for each token and for each expert. They are set in turn, so that each
+    token keeps K experts, and each expert its target load. Unlike in `quantile_bias`, they start at 0 and are never
+    negative. The bias is minus the experts' threshold.
     """
     expert_threshold = np.zeros(scores.shape[1])
     for _ in range(rounds):
-        token_threshold = np.maximum(0.0, _value_at_rank(scores - expert_threshold, top_k, axis=1))
-        expert_threshold = np.maximum(
-            0.0, _value_at_rank(scores - token_threshold[:, None], _target_load(scores, top_k), axis=0)
-        )
+        token_threshold = _value_at_rank(scores - expert_threshold, top_k, axis=1)
+        token_threshold = np.maximum(0.0, token_threshold)
+        expert_threshold = _value_at_rank(scores - token_threshold[:, None], _target_load(scores, top_k), axis=0)
+        expert_threshold = np.maximum(0.0, expert_threshold)
     return -expert_threshold
 
 
@@ -265,19 +265,19 @@ def forced_assignment(tokens: int, first: int, experts: int, top_k: int, hosts: 
     host continues the cycle of the host before it.
     """
     expert_cycle = np.arange(experts)
-    # If all hosts have equally many experts, the cycle visits the first expert of every host, then the second, and so
-    # on. Otherwise, it visits the experts by number.
     if experts % hosts == 0:
+        # The cycle alternates between the hosts. For 6 experts on 2 hosts, it is 0, 3, 1, 4, 2, 5.
         expert_cycle = expert_cycle.reshape(hosts, -1).T.ravel()
-    slots = (np.arange(tokens, dtype=np.int64) + first)[:, None] * top_k + np.arange(top_k)
-    return expert_cycle[slots % experts]
+    global_token = np.arange(tokens, dtype=np.int64) + first
+    place_in_cycle = global_token[:, None] * top_k + np.arange(top_k)  # Each token takes the next `top_k` places.
+    return expert_cycle[place_in_cycle % experts]
 
 
 def aux_loss(scores: NDArray, loads: NDArray[np.int64], top_k: int) -> tuple[float, NDArray[np.float64]]:
-    """Return `E sum_k f_k P_k` and P. f is the share of slots, and P the mean of the normalised scores of each expert.
+    """Return the auxiliary loss `E sum_k f_k P_k` of Switch and GShard for `scores [T, E]`, and the vector P.
 
-    The loss is 1 for uniform routing. There is no gradient through f (Switch, GShard; sigmoid scores are normalised
-    first).
+    f_k is expert k's share of all selections, and has no gradient. P_k is the expert's mean score, after each token's
+    scores are divided by their sum. The loss is 1 for uniform routing.
     """
     mean_scores = (scores / scores.sum(axis=1, keepdims=True)).mean(axis=0)
     share_of_slots = loads / (len(scores) * top_k)
@@ -289,8 +289,9 @@ def _target_load(scores: NDArray, top_k: int) -> int:
 
 
 def _value_at_rank(values: NDArray, rank: int, axis: int) -> NDArray[np.float64]:
-    """Return the value of this rank along an axis, where the largest has rank 0. With too few values, it is -inf."""
+    """Return the (rank + 1)-th largest value along an axis of a matrix, or -inf if the axis is too short."""
     size = values.shape[axis]
     if rank >= size:
         return np.full(values.shape[1 - axis], -np.inf)
-    return np.take(np.partition(values, size - 1 - rank, axis=axis), size - 1 - rank, axis=axis)
+    ascending_index = size - 1 - rank
+    return np.take(np.partition(values, ascending_index, axis=axis), ascending_index, axis=axis)

@@ -110,9 +110,10 @@ def _write_biased(scores, token, bias, multiply, row):  # pragma: no cover - com
 def _write_top_k(row, best_values, best_experts):  # pragma: no cover - compiled
     """Write the row's K largest values to `best_values` in descending order, and their places to `best_experts`."""
     top_k = len(best_values)
-    # The last two arguments of `_insert` are the number of filled entries, and the capacity.
-    for expert in range(top_k):  # The first K experts fill the arrays, so `expert` entries are filled already.
+    # The first K experts fill the arrays. The second `expert` in the call is the number of entries filled so far.
+    for expert in range(top_k):
         _insert(row[expert], expert, best_values, best_experts, expert, top_k)
+    # The arrays are now full, so a later expert must beat the last entry.
     least = best_values[top_k - 1]
     for expert in range(top_k, len(row)):
         if row[expert] > least:
@@ -143,20 +144,24 @@ def _select_from_all(scores, bias, multiply, experts, loads):  # pragma: no cove
 
 
 @njit(inline="always")
-def _write_best_groups(row, width, group_scores, best_groups):  # pragma: no cover - compiled
-    """Write the best groups of `width` experts, and their scores: the sum of their two largest values in the row."""
+def _write_best_groups(biased_scores, group_size, best_totals, best_groups):  # pragma: no cover - compiled
+    """Find one token's best groups of consecutive experts. A group's total is the sum of its two best scores.
+
+    `best_totals` gets the largest totals in descending order, and `best_groups` the numbers of their groups.
+    """
     n_wanted = len(best_groups)
-    for group in range(len(row) // width):
+    for group in range(len(biased_scores) // group_size):
         largest = second_largest = -np.inf
-        for e in range(group * width, (group + 1) * width):
-            if row[e] > largest:
-                largest, second_largest = row[e], largest
-            elif row[e] > second_largest:
-                second_largest = row[e]
-        total = largest + second_largest if width > 1 else largest
-        if group < n_wanted or total > group_scores[n_wanted - 1]:
-            # Insert this group into the ranking, of which `min(group, n_wanted)` places are filled so far.
-            _insert(total, group, group_scores, best_groups, min(group, n_wanted), n_wanted)
+        for e in range(group * group_size, (group + 1) * group_size):
+            if biased_scores[e] > largest:
+                largest, second_largest = biased_scores[e], largest
+            elif biased_scores[e] > second_largest:
+                second_largest = biased_scores[e]
+        total = largest + second_largest if group_size > 1 else largest
+        # The first groups fill the ranking, and a later one must beat its last entry.
+        # So far, `min(group, n_wanted)` entries are filled.
+        if group < n_wanted or total > best_totals[n_wanted - 1]:
+            _insert(total, group, best_totals, best_groups, min(group, n_wanted), n_wanted)
 
 
 @njit(inline="always")
@@ -204,23 +209,32 @@ def _select_in_groups(
 
 
 def kept(experts: Ints, scores: NDArray, capacity: int, policy: str) -> NDArray[np.bool_]:
-    """Return the selected slots `[T, K]` that are kept if every expert accepts `capacity` tokens.
+    """Return which of the selections `experts [T, K]` are kept if every expert accepts `capacity` tokens.
 
     Args:
+        scores: `[T, E]`.
         policy: `probs` keeps the highest scores (for equal scores, the earlier token). `position` keeps the first
             tokens.
     """
     tokens, top_k = experts.shape
-    expert_of_slot = experts.ravel()
+    expert_of_slot = experts.ravel()  # A slot is one of a token's K selections.
     if policy == "probs":
         priority = np.take_along_axis(scores, experts, axis=1).ravel()
     else:
         priority = np.zeros(len(expert_of_slot))
-    # Sort the slots by expert, then by falling priority, then by position.
-    # `rank` is a slot's place in the queue of its expert.
-    order = np.lexsort((np.arange(len(expert_of_slot)), -priority, expert_of_slot))
-    starts = np.searchsorted(expert_of_slot[order], np.arange(scores.shape[1]))
-    rank = np.arange(len(expert_of_slot)) - starts[expert_of_slot[order]]
-    fits = np.empty(len(expert_of_slot), bool)
-    fits[order] = rank < capacity
-    return fits.reshape(tokens, top_k)
+    places = _places_in_queues(expert_of_slot, priority, n_experts=scores.shape[1])
+    return (places < capacity).reshape(tokens, top_k)
+
+
+def _places_in_queues(expert_of_slot: Ints, priority: NDArray, n_experts: int) -> Ints:
+    """Return each slot's place in the queue of its expert, from 0. High priorities come first, then early slots.
+
+    For the experts `[1, 0, 1]` and the priorities `[0.2, 0.5, 0.9]`, the places are `[1, 0, 0]`.
+    """
+    n_slots = len(expert_of_slot)
+    order = np.lexsort((np.arange(n_slots), -priority, expert_of_slot))  # The last key is the primary one.
+    sorted_experts = expert_of_slot[order]
+    start_of_queue = np.searchsorted(sorted_experts, np.arange(n_experts))
+    places = np.empty(n_slots, np.int64)
+    places[order] = np.arange(n_slots) - start_of_queue[sorted_experts]
+    return places

@@ -30,11 +30,18 @@ def hosts_of_experts(experts: int, hosts: int) -> NDArray[np.int64]:
 def offsets(workload: Workload, size: float, experts: int, hosts: int, step: int, period: int) -> NDArray[np.float64]:
     """Return the offsets that a workload adds to the experts' logits at a step, `[E]`.
 
-    `skew`: increases linearly from -size to size. `hot_experts`: the first eighth of the experts is preferred.
-    `hot_host`: the experts of host 0 are preferred. `spread_hot`: the first expert of each host is preferred.
-    `zero_expert_host`: the experts of the last host receive no tokens (-20 size). `rotating`: the preferred eighth
-    changes every `period` steps. `burst`: the first eighth is preferred in the first quarter of each period. `drift`: a
-    cosine over the experts, which makes one turn per period.
+    - skew: the offsets increase linearly from -size to size.
+    - drift: they are a cosine over the experts, which makes one turn per period.
+    - zero_expert_host: the last host's experts get `-20 * size`, so that they receive no tokens.
+
+    The other workloads add `size` to the preferred experts:
+
+    - balanced: none.
+    - hot_experts: the first eighth.
+    - hot_host: those of host 0.
+    - spread_hot: the first expert of each host.
+    - rotating: one eighth, which changes every `period` steps.
+    - burst: the first eighth, in the first quarter of each period.
     """
     expert = np.arange(experts)
     host_of_expert = hosts_of_experts(experts, hosts)
@@ -50,10 +57,10 @@ def offsets(workload: Workload, size: float, experts: int, hosts: int, step: int
 def _preferred_experts(workload: Workload, host_of_expert: NDArray[np.int64], step: int, period: int) -> NDArray:
     """Return which experts a workload prefers at a step, bool `[E]`."""
     experts = len(host_of_expert)
-    block_size = max(1, experts // 8)
+    block_size = max(1, experts // 8)  # A block is an eighth of the experts.
     block = np.arange(experts) // block_size
     n_blocks = math.ceil(experts / block_size)
-    is_burst = step % period < max(1, period // 4)
+    is_burst = step % period < max(1, period // 4)  # the first quarter of a period
     return {
         "balanced": np.zeros(experts, bool),
         "hot_experts": block == 0,
@@ -92,8 +99,8 @@ def recorded(file: Path) -> NDArray:
         raise InputError(f"problem.file: {file.name}: use a .npy, .npz or .parquet file")
     array = _from_parquet(file) if file.suffix == ".parquet" else _from_numpy(file)
     _check_scores(array, file)
-    four_axes = (1,) * (4 - array.ndim) + array.shape
-    dtype = np.float32 if array.dtype.itemsize < 8 else np.float64
+    four_axes = (1,) * (4 - array.ndim) + array.shape  # Missing axes of steps and layers get the length 1.
+    dtype = np.float32 if array.dtype.itemsize < 8 else np.float64  # float16 becomes float32.
     return np.ascontiguousarray(array.reshape(four_axes), dtype=dtype)
 
 
@@ -139,13 +146,14 @@ def _from_parquet(file: Path) -> NDArray:
     except (OSError, pa.ArrowException) as error:
         raise InputError(f"problem.file: {file}: not a readable Parquet file ({error})") from error
     experts = _expert_columns(table, file)
-    # A missing key has the same value in all rows.
+    # The three index columns are optional. A missing one counts as 0 in all rows.
     step, layer, token = (
         table[key].to_numpy() if key in table.column_names else np.zeros(table.num_rows) for key in INDEX_COLUMNS
     )
     shape = _steps_layers_and_tokens(step, layer, file)
     scores = np.stack([table[name].to_numpy() for name in experts], axis=1)
-    return scores[np.lexsort((token, layer, step))].reshape(*shape, len(experts))
+    order = np.lexsort((token, layer, step))  # by step, then by layer, then by token
+    return scores[order].reshape(*shape, len(experts))
 
 
 def _expert_columns(table: Any, file: Path) -> list[str]:

@@ -44,11 +44,7 @@ def load_metrics(loads: Floats, hosts: int) -> dict[str, float]:
     if not (mean_load > 0).all():
         return {"maxvio": 0.0, "min_load": 0.0, "overload": 0.0, "load_cv": 0.0, "host_maxvio": 0.0, "dead": 0.0}
     relative = loads / mean_load
-    # Each host has a range of consecutive experts, whose loads are added up.
-    first_experts = first_experts_of_hosts(loads.shape[1], hosts)
-    sum_by_host = np.add.reduceat(relative, first_experts, axis=1)  # `[layers, hosts]`
-    experts_per_host = np.diff([*first_experts, loads.shape[1]])
-    mean_by_host = sum_by_host / experts_per_host
+    mean_by_host = _mean_by_host(relative, hosts)
     return {
         "maxvio": float((relative.max(axis=1) - 1).mean()),
         "min_load": float(relative.min(axis=1).mean()),
@@ -57,6 +53,16 @@ def load_metrics(loads: Floats, hosts: int) -> dict[str, float]:
         "host_maxvio": float((mean_by_host.max(axis=1) - 1).mean()),
         "dead": float((loads == 0).sum()),
     }
+
+
+def _mean_by_host(values: Floats, hosts: int) -> Floats:
+    """Average `values [layers, E]` over the experts of each host. Hosts without experts are left out."""
+    n_experts = values.shape[1]
+    # Each host has a range of consecutive experts, and `reduceat` adds up each range.
+    first_experts = first_experts_of_hosts(n_experts, hosts)
+    sum_by_host = np.add.reduceat(values, first_experts, axis=1)
+    experts_per_host = np.diff([*first_experts, n_experts])
+    return sum_by_host / experts_per_host
 
 
 def names_by_expert(layers: int, experts: int) -> list[str]:
@@ -96,6 +102,8 @@ def expected_max_of_normals(count: int) -> float:
     def density(x: float) -> float:
         return np.exp(-(x**2) / 2) / np.sqrt(2 * np.pi)
 
+    # The maximum has the density `count * density(x) * cdf(x)^(count - 1)`, which is negligible beyond 12.
+    # `ndtr` is the normal cdf.
     return float(quad(lambda x: x * count * density(x) * ndtr(x) ** (count - 1), -12, 12)[0])
 
 
@@ -157,23 +165,26 @@ def curvature(scores: NDArray, bias: Floats, top_k: int) -> Curvature:
 
 
 def _tie_density(biased_scores: Floats, weakest_chosen: NDArray[np.int64], runner_up: NDArray[np.int64]) -> Floats:
-    """Estimate how often two experts tie for a token's last place, per token and unit of the gap, `[E, E]`.
+    """Estimate for each pair of experts the density of tokens for which the two tie for the last place, `[E, E]`.
 
-    The gap is the score of a token's weakest chosen expert minus that of the next one. Its density at 0 is estimated
-    from the smallest gaps: 20 per expert, but at least 5 % and at most 30 % of all. More gaps increase the systematic
-    error, and fewer gaps increase the variance.
+    A token's gap is the score of its weakest chosen expert minus that of the runner-up. A tie is a gap of 0. The
+    estimate counts the gaps in a small window above 0, and divides by the window's width and the number of tokens.
     """
     tokens, experts = biased_scores.shape
     rows = np.arange(tokens)
     gap = biased_scores[rows, weakest_chosen] - biased_scores[rows, runner_up]
     # A bias that was fitted exactly to these tokens causes exact ties, which do not belong to the density.
     is_positive = gap > 1e-12
+
+    # The window holds a share of the smallest gaps. Widening it trades variance for systematic error.
     share_for_enough_gaps = WANTED_GAPS_PER_EXPERT * experts / tokens
     share_in_window = min(MAX_SHARE_OF_GAPS, max(MIN_SHARE_OF_GAPS, share_for_enough_gaps))
     window = float(np.quantile(gap[is_positive], share_in_window)) if is_positive.any() else 1.0
+
     is_close = is_positive & (gap <= window)
     ties = np.zeros((experts, experts))
     np.add.at(ties, (weakest_chosen[is_close], runner_up[is_close]), 1.0)
+    # Either expert of a pair may be the chosen one, so the window extends to both sides of the tie.
     return (ties + ties.T) / (2 * tokens * window)
 
 
@@ -188,6 +199,7 @@ def best_fixed(scores: NDArray, top_k: int) -> Floats:
         return np.zeros(top_k)
     subsample = scores[:TOKENS_FOR_FIRST_GUESS]
     bias = exact_prices(subsample, top_k)
+    # The Hessian is singular, because a common shift of the biases changes nothing. So use its pseudo-inverse.
     inverse_hessian = np.linalg.pinv(curvature(subsample, bias, top_k).laplacian, rcond=1e-6)
     target_share = top_k / scores.shape[1]  # of the tokens that select each expert
     best_bias = bias
@@ -215,9 +227,13 @@ def predicted_regret(
 ) -> Growth | None:
     """Return the law by which a balancing rule's regret grows over the steps for i.i.d. batches, or None if unknown.
 
-    The rule `sign` moves the experts' biases by steps of a fixed size. The rule `prop` takes steps in proportion to the
-    load error, measured in `unit`, and has no law if a constant step is so large that the loads oscillate. `curvature`
-    is that of the dual function, which these rules minimise.
+    Only two rules have a law: `sign`, with steps of a fixed size, and `prop`, with steps in proportion to the load
+    error. `prop` has none if a constant step is so large that the loads oscillate.
+
+    Args:
+        schedule, rate: the schedule and the size of the steps.
+        unit: the unit of the load error.
+        curvature: that of the dual function, which these rules minimise.
     """
     experts = len(curvature.eigenvalues) + 1
     share = top_k / experts  # the probability that a token selects a given expert
@@ -275,7 +291,9 @@ def _regret_of_sign(schedule: str, step_size: float, tokens: int, share: float, 
         return Growth(law="N", rate=regret_per_step)
     if schedule == "inv_sqrt":
         return Growth(law="sqrt N", rate=2 * regret_per_step)
-    # The schedule is `inv_n`. Near the optimum, the mean sign is linear in the error, as with gradient steps.
+
+    # The schedule is `inv_n`. Near the optimum, the mean sign is linear in the error.
+    # The rule then acts like gradient descent with this step size.
     gradient_step = step_size * math.sqrt(2 / math.pi * tokens) / deviation
     # The squared distance of the start from the optimum shrinks as `n^-decay`. Its sum only converges if decay > 1.
     decay = 2 * gradient_step * curvature.smallest
