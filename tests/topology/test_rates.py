@@ -281,6 +281,20 @@ def test_a_search_that_is_stopped_gives_the_best_rates_so_far(monkeypatch, tmp_p
     assert not list(tmp_path.glob("other/rates/*"))
 
 
+def test_no_cache_keeps_rates_whose_second_solver_was_stopped(monkeypatch, tmp_path):
+    """The result of cvxpy is not accepted, and Ctrl-C ends the interior-point method that follows it."""
+    from fedsim.topology.rates import interior_point, optimise
+
+    def interrupted(self):
+        raise KeyboardInterrupt
+
+    monkeypatch.setenv("FEDSIM_CACHE", str(tmp_path))
+    monkeypatch.setattr(optimise, "ACCEPTED_GAP", -1.0)
+    monkeypatch.setattr(interior_point._Point, "step", interrupted)
+    assert "then interior_point, stopped before its end" in gossip_rates(build("path:4"), "sdp").solver
+    assert not list(tmp_path.glob("rates/*"))
+
+
 @pytest.mark.slow
 @pytest.mark.long
 def test_a_national_backbone_gets_certified_rates():

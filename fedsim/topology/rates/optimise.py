@@ -137,7 +137,7 @@ def _improved_by_interior_point(topology: Topology, constraints: RateSet, first:
     """Run the interior-point method after the first solver, and return the better rates and the better bound."""
     second = _solve_with("interior_point", topology, constraints)
     better = min((first, second), key=lambda a: required_communication(topology, constraints, a.rates))
-    return better._replace(bound=max(first.bound, second.bound), solver=f"{first.solver}, then interior_point")
+    return better._replace(bound=max(first.bound, second.bound), solver=f"{first.solver}, then {second.solver}")
 
 
 def _solve_with(solver: str, topology: Topology, constraints: RateSet) -> Answer:
