@@ -50,15 +50,17 @@ class Weights:
         from scipy.sparse import csr_array
 
         clean = csr_array(matrix, dtype=np.float64)
-        if not clean.data.all():
-            clean = clean.copy()
+        has_stored_zeros = not clean.data.all()
+        if has_stored_zeros:
+            clean = clean.copy()  # It may share its memory with the caller's matrix.
             clean.eliminate_zeros()
-        row_errors, column_errors = (np.abs(np.asarray(clean.sum(axis=axis)).ravel() - 1) for axis in (1, 0))
+        row_errors = np.abs(np.asarray(clean.sum(axis=1)).ravel() - 1)
+        column_errors = np.abs(np.asarray(clean.sum(axis=0)).ravel() - 1)
         is_row_stochastic = float(row_errors.max()) <= TOLERANCE
         is_column_stochastic = float(column_errors.max()) <= TOLERANCE
         if not (is_row_stochastic or is_column_stochastic):
             raise _not_stochastic_error(clean, worst_row=int(row_errors.argmax()))
-        return cls(clean if is_row_stochastic else None, clean if is_column_stochastic else None)
+        return cls(row=clean if is_row_stochastic else None, column=clean if is_column_stochastic else None)
 
     @property
     def W(self) -> csr_array | None:
@@ -84,10 +86,10 @@ class Weights:
         """
         new_row_matrix = None if self.row is None else without_edges(self.row, used, weight_goes_to="receiver")
         if self.is_doubly_stochastic:
-            single_matrix = Weights.of(new_row_matrix)
-            columns_still_sum_to_one = single_matrix.column is not None
-            if columns_still_sum_to_one:
-                return single_matrix
+            # If the columns still sum to 1, one matrix continues to serve as both `row` and `column`.
+            new_weights = Weights.of(new_row_matrix)
+            if new_weights.column is not None:
+                return new_weights
         new_column_matrix = None if self.column is None else without_edges(self.column, used, weight_goes_to="sender")
         return Weights(new_row_matrix, new_column_matrix)
 
@@ -203,9 +205,8 @@ class WeightSequence:
     def contraction(self) -> float:
         """Average factor by which a round reduces the distance to consensus (1: no reduction).
 
-        For a period of p rounds, this is the p-th root of the spectral radius of the product of the matrices. For more
-        than 500 nodes, an iterative method computes it. If the weights do not repeat, it is an estimate from 100
-        rounds, which is too small if averaging takes much longer than that.
+        If the weights repeat after p rounds, this is the p-th root of the spectral radius of their product, without the
+        mean. Otherwise, it is an estimate from 100 rounds, which is too small if averaging takes much longer than that.
         """
         n = _available_matrix(self.at(0)).shape[0]
         if self.period is not None and n <= MAX_DENSE_PRODUCT_NODES:
@@ -215,7 +216,9 @@ class WeightSequence:
             return estimate
         from fedsim.topology.periodic import refined_contraction
 
-        return refined_contraction([_available_matrix(self.at(k)) for k in range(self.period)], estimate)
+        # The weights repeat, but the graph is too large for dense products. An iterative method improves the estimate.
+        matrices_of_period = [_available_matrix(self.at(k)) for k in range(self.period)]
+        return refined_contraction(matrices_of_period, estimate)
 
     def _exact_contraction(self, n: int, period: int) -> float:
         """Return the contraction per round, from the spectral radius of the product of the matrices of one period."""
@@ -241,10 +244,11 @@ class WeightSequence:
     def _mix_disagreement(
         self, x: NDArray[np.float64], n_warm_up: int, n_counted: int
     ) -> tuple[NDArray[np.float64], float]:
-        """Mix the columns of x for some rounds, and centre and normalise them after each one.
+        """Apply `n_warm_up + n_counted` rounds of mixing to `x [n, vectors]`, and measure how its disagreement shrinks.
 
-        Return the final x, and the logarithm of the factor by which the counted rounds have changed its norm. This is
-        minus infinity if the nodes reach consensus.
+        The disagreement is x minus its mean over the nodes. Return the final one, scaled to the norm 1, and the
+        logarithm of the factor by which the last `n_counted` rounds have changed its norm. Without a warm-up, the
+        factor includes the initial norm. The logarithm is minus infinity if the nodes reach consensus.
         """
         log_factor = 0.0
         x = x - x.mean(axis=0)
@@ -263,9 +267,8 @@ class WeightSequence:
     def exact_after(self) -> int | None:
         """Number of rounds after which all nodes have the exact average, up to rounding errors.
 
-        It is None if this does not happen within two periods, which is as far as the search goes. It is also None if
-        the weights do not repeat, or if there are more than `MAX_DENSE_PRODUCT_NODES` nodes, which are too many for
-        dense products.
+        The search multiplies dense matrices for two periods. The result is None if it finds no such round, if the
+        weights do not repeat, or if there are more than `MAX_DENSE_PRODUCT_NODES` nodes.
         """
         n = _available_matrix(self.at(0)).shape[0]
         if self.period is None or n > MAX_DENSE_PRODUCT_NODES:
@@ -273,6 +276,7 @@ class WeightSequence:
         # `contraction` is the share of the disagreement that a round leaves in the long run. Exact averaging needs 0.
         if self.contraction > 0:
             return None
+        # Column j is the deviation from the mean if only node j has the value 1. Together, they span all deviations.
         x = np.eye(n) - 1 / n
         for k in range(2 * self.period):
             x = _available_matrix(self.at(k)) @ x
@@ -282,4 +286,5 @@ class WeightSequence:
 
 
 def _available_matrix(weights: Weights) -> Any:
+    """Return the row-stochastic matrix if there is one, and otherwise the column-stochastic one."""
     return weights.column if weights.row is None else weights.row

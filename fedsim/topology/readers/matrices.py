@@ -93,8 +93,8 @@ def _may_be_title(row: Sequence[str]) -> bool:
 def _matrix_with_or_without_names(file: str, cells: Cells, header: bool | None, accepts_2x2: bool) -> TextMatrix | None:
     """Return the matrix in a table, or None. Try names on both sides, then no names, and then names on one side.
 
-    The table has no empty rows or columns at its end. `header` says whether its first row has names (None: unknown).
-    With `accepts_2x2`, even a 2 x 2 table of whole numbers is a matrix.
+    `header` says whether the first row has names (None: unknown). With `accepts_2x2`, even a 2 x 2 table of whole
+    numbers is a matrix.
     """
     width = len(cells[-1])
     has_room_for_row_names = width > 2  # a column of names, and at least two nodes
@@ -103,18 +103,21 @@ def _matrix_with_or_without_names(file: str, cells: Cells, header: bool | None, 
         cells = [["", *cells[0]], *cells[1:]]
     if any(len(row) != width for row in cells):
         return None
-    may_have_column_names = header is not False
-    if may_have_column_names and has_room_for_row_names:
+
+    may_have_header = header is not False
+    if may_have_header and has_room_for_row_names:
         named = _named_on_both_sides(file, cells, header)
         if named is not None:
             return named
-    may_have_no_names = len(cells) == width and header is not True
-    values = _as_numbers(cells) if may_have_no_names else None
-    if values is None:
-        return _named_on_one_side(cells, header)
-    if not accepts_2x2 and _may_be_two_edges(values):
-        return None
-    return TextMatrix(values)
+
+    may_lack_header = header is not True
+    is_square = len(cells) == width
+    if is_square and may_lack_header:
+        values = _as_numbers(cells)
+        if values is not None:
+            return TextMatrix(values) if accepts_2x2 or not _may_be_two_edges(values) else None
+
+    return _named_on_one_side(cells, header)
 
 
 def _may_be_two_edges(values: NDArray[np.float64]) -> bool:
@@ -140,17 +143,27 @@ def _named_on_one_side(cells: Cells, header: bool | None) -> TextMatrix | None:
     if has_extra_column and may_lack_header and _are_names(first_column):
         return _with_names([row[1:] for row in cells], first_column)
 
-    # R and pandas write row numbers into the first column, below column names. The nodes then get these numbers.
-    may_have_both = n_rows == width and n_rows > 3
-    row_numbers = first_column[1:]
-    if may_have_both and may_have_header and _are_consecutive(row_numbers) and _are_names(cells[0][1:]):
-        matrix = _with_names([row[1:] for row in cells[1:]], row_numbers)
-        if matrix and is_adjacency(matrix.values):
-            return matrix
+    has_extra_row_and_column = n_rows == width and n_rows - 1 >= 3
+    if has_extra_row_and_column and may_have_header:
+        return _with_row_numbers(cells)
     return None
 
 
+def _with_row_numbers(cells: Cells) -> TextMatrix | None:
+    """Return the adjacency matrix in a table with column names and row numbers, as R and pandas write it, or None.
+
+    The row numbers become the names of the nodes.
+    """
+    row_numbers = [row[0] for row in cells[1:]]
+    column_names = cells[0][1:]
+    if not (_are_consecutive(row_numbers) and _are_names(column_names)):
+        return None
+    matrix = _with_names([row[1:] for row in cells[1:]], row_numbers)
+    return matrix if matrix and is_adjacency(matrix.values) else None
+
+
 def _with_names(body: Cells, names: Sequence[str]) -> TextMatrix | None:
+    """Return the numbers in `body` as a matrix with these node names, or None if the cells are no matrix."""
     values = _as_numbers(body)
     return None if values is None else TextMatrix(values, tuple(names))
 
@@ -174,12 +187,14 @@ def _named_on_both_sides(file: str, cells: Cells, header: bool | None) -> TextMa
     row_names, column_names = names
     body = [row[1:] for row in cells[1:]]
     values = _as_numbers(body)
-    non_numeric_cells = _unknown_words(body) if values is None else []
-    if not _is_meant_as_matrix(row_names, column_names, n_text_cells=len(non_numeric_cells)):
+    text_cells = _unknown_words(body) if values is None else []
+    if not _is_meant_as_matrix(row_names, column_names, n_text_cells=len(text_cells)):
         return None
+
+    # The table is meant as a matrix, so from here on each fault is an error.
     _refuse_other_names(file, row_names, column_names)
     if values is None:
-        problem = f"with the cell {non_numeric_cells[0]!r}" if non_numeric_cells else "without a number"
+        problem = f"with the cell {text_cells[0]!r}" if text_cells else "without a number"
         raise InputError(f"{file}: an adjacency matrix {problem}. Write numbers, and leave cells without a link empty")
     if header is None and column_names == row_names:
         _refuse_names_like_weights(file, corner=cells[0][0], names=column_names, values=values)
@@ -215,20 +230,20 @@ def _names_of_both_sides(cells: Cells) -> tuple[list[str], list[str]] | None:
 
     The cells count as names if at least two of them, and at least half of those in the column, occur on both sides.
     """
-    corner, *columns = cells[0]
-    rows = [row[0] for row in cells[1:]]
-    same_node_is_unnamed_on_both_sides = columns == rows and _lack_one_name(columns)
-    if same_node_is_unnamed_on_both_sides:
-        columns = rows = [name or "(no name)" for name in columns]
-    if not (_are_names(columns) and _are_names(rows)):
+    corner, *column_names = cells[0]
+    row_names = [row[0] for row in cells[1:]]
+    # One node may have an empty name, if it is the same node on both sides.
+    if column_names == row_names and _lack_one_name(column_names):
+        column_names = row_names = [name or "(no name)" for name in column_names]
+    if not (_are_names(column_names) and _are_names(row_names)):
         return None
     if _is_weight(corner):
         return None  # The first row belongs to the matrix.
-    columns = _spelt_like_rows(columns, rows)
-    n_common = len({*columns} & {*rows})
-    if n_common < 2 or 2 * n_common < len(rows):
+    column_names = _spelt_like_rows(column_names, row_names)
+    n_common = len({*column_names} & {*row_names})
+    if n_common < 2 or 2 * n_common < len(row_names):
         return None
-    return rows, columns
+    return row_names, column_names
 
 
 def _is_weight(cell: str) -> bool:
@@ -247,7 +262,7 @@ def _spelt_like_rows(columns: list[str], rows: list[str]) -> list[str]:
 def _lack_one_name(cells: list[str]) -> bool:
     """Return whether the cells name at least three nodes, of which exactly one has an empty name.
 
-    If all others are numbers, the cells may be weights instead.
+    The result is False if all other cells are numbers, because these may be weights.
     """
     filled = [cell for cell in cells if cell]
     return len(cells) > 2 and len(filled) == len(cells) - 1 and not _are_numbers(filled)
@@ -260,9 +275,11 @@ def _unknown_words(body: Cells) -> list[str]:
 
 def _refuse_other_names(file: str, rows: list[str], columns: list[str]) -> None:
     """Raise an error if a column has no row of the same name, or the other way round."""
-    for side, names, other_side, others in (("column", columns, "row", {*rows}), ("row", rows, "column", {*columns})):
-        for name in names:
-            if name not in others:
+    names_by_side = {"column": columns, "row": rows}
+    for side, other_side in (("column", "row"), ("row", "column")):
+        other_names = set(names_by_side[other_side])
+        for name in names_by_side[side]:
+            if name not in other_names:
                 raise InputError(
                     f"{file}: an adjacency matrix without a {other_side} for the {side} {name!r}. Use the same"
                     " names in the first row and in the first column"
@@ -270,10 +287,14 @@ def _refuse_other_names(file: str, rows: list[str], columns: list[str]) -> None:
 
 
 def _may_be_weights(names: list[str], values: NDArray[np.float64]) -> bool:
-    """Return whether the numeric names of a small matrix could be weights, because its diagonal is empty."""
+    """Return whether the `names` above a small matrix of `values` could instead be the weights of one more node.
+
+    They could if they are numbers that do not simply count from 0 or 1, and the diagonal of the matrix is empty.
+    """
     if _are_consecutive(names):
         return False
-    return len(names) < MAX_EDGE_LIST_WIDTH and _are_numbers(names) and bool(np.isnan(values.diagonal()).all())
+    is_small = len(names) < MAX_EDGE_LIST_WIDTH
+    return is_small and _are_numbers(names) and bool(np.isnan(values.diagonal()).all())
 
 
 def _refuse_totals(file: str, matrix: TextMatrix) -> None:
@@ -383,20 +404,24 @@ def of_matrix(file: str, matrix: Any) -> ListedGraph:
     row = entries.row[is_link]
     column = entries.col[is_link]
     weights = entries.data[is_link]
+
     has_both_triangles = bool((row < column).any() and (row > column).any())
-    is_mirrored = has_both_triangles and _is_symmetric(entries.shape, row, column, weights)
-    undirected = is_mirrored or not has_both_triangles
-    # A symmetric matrix lists each edge twice.
-    is_kept = row <= column if is_mirrored else np.ones(len(row), bool)
+    lists_edges_twice = has_both_triangles and _is_symmetric(entries.shape, row, column, weights)
+    is_directed = has_both_triangles and not lists_edges_twice
+
+    is_kept = row <= column if lists_edges_twice else np.ones(len(row), bool)
     attributes = {} if (weights == 1).all() else {"weight": weights[is_kept].tolist()}
     edges = np.column_stack([row[is_kept], column[is_kept]]).astype(np.int64)
     return ListedGraph(
-        file, range(matrix.shape[0]), edges, directed=not undirected, attributes=attributes, form="an adjacency matrix"
+        file, range(matrix.shape[0]), edges, directed=is_directed, attributes=attributes, form="an adjacency matrix"
     )
 
 
 def _is_symmetric(shape: tuple[int, int], row: Any, column: Any, weights: Any) -> bool:
-    """Return whether a matrix is symmetric up to rounding errors."""
+    """Return whether the matrix with the entries `weights` at (`row`, `column`) is symmetric.
+
+    The places of the entries must be exactly symmetric, and their values up to rounding errors.
+    """
     from scipy.sparse import coo_array
 
     pattern = coo_array((np.ones(len(row), np.int8), (row, column)), shape=shape).tocsr()

@@ -53,11 +53,15 @@ LATENCY = Quantity("latency", LATENCIES)
 
 
 def read(section: NetworkFiles, base: Path, section_key: str) -> Network:
-    """Read a network. Messages name `section_key`.
+    """Read the network that a section describes. `section_key` is the section's name in messages.
 
-    The speed or latency of a link comes from the first source that has it: a column of `file`, a matrix, or the default
-    that the section gives as a number. In each source, a direction without a value copies the opposite one. Sites are
-    numbered like the nodes of a topology that is read from the same file.
+    The speed or latency of a link comes from the first of these sources that has it, for either direction:
+
+    1. a column of `section.file`;
+    2. a matrix, which a setting such as `mbit` names;
+    3. the default, which such a setting gives as a number.
+
+    Sites are numbered like the nodes of a topology that is read from the same file.
 
     Raises:
         InputError: a file is wrong, a link has no speed or no latency, or the sites are not connected.
@@ -69,18 +73,23 @@ def read(section: NetworkFiles, base: Path, section_key: str) -> Network:
     if not pairs:
         raise InputError(f"{section_key}: got no links. Give a table of pairs as file, or a matrix as mbit or rtt_ms")
     links = np.array([(number_of[sender], number_of[receiver]) for sender, receiver in pairs], np.int64)
-    is_connected = largest_part(len(names), links, directed=False)
-    if not is_connected.all():
-        outside = names[is_connected.argmin()]
-        inside = names[is_connected.argmax()]
-        raise InputError(
-            f"{section_key}: there is no route from {outside} to {inside}. Add a link, or correct the names"
-        )
+    _refuse_disconnected_sites(names, links, section_key)
     # The sources give bits per second, and a network has bytes per second.
     speed = np.array(sources.values(SPEED, pairs)) / 8
     latency = np.array(sources.values(LATENCY, pairs))
     notes = [f"{section_key}: {note}" for note in (*sources.notes, *similar_names(names))]
     return Network(tuple(names), links, speed, latency, tuple(notes))
+
+
+def _refuse_disconnected_sites(names: list[str], links: np.ndarray, section_key: str) -> None:
+    """Raise an error unless the links `[m, 2]`, which are indices into `names`, connect all sites."""
+    is_in_largest_part = largest_part(len(names), links, directed=False)
+    if not is_in_largest_part.all():
+        outside = names[is_in_largest_part.argmin()]
+        inside = names[is_in_largest_part.argmax()]
+        raise InputError(
+            f"{section_key}: there is no route from {outside} to {inside}. Add a link, or correct the names"
+        )
 
 
 def _first_value_of_link(tables: list[dict[Pair, float]], link: Pair) -> float | None:
@@ -94,7 +103,9 @@ def _first_value_of_link(tables: list[dict[Pair, float]], link: Pair) -> float |
 
 
 class _Sources:
-    """The file, the matrices and the numbers of a section.
+    """The sources of a network's speeds and latencies: the columns of a graph file, matrices, and defaults.
+
+    A setting of the section, such as `mbit`, gives either the file of a matrix or a default number.
 
     Attributes:
         notes: remarks on input that has no effect.
@@ -132,10 +143,11 @@ class _Sources:
                 self._default_by_setting[setting] = value
 
     def sites(self) -> list[str]:
-        """Return the names of the sites, in order."""
+        """Return the names of the sites: those of the graph file, or else those of the matrices as they first occur."""
         if self._graph is not None:
             return [str(name) for name in node_names(self._graph)]
-        return list(dict.fromkeys(name for matrix in self._matrices.values() for name in matrix.names or ()))
+        names_with_repeats = [name for matrix in self._matrices.values() for name in matrix.names or ()]
+        return list(dict.fromkeys(names_with_repeats))
 
     def pairs(self) -> set[Pair]:
         """Return the links in both directions: those of the file, or else the pairs that a matrix has measured."""
@@ -165,7 +177,10 @@ class _Sources:
         return values
 
     def _note_unused_settings(self, quantity: Quantity, pairs: list[Pair], needs_default: bool) -> None:
-        """Add a note for each matrix or default of a speed or latency that none of the links `pairs` uses."""
+        """Add a note for each setting of the speed or latency that has no effect on the links `pairs`.
+
+        `needs_default` says whether some link has no value in any file, and so uses the default.
+        """
         unused_keys = self._overridden_matrices(quantity, pairs)
         if not needs_default:
             unused_keys += self._default_keys(quantity)[:1]  # Only the first default would ever apply.
@@ -193,15 +208,14 @@ class _Sources:
         return keys
 
     def _values_from_columns(self, quantity: Quantity) -> Iterator[dict[Pair, float]]:
-        """Yield the values of each column of the file that contains this quantity."""
+        """Yield the values by link, in bit/s or seconds, of each column of the graph file that has this quantity."""
         if self._graph is None:
             return
-        for name, unit in quantity.factor_by_key.items():
-            column = column_name(self._graph, name)
+        for key, unit_factor in quantity.factor_by_key.items():
+            column = column_name(self._graph, key)
             if column is not None:
-                yield {
-                    pair: value * unit for pair, value in self._values_of_column(self._graph, column, quantity).items()
-                }
+                value_by_link = self._values_of_column(self._graph, column, quantity)
+                yield {link: value * unit_factor for link, value in value_by_link.items()}
 
     def _values_of_column(self, graph: ListedGraph, column: str, quantity: Quantity) -> dict[Pair, float]:
         """Return one value of a column for each pair of sites.
@@ -211,18 +225,20 @@ class _Sources:
         """
         measurements = defaultdict[Pair, list[float]](list)
         parallel_links = defaultdict[Pair, list[float]](list)
-        for place, (pair, cell) in enumerate(zip(self._file_links, graph.attributes[column], strict=True)):
-            if pair[0] == pair[1] or str(cell).lower() in NOT_MEASURED:
+        for edge_index, (pair, cell) in enumerate(zip(self._file_links, graph.attributes[column], strict=True)):
+            sender, receiver = pair
+            if sender == receiver or str(cell).lower() in NOT_MEASURED:
                 continue
-            line = "" if graph.lines is None else f":{graph.lines[place]}"
-            where = f"{self._section_key}.file: {graph.file}{line}: {column} from {pair[0]} to {pair[1]}"
+            line = "" if graph.lines is None else f":{graph.lines[edge_index]}"
+            where = f"{self._section_key}.file: {graph.file}{line}: {column} from {sender} to {receiver}"
             value = quantity.checked(cell, where)
-            if _is_undirected(graph, place):
-                parallel_links[min(pair), max(pair)].append(value)
+            if _is_undirected(graph, edge_index):
+                sorted_pair = (min(pair), max(pair))
+                parallel_links[sorted_pair].append(value)
             else:
                 measurements[pair].append(value)
-        of_parallel_links = _aggregated(parallel_links, np.sum if quantity is SPEED else np.median)
-        return of_parallel_links | _aggregated(measurements, np.median)
+        combine_parallel = np.sum if quantity is SPEED else np.median
+        return _aggregated(parallel_links, combine_parallel) | _aggregated(measurements, np.median)
 
     def _values_from_matrices(self, quantity: Quantity) -> Iterator[dict[Pair, float]]:
         """Yield the values by link, in bit/s or seconds, of each matrix that the user has given for this quantity.
@@ -247,20 +263,20 @@ class _Sources:
             if key in quantity.factor_by_key:
                 return number * quantity.factor_by_key[key]
         if quantity is LATENCY and self._section.ms_per_km:
-            return self._kilometres(pair) * self._section.ms_per_km / 1e3
-        key = next(iter(quantity.factor_by_key))
+            milliseconds = self._kilometres(pair) * self._section.ms_per_km
+            return milliseconds / 1e3
+        possible_keys = list(quantity.factor_by_key)
         raise InputError(
-            f"{self._section_key}.{key}: the link from {pair[0]} to {pair[1]} has no {quantity.name}. Add it to the"
-            f" file ({' or '.join(quantity.factor_by_key)}), or give a number for such links"
+            f"{self._section_key}.{possible_keys[0]}: the link from {pair[0]} to {pair[1]} has no {quantity.name}. Add"
+            f" it to the file ({' or '.join(possible_keys)}), or give a number for such links"
         )
 
     def _kilometres(self, pair: Pair) -> float:
-        """Return the great-circle distance between two sites."""
-        first, second = (self._position_in_radians(site) for site in pair)
-        longitude_change, latitude_change = second - first
-        (_, first_latitude), (_, second_latitude) = first, second
-        across = np.cos(first_latitude) * np.cos(second_latitude) * np.sin(longitude_change / 2) ** 2
-        haversine = np.sin(latitude_change / 2) ** 2 + across
+        """Return the great-circle distance between two sites, by the haversine formula."""
+        longitude_a, latitude_a = self._position_in_radians(pair[0])
+        longitude_b, latitude_b = self._position_in_radians(pair[1])
+        east_west = np.cos(latitude_a) * np.cos(latitude_b) * np.sin((longitude_b - longitude_a) / 2) ** 2
+        haversine = np.sin((latitude_b - latitude_a) / 2) ** 2 + east_west
         return float(2 * EARTH_RADIUS * np.arcsin(np.sqrt(min(haversine, 1.0))))
 
     def _position_in_radians(self, site: str) -> np.ndarray:
@@ -315,7 +331,11 @@ def _find_or_refuse(name: str, base: Path) -> Path:
 
 
 def _read_named_matrix(path: Path) -> matrices.TextMatrix:
-    """Read a table with the senders in the first column and the receivers in the first row."""
+    """Read a table with the senders in the first column and the receivers in the first row.
+
+    Words such as "x" mark pairs without a measurement. The reader of adjacency matrices would take "x" for 1, so the
+    table is read twice: first for the names of the sites, and then with such words removed.
+    """
     name_in_errors = path.name
     file, data = decompressed(path.name, path.read_bytes(), name_in_errors)
     if file.lower().endswith(".xlsx"):
@@ -323,14 +343,12 @@ def _read_named_matrix(path: Path) -> matrices.TextMatrix:
     else:
         table = rows(file, decoded(data, file), keep_empty=True)
     cells = [row for _, row in table if any(row)]
-    # The first reading only finds the names. With `accepts_2x2`, even a tiny table is never taken for a list of edges.
+    # With `accepts_2x2`, even a tiny table is never taken for a list of edges.
     matrix = matrices.find(file, cells, header=True, accepts_2x2=True)
     if matrix is not None and matrix.names is not None:
-        # In an adjacency matrix, words such as "x" mean 1. Here, they mark pairs without a measurement.
-        # So they are emptied, unless they name a site, and the table is read again.
         site_names = {name.lower() for name in matrix.names}
-        marks = matrices.WORDS.keys() - site_names
-        cells = [["" if cell.lower() in marks else cell for cell in row] for row in cells]
+        words_to_remove = matrices.WORDS.keys() - site_names
+        cells = [["" if cell.lower() in words_to_remove else cell for cell in row] for row in cells]
         matrix = matrices.find(file, cells, header=True, accepts_2x2=True)
     if matrix is None or matrix.names is None:
         raise InputError(

@@ -53,8 +53,7 @@ class _MetisHeader(NamedTuple):
 def metis(file: str, text: str) -> ListedGraph | None:
     """Read METIS: a header `nodes edges`, and then one line with the neighbours of each node.
 
-    The full header is `nodes edges [flags [n_vertex_weights]]`. The three digits of `flags` say whether there are
-    vertex sizes, vertex weights and edge weights. The result is None if the text has another format.
+    The header may continue with `flags`, which announce sizes and weights. Return None if the text has another format.
 
     Raises:
         InputError: there is a line for each node, but the neighbours do not form an undirected graph with the number of
@@ -64,21 +63,22 @@ def metis(file: str, text: str) -> ListedGraph | None:
     head = _metis_header(lines)
     if head is None:
         return None
-    body = lines[1:]
-    neighbours = _metis_neighbours(body, head.nodes, head.flags or 0, head.vertex_weights)
+    node_lines = lines[1:]
+    neighbours = _metis_neighbours(node_lines, head.nodes, flags=head.flags or 0, n_vertex_weights=head.vertex_weights)
     if neighbours is None:
         return None
     pairs, weights = neighbours
-    is_mutual = {*pairs} == {(v, u) for u, v in pairs}
-    if is_mutual and len(pairs) == 2 * head.edges:
+    has_both_directions = {*pairs} == {(v, u) for u, v in pairs}
+    if has_both_directions and len(pairs) == 2 * head.edges:
         return _metis_graph(file, head.nodes, pairs, weights)
-    # A header of two numbers may be the first edge of a plain list. Such a text is no faulty METIS file.
+
+    # The text is either a faulty METIS file, or a plain list whose first edge only looks like a header.
     header_may_be_edge = head.flags is None
-    body_is_unlike_metis = len(body) < head.nodes or not is_mutual
-    if header_may_be_edge and body_is_unlike_metis:
+    lines_look_like_metis = len(node_lines) == head.nodes and has_both_directions
+    if header_may_be_edge and not lines_look_like_metis:
         return None
     n_listed = len({frozenset(pair) for pair in pairs})
-    why = "METIS counts each edge once" if is_mutual else "Each edge must be on the lines of both ends"
+    why = "METIS counts each edge once" if has_both_directions else "Each edge must be on the lines of both ends"
     raise InputError(f"{file}: its lines list {n_listed} edges, and the header says {head.edges}. {why}")
 
 
@@ -119,20 +119,23 @@ def _metis_header(lines: Sequence[Sequence[str]]) -> _MetisHeader | None:
 def _metis_neighbours(
     lines: Sequence[Sequence[str]], n_nodes: int, flags: int, n_vertex_weights: int
 ) -> tuple[list[tuple[int, int]], list[str | None]] | None:
-    """Return the pairs of a node and its neighbour, and their weights; None if the lines do not fit the header."""
-    # `flags` has three digits, each 0 or 1: whether there are vertex sizes, vertex weights and edge weights.
+    """Return all pairs (node, neighbour) and their weights, or None if the lines do not fit the header.
+
+    Line i belongs to node i, counted from 1: `[size] [vertex weights] neighbour [weight] neighbour [weight] ...`.
+    `flags` has three digits, each 0 or 1: whether the lines have a size, vertex weights and edge weights.
+    """
     if flags > 111:
         return None
     n_vertex_sizes = flags // 100 % 10
     has_vertex_weights = bool(flags // 10 % 10)
     has_edge_weights = bool(flags % 10)
-    # Each line starts with the vertex's size and with as many weights as `n_vertex_weights` says.
     first_neighbour_place = n_vertex_sizes + (n_vertex_weights if has_vertex_weights else 0)
     fields_per_neighbour = 2 if has_edge_weights else 1
     pairs = list[tuple[int, int]]()
     weights = list[str | None]()
     for node, fields in enumerate(lines, start=1):
-        if fields and (len(fields) - first_neighbour_place) % fields_per_neighbour:
+        lacks_last_weight = (len(fields) - first_neighbour_place) % fields_per_neighbour != 0
+        if fields and lacks_last_weight:
             return None
         for place in range(first_neighbour_place, len(fields), fields_per_neighbour):
             if not (fields[place].isdecimal() and 1 <= int(fields[place]) <= n_nodes):
@@ -180,7 +183,7 @@ class _Pajek:
             self._matrix_row = 0
 
     def read(self, fields: list[str], where: str, line: str) -> None:
-        """Read a line of the current section."""
+        """Read the `fields` of a line of the current section. Errors quote its place `where`, and the `line` itself."""
         if not self._is_network:
             return
         if self.section == "*vertices":
@@ -209,7 +212,7 @@ class _Pajek:
     def _read_matrix_row(self, weights: list[str]) -> None:
         """Read the next row of an adjacency matrix, whose nodes are numbered from 1."""
         self._matrix_row += 1
-        # In a bipartite network, the columns are the nodes of the second side. In other networks, the count is 0.
+        # In a bipartite network, the columns are the nodes of the second side. Otherwise, they start at node 1.
         first_column_node = self._n_nodes_of_first_type + 1
         for column, weight in enumerate(weights, start=first_column_node):
             if float(weight) != 0:
@@ -221,7 +224,7 @@ class _Pajek:
         self.is_two_way.append(self.section.startswith("*edges"))
 
     def directed(self) -> bool | None:
-        """Return whether the edges are directed; None for a symmetric matrix, or for a mix of both kinds of edges."""
+        """Return whether all edges are directed, or None if the file leaves this open, as a symmetric matrix does."""
         last_section_is_matrix = self.section == "*matrix"
         if last_section_is_matrix:
             reversed_edges = {(v, u) for u, v in self.edges}
@@ -229,7 +232,9 @@ class _Pajek:
                 return None
         if all(self.is_two_way):
             return False
-        return None if any(self.is_two_way) else True
+        if any(self.is_two_way):
+            return None  # The file has both `*Edges` and `*Arcs`.
+        return True
 
 
 def pajek(file: str, text: str) -> ListedGraph:
@@ -277,19 +282,20 @@ def _read_pajek_lines(file: str, text: str) -> _Pajek:
 
 def tgf(file: str, text: str) -> ListedGraph:
     """Read the Trivial Graph Format of yEd: nodes with labels, a line `#`, and edges with labels."""
-    # The line `#` may be the first one.
+    # The added line break lets the search find a line `#` at the very start, too.
     node_section, _, edge_section = f"\n{text}".partition("\n#")
-    nodes = [line.split(maxsplit=1) for line in node_section.split("\n") if line.strip()]
-    edges = [line.split(maxsplit=2) for line in edge_section.split("\n")[1:] if line.strip()]
+    edge_lines = edge_section.split("\n")[1:]  # without the rest of the line `#`
+    nodes = [line.split(maxsplit=1) for line in node_section.split("\n") if line.strip()]  # name [label]
+    edges = [line.split(maxsplit=2) for line in edge_lines if line.strip()]  # source target [label]
     if not edges or any(len(edge) < 2 for edge in edges):
         raise InputError(f"{file}: two nodes are needed on each line below the line '#'")
-    titles = {node[0]: " ".join(node[1:]) or node[0] for node in nodes}
-    labels = {"label": [edge[2] if len(edge) > 2 else None for edge in edges]}
+    titles = {name: label[0] if label else name for name, *label in nodes}
+    edge_labels = _padded_column(edges, place=2)
     return graph_of_named_edges(
         file,
         [(edge[0], edge[1]) for edge in edges],
         titles=titles,
-        attributes=labels if any(labels["label"]) else {},
+        attributes={"label": edge_labels} if any(edge_labels) else {},
         form="Trivial Graph Format",
     )
 
@@ -305,6 +311,7 @@ def sif(file: str, text: str) -> ListedGraph | None:
         return None
     ends = [(cells[0], other) for cells in lines for other in cells[2:] if other]
     relations = [cells[1] for cells in lines for other in cells[2:] if other]
+    # A line with one cell is a node without an edge. It stays in the graph if it has a title, so it gets its own name.
     isolated_nodes = {cells[0]: cells[0] for cells in lines if len(cells) == 1}
     return graph_of_named_edges(file, ends, titles=isolated_nodes, attributes={"interaction": relations}, form="SIF")
 
@@ -321,7 +328,7 @@ def gdf(file: str, text: str) -> ListedGraph:
 
 
 def _gdf_tables(text: str) -> tuple[dict[str, str], list[dict[str, str]]]:
-    """Return the label of each node of a GDF file, and the cells of each edge by column."""
+    """Return the two tables of a GDF file: the label of each node by its name, and each edge as `{column: cell}`."""
     titles = dict[str, str]()
     edges = list[dict[str, str]]()
     columns = list[str]()
@@ -331,7 +338,7 @@ def _gdf_tables(text: str) -> tuple[dict[str, str], list[dict[str, str]]]:
         if not any(cells):
             continue
         if table_start := re.match(r"(nodedef|edgedef)>\s*", cells[0]):
-            # Each cell of this line has the name of a column, and may add its type.
+            # A table starts with the names and optional types of its columns: `nodedef>name VARCHAR,label VARCHAR`.
             section = table_start[1]
             cells[0] = cells[0][table_start.end() :]
             columns = [cell.split()[0].lower() if cell else "" for cell in cells]
@@ -383,21 +390,23 @@ def dl(file: str, text: str) -> ListedGraph:
     Raises:
         InputError: the data have another format than these three.
     """
-    head, *after = re.split(r"\bdata\s*:", text, maxsplit=1, flags=re.IGNORECASE)
+    head, *data_if_any = re.split(r"\bdata\s*:", text, maxsplit=1, flags=re.IGNORECASE)
+    data = "".join(data_if_any)
     settings = {key.lower(): value.lower() for key, value in re.findall(r"(\w+)\s*=\s*(\w+)", head)}
     form = settings.get("format", "fullmatrix")
-    n = int(settings.get("n", "0"))
-    labels_are_embedded = re.search(r"\blabels\s+embedded\b", head, flags=re.IGNORECASE) is not None
-    names = [] if labels_are_embedded else _dl_labels(head)
-    lines = [split_row(file, line.strip(), None) for line in "".join(after).split("\n") if line.strip()]
+    n_nodes = int(settings.get("n", "0"))
+    labels_are_in_data = re.search(r"\blabels\s+embedded\b", head, flags=re.IGNORECASE) is not None
+    labels = [] if labels_are_in_data else _dl_labels(head)
+    lines = [split_row(file, line.strip(), delimiter=None) for line in data.split("\n") if line.strip()]
+
     if form in ("edgelist1", "nodelist1"):
-        return _dl_list(file, lines, n, names, is_edge_list=form == "edgelist1")
+        return _dl_list(file, lines, n_nodes, labels, is_edge_list=form == "edgelist1")
     if form != "fullmatrix":
         raise InputError(f"{file}: format={form} of UCINET is not supported. Save the matrix as CSV")
-    if labels_are_embedded:
+    if labels_are_in_data:
         # The first row and the first column have the labels.
-        return _dl_matrix(file, [cells[1:] for cells in lines[1:]], n, names=lines[0])
-    return _dl_matrix(file, lines, n, names)
+        return _dl_matrix(file, [cells[1:] for cells in lines[1:]], n_nodes, names=lines[0])
+    return _dl_matrix(file, lines, n_nodes, names=labels)
 
 
 def _dl_labels(head: str) -> list[str]:
@@ -439,7 +448,10 @@ def _dl_list(file: str, lines: list[list[str]], n: int, labels: list[str], is_ed
 
 
 def _labels_by_reference(labels: list[str], ends: list[tuple[str, str]]) -> dict[str, str]:
-    """Return each node's label by the text with which the edges refer to it: its number from 1, or the label itself."""
+    """Map the node names that the edges `ends` use to the `labels`.
+
+    For the labels A and B, this is `{"1": "A", "2": "B"}` if the edges use numbers, and else `{"A": "A", "B": "B"}`.
+    """
     by_number = {str(number): label for number, label in enumerate(labels, start=1)}
     uses_numbers = all(end in by_number for pair in ends for end in pair)
     return by_number if uses_numbers else {label: label for label in labels}
@@ -452,12 +464,14 @@ def lgl(file: str, text: str) -> ListedGraph:
     weights = list[str | None]()
     for number, line in enumerate(text.split("\n"), start=1):
         fields = line.split()
-        if fields and fields[0] == "#" and len(fields) == 2:
+        if not fields:
+            continue
+        if fields[0] == "#" and len(fields) == 2:
             node = fields[1]
-        elif fields and node and len(fields) < 3:
+        elif node and len(fields) <= 2:  # a neighbour of the latest node, and an optional weight
             ends.append((node, fields[0]))
             weights.append(fields[1] if len(fields) > 1 else None)
-        elif fields:
+        else:
             raise InputError(f"{file}:{number}: a line '# node', or a neighbour and its weight, is needed: {line!r}")
     return graph_of_named_edges(file, ends, attributes=_weight_attribute(weights), form="LGL")
 
@@ -478,12 +492,11 @@ def tntp(file: str, text: str) -> ListedGraph:
     has_header = len(names) >= 2 and names[1].lower().startswith(("term", "to", "head"))
     if not has_header or any(len(link) < 2 for link in links):
         raise InputError(f"{file}: no line '~ init_node term_node'. Give the file of the network, NAME_net.tntp")
-    # If column names contain blanks, there are more names than columns. Then only the first two are used.
-    if all(len(link) == len(names) for link in links):
-        column_names = names
-    else:
-        column_names = names[:2]
-    attributes = {name: [link[place] for link in links] for place, name in enumerate(column_names) if place > 1}
+    # The columns after the two nodes are attributes. They are left out if names and columns do not match, as happens
+    # when names contain blanks.
+    names_match_columns = all(len(link) == len(names) for link in links)
+    attribute_names = names[2:] if names_match_columns else []
+    attributes = {name: [link[place] for link in links] for place, name in enumerate(attribute_names, start=2)}
     return graph_of_named_edges(file, [(link[0], link[1]) for link in links], attributes=attributes, form="TNTP")
 
 

@@ -46,26 +46,25 @@ def read(data: bytes) -> NumberTable | None:
     """
     if len(data) < SHORTEST:
         return None
-    preamble = _read_head(data)
-    if preamble is None:
+    head = _read_head(data)
+    if head is None:
         return None
-    first_byte = preamble.end  # of the numbers
     # The last line may have no line break.
-    numbers = data[first_byte:] if data.endswith(b"\n") else data[first_byte:] + b"\n"
-    columns = _columns(numbers, preamble.separator, preamble.width)
+    body = data[head.end :] if data.endswith(b"\n") else data[head.end :] + b"\n"
+    columns = _columns(body, head.separator, head.width)
     if columns is None:
         return None
-    first_line = data.count(b"\n", 0, first_byte) + 1
-    return NumberTable(preamble.above, line=first_line, columns=columns)
+    n_head_lines = data.count(b"\n", 0, head.end)
+    return NumberTable(head.above, line=n_head_lines + 1, columns=columns)
 
 
 class _Head(NamedTuple):
-    """The cells of the lines above the numbers, the byte at which these end, and the form of the first row."""
+    """The part of a file above the numbers, and the form of the first row of numbers."""
 
-    above: list[list[str]]
-    end: int
+    above: list[list[str]]  # the cells of its lines, without comments
+    end: int  # the byte at which the numbers start
     separator: str
-    width: int
+    width: int  # number of columns
 
 
 def _read_head(data: bytes) -> _Head | None:
@@ -94,7 +93,10 @@ def _read_head(data: bytes) -> _Head | None:
 
 
 def _columns(body: bytes, separator: str, width: int) -> list[NDArray[np.int64]] | None:
-    """Return columns of whole numbers without signs or leading zeros, or None if there is other content."""
+    """Return the `width` columns of a table of whole numbers, or None if it needs the general reader.
+
+    This reader takes two or three columns, and numbers without signs or leading zeros.
+    """
     import pyarrow as pa
     from pyarrow import csv
 
@@ -110,6 +112,7 @@ def _columns(body: bytes, separator: str, width: int) -> list[NDArray[np.int64]]
             convert_options=csv.ConvertOptions(column_types=column_types, null_values=[], check_utf8=False),
         )
     except pa.ArrowInvalid:
+        # Arrow needs exactly one separator between cells, but the columns may be aligned with several blanks.
         return _columns_between_blanks(body, width) if separator in " \t" else None
     columns = [_int64_array(column) for column in table.columns]
     return columns if _is_written_plainly(body, columns) else None
@@ -143,8 +146,8 @@ def _columns_between_blanks(body: bytes, width: int) -> list[NDArray[np.int64]] 
     """
     import pandas as pd
 
-    non_digits = body.translate(None, b"0123456789")
-    has_other_characters = bool(non_digits.translate(None, b" \t\r\n"))  # `translate` deletes the listed bytes.
+    non_digits = body.translate(None, delete=b"0123456789")
+    has_other_characters = bool(non_digits.translate(None, delete=b" \t\r\n"))
     if has_other_characters:
         return None
     try:
@@ -152,9 +155,9 @@ def _columns_between_blanks(body: bytes, width: int) -> list[NDArray[np.int64]] 
     except (ValueError, OverflowError):
         return None
     columns = [np.ascontiguousarray(frame[name].to_numpy()) for name in frame]
-    # Empty lines and leading zeros need the general reader. They change the count of lines or of digits.
-    is_complete = len(columns) == width and non_digits.count(b"\n") == len(frame)
-    if not is_complete:
+    # pandas drops empty lines and leading zeros, which need the general reader. The counts reveal them.
+    has_empty_lines = non_digits.count(b"\n") != len(frame)
+    if len(columns) != width or has_empty_lines:
         return None
     n_written_digits = len(body) - len(non_digits)
     has_leading_zeros = sum(map(_count_digits, columns)) != n_written_digits
@@ -163,16 +166,22 @@ def _columns_between_blanks(body: bytes, width: int) -> list[NDArray[np.int64]] 
 
 def _count_digits(column: NDArray[np.int64]) -> int:
     """Return the total number of digits in a column."""
-    longest = len(str(column.max()))
-    return len(column) + sum(int(np.count_nonzero(column >= 10**power)) for power in range(1, longest))
+    most_digits = len(str(column.max()))
+    # Every number has one digit, and one more for each of 10, 100, ... that it reaches.
+    return len(column) + sum(int(np.count_nonzero(column >= 10**power)) for power in range(1, most_digits))
+
+
+def _is_lookup_table_too_long(highest_number: int, n_edges: int) -> bool:
+    """Return whether an array with an entry for each number up to the highest is far longer than the list of edges."""
+    return highest_number > 8 * n_edges + 1000
 
 
 def distinct_numbers(ends: Sequence[NDArray[np.int64]]) -> NDArray[np.int64]:
     """Return the distinct numbers in some columns, in ascending order."""
     highest = int(max(end.max() for end in ends))
-    # A table over all numbers is faster than sorting, unless the numbers are sparse.
-    if highest > 8 * len(ends[0]) + 1000:
+    if _is_lookup_table_too_long(highest, n_edges=len(ends[0])):
         return np.unique(np.concatenate(ends))
+    # A lookup table is faster than sorting.
     used = np.zeros(highest + 1, dtype=bool)
     for end in ends:
         used[end] = True
@@ -180,9 +189,14 @@ def distinct_numbers(ends: Sequence[NDArray[np.int64]]) -> NDArray[np.int64]:
 
 
 def with_isolated_nodes(ids: NDArray[np.int64], n_nodes: int) -> NDArray[np.int64]:
-    """Return `n_nodes` node numbers: those in `ids`, and the lowest unused numbers for nodes without an edge."""
+    """Fill up the ascending node numbers `ids` to `n_nodes` numbers, with the lowest unused ones.
+
+    Numbers count from 1, unless `ids` has 0. For example, `[2, 5]` and 4 nodes give `[1, 2, 3, 5]`.
+    """
     first = 0 if ids[0] == 0 else 1
-    return np.union1d(ids, np.setdiff1d(np.arange(first, first + n_nodes), ids)[: n_nodes - len(ids)])
+    unused = np.setdiff1d(np.arange(first, first + n_nodes), ids)
+    n_isolated = n_nodes - len(ids)
+    return np.union1d(ids, unused[:n_isolated])
 
 
 def edges_as_indices(ids: NDArray[np.int64], ends: Sequence[NDArray[np.int64]]) -> NDArray[np.int64]:
@@ -195,12 +209,10 @@ def edges_as_indices(ids: NDArray[np.int64], ends: Sequence[NDArray[np.int64]]) 
     if ids_are_indices:
         return np.stack(ends).T
 
-    # A table over all numbers up to the highest is faster than searching, unless it is far longer than the edge list.
-    n_edges = len(ends[0])
-    is_table_too_long = highest > 8 * n_edges + 1000
-    if is_table_too_long:
+    if _is_lookup_table_too_long(highest, n_edges=len(ends[0])):
         return np.stack([np.searchsorted(ids, end) for end in ends]).T
 
+    # A lookup table is faster than searching.
     index_of_id = np.zeros(highest + 1, dtype=np.int64)
     index_of_id[ids] = np.arange(len(ids))
     return np.stack([index_of_id[end] for end in ends]).T
