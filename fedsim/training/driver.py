@@ -99,7 +99,10 @@ def _is_same_on_all_ranks(values: torch.Tensor, method: Method) -> bool:
 
 
 def averaged(row: torch.Tensor, method: Method) -> torch.Tensor:
-    """Return the mean of all ranks' models `[dim + buffers]`, with the personal layers of this one."""
+    """Return the mean of all ranks' models, but keep this rank's personal layers. All ranks call this.
+
+    `row [dim + buffers]` is this rank's model: its parameters, followed by its running statistics (the buffers).
+    """
     problem = method.problem
     mean = row.clone()
     # The personal tensors, which `problem` calls local, are at the end of the parameters and of the buffers.

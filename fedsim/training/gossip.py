@@ -82,7 +82,10 @@ class _LoopEvents(LiveEvents):
     """The live runner of one node, whose gradients and unit of time come from outside."""
 
     def _choose_unit(self) -> None:
-        """Leave the unit to each call of `gossip`. Unlike a live run, this class cannot time gradients to find it."""
+        """Only set up a stopped clock. Here, each call of `gossip` says how many seconds a unit of virtual time lasts.
+
+        A live run finds this by timing gradients, but only the user's loop can compute them.
+        """
         self._stop_clock()
 
     def _stop_clock(self) -> None:
@@ -92,7 +95,8 @@ class _LoopEvents(LiveEvents):
     def clock(self) -> float:
         """Return the current virtual time. It stands still between windows."""
         window = self._window
-        return min(window.begin + (time.perf_counter() - window.real_begin) / window.seconds_per_unit, window.end)
+        elapsed_seconds = time.perf_counter() - window.real_begin
+        return min(window.begin + elapsed_seconds / window.seconds_per_unit, window.end)
 
     def point(self) -> torch.Tensor:
         """Return the point of the next gradient, `[dim]`."""
@@ -100,10 +104,14 @@ class _LoopEvents(LiveEvents):
             return torch.from_numpy(self.moves.read(0, self.clock()))
 
     def apply(self, gradient: torch.Tensor, table: kernel.Table) -> bool:
-        """Apply a gradient with the coefficients of a table. Return whether the state is finite."""
+        """Update this node's state with a gradient, at the current virtual time. Return whether the state is finite.
+
+        `table` has the coefficients of the update rule, which depend on the current step size.
+        """
         with self._lock:
             self.counts.gradients += 1
-            return replace(self.moves, table=table).apply(0, self.clock(), gradient.cpu().numpy())
+            moves = replace(self.moves, table=table)
+            return moves.apply(0, self.clock(), gradient.cpu().numpy())  # The only node of this process has row 0.
 
     def gossip(self, until: float, unit: float) -> None:
         """Exchange messages until the virtual time `until`, and then until no node waits for another one.
@@ -119,11 +127,12 @@ class _LoopEvents(LiveEvents):
     def _count_sent_messages(self) -> None:
         """Empty the log of events, and add its messages, of one vector each, to the counts."""
         with self._lock:
-            # The log has an entry for every message that this node has sent.
-            sent = int(np.isin(self._log.take().kind, (OFFER, ACCEPT)).sum())
-            self.counts.messages += sent
-            vector_bytes = self.state.v[0, 0].nbytes
-            self.counts.bytes += sent * vector_bytes
+            # An exchange consists of an offer and its acceptance. The log has those that this node has sent.
+            is_message = np.isin(self._log.take().kind, (OFFER, ACCEPT))
+            n_messages = int(is_message.sum())
+            self.counts.messages += n_messages
+            vector_bytes = self.state.v[0, 0].nbytes  # the first variable of the only node
+            self.counts.bytes += n_messages * vector_bytes
 
     @property
     def is_finite(self) -> bool:
@@ -214,16 +223,16 @@ class GossipDriver:
         self._has_warned_of_late_steps = False
 
     def _start(self, gradient: Gradient | None) -> _LoopEvents:
-        """Start the method from x0, and set the point of the next gradient.
+        """Create the runner, start the method from x0, and set the point of the next gradient. Return the runner.
 
-        `gradient` is the user's first gradient, if the start of the method needs one.
+        `gradient` is the user's gradient at x0, if the start of the method needs one.
         """
         method = self._method
         setting = method.setting
         problem = method.problem
         problem.trains = False  # The method gets no running statistics, only parameters.
         problem.is_sampled = False  # The method may ask for a gradient without naming a batch.
-        # The problem gets its gradients by calling `ask`. During the start, the answer is always the given one.
+        # Only the start gets its gradient through `problem.ask`. Later gradients go directly to `runner.apply`.
         problem.ask = lambda _: gradient  # pyright: ignore[reportAttributeAccessIssue]
         initial_models = self._x0[None]  # one row, for the only node of this process
         runner = _LoopEvents(
@@ -260,10 +269,7 @@ class GossipDriver:
 
         The gradient comes in a list of one item, which is emptied, so that the caller does not keep its memory.
         """
-        # Each new driver registers its own `_gossip_until_all_arrive` with the job.
-        is_replaced = self._job.pause_gossip != self._gossip_until_all_arrive
-        if is_replaced:
-            raise RunError("optimizer: a later asynchronous optimiser has replaced this one. Use one at a time")
+        self._refuse_if_replaced()
         on_host = _on_host(gradient.pop())
         if self._runner is None:  # The method has waited for this first gradient to start.
             self._job.meet("the first step")
@@ -271,10 +277,18 @@ class GossipDriver:
             return
         self._raise_error_of_gossip()
         self._ensure_gossip_runs()
-        if not self._runner.apply(on_host.values, self._current_coefficients(self._runner)):
+        is_finite = self._runner.apply(on_host.values, self._current_coefficients(self._runner))
+        if not is_finite:
             raise Diverged(f"a value is no longer finite after step {self.round}: the run diverges")
         self._record_step_duration()
         self.request = GradientRequest(self._runner.point(), statistics=None, batch=None)
+
+    def _refuse_if_replaced(self) -> None:
+        """Raise an error if the script has created another asynchronous optimiser since this one."""
+        # Each new driver overwrites `job.pause_gossip` with its own method, so that of the latest one is stored there.
+        is_latest_driver = self._job.pause_gossip == self._gossip_until_all_arrive
+        if not is_latest_driver:
+            raise RunError("optimizer: a later asynchronous optimiser has replaced this one. Use one at a time")
 
     def _record_step_duration(self) -> None:
         """Note the time since the last step, unless this is the first one after the start or a meeting."""
@@ -341,7 +355,9 @@ class GossipDriver:
         """Warn once if the gossip is far behind the steps, which never wait for it."""
         n_messages = sum(rank.messages for rank in self._progress_by_rank)
         exchanges = n_messages // 2  # An exchange has one message in each direction.
-        planned = self._method.setting.rates.sum() * statistics.mean(rank.steps for rank in self._progress_by_rank)
+        # The rates are in exchanges per unit of virtual time, and a node takes one step per unit.
+        mean_steps = statistics.mean(rank.steps for rank in self._progress_by_rank)
+        planned = self._method.setting.rates.sum() * mean_steps
         is_too_early_to_tell = planned < FEWEST_PLANNED_EXCHANGES
         has_made_half_of_plan = exchanges >= planned / 2
         if self._has_warned_of_few_exchanges or is_too_early_to_tell or has_made_half_of_plan:
@@ -358,7 +374,8 @@ class GossipDriver:
         """Warn once if ranks took many steps after the first one had left its loop and arrived at this call."""
         assert self._steps_at_first_arrival is not None
         late_steps = sum(rank.steps for rank in self._progress_by_rank) - self._steps_at_first_arrival
-        if self._has_warned_of_late_steps or late_steps <= LATE_STEPS * len(self._progress_by_rank):
+        n_ranks = len(self._progress_by_rank)
+        if self._has_warned_of_late_steps or late_steps <= LATE_STEPS * n_ranks:
             return
         self._has_warned_of_late_steps = True
         warnings.warn(
@@ -426,19 +443,19 @@ class GossipDriver:
         )
 
     def _gossip_or_idle(self, runner: _LoopEvents, ranks: list[_Progress]) -> None:
-        """Exchange messages for a short window of time, or sleep briefly if the loops of the ranks make no progress.
+        """Exchange messages for one window of virtual time, or sleep briefly if the ranks' loops make no progress.
 
-        The method has a virtual time, in which each node is expected to take one step per unit.
+        A unit of virtual time stands for one step of every node. The gossip may lead the ranks' mean number of steps by
+        at most one window, so it pauses while scripts evaluate or load data.
         """
-        steps_per_second = sum(1 / rank.step_seconds for rank in ranks if rank.step_seconds)
-        if not steps_per_second:
+        total_steps_per_second = sum(1 / rank.step_seconds for rank in ranks if rank.step_seconds)
+        if not total_steps_per_second:
             time.sleep(IDLE_SECONDS)
             return
-        seconds_per_unit = len(ranks) / steps_per_second  # one step at the mean speed of the ranks
+        seconds_per_unit = len(ranks) / total_steps_per_second  # one step at the mean speed of the ranks
         window_units = max(WINDOW_SECONDS / seconds_per_unit, WINDOW_UNITS)
-        # Virtual time may only lead the steps by one window, and stands still while scripts evaluate or load data.
-        time_reached_by_steps = statistics.mean(rank.steps for rank in ranks)  # One step counts as one unit.
-        window_end = min(runner.now, time_reached_by_steps) + window_units
+        mean_steps = statistics.mean(rank.steps for rank in ranks)
+        window_end = min(runner.now, mean_steps) + window_units
         may_advance = window_end > runner.now
         if may_advance:
             runner.gossip(window_end, seconds_per_unit)
@@ -470,17 +487,19 @@ class GossipDriver:
         """Continue from the result of `save`, and set the point and the running statistics of the next gradient."""
         running_statistics = torch.from_numpy(saved["statistics"])
         initial_model = saved.get("start")  # only in a checkpoint from before the method's start
-        if initial_model is None:
-            point = self._restore_runner(saved, running_statistics)
+        if initial_model is not None:
+            point = self._restart_from(torch.from_numpy(initial_model))
         else:
-            self._x0 = torch.from_numpy(initial_model)
-            self._runner = None
-            if self._starts_with_gradient:
-                point = self._x0  # The method starts when the gradient at this point arrives.
-            else:
-                runner = self._start(gradient=None)
-                point = runner.point()
+            point = self._restore_runner(saved, running_statistics)
         self.request = GradientRequest(point, running_statistics, batch=None)
+
+    def _restart_from(self, x0: torch.Tensor) -> torch.Tensor:
+        """Discard the method's state, and make `x0` its initial model. Return the point of its first gradient."""
+        self._x0 = x0
+        self._runner = None
+        if self._starts_with_gradient:
+            return x0  # The method starts when the gradient at this point arrives.
+        return self._start(gradient=None).point()
 
     def _restore_runner(self, saved: dict[str, NDArray], running_statistics: torch.Tensor) -> torch.Tensor:
         """Restore the variables, clocks and counts of a started method. Return the point of its next gradient."""

@@ -102,7 +102,10 @@ class Groups:
         return lr
 
     def _decays_of(self, groups: Sequence[dict[str, Any]]) -> list[_Decay] | None:
-        """Return the decays of the tensors that have one, or None if all groups have the method's own weight decay."""
+        """Return the range and the weight decay of each trained tensor whose group has a decay other than 0.
+
+        Return None if all groups have the method's own weight decay, so that the method needs no change.
+        """
         if all(group["weight_decay"] == self.defaults["weight_decay"] for group in groups):
             return None
         self._check_decay_may_differ_by_group()
@@ -162,7 +165,7 @@ class Groups:
         return _with_class_attributes(algorithm, self._method_overrides())
 
     def _method_overrides(self) -> dict[str, Any]:
-        """Return the class attributes with which the method trains one node per process, and follows `lr`."""
+        """Return the attributes that `with_live_lr` overrides in the method's class, by name."""
         # `work` returns None so that clients are not moved between ranks to balance the load: their data cannot move.
         overrides: dict[str, Any] = {"work": lambda _self, _records: None}
         # A step size inside the optimiser is left to `_optimiser_overrides`.
@@ -171,13 +174,16 @@ class Groups:
         return overrides
 
     def _optimiser_overrides(self) -> dict[str, Any]:
-        """Return the class attributes with which the method's optimiser follows `lr` and `weight_decay`."""
+        """Return the attributes that `with_live_lr` overrides in the class of the method's optimiser, by name.
+
+        The step size `step` then follows `lr`, and the update rule `_step` follows the groups' `weight_decay`.
+        """
         overrides: dict[str, Any] = {}
         if self.step_key == "optimiser.step":
-            overrides["step"] = self._step_property()  # `step` is the optimiser's step size.
+            overrides["step"] = self._step_property()
         has_schedules = bool(self._algorithm._changing)
         if self._optimiser and not has_schedules:
-            update_rule = type(self._optimiser)._step  # `_step` is the method that updates the parameters.
+            update_rule = type(self._optimiser)._step
             overrides["_step"] = self._decaying_step(update_rule)
         return overrides
 
@@ -203,8 +209,8 @@ class Groups:
             self.pinned_step_size = self.lr
         return self.pinned_step_size
 
-    def _decaying_step(self, plain_step: Any) -> Any:
-        """Return the step of an optimiser with the weight decays of the groups."""
+    def _decaying_step(self, plain_update: Any) -> Any:
+        """Wrap an optimiser's update rule `_step`, so that each parameter group has its own weight decay."""
 
         def step_with_decays(optimiser: Any, x: Any, g: Any, moments: Any, k: Any, step: Any, reuse: bool) -> Any:
             """Apply the weight decay of each group, and then the optimiser's own update without its decay.
@@ -213,7 +219,7 @@ class Groups:
             (None: the optimiser's). With `reuse`, `x` may be changed in place.
             """
             if self._decays is None:
-                return plain_step(optimiser, x, g, moments, k, step, reuse)
+                return plain_update(optimiser, x, g, moments, k, step, reuse)
             step = optimiser.step if step is None else step
             # AdamW and Muon shrink the weights directly. The others add the decay to the gradient.
             if optimiser.kind in ("adamw", "muon"):
@@ -225,7 +231,7 @@ class Groups:
                 g = g.clone()
                 for begin, end, factor in self._decays:
                     g[:, begin:end] += factor * x[:, begin:end]
-            return plain_step(with_fields(optimiser, weight_decay=0.0), x, g, moments, k, step, reuse)
+            return plain_update(with_fields(optimiser, weight_decay=0.0), x, g, moments, k, step, reuse)
 
         return step_with_decays
 
@@ -256,21 +262,25 @@ def _value_at(component: Any, key: str | None) -> Any:
 def _with_class_attributes(component: T, members: dict[str, Any]) -> T:
     """Return a copy of a frozen component, in a new subclass that has `members` as class attributes.
 
-    Methods and properties only work on a class, and the original class must not change. The subclass keeps the names of
-    the original, so that messages stay the same.
+    Methods and properties only work on a class, and the original class must not change.
     """
     cls: Any = type(component)
-    names_of_class = {
-        name: value for name, value in vars(cls).items() if name in ("kind", "__module__", "__qualname__")
-    }
-    metaclass = type(cls)
-    subclass = metaclass(cls.__name__, (cls,), names_of_class | members)
-    twin: Any = object.__new__(subclass)
+    twin: Any = object.__new__(_subclass_of_same_name(cls, members))
     field_values = {
         field.name: getattr(component, field.name) for field in fields(cls) if hasattr(component, field.name)
     }
     # Fields may be stored outside `__dict__`, which in turn may have attributes that are no fields.
-    for name, value in (getattr(component, "__dict__", {}) | field_values).items():
+    attributes = getattr(component, "__dict__", {}) | field_values
+    for name, value in attributes.items():
         if name not in members:
             object.__setattr__(twin, name, value)
     return twin
+
+
+def _subclass_of_same_name(cls: Any, members: dict[str, Any]) -> Any:
+    """Return a subclass with these class attributes. It keeps the names of `cls`, so that messages stay the same."""
+    names_of_class = {
+        name: value for name, value in vars(cls).items() if name in ("kind", "__module__", "__qualname__")
+    }
+    metaclass = type(cls)
+    return metaclass(cls.__name__, (cls,), names_of_class | members)

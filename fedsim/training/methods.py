@@ -85,6 +85,7 @@ class _SingleProcessSetting(RunSetting):
     laplacian_eigenvalues = (1.0, 1.0)  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
 
     def require(self, who: str, *names: str) -> None:
+        """Check the requirements `names` of the method `who`, but let it run without edges."""
         super().require(who, *(name for name in names if name != "edges"))
 
 
@@ -123,14 +124,16 @@ def _problem_of_all_ranks(options: Options, model: LoopModel, records: int | Non
 def _check_ranks_agree(algorithm: Algorithm, options: Options, topology: Topology, job: Job) -> None:
     """Raise an error unless all ranks have the same method, options and graph. All ranks call this."""
     other_options = replace(options, algorithm=None, topology=None)
-    # Functions in the fields of a custom class have different addresses.
+    # The `repr` of a function in a custom class contains its address, which differs between ranks. So it is removed.
     description = re.sub(r" at 0x\w+", "", repr((algorithm, other_options)))
-    arguments = description, topology.directions.tobytes()
-    if any(other != arguments for other in job.meet("a new optimiser", arguments)):
+    own_arguments = (description, topology.directions.tobytes())
+    arguments_by_rank = job.meet("a new optimiser", own_arguments)
+    if any(arguments != own_arguments for arguments in arguments_by_rank):
         raise InputError("algorithm: the ranks have got different arguments. Only records may differ between them")
 
 
 def _weighs_samples(algorithm: Any) -> bool:
+    """Return whether a method, given as an object or as a section, weights nodes by their numbers of records."""
     if isinstance(algorithm, Algorithm):
         return algorithm.weighs_samples
     return weighs_samples({"algorithm": algorithm}, Path.cwd())
@@ -223,7 +226,8 @@ def _check_loop_can_serve(algorithm: Algorithm, options: Options, has_records: b
     _refuse_needs_beyond_gradients(algorithm)
     if not isinstance(algorithm, SyncAlgorithm | DynamicsAlgorithm):
         raise Unsupported(f"algorithm: {name} is neither a SyncAlgorithm nor a DynamicsAlgorithm. Use fedsim.run")
-    if options.rounds is None and by_round(algorithm, 1):
+    # `by_round` lists the method's schedules. It only matters whether there are any, so one round will do.
+    if options.rounds is None and by_round(algorithm, rounds=1):
         raise InputError(f"rounds: missing, but {name} has a schedule. Set rounds, or use a scheduler of torch")
     if not has_records and getattr(algorithm, "epochs", None):
         raise InputError("records: missing, but algorithm.epochs needs it. Set records=len(dataset)")

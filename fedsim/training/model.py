@@ -82,9 +82,10 @@ class LoopModel:
             InputError: the ranks have different models.
         """
         tensors = [*self._module.parameters(), *self._statistics_tensors]
-        forms = [(tuple(tensor.shape), tensor.dtype, tensor.requires_grad) for tensor in tensors]
-        description = (forms, self.layout.sizes)
-        if any(other != description for other in job.meet("a new optimiser", description)):
+        tensor_properties = [(tuple(tensor.shape), tensor.dtype, tensor.requires_grad) for tensor in tensors]
+        own_structure = (tensor_properties, self.layout.sizes)
+        structure_by_rank = job.meet("a new optimiser", own_structure)
+        if any(structure != own_structure for structure in structure_by_rank):
             raise InputError("model: the ranks have different parameters. Create the same model on every rank")
         if job.transport.size == 1:
             return
@@ -102,11 +103,9 @@ class LoopModel:
 
     def statistics(self) -> torch.Tensor:
         """Return the running statistics with which the training continues, `[buffers]`."""
-        return (
-            self.layout.read_buffers()
-            if self._statistics_before_evaluation is None
-            else self._statistics_before_evaluation
-        )
+        if self._statistics_before_evaluation is not None:
+            return self._statistics_before_evaluation  # The module has those of the evaluated model.
+        return self.layout.read_buffers()
 
     @property
     def is_evaluating(self) -> bool:
@@ -115,10 +114,10 @@ class LoopModel:
 
     def load_for_evaluation(self, row: torch.Tensor) -> None:
         """Load a whole model `[dim + buffers]` for an evaluation, until the next call of `write`."""
-        statistics = self.statistics()
-        self.write(row[: self.layout.dim], row[self.layout.dim :])
+        training_statistics = self.statistics()
+        self.write(point=row[: self.layout.dim], statistics=row[self.layout.dim :])
         self._loaded_point = self._no_point  # The method has not asked for a gradient at these parameters.
-        self._statistics_before_evaluation = statistics
+        self._statistics_before_evaluation = training_statistics
 
     @torch.no_grad()
     def write(self, point: torch.Tensor, statistics: torch.Tensor | None) -> None:
@@ -194,10 +193,13 @@ class LoopModel:
                 raise InputError(f"model: {name} was frozen, and is now trained. Create a new optimiser")
 
     def _refuse_changed_values(self) -> None:
-        """Compare all parameters with the loaded point, because a change through `.data` leaves no other trace."""
-        pairs = zip(self.layout.trained, self.parameter_ranges, strict=True)
+        """Raise an InputError if the script has changed a parameter since `write` loaded the point.
+
+        This compares all values, because a change through `.data` leaves no other trace.
+        """
         differences = [
-            _differ(parameter.detach().reshape(-1), self._loaded_point[slice(*place)]) for parameter, place in pairs
+            _differ(parameter.detach().reshape(-1), self._loaded_point[begin:end])
+            for parameter, (begin, end) in zip(self.layout.trained, self.parameter_ranges, strict=True)
         ]
         # A single transfer lets a GPU wait only once.
         are_changed = torch.stack(differences).tolist()
@@ -260,7 +262,9 @@ def _refuse_unsupported_parameters(module: torch.nn.Module) -> None:
     for name, parameter in trained.items():
         if torch.nn.parameter.is_lazy(parameter):
             raise InputError(f"model: {name} has no shape yet. Call the model once before you create the optimiser")
-        if hasattr(parameter, "placements") or hasattr(parameter, "_is_flat_param") or parameter.is_complex():
+        # A DTensor has `placements`, and FSDP marks its flat parameters with `_is_flat_param`.
+        is_sharded = hasattr(parameter, "placements") or hasattr(parameter, "_is_flat_param")
+        if is_sharded or parameter.is_complex():
             raise InputError(f"model: {name} is sharded or complex. Give every process a whole model of real numbers")
     devices = sorted({str(parameter.device) for parameter in trained.values()})
     if len(devices) > 1:

@@ -135,14 +135,15 @@ class LoopProblem(Problem):
         # If a method that samples batches gives none, it wants the gradient of all records, which a loop cannot give.
         if batch is None and self.is_sampled:
             raise cannot_give(SINGLE_RECORDS)
+        # This process has a single node, so each argument and the result have a single row.
         statistics = None if training is None else training.buffers[0]
         answer = self.ask(GradientRequest(point=x[0].detach(), statistics=statistics, batch=_batch_number(batch)))
         if training is not None:
             training.buffers = answer.statistics[None]
         self._note_missing_gradients(answer, nodes)
-        scale = float(self.scale[nodes[0]])
-        if scale != 1:
-            answer.values.mul_(scale)
+        node_weight = float(self.scale[nodes[0]])  # 1, unless nodes are weighted by their numbers of records
+        if node_weight != 1:
+            answer.values.mul_(node_weight)
         return answer.values[None]
 
     def _note_missing_gradients(self, gradient: Gradient, nodes: Nodes) -> None:
@@ -172,6 +173,7 @@ class LoopOracle(BlockOracle):
     problem: LoopProblem  # pyright: ignore[reportIncompatibleVariableOverride]
 
     def sample(self, sampling: Sampling | None, rng: Draws | None = None) -> Minibatch:
+        """Return a placeholder for the loader's next batch: one record, whose index is the number of the batch."""
         self.problem.batches += 1
         return Minibatch(np.full((1, 1), self.problem.batches), np.ones((1, 1)))
 

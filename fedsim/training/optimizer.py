@@ -189,7 +189,7 @@ class Optimizer(torch.optim.Optimizer):
     @staticmethod
     def _call_closure(closure: Callable[[], Any] | None) -> Any:
         with torch.enable_grad():
-            return closure and closure()
+            return closure and closure()  # None without a closure
 
     def _pass_gradient(self, is_skipped: bool) -> bool:
         """Give the method its gradient, and load its next point. Return whether it needs the same batch again.
@@ -245,6 +245,7 @@ class Optimizer(torch.optim.Optimizer):
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Reject further parameters after the method has started."""
+        # torch's constructor calls this for the initial groups, before `_model` exists.
         if hasattr(self, "_model"):
             raise InputError("model: a running method cannot get further parameters. Create a new optimiser")
         super().add_param_group(param_group)
@@ -252,8 +253,15 @@ class Optimizer(torch.optim.Optimizer):
     def state_dict(self) -> dict[str, Any]:
         """Return the state of this rank after the last complete round. It contains the model, and needs no message."""
         arrays = {name: torch.from_numpy(array.copy()) for name, array in self._driver.save().items()}
-        state = {"format": FORMAT, **self._identity(), "time": self._driver.time, "arrays": arrays}
-        state |= {"steps": self.steps, "skipped": self._n_skipped_steps, "wire_bytes": self._driver.wire_bytes}
+        state = {
+            "format": FORMAT,
+            **self._identity(),
+            "time": self._driver.time,
+            "arrays": arrays,
+            "steps": self.steps,
+            "skipped": self._n_skipped_steps,
+            "wire_bytes": self._driver.wire_bytes,
+        }
         return super().state_dict() | {"fedsim": state}
 
     def _identity(self) -> dict[str, Any]:
@@ -292,7 +300,8 @@ class Optimizer(torch.optim.Optimizer):
     def _check_states_of_all_ranks(self, state: dict[str, Any] | None) -> None:
         """Raise the same error on all ranks if one cannot load its state, or if the states are of different rounds."""
         saved_round = state.get("time") if state else None
-        reports = self._job.meet("optimizer.load_state_dict()", (self._why_unloadable(state), saved_round))
+        own_report = (self._why_unloadable(state), saved_round)
+        reports = self._job.meet("optimizer.load_state_dict()", own_report)  # one for each rank
         for rank, (reason, _) in enumerate(reports):
             if reason:
                 raise InputError(

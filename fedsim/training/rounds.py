@@ -65,7 +65,7 @@ class _RoundStart(Feature):
         self._remember_state()
 
     def _remember_state(self) -> None:
-        """Note the costs so far, the number of sampled batches and the running statistics (as of BatchNorm)."""
+        """Note the current counts, the number of random draws, and the running statistics of the norm layers."""
         (self._oracle,) = self._run.oracles
         self.counts = own_counts(self._run.counts)
         self.draws = self._oracle.draws
@@ -82,11 +82,15 @@ class _RoundStart(Feature):
         self.resumed_step_size = None
 
     def begin_blocks(self, oracles: Sequence[BlockOracle], cohort: Cohort) -> None:
+        """Reject a federated round in which only some clients participate."""
         if len(cohort.members) < self._run.layout.n:
             raise cannot_give(IDLE_NODES)
 
     def check_bounds(self) -> Bound | None:
-        """Return no bound. Since this feature could, the engine keeps the old state until a round is complete."""
+        """Return None. The mere existence of this hook makes the engine keep the old state until a round is complete.
+
+        The engine does so to be able to undo the round. Here, evaluations and checkpoints need that state.
+        """
         return None
 
     @contextmanager
@@ -102,6 +106,7 @@ class _RoundStart(Feature):
 
 def _zero_gradient(request: GradientRequest) -> Gradient:
     """Return an answer that changes neither the parameters nor the running statistics."""
+    # A model without running statistics gets an empty tensor.
     statistics = request.point[:0] if request.statistics is None else request.statistics
     return Gradient(torch.zeros_like(request.point), statistics, missing=[])
 
@@ -179,6 +184,7 @@ class RoundsDriver:
         self.wire_bytes += self._job.transport.bytes_sent - bytes_before
 
     def _play(self, saved: dict[str, NDArray] | None) -> None:
+        """Run the method on the second thread, from its start or from a checkpoint. This never returns."""
         with self._recycler.serving():
             self._begin(saved)
             self._play_rounds()
@@ -202,13 +208,13 @@ class RoundsDriver:
         self._round_start.resumed_step_size = float(saved["step"]) if "step" in saved else None
 
     def _play_rounds(self) -> None:
-        """Run rounds without an end, unless too many in a row ask for no gradient."""
+        """Run one round after another. Raise an error if too many rounds in a row ask for no gradient."""
         runner = self._runner
         idle_rounds = 0
         while idle_rounds < MOST_IDLE_ROUNDS:
-            gradients = runner.counts.gradients
+            gradients_before = runner.counts.gradients
             runner.advance(runner.now + 1)
-            if runner.counts.gradients == gradients:
+            if runner.counts.gradients == gradients_before:
                 idle_rounds += 1
             else:
                 idle_rounds = 0
@@ -268,7 +274,8 @@ class RoundsDriver:
         lengths = self._job.meet("optimizer.batches()", len(loader))
         if not min(lengths):
             raise InputError(f"loader: the ranks have {lengths} batches. Give every rank at least one")
-        if not getattr(self._algorithm, "epochs", None):
+        counts_work_in_epochs = bool(getattr(self._algorithm, "epochs", None))
+        if not counts_work_in_epochs:
             return islice(repeatedly(loader), max(lengths))
         self._check_loaders_are_epochs(lengths)
         return iter(loader)
@@ -338,8 +345,12 @@ class RoundsDriver:
         return saved_fields(fields, self._runner.first_state, self._own_clients)
 
     def _own_clients(self, field: Kept) -> tuple[NDArray, NDArray]:
-        """Return the position of this rank's client and its row of a field. Both are empty until it has taken part."""
-        return field.at + self._method.layout.lo, field.rows
+        """Return the positions among all nodes, and the rows, that a checkpoint saves of a field of the clients' state.
+
+        This rank has one client, so both arrays have one entry. They are empty until the client has participated.
+        """
+        first_position_of_rank = self._method.layout.lo
+        return field.at + first_position_of_rank, field.rows
 
     def load(self, saved: dict[str, NDArray]) -> None:
         """Continue from the result of `save`."""

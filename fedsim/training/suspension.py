@@ -44,7 +44,7 @@ class Suspended:
         return threading.current_thread() is self._thread
 
     def ask(self, request: Any) -> Any:
-        """Return the answer of the other thread. Only the function calls this."""
+        """Send a request to the user's thread, and wait for its answer. Only the suspended function calls this."""
         self._to_user_thread.put(request)
         return self._wait_for_answer()
 
@@ -59,18 +59,19 @@ class Suspended:
         """
         if not self._is_usable:
             raise RunError("optimizer: an earlier step has failed or was interrupted. Create a new optimiser")
-        # After an interrupt, the next request in the queue would belong to the wrong step.
+        # This stays False if the call fails or is interrupted. A later call could then get the request of a wrong step.
         self._is_usable = False
         # The two threads may use different CUDA streams, which must then wait for each other at each handover.
-        stream = _current_stream(self._device)
-        if stream != self._stream:
-            self._stream.wait_stream(stream)
+        user_stream = _current_stream(self._device)
+        method_stream = self._stream
+        if user_stream != method_stream:
+            method_stream.wait_stream(user_stream)
         self._to_method_thread.put(answer)
         request = self._to_user_thread.get()
         if isinstance(request, BaseException):
             raise request
-        if stream != self._stream:
-            stream.wait_stream(self._stream)
+        if user_stream != method_stream:
+            user_stream.wait_stream(method_stream)
         self._is_usable = True
         return request
 

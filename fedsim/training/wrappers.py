@@ -59,7 +59,8 @@ class Wrappers:
 
 
 def _instances(cls: type) -> Iterator[Any]:
-    """Yield the existing objects of a class and of its subclasses. Every object refers to its class."""
+    """Yield the existing objects of a class and of its subclasses."""
+    # Every object refers to its class, so the garbage collector can list them.
     yield from (instance for instance in gc.get_referrers(cls) if type(instance) is cls)
     for subclass in cls.__subclasses__():
         yield from _instances(subclass)
