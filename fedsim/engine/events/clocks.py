@@ -86,22 +86,22 @@ class Clocks:
             node_clocks: whether nodes have clocks for gradients.
             node_rates: `[n]`, gradients of every node per unit of time, by default 1.
         """
-        nodes = np.sort(nodes) if node_clocks else np.empty(0, np.int64)
-        rate_of_node = np.ones(len(row)) if node_rates is None else node_rates
-        edges = np.sort(edges[rates[edges] > 0.0])
+        nodes_with_clocks = np.sort(nodes) if node_clocks else np.empty(0, np.int64)
+        edges_with_clocks = np.sort(edges[rates[edges] > 0.0])
         self._seed = np.uint64(seed)
-        self._n_node_clocks = len(nodes)
-
-        # These arrays have an entry for each clock: first those of nodes, and then those of edges.
-        self._first_node = np.concatenate([nodes, ends[edges, 0]])
-        no_second_node = np.zeros(len(nodes), np.int64)  # placeholders for the clocks of nodes
-        self._second_node = np.concatenate([no_second_node, ends[edges, 1]])
-        self._mean_gap = np.concatenate([1.0 / rate_of_node[nodes], 1.0 / rates[edges]])  # between two ticks
-
-        self._edges_with_clocks = edges
+        self._n_node_clocks = len(nodes_with_clocks)
+        self._edges_with_clocks = edges_with_clocks
         self._n_edges = len(rates)
         self._row_of_node = row
-        self._total_rate = float(rate_of_node[nodes].sum() + rates[edges].sum())
+
+        # The next three arrays have an entry for each clock: first those of nodes, and then those of edges.
+        no_second_node = np.zeros(len(nodes_with_clocks), np.int64)
+        self._first_node = np.concatenate([nodes_with_clocks, ends[edges_with_clocks, 0]])
+        self._second_node = np.concatenate([no_second_node, ends[edges_with_clocks, 1]])
+        rate_of_node = np.ones(len(row)) if node_rates is None else node_rates
+        self._mean_gap = np.concatenate([1.0 / rate_of_node[nodes_with_clocks], 1.0 / rates[edges_with_clocks]])
+
+        self._total_rate = float(rate_of_node[nodes_with_clocks].sum() + rates[edges_with_clocks].sum())
         # The window must be the same on all ranks, so it uses the rates of the whole graph.
         rates_of_all_node_clocks = rate_of_node if node_clocks else np.empty(0)
         self._window = _window_length(rates_of_all_node_clocks, edge_rates=rates)
@@ -186,33 +186,41 @@ class Clocks:
         `node_next` and `node_count` have an entry for each row of this rank. `edge_next` and `edge_count` have one
         for each edge of the graph. Entries without a clock on this rank are 0.
         """
-        node_clocks = slice(None, self._n_node_clocks)
-        edge_clocks = slice(self._n_node_clocks, None)
-        nodes_with_clocks = self._first_node[node_clocks]
-        rows_with_clocks = self._row_of_node[nodes_with_clocks]
-        n_rows = int((self._row_of_node >= 0).sum())  # Nodes on other ranks have a negative row.
-        saved = {"clock_now": np.array(self.now)}
-        for name, values in (("next", self.next_tick_time), ("count", self.next_tick_index)):
-            saved[f"node_{name}"] = np.zeros(n_rows, values.dtype)
-            saved[f"node_{name}"][rows_with_clocks] = values[node_clocks]
-            saved[f"edge_{name}"] = np.zeros(self._n_edges, values.dtype)
-            saved[f"edge_{name}"][self._edges_with_clocks] = values[edge_clocks]
-        return saved
+        return {
+            "clock_now": np.array(self.now),
+            "node_next": self._by_row(self.next_tick_time),
+            "edge_next": self._by_edge(self.next_tick_time),
+            "node_count": self._by_row(self.next_tick_index),
+            "edge_count": self._by_edge(self.next_tick_index),
+        }
 
     def load(self, saved: dict[str, np.ndarray]) -> None:
-        """Restore the time and the index of every clock's next tick from the result of `save`.
-
-        Here the clocks of nodes come first, and then those of edges. `saved` has separate arrays: one entry for each
-        row of this rank's state, and one for each edge of the graph.
-        """
-        node_clocks = slice(None, self._n_node_clocks)
-        edge_clocks = slice(self._n_node_clocks, None)
-        node_of_clock = self._first_node[node_clocks]  # Only the clock of an edge also has a second node.
-        row_of_clock = self._row_of_node[node_of_clock]
-        for name, values in (("next", self.next_tick_time), ("count", self.next_tick_index)):
-            values[node_clocks] = saved[f"node_{name}"][row_of_clock]
-            values[edge_clocks] = saved[f"edge_{name}"][self._edges_with_clocks]
+        """Restore the current time, and the time and the index of every clock's next tick, from a result of `save`."""
+        self.next_tick_time[:] = self._by_clock(saved["node_next"], saved["edge_next"])
+        self.next_tick_index[:] = self._by_clock(saved["node_count"], saved["edge_count"])
         self.now = float(saved["clock_now"])
+
+    def _by_row(self, by_clock: NDArray) -> NDArray:
+        """Return the values of the nodes' clocks, with an entry for each row of this rank (0 if it has no clock)."""
+        n_rows = int((self._row_of_node >= 0).sum())  # Nodes on other ranks have a negative row.
+        by_row = np.zeros(n_rows, by_clock.dtype)
+        by_row[self._rows_with_clocks()] = by_clock[: self._n_node_clocks]
+        return by_row
+
+    def _by_edge(self, by_clock: NDArray) -> NDArray:
+        """Return the values of the edges' clocks, with an entry for each edge of the graph (0 without a clock here)."""
+        by_edge = np.zeros(self._n_edges, by_clock.dtype)
+        by_edge[self._edges_with_clocks] = by_clock[self._n_node_clocks :]
+        return by_edge
+
+    def _by_clock(self, by_row: NDArray, by_edge: NDArray) -> NDArray:
+        """Return a value for each clock, first of nodes and then of edges. This undoes `_by_row` and `_by_edge`."""
+        return np.concatenate([by_row[self._rows_with_clocks()], by_edge[self._edges_with_clocks]])
+
+    def _rows_with_clocks(self) -> Ints:
+        """Return the row of each node that has a clock, in the order of the clocks."""
+        nodes_with_clocks = self._first_node[: self._n_node_clocks]
+        return self._row_of_node[nodes_with_clocks]
 
 
 def _window_length(node_rates: Reals, edge_rates: Reals) -> float:

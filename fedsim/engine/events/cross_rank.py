@@ -27,6 +27,7 @@ Ints = NDArray[np.int64]
 # Number of int64 words in the header that two ranks exchange in each pass; see `_exchange_headers`.
 N_HEADER_WORDS = 3
 _WORD_BYTES = 8  # size of an int64
+_NOT_ARRIVED = -1  # replaces the inbox slot of a message that has not been received yet
 
 
 @dataclass
@@ -97,8 +98,7 @@ class CrossRankExchanges:
     def play(self, batch: Batch) -> int:
         """Run a batch, and return the place of the first event with a value that is not finite, or -1.
 
-        The loop ends when all events have run, and no message is left to send or to receive. Each message comes with
-        its sender's depth: the length of the longest chain of exchanges that led to it.
+        The loop ends when all events have run, and no message is left to send or to receive.
         """
         n_events = len(batch.time)
         remaining = np.arange(n_events)
@@ -107,9 +107,9 @@ class CrossRankExchanges:
         while len(remaining) or self._open_messages:
             # Each pass runs the events that need not wait, exchanges messages with the peers, and completes exchanges.
             remaining, non_finite_local_event = self._executor.run_ready_events(batch, remaining)
-            events, messages, depths = self._executor.started_exchanges(batch)
-            self._has_sent_message[events] = True
-            self._send_and_receive(events, messages, depths)
+            started_events, messages, depths = self._executor.started_exchanges(batch)
+            self._has_sent_message[started_events] = True
+            self._send_and_receive(started_events, messages, depths)
             non_finite_exchange = self._complete_ready_exchanges(batch)
             first_non_finite = min(first_non_finite, non_finite_local_event, non_finite_exchange)
         return first_non_finite if first_non_finite < n_events else -1
@@ -120,15 +120,15 @@ class CrossRankExchanges:
         Return the index of the first such event with a value that is not finite. If there is none, return the number of
         events in the batch, so that callers can take a minimum.
         """
-        has_arrived = self._inbox_slot[self._open_exchanges] >= 0
-        is_ready = self._has_sent_message[self._open_exchanges] & has_arrived
-        ready = self._open_exchanges[is_ready]
+        has_arrived = self._inbox_slot[self._incomplete_exchanges] != _NOT_ARRIVED
+        is_ready = self._has_sent_message[self._incomplete_exchanges] & has_arrived
+        ready = self._incomplete_exchanges[is_ready]
         if not len(ready):
             return len(batch.time)
         slots = self._inbox_slot[ready]
         first_non_finite = self._executor.complete_exchanges(batch, ready, self._inbox, slots)
         self._free_slots = np.concatenate([self._free_slots, slots])
-        self._open_exchanges = self._open_exchanges[~is_ready]
+        self._incomplete_exchanges = self._incomplete_exchanges[~is_ready]
         return first_non_finite
 
     def _prepare_exchanges(self, batch: Batch) -> None:
@@ -146,7 +146,7 @@ class CrossRankExchanges:
         ranks_of_ends = self._rank_of_ends[batch.edge[remote_events]]
         peers = np.where(is_first_end_remote[remote_events], ranks_of_ends[:, 0], ranks_of_ends[:, 1])
 
-        self._open_exchanges: Ints = remote_events
+        self._incomplete_exchanges: Ints = remote_events
         self._peer_of_event = np.full(len(batch.time), -1, np.int64)  # Events within this rank keep the -1.
         self._peer_of_event[remote_events] = peers
         self._events_with = {int(peer): remote_events[peers == peer] for peer in np.unique(peers)}
@@ -160,8 +160,7 @@ class CrossRankExchanges:
     def _reset_progress(self, n_events: int) -> None:
         """Record that no message of a new batch of events has been sent or received yet."""
         self._has_sent_message = np.zeros(n_events, bool)
-        # This is the inbox slot of the peer's message for each event, or -1 until the message arrives.
-        self._inbox_slot = np.full(n_events, -1, np.int64)
+        self._inbox_slot = np.full(n_events, _NOT_ARRIVED, np.int64)  # the slot of the peer's message for each event
         self._open_messages = {
             peer: _OpenMessages(to_send=len(events), to_receive=len(events))
             for peer, events in self._events_with.items()
@@ -174,8 +173,10 @@ class CrossRankExchanges:
         sender's longest chain of exchanges so far.
         """
         unfinished_peers = self._open_messages.keys()  # the ranks with messages left to send or to receive
+        # An entry is an index into the three arguments.
         entries_by_peer = {peer: np.flatnonzero(self._peer_of_event[events] == peer) for peer in unfinished_peers}
         sent_counts = {peer: len(entries) for peer, entries in entries_by_peer.items()}
+        # The ranks first announce their numbers of messages, so that each can allocate the space to receive them.
         received_counts = self._exchange_headers(sent_counts)
         bodies = {
             peer: self._pack(events[entries], messages[entries], depths[entries])
@@ -254,14 +255,19 @@ class CrossRankExchanges:
         depths = body[depths_begin:messages_begin].view(np.int64)
         messages = body[messages_begin:].view(self._dtype).reshape(count, self._dim)
 
-        if len(self._free_slots) < count:
-            self._grow_inbox(count)
-        slots = self._free_slots[:count]
-        self._free_slots = self._free_slots[count:]
+        slots = self._take_free_slots(count)
         events = self._events_with[peer][exchange_numbers]
         self._inbox_slot[events] = slots
         self._inbox.depth[slots] = depths
         self._inbox.message[slots] = messages
+
+    def _take_free_slots(self, count: int) -> Ints:
+        """Return `count` slots of the inbox, which are then no longer free. The inbox grows if it has too few."""
+        if len(self._free_slots) < count:
+            self._grow_inbox(count)
+        slots = self._free_slots[:count]
+        self._free_slots = self._free_slots[count:]
+        return slots
 
     def _grow_inbox(self, count: int) -> None:
         """Add at least `count` free slots to the inbox, and at least double it."""

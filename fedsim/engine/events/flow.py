@@ -178,14 +178,14 @@ def _largest_error(table: FlowTable, reference: FlowTable) -> float:
     diagonal D = `reference.scale` that gives the rows and columns of A similar sizes.
     """
     worst = 0.0
-    # Multiplying entry (i, j) by scale[j] / scale[i] converts a matrix to balanced coordinates.
-    weight = reference.scale[None, :] / reference.scale[:, None]
+    balancing_factors = reference.scale[None, :] / reference.scale[:, None]  # scale[j] / scale[i] for entry (i, j)
     packed_table = table.pack()
     packed_reference = reference.pack()
     for t in _CHECKED_TIMES:
-        exact = _evaluate(packed_reference, t) * weight
-        approximate = _evaluate(packed_table, t) * weight
+        exact = _evaluate(packed_reference, t) * balancing_factors
+        approximate = _evaluate(packed_table, t) * balancing_factors
         error = float(np.abs(approximate - exact).max() / max(1.0, np.abs(exact).max()))
+        # `max` would ignore an error that is nan.
         worst = max(worst, error) if math.isfinite(error) else math.inf
     return worst
 
@@ -208,7 +208,8 @@ def _nonzero_pattern(generator: Matrix) -> NDArray[np.bool_]:
     """
     reached = np.eye(len(generator), dtype=bool) | (generator != 0.0)
     for _ in range(len(generator)):
-        reached = reached | ((reached.astype(int) @ reached.astype(int)) > 0)
+        reached_by_two_paths = (reached.astype(int) @ reached.astype(int)) > 0  # from i to some l, and from l to j
+        reached = reached | reached_by_two_paths
     return reached
 
 
@@ -346,14 +347,13 @@ def _invariant_spaces(matrix: Matrix, eigenvalues: NDArray[np.complex128], clust
     separately. Then all of them are refined together in extended precision.
     """
     pairs = [_bases_of_cluster(matrix, eigenvalues, members) for members in clusters]
-    bases_by_cluster, duals_by_cluster = zip(*pairs, strict=True)
-    offsets = np.cumsum([0, *(basis.shape[1] for basis in bases_by_cluster)])
-    cluster_slices = [slice(begin, end) for begin, end in pairwise(offsets)]
+    rough_basis = np.hstack([basis for basis, _ in pairs])  # `[k, k]`, with a range of columns for each cluster
+    rough_dual_basis = np.vstack([dual_basis for _, dual_basis in pairs])  # `[k, k]`, with the same ranges of rows
+    cluster_bounds = np.cumsum([0, *map(len, clusters)])
+    cluster_slices = [slice(begin, end) for begin, end in pairwise(cluster_bounds)]
     with np.errstate(all="ignore"):
-        all_bases, all_duals, block_diagonal = _refined(
-            matrix, np.hstack(bases_by_cluster), np.vstack(duals_by_cluster), cluster_slices
-        )
-    return [(all_bases[:, part], all_duals[part], block_diagonal[part, part]) for part in cluster_slices]
+        full_basis, full_dual_basis, block_diagonal = _refined(matrix, rough_basis, rough_dual_basis, cluster_slices)
+    return [(full_basis[:, part], full_dual_basis[part], block_diagonal[part, part]) for part in cluster_slices]
 
 
 def _bases_of_cluster(matrix: Matrix, eigenvalues: NDArray[np.complex128], members: list[int]) -> tuple[Any, Any]:
@@ -364,7 +364,7 @@ def _bases_of_cluster(matrix: Matrix, eigenvalues: NDArray[np.complex128], membe
     Raises:
         LinAlgError: the cluster cannot be separated from the other eigenvalues.
     """
-    from scipy.linalg import schur, solve_sylvester
+    from scipy.linalg import schur
 
     outside = np.delete(eigenvalues, members)
     inside = eigenvalues[members]
@@ -377,31 +377,45 @@ def _bases_of_cluster(matrix: Matrix, eigenvalues: NDArray[np.complex128], membe
     upper, schur_vectors, size = schur(matrix.astype(complex), output="complex", sort=is_in_cluster)  # pyright: ignore
     if size != len(members):
         raise np.linalg.LinAlgError("clusters overlap")
-    off_diagonal_block = upper[:size, size:]
+    basis = schur_vectors[:, :size]
+    dual_basis = _dual_basis_of_first_block(upper, size) @ schur_vectors.conj().T
+    return basis, dual_basis
+
+
+def _dual_basis_of_first_block(upper: Any, size: int) -> Any:
+    """Return the rows `[I | X]`, `[size, k]`, that span the left invariant subspace of the block `upper[:size, :size]`.
+
+    For the triangular matrix `upper = [[P, Q], [0, R]]`, X solves `P X - X R = Q`. Then `[I | X] upper = P [I | X]`.
+    """
+    from scipy.linalg import solve_sylvester
+
+    p, q, r = upper[:size, :size], upper[:size, size:], upper[size:, size:]
     if 0 < size < len(upper):
-        # The solution of this Sylvester equation decouples the cluster's block from the rest.
-        decoupling = solve_sylvester(upper[:size, :size], -upper[size:, size:], off_diagonal_block)
+        x = solve_sylvester(p, -r, q)
     else:
-        decoupling = off_diagonal_block  # It is empty: there is nothing to decouple.
-    basis_of_cluster = schur_vectors[:, :size]
-    dual_basis = np.hstack([np.eye(size), decoupling]) @ schur_vectors.conj().T
-    return basis_of_cluster, dual_basis
+        x = q  # Q is empty, so there is nothing to solve.
+    return np.hstack([np.eye(size), x])
 
 
 def _refined(balanced: Matrix, basis: Any, dual_basis: Any, clusters: list[slice]) -> Space:
     """Refine a change of basis in extended precision. Return `(basis, dual_basis, dual_basis @ balanced @ basis)`.
 
-    `dual_basis` should be the inverse of `basis`, and the product should be block diagonal, with a block for each of
-    the `clusters` of eigenvalues. Both start as good approximations, so two steps of each iteration are enough.
+    All matrices are `[k, k]`. The refinement alternates between two aims:
+
+    1. `dual_basis` is the inverse of `basis`.
+    2. The product is block diagonal, with a block for each of the `clusters` of eigenvalues.
+
+    Both nearly hold from the start, so two steps of each iteration are enough.
     """
     matrix = balanced.astype(np.clongdouble)
     identity = np.eye(len(balanced))
     basis = basis.astype(np.clongdouble)
     dual_basis = dual_basis.astype(np.clongdouble)
     for _refinement in range(2):
-        # Newton's iteration makes `dual_basis` the inverse of `basis`.
+        # 1. Newton's iteration improves the inverse.
         for _newton_step in range(2):
             dual_basis = dual_basis @ (2 * identity - basis @ dual_basis)
+        # 2. A small change of basis removes the entries outside the blocks.
         transformed = dual_basis @ matrix @ basis
         correction = _decoupling_correction(transformed, clusters)
         if correction is None:
@@ -433,9 +447,14 @@ def _decoupling_correction(matrix: Any, clusters: list[slice]) -> Any:
 def _terms(basis: Any, dual_basis: Any, block: Any, centre: complex, spectral_radius: float) -> list[Any]:
     """Return the matrices that multiply `exp(centre t) t^j` in `exp(A t)`, for j = 0, 1, ...
 
-    `centre` is the mean of a group of close eigenvalues of A, and `basis` spans their subspace. `dual_basis` is a left
-    inverse of `basis`, and `block` is `dual_basis @ A @ basis`. `spectral_radius` is that of A.
     Matrix j is `basis @ (block - centre)^j @ dual_basis / j!`.
+
+    Args:
+        basis: `[k, size]`, spans the invariant subspace of a cluster of close eigenvalues of A.
+        dual_basis: `[size, k]`, a left inverse of `basis`.
+        block: `[size, size]`, `dual_basis @ A @ basis`.
+        centre: the mean of the cluster's eigenvalues.
+        spectral_radius: the largest absolute eigenvalue of A.
     """
     identity = np.eye(len(block))
     terms = [basis @ dual_basis]
@@ -479,8 +498,10 @@ def _write_flow(sizes, numbers, t, out, at):  # pragma: no cover - compiled
     for index in range(n_eigenvalues):
         real = numbers[2 * index]
         imaginary = numbers[2 * index + 1]
-        real_factor = math.expm1(real * t) if real != 0.0 else 0.0  # exp(real * t) - 1, for the power t^0
-        growth = 1.0 + real_factor
+        # The factors multiply the modes of the current power t^j, starting with j = 0. A real eigenvalue uses
+        # `real_factor`, and a complex one `cosine_factor` and `sine_factor`.
+        real_factor = math.expm1(real * t) if real != 0.0 else 0.0  # exp(real t) - 1
+        growth = 1.0 + real_factor  # exp(real t) t^j
         half_angle = imaginary * t / 2.0
         if half_angle != 0.0:
             sin_of_half = math.sin(half_angle)
@@ -499,7 +520,7 @@ def _write_flow(sizes, numbers, t, out, at):  # pragma: no cover - compiled
                 add_scaled(out, at, cosine_factor, numbers, next_mode_offset, size)
                 add_scaled(out, at, sine_factor, numbers, next_mode_offset + size, size)
                 next_mode_offset += 2 * size
-            # The factors of the next power j are the parts of exp(e t) t^j, and `growth` becomes exp(real t) t^j.
+            # Move to the next j. From j = 1 on, the factors are the parts of exp(e t) t^j, and no 1 is subtracted.
             growth *= t
             real_factor = growth
             cosine_factor = growth * (cos_of_half * cos_of_half - sin_of_half * sin_of_half)

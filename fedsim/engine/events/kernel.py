@@ -394,18 +394,18 @@ def _sum_six_rows(out, out_at, values, first_at, stride, weights, weights_at, si
 
 @lean
 def _write_row_of_product(
-    out, out_at, running_sum, v, at, dim, m, row_at, pattern, row_index, size
+    out, out_at, running_sum, v, v_at, dim, matrix, row_at, pattern, row_index, size
 ):  # pragma: no cover - compiled
     """Compute one row of the product of a sparse matrix `[k, k]` and a node's k variables, for `size` coordinates.
 
-    The result is the sum of `m[row_at + j] * variable j` over the columns j that can differ from 0, in ascending order.
-    All arrays are flat.
+    The result is the sum of `matrix[row_at + j] * variable j` over the columns j that can differ from 0, in ascending
+    order. All arrays are flat.
 
     Args:
         out, out_at: the result goes to `out[out_at : out_at + size]`.
         running_sum: working memory for sums of more than three terms.
-        v, at, dim: the coordinates of variable j start at `v[at + j * dim]`.
-        m, row_at: the array that holds the matrix, and the offset of the wanted row in it.
+        v, v_at, dim: the coordinates of variable j start at `v[v_at + j * dim]`.
+        matrix, row_at: the array that holds the matrix, and the offset of the wanted row in it.
         pattern, row_index: `pattern` lists the columns of each row that can differ from 0. `row_index` picks the row.
     """
     k = len(pattern.counts)
@@ -414,14 +414,14 @@ def _write_row_of_product(
     j0 = pattern.columns[columns_at]  # j0, j1 and j2 are the columns of the first three terms.
     # The usual numbers of terms have their own loops, which write the result only once.
     if k == 6 and n_terms == 6:  # a full row of an algorithm with six variables, such as DADAO
-        _sum_six_rows(out, out_at, v, at, dim, m, row_at, size)
+        _sum_six_rows(out, out_at, v, v_at, dim, matrix, row_at, size)
         return
     if n_terms == 1:
-        _scale_row(out, out_at, v, at + j0 * dim, m[row_at + j0], size)
+        _scale_row(out, out_at, v, v_at + j0 * dim, matrix[row_at + j0], size)
         return
     j1 = pattern.columns[columns_at + 1]
     if n_terms == 2:
-        _sum_two_rows(out, out_at, v, at + j0 * dim, m[row_at + j0], at + j1 * dim, m[row_at + j1], size)
+        _sum_two_rows(out, out_at, v, v_at + j0 * dim, matrix[row_at + j0], v_at + j1 * dim, matrix[row_at + j1], size)
         return
     j2 = pattern.columns[columns_at + 2]
     if n_terms == 3:
@@ -429,12 +429,12 @@ def _write_row_of_product(
             out,
             out_at,
             v,
-            at + j0 * dim,
-            m[row_at + j0],
-            at + j1 * dim,
-            m[row_at + j1],
-            at + j2 * dim,
-            m[row_at + j2],
+            v_at + j0 * dim,
+            matrix[row_at + j0],
+            v_at + j1 * dim,
+            matrix[row_at + j1],
+            v_at + j2 * dim,
+            matrix[row_at + j2],
             size,
         )
         return
@@ -443,17 +443,17 @@ def _write_row_of_product(
         running_sum,
         NO_OFFSET,
         v,
-        at + j0 * dim,
-        m[row_at + j0],
-        at + j1 * dim,
-        m[row_at + j1],
-        at + j2 * dim,
-        m[row_at + j2],
+        v_at + j0 * dim,
+        matrix[row_at + j0],
+        v_at + j1 * dim,
+        matrix[row_at + j1],
+        v_at + j2 * dim,
+        matrix[row_at + j2],
         size,
     )
     for column_place in range(columns_at + 3, columns_at + n_terms):
         j = pattern.columns[column_place]
-        add_scaled(running_sum, NO_OFFSET, m[row_at + j], v, at + j * dim, size)
+        add_scaled(running_sum, NO_OFFSET, matrix[row_at + j], v, v_at + j * dim, size)
     _copy(out, out_at, running_sum, NO_OFFSET, size)
 
 
@@ -463,6 +463,7 @@ def _write_weighted_sum(out, out_at, weights, v, first_at, stride, size):  # pra
 
     The rows start at `first_at` and are `stride` apart. Rows of weight 0 are not read.
     """
+    # The first row of nonzero weight overwrites `out`, and later ones are added to it.
     is_unwritten = True
     for row in range(len(weights)):
         if weights[row] != 0.0 and is_unwritten:
@@ -476,13 +477,13 @@ def _write_weighted_sum(out, out_at, weights, v, first_at, stride, size):  # pra
 
 @lean
 def _load_tile(
-    tile, sum_buffer, v, v_at, dim, matrix, matrix_at, pattern, applies_matrix, size
+    tile, running_sum, v, v_at, dim, matrix, matrix_at, pattern, applies_matrix, size
 ):  # pragma: no cover - compiled
     """Copy `size` coordinates of a node's k variables to the buffer `tile`, or their product with a matrix `[k, k]`.
 
     Args:
         tile: the flat buffer. Variable a goes to `tile[a * TILE:]`.
-        sum_buffer: working memory for sums.
+        running_sum: working memory for sums.
         v, v_at, dim: the coordinates of variable a start at `v[v_at + a * dim]`.
         matrix, matrix_at: row a of the matrix starts at `matrix[matrix_at + a * k]`.
         pattern: the entries of the matrix that can differ from 0. `len(pattern.counts)` is k.
@@ -492,7 +493,7 @@ def _load_tile(
         if applies_matrix:
             # Variable a of the tile becomes row a of the matrix, times the node's variables.
             _write_row_of_product(
-                tile, a * TILE, sum_buffer, v, v_at, dim, matrix, matrix_at + a * len(pattern.counts), pattern, a, size
+                tile, a * TILE, running_sum, v, v_at, dim, matrix, matrix_at + a * len(pattern.counts), pattern, a, size
             )
         else:
             _copy(tile, a * TILE, v, v_at + a * dim, size)
@@ -724,7 +725,8 @@ def finish_remote_exchange(
 ):  # pragma: no cover - compiled
     """Update row i after an exchange with a node on another rank. Return whether the change is finite.
 
-    Variable a gains `factors[a] * (own message - other message)`. All arrays are flat.
+    Variable a gains `factors[a] * (own message - other message)`, computed as `sign * factors[a] * difference`.
+    `difference` is the first node's message minus the second one's. All arrays are flat.
 
     Args:
         state, table, buffers: the nodes' variables, the algorithm's coefficients, and working memory.
@@ -741,7 +743,7 @@ def finish_remote_exchange(
     _write_exchange_factors(table, factors, edge)
     for tile_start in range(0, dim, TILE):
         size = min(TILE, dim - tile_start)
-        # Both ranks subtract the second node's message from the first one's, so that they get the same bits.
+        # Both ranks subtract in the same order, so that their differences are identical bit for bit.
         if sign > 0.0:
             _copy(difference, NO_OFFSET, own_messages, own_at + tile_start, size)
             add_scaled(difference, NO_OFFSET, -1.0, inbox, other_at + tile_start, size)

@@ -190,16 +190,17 @@ def _advance_to(rules: Rules, state: State, i: int, t: float) -> None:
     state.last[i] = t
 
 
-def _run_gradient_event(rules: Rules, oracle: RowGradients, state: State, i: int, t: float) -> bool:
+def _run_gradient_event(rules: Rules, gradients: RowGradients, state: State, i: int, t: float) -> bool:
     """Compute a gradient for row i at time t, and update its variables. Return whether the update is finite."""
     _advance_to(rules, state, i, t)
     node_rules = _rules_of_node(rules, state, i)
     variables = state.v[i]
     gradient_counts = state.gradients
 
+    # `primal` computes the gradients of several rows. Here, its arguments and its result have a single row.
     x = torch.from_numpy(node_rules.point(variables)[None])
-    gradient = oracle.primal(np.array([i]), x, gradient_counts[i : i + 1])[0].numpy()
-    values_to_check = node_rules.apply_gradient(variables, gradient, int(gradient_counts[i]))
+    g = gradients.primal(np.array([i]), x, gradient_counts[i : i + 1])[0].numpy()
+    values_to_check = node_rules.apply_gradient(variables, g, int(gradient_counts[i]))
     gradient_counts[i] += 1
     return bool(np.isfinite(values_to_check).all())
 
@@ -326,8 +327,9 @@ def _weighted_sum(weights: Reals, v: Reals) -> Reals:
     nonzero = np.flatnonzero(weights)
     if len(nonzero) == 0:
         return np.zeros(v.shape[1], v.dtype)
-    out = (weights[nonzero[0]] * v[nonzero[0]]).astype(v.dtype)
-    _add_weighted_sum(out, weights[nonzero[1:]], v[nonzero[1:]])
+    first, others = nonzero[0], nonzero[1:]
+    out = (weights[first] * v[first]).astype(v.dtype)
+    _add_weighted_sum(out, weights[others], v[others])
     return out
 
 
@@ -383,9 +385,9 @@ class FunctionRules:
         `edge` is unused here. It is a part of the interface `Rules`.
         """
         # The last coordinates are personal layers, which are not sent. The node sees its own in their place.
-        other = np.concatenate([other[: self._n_sent_coordinates], own[self._n_sent_coordinates :]])
+        other_with_own_layers = np.concatenate([other[: self._n_sent_coordinates], own[self._n_sent_coordinates :]])
         sent = torch.from_numpy(own[None])
-        received = torch.from_numpy(other[None])
+        received = torch.from_numpy(other_with_own_layers[None])
         self._write_variables(v, "gossip", self._algorithm.gossip(self._variables_by_name(v), sent, received))
 
     def _variables_by_name(self, v: Reals) -> dict[str, torch.Tensor]:

@@ -106,7 +106,7 @@ class Events(Runner):
         self._output = output
         self._ends = setting.edges  # the two nodes of each edge
         self._rates = np.asarray(rates, dtype=np.float64)
-        self._traffic = np.zeros(len(self._ends))
+        self._traffic = np.zeros(len(self._ends))  # the bytes sent over each edge
         self._read_algorithm(algorithm, setting, n_edges=len(rates))
         self._row_of_node = np.full(layout.n, REMOTE, np.int64)  # Nodes on other ranks keep the marker `REMOTE`.
         self._row_of_node[layout.nodes] = np.arange(layout.rows)
@@ -193,7 +193,7 @@ class Events(Runner):
         last_event_times = np.zeros(rows)
         gradient_counts = np.zeros(rows, np.int64)
         self.state = kernel.State(v=variables, last=last_event_times, gradients=gradient_counts, depth=depth)
-        # One starting point is enough from now on.
+        # Only the first initial model is needed from now on, so the memory of the others can be freed.
         self._x0 = self._x0[:1].clone()
         self._player = self._make_player()
         self._budget.refuse_start(self.counts)
@@ -220,21 +220,28 @@ class Events(Runner):
         and may also require the gradients at x0, or their mean over all nodes.
         """
         x0 = self._x0
-        required_inputs = self._start_gradient_names()
-        gradient = mean = x0.new_zeros((1, x0.shape[1]))  # An input that is not required stays 0.
-        # x0 may be one row that is broadcast to all nodes. `separate` gives each node's row its own memory.
-        if "gradient" in required_inputs or "mean_gradient" in required_inputs:
-            gradient = self._gradients.exact(np.arange(len(x0)), separate(x0))
-        if "mean_gradient" in required_inputs:
-            mean = self._communicate_mean(gradient)
-
+        required_names = self._start_gradient_names()
+        gradient, mean = self._compute_start_gradients(required_names)
         if self._table is not None:
-            # The algorithm is a table of coefficients, and each variable is a weighted sum of the three inputs.
             return _start_of_table(self._table, x0, gradient, mean)
         # The algorithm consists of functions, and its `start` takes the required inputs as keywords.
         assert isinstance(self._algorithm, EventAlgorithm)
         by_name = {"gradient": gradient, "mean_gradient": mean}
-        return _start_of_functions(self._algorithm, separate(x0), {name: by_name[name] for name in required_inputs})
+        return _start_of_functions(self._algorithm, separate(x0), {name: by_name[name] for name in required_names})
+
+    def _compute_start_gradients(self, required_names: list[str]) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the gradients at the initial models and their mean over all nodes, and count their costs.
+
+        Only what `required_names` needs is computed. A row of zeros replaces the rest.
+        """
+        x0 = self._x0
+        zeros = x0.new_zeros((1, x0.shape[1]))
+        if not required_names:
+            return zeros, zeros
+        # x0 may be one row that is broadcast to all nodes. `separate` gives each node's row its own memory.
+        gradient = self._gradients.exact(np.arange(len(x0)), separate(x0))
+        mean = self._communicate_mean(gradient) if "mean_gradient" in required_names else zeros
+        return gradient, mean
 
     def _start_gradient_names(self) -> list[str]:
         """Return the names of what the initial state needs besides x0: "gradient", "mean_gradient", both or neither.
@@ -562,14 +569,17 @@ class Events(Runner):
 
         A model is a sum of the node's variables (such as parameters and momentum) with the weights `table.output`.
         """
-        state = self.state
-        if now is None:
-            # `kernel.outputs` evolves each node from its last event to `now`. With both times at 0, nothing evolves.
-            state = state._replace(last=np.zeros_like(state.last))
-            now = 0.0
-        x = torch.from_numpy(kernel.outputs(state, self._flow, weights=table.output, now=now)).to(self._x0.dtype)
+        x = torch.from_numpy(self._sums_of_variables(table.output, now)).to(self._x0.dtype)
         # A dual method works with dual variables, which the dual gradient converts to models.
         return self._problem.dual_gradient(x, self._layout.nodes) if table.dual else x
+
+    def _sums_of_variables(self, weights: Reals, now: float | None) -> Reals:
+        """Return the weighted sum of each node's variables at the time `now`, or at its last event if `now` is None."""
+        if now is not None:
+            return kernel.outputs(self.state, self._flow, weights=weights, now=now)
+        # `kernel.outputs` evolves each node from its last event to `now`. With both times at 0, nothing evolves.
+        state_at_time_zero = self.state._replace(last=np.zeros_like(self.state.last))
+        return kernel.outputs(state_at_time_zero, self._flow, weights=weights, now=0.0)
 
     def state_metrics(self) -> dict[str, float]:
         """Return no columns, because asynchronous algorithms do not define any."""
@@ -589,19 +599,25 @@ class Events(Runner):
         assert isinstance(algorithm, EventAlgorithm)
         has_schedule = algorithm._changing  # Without a schedule, all nodes form a single group.
         gradient_counts = self.state.gradients if has_schedule else np.zeros_like(self.state.gradients)
-        models = []
-        for count in np.unique(gradient_counts).tolist():
-            is_in_group = gradient_counts == count
-            algorithm_at_count = algorithm.in_round(count)  # Schedules treat each gradient of a node as one round.
-            variables = plain.rows_by_name(algorithm.variables, self.state.v[is_in_group])
-            if now is not None:
-                time_since_last_event = torch.from_numpy(now - self.state.last[is_in_group])
-                variables = algorithm_at_count.flow(variables, time_since_last_event[:, None])
-            models.append(algorithm_at_count.local_model(variables))
+        models_by_group = [
+            self._models_of_group(algorithm, count, is_in_group=gradient_counts == count, now=now)
+            for count in np.unique(gradient_counts).tolist()
+        ]
         # The models are in the order of their groups. The inverse permutation restores the order of the rows.
         row_of_model = np.argsort(gradient_counts, kind="stable")
         model_of_row = np.argsort(row_of_model)
-        return torch.cat(models)[torch.from_numpy(model_of_row)]
+        return torch.cat(models_by_group)[torch.from_numpy(model_of_row)]
+
+    def _models_of_group(
+        self, algorithm: EventAlgorithm, n_gradients: int, is_in_group: NDArray[np.bool_], now: float | None
+    ) -> torch.Tensor:
+        """Return the models of some rows, with the parameters that the algorithm has after `n_gradients` gradients."""
+        scheduled_algorithm = algorithm.in_round(n_gradients)  # Schedules treat each gradient of a node as one round.
+        variables = plain.rows_by_name(algorithm.variables, self.state.v[is_in_group])
+        if now is not None:
+            time_since_last_event = torch.from_numpy(now - self.state.last[is_in_group])
+            variables = scheduled_algorithm.flow(variables, time_since_last_event[:, None])
+        return scheduled_algorithm.local_model(variables)
 
     def save(self) -> dict[str, np.ndarray]:
         """Return state, clocks and counts of all ranks, to resume the run. All ranks call this."""
@@ -697,9 +713,13 @@ def _start_of_table(table: Dynamics, x0: torch.Tensor, gradient: torch.Tensor, m
         rows = slice(begin, begin + rows_at_once)
         # `table.start [variables, 3]` has a weight for each of the three inputs.
         for variable, weights in enumerate(table.start):
-            used_inputs = [(weight, values) for weight, values in zip(weights, inputs, strict=True) if weight != 0.0]
-            v[rows, variable] = sum(weight * values[rows].numpy() for weight, values in used_inputs)
+            v[rows, variable] = _sum_of_inputs(weights, inputs, rows)
     return v
+
+
+def _sum_of_inputs(weights: Reals, inputs: list[torch.Tensor], rows: slice) -> NDArray | int:
+    """Return the weighted sum of some rows of the inputs, or 0 if all weights are 0. Inputs of weight 0 are skipped."""
+    return sum(weight * values[rows].numpy() for weight, values in zip(weights, inputs, strict=True) if weight != 0.0)
 
 
 def _start_of_functions(algorithm: EventAlgorithm, x0: torch.Tensor, gradients: dict[str, torch.Tensor]) -> NDArray:

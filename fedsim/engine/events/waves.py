@@ -115,8 +115,9 @@ class Waves:
     ) -> None:
         """Allocate the wave: the gradients and messages for which nodes wait after a pass through the events."""
         state = nodes.state
-        n_rows = len(nodes.state.last)
+        n_rows = len(state.last)
         dim = len(nodes.buffers.x)
+        n_points = 0 if compiled_gradient else n_rows  # No node waits for a compiled gradient.
         self._nodes = nodes
         self._uses_dual_gradients = dual
         self._gradients = gradients
@@ -129,7 +130,7 @@ class Waves:
             # The event, the row and the point of each gradient that torch is asked to compute:
             event=np.zeros(n_rows, np.int64),
             row=np.zeros(n_rows, np.int64),
-            point=np.zeros((0 if compiled_gradient else n_rows, dim), state.v.dtype),
+            point=np.zeros((n_points, dim), state.v.dtype),
             is_blocked=np.zeros(n_rows, bool),
             # The exchanges with other ranks that have started, the rows that await a reply, and what they have sent:
             started_events=np.zeros(n_rows, np.int64),
@@ -226,13 +227,15 @@ class Waves:
         """
         rows = self._wave.row[:n_awaited]
         points = torch.from_numpy(self._wave.point[:n_awaited])
-        is_dual = batch.second_row[self._wave.event[:n_awaited]] != NO_PEER
+        events = self._wave.event[:n_awaited]
+        is_dual = batch.second_row[events] != NO_PEER  # Only an exchange has a second row.
         is_primal = ~is_dual
         gradients = np.empty_like(self._wave.point[:n_awaited])
         if is_primal.any():
-            n_earlier_gradients = self._state.gradients[rows[is_primal]]
+            primal_rows = rows[is_primal]
+            n_earlier_gradients = self._state.gradients[primal_rows]
             gradients[is_primal] = self._gradients.primal(
-                rows[is_primal], points[torch.from_numpy(is_primal)], n_earlier_gradients
+                primal_rows, points[torch.from_numpy(is_primal)], n_earlier_gradients
             )
         if is_dual.any():
             gradients[is_dual] = self._gradients.dual(rows[is_dual], points[torch.from_numpy(is_dual)])
@@ -257,10 +260,10 @@ def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no co
     """
     state, table, buffers = nodes
     n_postponed = 0
-    n_requested = 0
+    n_requested_gradients = 0
     n_remote_exchanges = 0
-    n_gradients = 0
-    n_records = 0
+    n_computed_gradients = 0
+    n_samples = 0
     first_non_finite = len(batch.time)
     # This is a loop, because a slice assignment needs numba's runtime, which is off to save compilation time.
     for row in range(len(wave.is_blocked)):
@@ -271,16 +274,17 @@ def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no co
         second_row = batch.second_row[event]
         t = batch.time[event]
         is_finite = True
-        is_unfinished = True  # An unfinished event blocks its rows for the rest of this pass.
+        # An event blocks its rows for the rest of this pass, unless one of the cases below finishes it.
+        is_unfinished = True
         if (first_row >= 0 and wave.is_blocked[first_row]) or (second_row >= 0 and wave.is_blocked[second_row]):
-            # A node plays its events in order, so both ends wait for the next pass.
+            # A node of this event is waiting. Each node runs its events in order, so the event is postponed.
             remaining[n_postponed] = event
             n_postponed += 1
         elif second_row == NO_PEER and data is not None:
             # This is a gradient that compiled code computes on the spot.
-            is_finite, n_event_records = gradient_event(gradient, state, table, data, buffers, first_row, t)
-            n_gradients = n_gradients + 1
-            n_records = n_records + n_event_records
+            is_finite, n_event_samples = gradient_event(gradient, state, table, data, buffers, first_row, t)
+            n_computed_gradients = n_computed_gradients + 1
+            n_samples = n_samples + n_event_samples
             is_unfinished = False
         elif (first_row == REMOTE or second_row == REMOTE) and not dual:
             # This is an exchange with another rank. `max(first_row, second_row)` is the row on this rank.
@@ -306,18 +310,18 @@ def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no co
             for row in (first_row, second_row):
                 if row >= 0:
                     read(state, table, buffers, row, t)
-                    wave.event[n_requested] = event
-                    wave.row[n_requested] = row
+                    wave.event[n_requested_gradients] = event
+                    wave.row[n_requested_gradients] = row
                     for c in range(len(buffers.x)):
-                        wave.point[n_requested, c] = buffers.x[c]
-                    n_requested += 1
+                        wave.point[n_requested_gradients, c] = buffers.x[c]
+                    n_requested_gradients += 1
         if is_unfinished and first_row >= 0:
             wave.is_blocked[first_row] = True
         if is_unfinished and second_row >= 0:
             wave.is_blocked[second_row] = True
         if not is_finite:
             first_non_finite = min(first_non_finite, event)
-    return n_postponed, n_requested, n_remote_exchanges, n_gradients, n_records, first_non_finite
+    return n_postponed, n_requested_gradients, n_remote_exchanges, n_computed_gradients, n_samples, first_non_finite
 
 
 _pass_without_compiled_gradient = njit(cache=True, error_model="numpy", _nrt=False)(_pass)
