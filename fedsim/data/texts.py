@@ -174,11 +174,15 @@ class KingJames(Text, KnownSource):
         quotes = '"""'
         text_begin = source.index(quotes) + len(quotes)
         text_end = source.index(quotes, text_begin)
-        book_starts = _book_starts(source[text_end:])
+        bible = source[text_begin:text_end]
+        dictionaries = source[text_end:]
+
+        start_of_book = _book_starts(dictionaries)
         # The file lists the short names of all books first, then their long names.
-        short_names = re.findall(r'Book\.\w+: "([^"]+)"', source[text_end:])[: len(book_starts)]
-        cuts = [text_begin + book_starts[book] for book in sorted(book_starts)] + [text_end]
-        return {name: source[cuts[k] : cuts[k + 1]] for k, name in enumerate(short_names)}
+        short_names = re.findall(r'Book\.\w+: "([^"]+)"', dictionaries)[: len(start_of_book)]
+        starts = [start_of_book[book] for book in sorted(start_of_book)]
+        ends = [*starts[1:], len(bible)]
+        return {name: bible[starts[k] : ends[k]] for k, name in enumerate(short_names)}
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -58,10 +58,12 @@ def train_rows(oracle: Block, work: Work, x: torch.Tensor, metrics: Sequence[str
     # The work of a user's function is timed as one pass of each client, but its gradients are unknown.
     n_records = np.ceil(trained.samples.numpy()).astype(np.int64)  # The function may report a fractional number.
     oracle.spend(rows=slice(None), passes=1, records=n_records)
+
+    # A trained row is `[model | buffers]`. The client keeps its buffers and its personal layers.
     oracle.set_buffers(trained.rows[:, problem.dim :].to(oracle.buffers))
     models = trained.rows[:, : problem.dim].to(x.device)
     oracle.keep_layers(models)
-    return trained._replace(rows=models)
+    return Worked(rows=models, samples=trained.samples, metrics=trained.metrics)
 
 
 def delegate(
@@ -148,18 +150,19 @@ def _copy_of_model(problem: Problem, row: torch.Tensor) -> Any:
     if problem.module is None:
         return row.clone()
     module, _ = copied(problem.module)
-    descriptions, _ = problem.tensors()  # a dictionary for each tensor of the module
     state_dict = {}
-    for description in descriptions:
-        # Tensors without columns are the same for all nodes, so the copy already has their values.
-        has_columns_in_row = "begin" in description
-        if has_columns_in_row:
-            numbers = row[description["begin"] : description["end"]]
-            state_dict[description["name"]] = from_row(
-                numbers, description["shape"], getattr(torch, description["dtype"])
-            )
+    for entry in _tensors_in_row(problem):
+        numbers = row[entry["begin"] : entry["end"]]
+        state_dict[entry["name"]] = from_row(numbers, entry["shape"], getattr(torch, entry["dtype"]))
+    # The other tensors are the same for all nodes, so the copy already has their values.
     module.load_state_dict(state_dict, strict=False)
     return module
+
+
+def _tensors_in_row(problem: Problem) -> list[dict[str, Any]]:
+    """Describe each tensor that is a part of a flat model: its `name`, `shape`, `dtype`, and columns `begin:end`."""
+    entries, _ = problem.tensors()
+    return [entry for entry in entries if "begin" in entry]
 
 
 def _model_as_row(problem: Problem, model: Any, like: torch.Tensor) -> torch.Tensor:
@@ -173,12 +176,9 @@ def _model_as_row(problem: Problem, model: Any, like: torch.Tensor) -> torch.Ten
 def _row_of_state_dict(problem: Problem, state_dict: Mapping[str, Any], like: torch.Tensor) -> torch.Tensor:
     """Return a copy of the flat model `like`, with each tensor of a `state_dict` written to its columns."""
     row = like.clone()
-    descriptions, _ = problem.tensors()  # a dictionary for each tensor of the model
-    for description in descriptions:
-        has_columns_in_row = "begin" in description
-        if has_columns_in_row:
-            values = torch.as_tensor(state_dict[description["name"]]).detach()
-            row[description["begin"] : description["end"]] = as_row(values).to(like)
+    for entry in _tensors_in_row(problem):
+        values = torch.as_tensor(state_dict[entry["name"]]).detach()
+        row[entry["begin"] : entry["end"]] = as_row(values).to(like)
     return row
 
 

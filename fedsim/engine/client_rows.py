@@ -60,10 +60,12 @@ class Kept(NamedTuple):
 
         In the result, row numbers count from `begin`.
         """
-        written_rows = saved[f"clients.{name}"]
-        first, stop = np.searchsorted(written_rows, [begin, end])
+        written_rows = saved[f"clients.{name}"]  # the row numbers of all ranks, ascending
+        entries_of_rank = slice(*np.searchsorted(written_rows, [begin, end]))
         return cls(
-            at=written_rows[first:stop] - begin, rows=saved[f"state.{name}"][first:stop], others=saved[f"others.{name}"]
+            at=written_rows[entries_of_rank] - begin,
+            rows=saved[f"state.{name}"][entries_of_rank],
+            others=saved[f"others.{name}"],
         )
 
     def whole(self, count: int) -> NDArray:
@@ -151,16 +153,15 @@ class ClientRows:
         return self.by_block(rows, [slice(None)])[0]
 
     def by_block(self, rows: Ints, blocks: Sequence[slice]) -> list[torch.Tensor]:
-        """Return the values of `rows[block]` for each slice in `blocks`, as tensors that must not be changed.
+        """Return the values at the row numbers `rows[block]`, for each slice in `blocks`. Do not change them."""
+        if self._are_unstored_rows(rows):
+            return self._latest_rows_by_block(rows, blocks)
+        store = self._store_with_latest_rows()
+        # Separate arrays are freed as soon as their block has finished, and other blocks can reuse their memory.
+        return [store.take(rows[block]) for block in blocks]
 
-        `rows` are row numbers. The values come from the store, unless the last round's results (`self.latest`) are
-        exactly these rows and have not been stored yet.
-        """
-        if not self._are_unstored_rows(rows):
-            store = self._store_with_latest_rows()
-            # Separate arrays are freed as soon as their block has finished, and other blocks can reuse their memory.
-            return [store.take(rows[block]) for block in blocks]
-        # The last round returned exactly these rows, so they are read from its blocks, without the store.
+    def _latest_rows_by_block(self, rows: Ints, blocks: Sequence[slice]) -> list[torch.Tensor]:
+        """Return the last round's results, whose row numbers are `rows`, divided into `blocks`."""
         latest_sizes = [len(part) for part in self.latest]
         wanted_sizes = [len(rows[block]) for block in blocks]
         if latest_sizes == wanted_sizes:
@@ -177,13 +178,16 @@ class ClientRows:
 
         The arrays are valid until the next round has ended.
         """
-        n_clients = self._store.nodes
-        latest_round_changed_all_rows = len(self._latest_row_numbers) >= n_clients
-        if self._is_latest_unstored and latest_round_changed_all_rows:  # No stored row is needed.
-            values = self._latest_rows_in_order()
-            default_row = self._store.padded_initial_row(values)  # with zeros appended, to be as wide as `values`
-            return Kept(at=np.arange(len(values)), rows=values, others=default_row)
+        latest_round_changed_all_rows = len(self._latest_row_numbers) >= self._store.nodes
+        if self._is_latest_unstored and latest_round_changed_all_rows:
+            return self._latest_rows_as_saved()
         return self._store_with_latest_rows().as_saved()
+
+    def _latest_rows_as_saved(self) -> Kept:
+        """Return the rows for a checkpoint without writing them to the store. The last round must have changed all."""
+        values = self._latest_rows_in_order()
+        default_row = self._store.padded_initial_row(values)  # with zeros appended, to be as wide as `values`
+        return Kept(at=np.arange(len(values)), rows=values, others=default_row)
 
     def _latest_rows_in_order(self) -> NDArray:
         """Join the latest round's results into one array, sorted by row number.
@@ -381,20 +385,17 @@ class Store:
         already_fits = np.can_cast(dtype, stored_type, "same_kind") and dtype.itemsize <= stored_type.itemsize
         if already_fits:
             return
-        before = self._space.array
+        old_array = self._space.array
         self._initial_row = self._initial_row.astype(dtype)
-        self._space = Space(before.shape, dtype)
-        rows = np.flatnonzero(self._is_written)
-        self._space.reserve(rows)
-        self._space.array[rows] = before[rows]
+        self._space = Space(old_array.shape, dtype)
+        written_rows = np.flatnonzero(self._is_written)
+        self._space.reserve(written_rows)
+        self._space.array[written_rows] = old_array[written_rows]
 
     def _reshape(self, shape: tuple[int, ...]) -> None:
         """Give all rows a new shape, and allocate more space for them if necessary."""
-        capacity = self._space.array.shape[1:]
-        # An axis without enough room at least doubles, so that growing rows are not copied every time.
-        new_capacity = tuple(
-            room if size <= room else max(size, 2 * room) for size, room in zip(shape, capacity, strict=True)
-        )
+        capacity = self._space.array.shape[1:]  # the largest shape of a row that fits at present
+        new_capacity = tuple(_grown_capacity(room, size) for size, room in zip(shape, capacity, strict=True))
         if new_capacity != capacity:
             self._reallocate(new_capacity)
         self._initial_row = self._resized_initial_row(shape)
@@ -404,9 +405,10 @@ class Store:
         """Move the written rows to a new space, in which a row can grow to the shape `capacity`."""
         old_array = self._space.array
         self._space = Space((len(old_array), *capacity), old_array.dtype)
-        rows = np.flatnonzero(self._is_written)
-        self._space.reserve(rows)
-        self._space.array[(rows, *self._without_spare_capacity)] = old_array[(rows, *self._without_spare_capacity)]
+        written_rows = np.flatnonzero(self._is_written)
+        self._space.reserve(written_rows)
+        entries_in_use = (written_rows, *self._without_spare_capacity)
+        self._space.array[entries_in_use] = old_array[entries_in_use]
 
     def _resized_initial_row(self, shape: tuple[int, ...]) -> NDArray:
         """Return the initial row as `[1, *shape]`. Axes that grow are padded with zeros, and the others are cut."""
@@ -414,6 +416,11 @@ class Store:
         padded = np.pad(self._initial_row, [(0, 0), *padding])
         within_shape = [slice(0, size) for size in shape]
         return padded[(slice(None), *within_shape)]
+
+
+def _grown_capacity(capacity: int, needed: int) -> int:
+    """Return a capacity of at least `needed`. If it must grow, it at least doubles, so that rows are rarely copied."""
+    return capacity if needed <= capacity else max(needed, 2 * capacity)
 
 
 class Space:

@@ -92,13 +92,12 @@ class Cohort:
         by_position = np.argsort(positions, kind="stable")
         self._member_positions = positions[by_position]
         sorted_work = None if work is None else work[by_position]
-        self._assign_members_to_ranks(sorted_work, balance_work=shared)  # This sets `_running_member_bounds`.
+        self._assign_members_to_ranks(sorted_work, balance_work=shared)
 
-        run_here = slice(self._running_member_bounds[layout.rank], self._running_member_bounds[layout.rank + 1])
-        self._first_member = run_here.start
+        run_here = self._members_run_here()
         self._work_order = _most_work_first(sorted_work, run_here)
-        members_run_here = members[by_position][run_here]
-        self.nodes: Ints = members_run_here[self._work_order]
+        nodes_by_position = members[by_position][run_here]
+        self.nodes: Ints = nodes_by_position[self._work_order]
         self.rows = self._rows_of_stored_members()
 
     def _assign_members_to_ranks(self, sorted_work: Ints | None, balance_work: bool) -> None:
@@ -117,6 +116,11 @@ class Cohort:
         self._stored_member_bounds = np.searchsorted(self._member_positions, layout.ranges)
         self._running_member_bounds = np.searchsorted(self._member_positions, self._position_ranges)
         self.has_moved_clients = not np.array_equal(self._stored_member_bounds, self._running_member_bounds)
+
+    def _members_run_here(self) -> slice:
+        """Return the range of the members that this rank runs, among all members sorted by position."""
+        rank = self._layout.rank
+        return slice(self._running_member_bounds[rank], self._running_member_bounds[rank + 1])
 
     def _rows_of_stored_members(self) -> Ints:
         """Return the indices of the participating clients' rows in this rank's state.
@@ -199,6 +203,7 @@ class Cohort:
         low, high = int(self._position_ranges[rank]), int(self._position_ranges[rank + 1])
         subtrees = intervals(low, high, self._layout.n)
         first_positions = [number * 2**height for height, number in subtrees]
+        # Among all members sorted by position, those of a subtree lie between two consecutive bounds.
         member_bounds = np.searchsorted(self._member_positions, [*first_positions, high]).tolist()
         return [
             _Tile(height, number, begin=member_bounds[i], end=member_bounds[i + 1])
@@ -214,7 +219,7 @@ class Cohort:
         """
         # Each array `..._of_client` lists this rank's clients by ascending position.
         n_clients = len(self.nodes)
-        position_of_client = self._member_positions[self._first_member : self._first_member + n_clients]
+        position_of_client = self._member_positions[self._members_run_here()]
         # Row i belongs to the client `_work_order[i]`. This is the inverse of that order.
         row_of_client = np.empty(n_clients, np.int64)
         row_of_client[self._work_order] = np.arange(n_clients)
@@ -233,9 +238,9 @@ class Cohort:
         sums the subtrees ("tiles") that it has completely. Then the tile sums of all ranks are added.
         """
         own_tile_sums = self.partial_sums(values.detach().numpy())
-        # Without any participating client, the sum is zero on every rank.
-        needs_no_communication = self._layout.size == 1 or not len(self.members)
-        if needs_no_communication:
+        # Without any participating client, no rank has a tile sum, and the total is zero.
+        has_all_tile_sums = self._layout.size == 1 or not len(self.members)
+        if has_all_tile_sums:
             return self.whole(torch.from_numpy(own_tile_sums))  # This adds up the sums of the tiles.
         n_tiles_by_rank = self.counts()
         total = over_ranks(
