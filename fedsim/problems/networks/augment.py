@@ -25,13 +25,14 @@ def crop_and_flip(images: torch.Tensor) -> torch.Tensor:
     """
     m, _, height, width = images.shape
     padded = torch.nn.functional.pad(images, (PADDING,) * 4)
-    down, right = torch.randint(2 * PADDING + 1, (2, m), device=images.device)
+    # Each result is a window of the padded image, with a random top left corner.
+    top, left = torch.randint(2 * PADDING + 1, (2, m), device=images.device)
     mirrored = torch.rand(m, device=images.device) < 0.5
     # For each image, these are the rows and columns of the padded image that it shows.
-    rows = down[:, None] + torch.arange(height, device=images.device)  # `[m, height]`
+    rows = top[:, None] + torch.arange(height, device=images.device)  # `[m, height]`
     left_to_right = torch.arange(width, device=images.device).expand(m, -1)
     right_to_left = width - 1 - left_to_right
-    columns = right[:, None] + torch.where(mirrored[:, None], right_to_left, left_to_right)  # `[m, width]`
+    columns = left[:, None] + torch.where(mirrored[:, None], right_to_left, left_to_right)  # `[m, width]`
     # Select the rows first, and then the columns. `gather` needs an index in the shape of its result.
     _, colours, _, padded_width = padded.shape
     row_index = rows[:, None, :, None].expand(-1, colours, -1, padded_width)

@@ -57,11 +57,18 @@ class Classes:
             # A binary model has one score, for class 1. Its negative serves class 0.
             return torch.stack([-output.reshape(label.shape), output.reshape(label.shape)], dim=-1).double()
         scores = output.movedim(self.axis, -1).double()
-        are_probabilities = bool((scores >= 0).all() and ((scores.sum(dim=-1) - 1).abs() < PROBABILITY_TOLERANCE).all())
-        if are_probabilities:
+        if _are_probabilities(scores):
             return scores
         # Logits of different records are only comparable after a normalisation.
         return scores.log_softmax(dim=-1)
+
+
+def _are_probabilities(scores: torch.Tensor) -> bool:
+    """Return whether the scores `[..., classes]` are non-negative, and add up to 1 over the classes."""
+    if not (scores >= 0).all():
+        return False
+    distances_from_one = (scores.sum(dim=-1) - 1).abs()
+    return bool((distances_from_one < PROBABILITY_TOLERANCE).all())
 
 
 def classes_of(output: Any, label: torch.Tensor, loss: Loss, predict: Predict | None) -> Classes | None:
@@ -92,7 +99,8 @@ def _possible_class_axes(output_shape: torch.Size, label_shape: torch.Size) -> l
 def _check_predict(predict: Predict, output: Any, label: torch.Tensor) -> None:
     """Raise an InputError unless the user's `predict` returns a whole number for each label."""
     try:
-        Classes(predict=predict)(output, label)
+        rule = Classes(predict=predict)
+        rule(output, label)  # fails unless the predictions can take the shape of the labels
     except FAILURES as error:
         raise InputError(
             f"problem.predict: it must return classes in the shape of the labels, {list(label.shape)}: {error}"
@@ -124,13 +132,16 @@ def _rule_of_single_score(output: torch.Tensor, label: torch.Tensor, loss: Loss)
     def prefers(score: float, to: float, true_class: int) -> bool:
         return loss_at(score, true_class) < loss_at(to, true_class)
 
-    # Losses of logits and of probabilities both prefer 0.1 for class 0, and 0.9 for class 1. They differ below 0.
-    if prefers(0.1, to=0.9, true_class=0) and prefers(0.9, to=0.1, true_class=1):
-        # With logits, -0.5 fits class 0 better than 0 does. A loss of probabilities rejects it, or does not improve.
-        takes_logits = 0 <= loss_at(score=-0.5, true_class=0) < loss_at(score=0.0, true_class=0)
-        return Classes(threshold=0.0 if takes_logits else 0.5)
-    unknown = "the loss does not show whether outputs are logits or probabilities. The accuracy takes them for logits"
-    return Classes(note=f"{unknown}. {PREDICT_ADVICE}")
+    # Losses of logits and of probabilities both prefer 0.1 for class 0, and 0.9 for class 1.
+    is_binary_loss = prefers(0.1, to=0.9, true_class=0) and prefers(0.9, to=0.1, true_class=1)
+    if not is_binary_loss:
+        doubt = "the loss does not show whether outputs are logits or probabilities. The accuracy takes them for logits"
+        return Classes(note=f"{doubt}. {PREDICT_ADVICE}")
+    # With logits, -0.5 fits class 0 better than 0 does. A loss of probabilities rejects it, or does not improve.
+    loss_below_zero = loss_at(score=-0.5, true_class=0)
+    is_valid_loss = loss_below_zero >= 0
+    takes_logits = is_valid_loss and loss_below_zero < loss_at(score=0.0, true_class=0)
+    return Classes(threshold=0.0 if takes_logits else 0.5)
 
 
 def _rule_of_best_axis(axes: list[int], output: torch.Tensor, label: torch.Tensor, loss: Loss) -> Classes:
@@ -142,17 +153,18 @@ def _rule_of_best_axis(axes: list[int], output: torch.Tensor, label: torch.Tenso
     if len(axes) == 1:
         return Classes(axis=axes[0])
     gains = _gains_of_right_answers(axes, output, label, loss)
-    best = max(axes, key=gains.__getitem__)
-    if gains[best] > 0:
+    best_axis = max(axes, key=lambda axis: gains[axis])
+    if gains[best_axis] > 0:
+        class_axis = best_axis
         reason = "as the loss does"
     else:
-        best = axes[-1]
+        class_axis = axes[-1]
         reason = "although the loss does not show this"
     note = (
         f"several axes of the outputs {list(output.shape[1:])} of a record could hold the classes. The accuracy takes "
-        f"axis {best} of a batch, {reason}. If that is wrong, set problem.loss, or problem.predict"
+        f"axis {class_axis} of a batch, {reason}. If that is wrong, set problem.loss, or problem.predict"
     )
-    return Classes(axis=best, note=note)
+    return Classes(axis=class_axis, note=note)
 
 
 def _gains_of_right_answers(axes: list[int], output: torch.Tensor, label: torch.Tensor, loss: Loss) -> dict[int, float]:

@@ -14,6 +14,8 @@ RELATIVE_STEP_LENGTH = 0.01  # length of a step in a comparison, relative to the
 # numbers of a gradient that are kept for a comparison, in addition to the norms of its tensors
 N_COMPARED_ENTRIES = 1 << 16
 N_SEARCHED_LABELS = 1 << 20  # approximate number of labels among which fedsim looks for different ones
+N_RANDOM_RECORDS = 48  # length of `Samples.random_records`
+N_COVERED_LABELS = 60  # number of smallest labels that occur in the records of `Samples.labels`
 
 
 class Samples(NamedTuple):
@@ -39,23 +41,24 @@ def samples_of(parts: Parts, labels: torch.Tensor) -> Samples:
     def on_device(records: Any) -> torch.Tensor:
         return torch.as_tensor(records).to(labels.device)
 
-    n_random = 48
-    labels_per_record = labels[0].numel()
-    n_candidates = max(n_random, N_SEARCHED_LABELS // labels_per_record)
-    candidates = np.random.default_rng(0).permutation(len(labels))[:n_candidates]
-    # `batches`: two small training batches of different lengths.
+    shuffled = _shuffled_records(labels)
     of_first_node = _evenly_spaced(parts[0], count=4)
     of_last_node = _evenly_spaced(parts[len(parts) - 1], count=3)
-    # `random_records`: a sample of the whole data set.
-    random_records = np.resize(candidates, n_random)  # repeats records if there are too few
-    # `labels`: records among which many different labels occur, including any padding, and a few random ones.
-    a_few_random = candidates[:8]
-    records_with_many_labels = np.r_[_covering_the_labels(candidates, labels), a_few_random]
+    random_records = np.resize(shuffled, N_RANDOM_RECORDS)  # repeats records if there are too few
+    a_few_random = shuffled[:8]
+    records_with_many_labels = np.r_[_covering_the_labels(shuffled, labels), a_few_random]
     return Samples(
         batches=(on_device(of_first_node), on_device(of_last_node)),
         random_records=on_device(random_records),
         labels=on_device(records_with_many_labels),
     )
+
+
+def _shuffled_records(labels: torch.Tensor) -> np.ndarray:
+    """Return record numbers in a fixed random order. They have at most about `N_SEARCHED_LABELS` labels."""
+    labels_per_record = labels[0].numel()
+    max_records = max(N_RANDOM_RECORDS, N_SEARCHED_LABELS // labels_per_record)
+    return np.random.default_rng(0).permutation(len(labels))[:max_records]
 
 
 def _evenly_spaced(records: Any, count: int) -> np.ndarray:
@@ -65,19 +68,17 @@ def _evenly_spaced(records: Any, count: int) -> np.ndarray:
 def _covering_the_labels(records: np.ndarray, labels: torch.Tensor) -> np.ndarray:
     """Return some of the record numbers `records`, such that many different labels occur in them.
 
-    They cover the 60 smallest labels, and each label that could be padding, which a loss may ignore. A record may have
-    several labels, so a place in the flattened labels is converted back to its record.
+    They cover the smallest labels, and each label that could be padding. The result may have repeats.
     """
+    # A position is an index into the flattened `labels[records]`. The distinct labels are in ascending order.
     _, first_positions, counts = np.unique(labels[records].numpy(force=True), return_index=True, return_counts=True)
-    # Padding usually has the smallest, the largest or the most frequent label.
-    of_smallest = first_positions[0]
-    of_largest = first_positions[-1]
-    of_most_frequent = first_positions[counts.argmax()]
-    n_covered_labels = 60
-    # These are positions in the flattened `labels[records]`. They may repeat.
-    positions = np.r_[of_smallest, of_largest, of_most_frequent, first_positions[:n_covered_labels]]
     labels_per_record = labels[0].numel()
-    return records[positions // labels_per_record]
+    first_record_by_label = records[first_positions // labels_per_record]
+    # Padding, which a loss may ignore, usually has the smallest, the largest or the most frequent label.
+    with_smallest = first_record_by_label[0]
+    with_largest = first_record_by_label[-1]
+    with_most_frequent = first_record_by_label[counts.argmax()]
+    return np.r_[with_smallest, with_largest, with_most_frequent, first_record_by_label[:N_COVERED_LABELS]]
 
 
 class Summary(NamedTuple):
@@ -93,7 +94,16 @@ def summary(g: torch.Tensor, sizes: list[int], buffers: torch.Tensor, loss: torc
     """Return the summary of a step with the gradient `g [dim]`. It needs little memory, even for a large model."""
     tensor_norms = torch.stack([part.norm() for part in g.split(sizes)])
     stride = 1 + len(g) // N_COMPARED_ENTRIES
-    return Summary(*(values.double().cpu().clone() for values in (g[::stride], tensor_norms, buffers, loss)))
+    return Summary(
+        gradient_sample=_float64_copy_on_cpu(g[::stride]),
+        tensor_norms=_float64_copy_on_cpu(tensor_norms),
+        buffers=_float64_copy_on_cpu(buffers),
+        loss=_float64_copy_on_cpu(loss),
+    )
+
+
+def _float64_copy_on_cpu(values: torch.Tensor) -> torch.Tensor:
+    return values.double().cpu().clone()
 
 
 def close(expected: torch.Tensor, actual: torch.Tensor, tolerance: float, floor: float = 1e-3) -> bool:

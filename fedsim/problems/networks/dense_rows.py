@@ -58,23 +58,24 @@ class DenseRows:
 
 
 @njit(cache=True)
-def _gradients(widths, tanh, records, labels, x, places, weights, out):  # pragma: no cover - compiled
+def _gradients(widths, uses_tanh, records, labels, x, batches, weights, out):  # pragma: no cover - compiled
     """Write the gradient of each network, whose parameters are a row of `x [rows, dim]`, to that row of `out`.
 
     Args:
         widths: the number of features, and then the number of outputs of each layer.
-        tanh: whether the activation is tanh instead of ReLU.
+        uses_tanh: whether the activation is tanh instead of ReLU.
         records, labels: the whole data set, `[N, features]` and `[N]`.
-        places: the record numbers of each network's batch, `[rows, batch size]`.
+        batches: the record numbers of each network's batch, `[rows, batch size]`.
         weights: the factors of these records in the loss, in the same shape.
     """
     for row in range(len(x)):
-        n_records = places.shape[1]
-        while n_records and weights[row, n_records - 1] == 0:  # skip the padding of rows with fewer records
+        # A shorter batch is padded at its end with records of weight 0. Count the records before this padding.
+        n_records = batches.shape[1]
+        while n_records and weights[row, n_records - 1] == 0:
             n_records -= 1
         if n_records:
             _gradient(
-                widths, tanh, records, labels, x[row], places[row, :n_records], weights[row, :n_records], out[row]
+                widths, uses_tanh, records, labels, x[row], batches[row, :n_records], weights[row, :n_records], out[row]
             )
         else:
             for c in range(out.shape[1]):
@@ -85,8 +86,8 @@ def _gradients(widths, tanh, records, labels, x, places, weights, out):  # pragm
 def _gradient(widths, uses_tanh, records, labels, parameters, batch, weights, out):  # pragma: no cover - compiled
     """Write the gradient of one network's weighted cross-entropy to `out`, by backpropagation.
 
-    `batch` has the numbers of m records, and `weights` their factors in the loss. Slopes are the gradients with respect
-    to a layer's outputs. Both are `[outputs, m]`.
+    `batch` has the numbers of m records, and `weights` their factors in the loss. A layer's outputs are `[outputs, m]`.
+    Its slopes have the same shape, and are the gradients of the loss with respect to these outputs.
     """
     m = len(batch)
     # The first layer reads a few records where they are, by loops. More records are copied, for matrix products.
@@ -126,15 +127,15 @@ def _forward_through_later_layers(widths, uses_tanh, parameters, first_outputs):
     """
     outputs = first_outputs
     activations = []
-    begin = np.int64(0)  # the start of the current layer in `parameters`
-    for layer in range(1, len(widths) - 1):
+    begin = np.int64(0)  # moves forward to the start of each layer's weights and biases
+    for previous_layer in range(1, len(widths) - 1):
+        # The activated outputs of the previous layer are the inputs of this one, `activations[previous_layer - 1]`.
         _activate(outputs, uses_tanh)
         activations.append(outputs)
-        # Skip this layer's parameters, and apply the next layer to the activations just stored.
-        begin += (widths[layer - 1] + 1) * widths[layer]
-        matrix, bias = _layer_views(parameters, begin, widths, layer + 1)
+        begin += (widths[previous_layer - 1] + 1) * widths[previous_layer]
+        matrix, bias = _layer_views(parameters, begin, widths, previous_layer + 1)
         outputs = np.empty((len(matrix), first_outputs.shape[1]), parameters.dtype)
-        np.dot(matrix, activations[layer - 1], outputs)
+        np.dot(matrix, activations[previous_layer - 1], outputs)
         _add_bias(outputs, bias)
     return outputs, activations
 

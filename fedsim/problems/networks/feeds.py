@@ -77,25 +77,17 @@ class Converted(Feed):
         if form.values is not None:
             labels = torch.as_tensor(form.values[data.labels])  # maps each class number to its label
         else:
-            labels = torch.as_tensor(data.labels)
-            # The data store a negative label that the loss ignores, such as -100, as an extra last class, because
-            # partitions need class numbers from 0. Restore that label.
-            has_class_for_ignored_label = bool(data.classes) and data.classes[-1] == str(form.ignored)
-            if has_class_for_ignored_label:
-                last_class = len(data.classes) - 1
-                labels = labels.masked_fill(labels == last_class, form.ignored)
+            labels = _with_ignored_label_restored(data, form.ignored)
         needs_floats = data.task == "regression" or form.are_numbers or labels.is_floating_point()
         labels = labels.to(self._device, self._dtype if needs_floats else torch.int64)
         return labels[:, None] if form.has_axis else labels
 
     def __call__(self, places: torch.Tensor) -> tuple[Any, torch.Tensor]:
-        """Return the inputs and labels of the records with these numbers, in the model's types on its device.
-
-        Records that are not in memory are read now. If their labels may differ between readings, `fetch` returns them
-        too. Otherwise it returns None, and the stored labels serve.
-        """
+        """Return the inputs and labels of the records with these numbers, in the model's types on its device."""
         if self.inputs is not None:
             return self.inputs[places], self.labels[places]
+        # The records are not in memory, so read them now. `fresh_labels` is None unless the labels may differ between
+        # readings.
         records: Any = self._data.features
         inputs, fresh_labels = records.fetch(places.numpy(force=True))
         if isinstance(inputs, dict):
@@ -124,6 +116,19 @@ class Converted(Feed):
         if would_lose_fractions or labels[0].numel() != known[0].numel():
             raise RunError("data: the labels of the Dataset have changed their type or shape. Use step")
         return labels.to(known).reshape(len(labels), *known.shape[1:])
+
+
+def _with_ignored_label_restored(data: Data, ignored: int) -> torch.Tensor:
+    """Return the labels of all records, with `ignored` in place of the class that stands for it.
+
+    The data store a negative label that the loss ignores, such as -100, as an extra last class, because partitions need
+    class numbers from 0.
+    """
+    labels = torch.as_tensor(data.labels)
+    if not data.classes or data.classes[-1] != str(ignored):
+        return labels
+    last_class = len(data.classes) - 1
+    return labels.masked_fill(labels == last_class, ignored)
 
 
 class AsGiven(Feed):

@@ -163,7 +163,7 @@ class ShortForm(Form):
         predict: Predict | None,
         renumbers: bool,
     ) -> None:
-        """Run the model on four trial records to decide on the loss, the form of the labels and the task.
+        """Run the model on the trial records to decide on the loss, the form of the labels and the task.
 
         Args:
             function: the candidate loss: that of the user, or the default for the data.
@@ -173,14 +173,17 @@ class ShortForm(Form):
         super().__init__(model, data, precision)
         self._users_loss_argument = asked
         self._input_names = data.features.names if isinstance(data.features, Batches) else ()
+        # The loss and the form of the labels are provisional. The trials below revise them.
         self._loss = Loss(function, data)
-        self._label_form = LabelForm(self._loss.ignored, are_numbers=asked == "mean_square")
+        self._label_form = LabelForm(self._loss.ignored, are_numbers=(asked == "mean_square"))
         self._trial_records = torch.arange(N_TRIAL_RECORDS) % len(data)
+
         self._create_lazy_layers(model, lambda: self._trial_outputs(model))
         if data.label_values is not None:  # a pandas frame with integer labels
             self._choose_label_numbers(model, data.label_values.astype(np.int64), renumbers)
         output, labels = self._choose_loss(model, function)
         self.task = self._task_of(output, labels, predict, type(model).__name__)
+
         # The trial's copy of `function` could keep a copy of the model in memory, so `_loss` returns to the original.
         self._loss = self._loss.with_function(function, data)
         self._add_notes(model, renumbers)
@@ -228,7 +231,8 @@ class ShortForm(Form):
             return "it computes its own loss"
         if not self._loss.is_mean:
             return "its loss is no known mean over records"
-        return why_unproved(model, feed(self._trial_records[:1])[0])
+        inputs_of_one_record, _ = feed(self._trial_records[:1])
+        return why_unproved(model, inputs_of_one_record)
 
     def evaluation_size(self, fitting: int) -> int:
         return max(EVALUATION_BATCH, fitting)
@@ -236,23 +240,25 @@ class ShortForm(Form):
     def _reader(self, model: torch.nn.Module) -> Reader:
         return Reader(model, self._input_names, self._mixed_precision)
 
-    def _choose_label_numbers(self, model: torch.nn.Module, values: Any, always_renumber: bool) -> None:
+    def _choose_label_numbers(self, model: torch.nn.Module, original_labels: Any, always_renumber: bool) -> None:
         """Decide whether the loss gets the integer labels of a pandas frame as they are, or renumbered as 0, 1, ...
 
-        `values` are the distinct labels in ascending order. Without `always_renumber`, they are only renumbered if the
-        model has too few outputs for them. The ignored label stays as it is: `[-100, 3, 7]` becomes `[-100, 0, 1]`.
+        `original_labels` are the distinct labels in ascending order. Without `always_renumber`, they are only
+        renumbered if the model has too few outputs for them.
         """
-        is_ignored = values == self._loss.ignored
-        counted_values = values[~is_ignored]
-        renumbered = np.where(is_ignored, values, np.searchsorted(counted_values, values))
+        # The ignored label stays as it is: `[-100, 3, 7]` becomes `[-100, 0, 1]`.
+        is_ignored = original_labels == self._loss.ignored
+        class_labels = original_labels[~is_ignored]
+        ranks = np.searchsorted(class_labels, original_labels)
+        renumbered_labels = np.where(is_ignored, original_labels, ranks)
         # Start with the original labels, because `_exceeds_outputs` runs the model on a batch with them.
-        self._label_form = self._label_form._replace(values=values)
-        if np.array_equal(renumbered, values):
+        self._label_form = self._label_form._replace(values=original_labels)
+        if np.array_equal(renumbered_labels, original_labels):
             return
-        if always_renumber or self._exceeds_outputs(model, counted_values):
-            self._label_form = self._label_form._replace(values=renumbered)
+        if always_renumber or self._exceeds_outputs(model, class_labels):
+            self._label_form = self._label_form._replace(values=renumbered_labels)
             self.class_names = tuple(compress(self._data.classes, ~is_ignored))
-            self._note_renumbering(counted_values, is_expected=always_renumber)
+            self._note_renumbering(class_labels, is_expected=always_renumber)
 
     def _note_renumbering(self, labels: Any, is_expected: bool) -> None:
         """Tell the user that the labels have become 0, 1, ..., if that is unexpected or changes regression targets."""
@@ -267,13 +273,18 @@ class ShortForm(Form):
         if _is_binary_cross_entropy(self._loss.function):
             return bool(labels.min() < 0 or labels.max() > 1)
         try:
-            with torch.no_grad():
-                model_copy, _ = copied(model, share_frozen=True)
-                n_outputs = self._trial_outputs(model_copy.eval())[0].numel()  # those of the first record
-                # A single output predicts the label itself, so any label fits. Otherwise a label indexes the outputs.
-                return n_outputs > 1 and bool(labels.min() < 0 or labels.max() >= n_outputs)
+            n_outputs = self._count_outputs_of_record(model)
+            # A single output predicts the label itself, so any label fits. Otherwise a label indexes the outputs.
+            return n_outputs > 1 and bool(labels.min() < 0 or labels.max() >= n_outputs)
         except FAILURES:
             return True  # The model cannot run, so the labels are not known to fit.
+
+    def _count_outputs_of_record(self, model: torch.nn.Module) -> int:
+        """Return the number of outputs for one record, from a run of a copy of the model in evaluation mode."""
+        with torch.no_grad():
+            model_copy, _ = copied(model, share_frozen=True)
+            outputs_by_record = self._trial_outputs(model_copy.eval())
+            return outputs_by_record[0].numel()
 
     def _choose_loss(self, model: torch.nn.Module, candidate_loss: Any) -> tuple[Any, torch.Tensor]:
         """Store the loss to train with and the shape of its labels. Return the scores and labels of the trial records.
@@ -362,7 +373,8 @@ class ShortForm(Form):
     def _infer_task(self, output: Any, labels: torch.Tensor, all_labels: torch.Tensor, predict: Predict | None) -> Task:
         """Return the rule by which outputs predict labels: one-hot labels, classes, or real-valued targets.
 
-        `output` and `labels` belong to the trial records. `predict` is the user's function from outputs to classes.
+        `output` and `labels` belong to the trial records, and `all_labels` to all training records. `predict` is the
+        user's function from outputs to classes.
         """
         has_one_output_per_label = isinstance(output, torch.Tensor) and output.numel() == labels.numel()
         predicts_zero_or_one = has_one_output_per_label and _are_zero_or_one(all_labels, self._loss.ignored)
@@ -376,13 +388,13 @@ class ShortForm(Form):
             task = self._task_with_accuracy(output, labels, predict, is_real_valued)
             if task is not None:
                 return task
-        # Case 3: no accuracy.
-        if not predicts_zero_or_one:
-            return Task(self._with_targets, predicts_numbers=is_real_valued)
-        # Labels 0.0 and 1.0 may still be two classes, as torch's binary losses need real numbers. So they get a mapping
-        # to classes, for scores such as the AUC.
-        outputs_to_classes = classes_of(output, labels.long(), self._loss, predict=None)
-        return Task(self._with_targets, outputs_to_classes, predicts_numbers=is_real_valued)
+        # Case 3: no accuracy. Labels 0.0 and 1.0 may still be two classes, as torch's binary losses need real numbers.
+        # So they get a mapping to classes, for scores such as the AUC.
+        if predicts_zero_or_one:
+            outputs_to_classes = classes_of(output, labels.long(), self._loss, predict=None)
+            return Task(self._with_targets, rule=outputs_to_classes, predicts_numbers=is_real_valued)
+        # Case 4: no classes at all.
+        return Task(self._with_targets, predicts_numbers=is_real_valued)
 
     def _task_with_accuracy(
         self, output: Any, labels: torch.Tensor, predict: Predict | None, is_real_valued: bool

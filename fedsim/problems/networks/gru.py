@@ -58,23 +58,21 @@ def _gru(
     batch_first: bool,
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """Return the outputs and the last states, as `torch.gru` does."""
-    if batch_first:
-        x = x.transpose(0, 1)
+    sequences = x.transpose(0, 1) if batch_first else x  # `[steps, batch, features]`; each layer replaces them
     last_states = []
     n_directions = 2 if both_directions else 1
     for layer in range(n_layers):
-        index = layer * n_directions  # the number of this layer's forward direction; the backward one is the next
-        forward = _run_direction(x, initial_states, parameters, index)
-        last_states.append(forward[-1])
+        forward_index = layer * n_directions
+        forward_states = _run_direction(sequences, initial_states, parameters, forward_index)
+        last_states.append(forward_states[-1])
         if both_directions:
-            backward = _run_direction(x.flip(0), initial_states, parameters, index + 1)
-            last_states.append(backward[-1])
-            x = torch.cat([forward, backward.flip(0)], dim=-1)
+            backward_states = _run_direction(sequences.flip(0), initial_states, parameters, forward_index + 1)
+            last_states.append(backward_states[-1])
+            sequences = torch.cat([forward_states, backward_states.flip(0)], dim=-1)
         else:
-            x = forward
-    if batch_first:
-        x = x.transpose(0, 1)
-    return x, torch.stack(last_states)
+            sequences = forward_states
+    outputs = sequences.transpose(0, 1) if batch_first else sequences
+    return outputs, torch.stack(last_states)
 
 
 def _run_direction(
@@ -157,8 +155,10 @@ def _states_by_torch(inputs: torch.Tensor, state: torch.Tensor, w: torch.Tensor,
         # The input's terms for the reset gate r, the update gate z and the candidate state n, before activation.
         input_r, input_z, input_n = gate_inputs.chunk(3, dim=-1)
         state_r, state_z, state_n = torch.nn.functional.linear(state, w, b).chunk(3, dim=-1)
-        n = torch.tanh(input_n + torch.sigmoid(input_r + state_r) * state_n)
-        state = n + torch.sigmoid(input_z + state_z) * (state - n)
+        r = torch.sigmoid(input_r + state_r)
+        n = torch.tanh(input_n + r * state_n)
+        z = torch.sigmoid(input_z + state_z)
+        state = n + z * (state - n)
         states.append(state)
     return torch.stack(states)
 
