@@ -141,22 +141,20 @@ class RoundCase(Case):
         Raises:
             Unsupported: the method has no certificate.
         """
-        first_rounds, later_round, eigenvalue_ranges = _recursions_and_intervals(p)
-        mean, disagreement = split(first_rounds, later_round, eigenvalue_ranges)
+        first_rounds, later_round, spectrum = _recursions_and_spectrum(p)
+        mean, disagreement = split(first_rounds, later_round, spectrum)
         if changing:
             # A tied pair of states satisfies `v = W u`, which only holds as long as W stays the same.
             disagreement = replace(disagreement, tied_pairs=())
-        stays_at_optimum = rests_at_optimum(mean, disagreement, eigenvalue_ranges, changing)
+        minimiser_is_fixed_point = rests_at_optimum(mean, disagreement, spectrum, matrices_may_change=changing)
 
-        if _has_compressor(later_round) and not stays_at_optimum:
+        if _has_compressor(later_round) and not minimiser_is_fixed_point:
             raise Unsupported(
                 f"certify: {p.algorithm.called} does not converge to the minimiser, so the error of a "
                 "compressor is unbounded. Use compress: identity"
             )
         L, mu = _exact_L_and_mu(p)
-        assumptions = Assumptions(
-            L, mu, spectrum=eigenvalue_ranges, changing=changing, minimiser_is_fixed_point=stays_at_optimum
-        )
+        assumptions = Assumptions(L, mu, spectrum, changing, minimiser_is_fixed_point)
         return cls(p, assumptions, mean, disagreement)
 
     def proof_inequalities(self) -> RoundInequalities:
@@ -328,25 +326,28 @@ def read(p: Prepared, changing: bool = False) -> Case:
     )
 
 
-def _recursions_and_intervals(p: Prepared) -> tuple[Recursion, Recursion, dict[str, tuple[Fraction, Fraction]]]:
+def _recursions_and_spectrum(p: Prepared) -> tuple[Recursion, Recursion, dict[str, tuple[Fraction, Fraction]]]:
     """Return the recursions of a run's first and later rounds, and the eigenvalue interval of each of its matrices."""
-    eigenvalue_ranges = {}
+    float_intervals = {}
     if p.setting.mixing is not None:
         p.setting.require("certify", "symmetric mixing")
-        eigenvalue_ranges["W"] = p.setting.mixing_eigenvalues
+        float_intervals["W"] = p.setting.mixing_eigenvalues
+    # Only the recursion shows whether the method uses the Laplacian.
+    first_rounds, later_round = _recursions(p)
+    if any(operator.kind == "laplacian" for operator in later_round.operators):
+        float_intervals["laplacian"] = p.setting.laplacian_eigenvalues
+    spectrum = {name: (_rounded_down(low), _rounded_up(high)) for name, (low, high) in float_intervals.items()}
+    return first_rounds, later_round, spectrum
+
+
+def _recursions(p: Prepared) -> tuple[Recursion, Recursion]:
+    """Return the linear recursions of a synchronous run: of its first rounds together, and of each later round."""
     assert isinstance(p.algorithm, SyncAlgorithm)
-    # Nodes with the same number of neighbours behave alike, so one of them is enough.
+    # All nodes must follow the same recursion. Checking one node for each number of neighbours is enough.
     _, one_node_per_degree = np.unique(_degrees(p), return_index=True)
-    first_rounds, later_round = extract(
+    return extract(
         p.algorithm, p.problem, other_nodes=one_node_per_degree.tolist(), common_start=p.setting.common_start
     )
-    if any(operator.kind == "laplacian" for operator in later_round.operators):
-        eigenvalue_ranges["laplacian"] = p.setting.laplacian_eigenvalues
-    intervals = {
-        kind: (_rounded_outwards(low, side=-1), _rounded_outwards(high, side=1))
-        for kind, (low, high) in eigenvalue_ranges.items()
-    }
-    return first_rounds, later_round, intervals
 
 
 def _has_compressor(recursion: Recursion | ExactRecursion) -> bool:
@@ -368,6 +369,11 @@ def _event_network(p: Prepared, L: Fraction, mu: Fraction) -> events.Network:
         chi2=_rounded_up(p.setting.chi2),  # half the largest effective resistance of an edge
         eigenvalue_bound=_rounded_up(largest_eigenvalue_bound),
     )
+
+
+def _rounded_down(value: float) -> Fraction:
+    """Return a lower bound of a computed value, as a fraction."""
+    return _rounded_outwards(value, side=-1)
 
 
 def _rounded_up(value: float) -> Fraction:

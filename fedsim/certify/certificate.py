@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from fractions import Fraction
 from typing import ClassVar, Protocol, Self
 
@@ -57,31 +57,31 @@ def _solutions_by_bisection(
 ) -> list[tuple[Fraction, NDArray[np.float64]]]:
     """Search for the largest speed of convergence at which the inequalities have a solution in floats.
 
-    The search bisects the logarithm of the speed, between `min_speed` and `inequalities.limit`. Return each speed that
-    had a solution, with the multipliers that solve the inequalities, slowest first.
+    The search bisects the logarithm of the speed, between `min_speed` and `inequalities.limit`. Return a pair
+    `(speed, theta)` for each speed that had a solution theta, slowest first.
     """
     float_inequalities = inequalities.in_floats()
     solver = Solver()
-    multipliers = _multipliers_for(min_speed, float_inequalities, solver)
-    if multipliers is None:
+    theta = _solution_at(min_speed, float_inequalities, solver)
+    if theta is None:
         return []
-    solutions = [(min_speed, multipliers)]
+    solutions = [(min_speed, theta)]
     log_provable = math.log(min_speed)
     log_unprovable = math.log(inequalities.limit)
     while log_unprovable - log_provable > 10.0**-digits:
-        middle = (log_provable + log_unprovable) / 2
-        speed = _rounded_down(math.exp(middle), digits)
-        multipliers = _multipliers_for(speed, float_inequalities, solver)
-        if multipliers is None:
-            log_unprovable = middle
+        log_middle = (log_provable + log_unprovable) / 2
+        speed = _rounded_down(math.exp(log_middle), digits)
+        theta = _solution_at(speed, float_inequalities, solver)
+        if theta is None:
+            log_unprovable = log_middle
         else:
-            log_provable = middle
-            solutions.append((speed, multipliers))
+            log_provable = log_middle
+            solutions.append((speed, theta))
     return solutions
 
 
-def _multipliers_for(speed: Fraction, float_inequalities: Inequalities, solver: Solver) -> NDArray[np.float64] | None:
-    """Return multipliers that prove this rate of convergence (`speed`) in floats, or None if none are found."""
+def _solution_at(speed: Fraction, float_inequalities: Inequalities, solver: Solver) -> NDArray[np.float64] | None:
+    """Return coefficients theta of the multipliers that prove this speed in floats, or None if none are found."""
     try:
         with np.errstate(over="raise"):
             matrix_blocks = _blocks(float_inequalities, float(speed))
@@ -105,12 +105,10 @@ def _blocks(inequalities: Inequalities, speed: float) -> list[NDArray[np.float64
     that constrain a single multiplier, for example to be positive.
     """
     multipliers = list(inequalities.multipliers(speed))
-    offsets = np.cumsum([0, *(len(multiplier.basis) for multiplier in multipliers)])
-    n_unknowns = offsets[-1]
+    n_unknowns = sum(len(multiplier.basis) for multiplier in multipliers)
     inequality_blocks = [np.zeros((n_unknowns, size, size)) for size in inequalities.sizes]
     cone_blocks = []
-    for multiplier, begin, end in zip(multipliers, offsets, offsets[1:], strict=False):
-        its_unknowns = slice(begin, end)
+    for multiplier, its_unknowns in _with_slices_of_theta(multipliers):
         basis = multiplier.basis.astype(float)
         for inequality, form in multiplier.forms.items():
             inequality_blocks[inequality][its_unknowns] = form(basis)
@@ -119,6 +117,15 @@ def _blocks(inequalities: Inequalities, speed: float) -> list[NDArray[np.float64
             block[its_unknowns] = constraint
             cone_blocks.append(block)
     return [*inequality_blocks, *cone_blocks]
+
+
+def _with_slices_of_theta(multipliers: Iterable[Multiplier]) -> Iterator[tuple[Multiplier, slice]]:
+    """Yield each multiplier with the slice of theta that holds its coefficients, one for each matrix of its basis."""
+    begin = 0
+    for multiplier in multipliers:
+        end = begin + len(multiplier.basis)
+        yield multiplier, slice(begin, end)
+        begin = end
 
 
 def _cone_constraints(cone: str, basis: NDArray[np.float64]) -> list[NDArray[np.float64]]:
@@ -153,12 +160,8 @@ def proves(inequalities: Inequalities, speed: Fraction, theta: NDArray[np.float6
     Each multiplier adds a term to the matrices of some inequalities. All these matrices must be positive definite.
     """
     inequality_matrices = [zeros(size, size) for size in inequalities.sizes]
-    begin = 0
-    for multiplier in inequalities.multipliers(speed):
-        # `theta` has the coefficients of all multipliers, one after the other.
-        end = begin + len(multiplier.basis)
-        coefficients = exactly(theta[begin:end])
-        begin = end
+    for multiplier, its_unknowns in _with_slices_of_theta(inequalities.multipliers(speed)):
+        coefficients = exactly(theta[its_unknowns])
         multiplier_value = np.tensordot(coefficients, multiplier.basis, axes=1)
         for inequality, form in multiplier.forms.items():
             inequality_matrices[inequality] = inequality_matrices[inequality] + form(multiplier_value)

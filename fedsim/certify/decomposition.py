@@ -88,7 +88,7 @@ def _recursion_of_mean(first: Recursion, later: Recursion) -> ExactRecursion:
     factors = {"W": 1, "mean": 1, "laplacian": 0}  # by which each kind of communication multiplies the mean
     # These masks mark the states that are known to be 0 before and after the rounds. In the mean, there are none.
     none_is_zero = np.zeros_like(later.is_shared)
-    x0_is_zero = none_is_zero[:1]  # False, for the only state before the first rounds
+    x0_is_zero = np.array([False])  # x0 is the only state before the first rounds
     return _minimal_recursion(
         _without_known_operators(first, factors, zero_before=x0_is_zero, zero_after=none_is_zero),
         _without_known_operators(later, factors, zero_before=none_is_zero, zero_after=none_is_zero),
@@ -129,13 +129,11 @@ def _without_known_operators(
     """
     exact = _in_fractions(recursion)
     exact.transition[zero_after] = 0
-    arguments = [operator.argument for operator in exact.operators]
-    unknown_operators = tuple(operator for operator in exact.operators if operator.kind not in factor_by_kind)
     # The new coordinates are the states and the results of the unknown operators.
-    old_from_new = _substitution(recursion, arguments, factor_by_kind, zero_before)
+    old_from_new = _substitution(recursion.n_states, exact.operators, factor_by_kind, is_zero_state=zero_before)
     new_transition = exact.transition @ old_from_new  # [states, states + unknown operators]
-    reduced = replace(exact, operators=unknown_operators)
-    return reduced.in_coordinates(old_from_new, new_transition)
+    unknown_operators = tuple(operator for operator in exact.operators if operator.kind not in factor_by_kind)
+    return replace(exact, operators=unknown_operators).in_coordinates(old_from_new, new_transition)
 
 
 def _in_fractions(recursion: Recursion) -> ExactRecursion:
@@ -143,41 +141,42 @@ def _in_fractions(recursion: Recursion) -> ExactRecursion:
 
     They are converted as one matrix, so that they share `tolerance`, the magnitude below which numbers count as 0.
     """
+    arguments = [operator.argument for operator in recursion.operators]
+    values = [operator.value for operator in recursion.operators]
+    rows, tolerance = fractions(np.vstack([recursion.transition, recursion.output, *arguments, *values]))
+
+    # Take the rows apart again, in the same order.
     n_states = len(recursion.transition)
-    argument_value_pairs = [row for operator in recursion.operators for row in (operator.argument, operator.value)]
-    rows, tolerance = fractions(np.vstack([recursion.transition, recursion.output, *argument_value_pairs]))
-    exact_pairs = rows[n_states + 1 :]  # they follow the transition's rows and the one row of the output
-    arguments, values = exact_pairs[0::2], exact_pairs[1::2]
+    transition, output, operator_rows = rows[:n_states], rows[n_states], rows[n_states + 1 :]
+    exact_arguments, exact_values = operator_rows[: len(arguments)], operator_rows[len(arguments) :]
     operators = tuple(
         Operator(operator.kind, argument, value, delta=intended_fraction(operator.delta))
-        for operator, argument, value in zip(recursion.operators, arguments, values, strict=True)
+        for operator, argument, value in zip(recursion.operators, exact_arguments, exact_values, strict=True)
     )
-    return ExactRecursion(transition=rows[:n_states], output=rows[n_states], operators=operators, tolerance=tolerance)
+    return ExactRecursion(transition, output, operators, tolerance)
 
 
 def _substitution(
-    recursion: Recursion,
-    arguments: list[Exact],
+    n_states: int,
+    operators: tuple[Operator, ...],
     factor_by_kind: Mapping[str, Fraction | int],
     is_zero_state: NDArray[np.bool_],
 ) -> Exact:
     """Return the matrix that maps (states, unknown results) to (states, results of all operators).
 
-    A result is known if its operator only multiplies its argument by a factor. `arguments` has each operator's
-    argument, as a row of coefficients over (states, results of all operators).
+    A result is known if its operator's kind is in `factor_by_kind`. It is then this factor times the argument.
     """
-    n_states = recursion.n_states
-    unknown = [place for place, operator in enumerate(recursion.operators) if operator.kind not in factor_by_kind]
-    matrix = zeros(n_states + len(recursion.operators), n_states + len(unknown))
-    state_rows, result_rows = matrix[:n_states], matrix[n_states:]  # views
-    # States and unknown results stay as they are.
-    state_rows[:, :n_states] = identity(n_states)
-    state_rows[np.flatnonzero(is_zero_state)] = 0
-    result_rows[unknown, n_states:] = identity(len(unknown))
+    unknown_places = [place for place, operator in enumerate(operators) if operator.kind not in factor_by_kind]
+    matrix = zeros(n_states + len(operators), n_states + len(unknown_places))
+    # States and unknown results stay as they are, except for the states that are always 0.
+    matrix[:n_states, :n_states] = identity(n_states)
+    matrix[np.flatnonzero(is_zero_state)] = 0
+    for new_place, place in enumerate(unknown_places):
+        matrix[n_states + place, n_states + new_place] = 1
     # An argument depends only on states and earlier results, whose rows of the matrix are already filled.
-    for place, operator in enumerate(recursion.operators):
+    for place, operator in enumerate(operators):
         if operator.kind in factor_by_kind:
-            result_rows[place] = factor_by_kind[operator.kind] * (arguments[place] @ matrix)
+            matrix[n_states + place] = factor_by_kind[operator.kind] * (operator.argument @ matrix)
     return matrix
 
 
@@ -188,19 +187,23 @@ def _minimal_recursion(first: ExactRecursion, later: ExactRecursion) -> ExactRec
     and that influence an operator or the output. Its `tied_pairs` are the states u and v that always satisfy `v = W u`.
     """
     tolerance = max(first.tolerance, later.tolerance)
-    # `first.transition` has a column for x0, and one for each input. Only those that can be nonzero lead to a start.
-    is_nonzero_input = _nonzero_inputs(first, state_basis=identity(1))
-    is_start_column = np.concatenate([[True], is_nonzero_input])
-    starts = first.transition[:, is_start_column]  # [states, starts]
+    first = _without_zero_inputs(first)
+    starts = first.transition  # Its columns span the states at which the later rounds can begin.
     reachable, states_from_reachable = _reachable_part(later, starts, tolerance)
     minimal, minimal_from_reachable = _observable_part(reachable, tolerance)
 
-    # The search for tied pairs needs the first rounds in the new states, too.
+    # The search for tied pairs needs first rounds that end in the minimal states.
     reachable_starts = _existing_solution(states_from_reachable, starts, tolerance)  # [reachable states, starts]
-    minimal_starts = minimal_from_reachable @ reachable_starts  # [minimal states, starts]
-    column_selection = identity(len(is_start_column))[:, is_start_column]
-    minimal_first = first.in_coordinates(old_from_new=column_selection, transition=minimal_starts)
+    minimal_first = replace(first, transition=minimal_from_reachable @ reachable_starts)
     return replace(minimal, tied_pairs=tuple(_pairs_tied_by_mixing(minimal_first, minimal)))
+
+
+def _without_zero_inputs(first: ExactRecursion) -> ExactRecursion:
+    """Return the recursion of the first rounds without the inputs that are 0 for every x0."""
+    is_nonzero_input = _nonzero_inputs(first, state_basis=identity(1))
+    is_kept_column = np.concatenate([[True], is_nonzero_input])  # The first column belongs to x0, the only state.
+    column_selection = identity(len(is_kept_column))[:, is_kept_column]
+    return first.in_coordinates(old_from_new=column_selection, transition=first.transition[:, is_kept_column])
 
 
 def _reachable_part(recursion: ExactRecursion, starts: Exact, tolerance: Fraction) -> tuple[ExactRecursion, Exact]:
@@ -241,14 +244,16 @@ def _reachable_states_and_inputs(
     """
     from_states, from_inputs = np.hsplit(recursion.transition, [recursion.n_states])
     space = invariant_space(from_states, starts, tolerance)
-    is_nonzero = np.zeros(0, bool)  # The mask of the previous pass. It is empty before the first one.
+    is_nonzero_input = _nonzero_inputs(recursion, space)
+    if len(is_nonzero_input) == 0:  # The round has no inputs.
+        return space, is_nonzero_input
     # Nonzero inputs enlarge the space, and a larger space can make further inputs nonzero. Repeat until none is new.
     while True:
-        now_nonzero = _nonzero_inputs(recursion, space)
-        if np.array_equal(is_nonzero, now_nonzero):
-            return space, is_nonzero
-        is_nonzero = now_nonzero
-        space = invariant_space(from_states, np.hstack([space, from_inputs[:, is_nonzero]]), tolerance)
+        space = invariant_space(from_states, np.hstack([space, from_inputs[:, is_nonzero_input]]), tolerance)
+        was_nonzero_input = is_nonzero_input
+        is_nonzero_input = _nonzero_inputs(recursion, space)
+        if np.array_equal(was_nonzero_input, is_nonzero_input):
+            return space, is_nonzero_input
 
 
 def _observable_rows(recursion: ExactRecursion, tolerance: Fraction) -> Exact:
@@ -274,19 +279,20 @@ def _pairs_tied_by_mixing(first: ExactRecursion, later: ExactRecursion) -> Itera
     so in the `first` rounds and in each `later` round. W stands for the mixing matrix or the Laplacian.
     """
     n_states, n_states_and_inputs = later.transition.shape
-    states = identity(n_states_and_inputs)[:n_states]
-    # Row i is what state i accumulates: `[its change in a later round | its value after the first rounds]`.
-    changes = np.hstack([later.transition - states, first.transition])
+    state_rows = identity(n_states_and_inputs)[:n_states]  # each state as a row over (states, inputs)
+    change_in_later_round = later.transition - state_rows
+    value_after_first_rounds = first.transition
+    # The columns of `changes`, `arguments` and `values` are `[variables of a later round | of the first rounds]`.
+    changes = np.hstack([change_in_later_round, value_after_first_rounds])
     for kind in ("W", "laplacian"):
         later_arguments, later_values = _rows_of_operators(later, kind)
         if len(later_arguments) == 0:
             continue
         first_arguments, first_values = _rows_of_operators(first, kind)
-        # These rows get the same two groups of columns as `changes`.
         arguments = _block_diagonal(later_arguments, first_arguments)
         values = _block_diagonal(later_values, first_values)
-        for unmixed, mixed in _matching_combinations(changes, arguments, values, later.tolerance):
-            yield Operator(kind, argument=unmixed @ states, value=mixed @ states)
+        for u_weights, v_weights in _matching_combinations(changes, arguments, values, later.tolerance):
+            yield Operator(kind, argument=u_weights @ state_rows, value=v_weights @ state_rows)
 
 
 def _matching_combinations(
@@ -298,11 +304,15 @@ def _matching_combinations(
     input and its result. So the combination a of the states collects inputs, and b their results, with the same weights
     c. Numbers below `tolerance` count as 0.
     """
-    size = len(changes)
-    # Both conditions together are `[a, b, c] @ equations = 0`.
+    n_states = len(changes)
+    # Both conditions together are `[a, b, c] @ equations = 0`, with these rows of blocks:
+    #     a: [ changes,    0      ]
+    #     b: [ 0,          changes]
+    #     c: [-arguments, -values ]
     equations = np.vstack([_block_diagonal(changes, changes), -np.hstack([arguments, values])])
-    for a_b_c in null_space(equations.T, tolerance).T:
-        yield a_b_c[:size], a_b_c[size : 2 * size]
+    for solution in null_space(equations.T, tolerance).T:
+        a, b, _c = np.split(solution, [n_states, 2 * n_states])
+        yield a, b
 
 
 def _rows_of_operators(recursion: ExactRecursion, kind: str) -> tuple[Exact, Exact]:

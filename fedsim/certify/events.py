@@ -30,6 +30,7 @@ from fedsim.certify.exact import Exact, exactly, fractions, identity, invariant_
 from fedsim.certify.inequalities import (
     SCALAR_BASIS,
     Array,
+    ConvexityFactors,
     Form,
     Multiplier,
     convexity_form,
@@ -176,19 +177,31 @@ def _minimal_table(table: Table, entering: list[Exact], readouts: list[Exact], t
     it, such as the output. Numbers below `tolerance` count as 0.
     """
     # Keep the directions that the flow can reach from the entering vectors.
-    old_from_reachable = invariant_space(table.flow, np.stack(entering).T, tolerance)
-    reachable_from_old = solve(old_from_reachable.T @ old_from_reachable, old_from_reachable.T, tolerance)
-    assert reachable_from_old is not None, "a basis is independent"
+    old_from_reachable = invariant_space(table.flow, np.stack(entering).T, tolerance)  # [old, reachable]
+    reachable_from_old = _left_inverse(old_from_reachable, tolerance)
     reachable_flow = reachable_from_old @ table.flow @ old_from_reachable
     reachable_readouts = np.stack(readouts) @ old_from_reachable
 
     # Of these, keep those that ever influence a readout. `invariant_space` takes columns, hence the transposes.
-    new_from_reachable = invariant_space(reachable_flow.T, reachable_readouts.T, tolerance).T
-    reachable_from_new = solve(new_from_reachable, identity(len(new_from_reachable)), tolerance)
-    assert reachable_from_new is not None, "its rows are independent"
+    new_from_reachable = invariant_space(reachable_flow.T, reachable_readouts.T, tolerance).T  # [new, reachable]
+    reachable_from_new = _right_inverse(new_from_reachable, tolerance)
     return table.in_coordinates(
         new_from_old=new_from_reachable @ reachable_from_old, old_from_new=old_from_reachable @ reachable_from_new
     )
+
+
+def _left_inverse(basis: Exact, tolerance: Fraction) -> Exact:
+    """Return a matrix X with `X @ basis = I`, for a basis of independent columns."""
+    inverse = solve(basis.T @ basis, basis.T, tolerance)
+    assert inverse is not None, "a basis is independent"
+    return inverse
+
+
+def _right_inverse(rows: Exact, tolerance: Fraction) -> Exact:
+    """Return a matrix X with `rows @ X = I`, for independent rows."""
+    inverse = solve(rows, identity(len(rows)), tolerance)
+    assert inverse is not None, "its rows are independent"
+    return inverse
 
 
 def _has_fixed_point(table: Table, point: int, gradient: int, must_be_zero: list[Exact], tolerance: Fraction) -> bool:
@@ -340,14 +353,13 @@ class EventInequalities:
 
         def decrease(P: Array) -> Array:
             """Return `-(speed * T + expected rate of change of T)` for the term `T = v' P v`, as a quadratic form."""
-            disagreement = variables_of.disagreement_decrease
-            message = disagreement.message
-            laplacian_times_message = disagreement.laplacian_times_message
-            drift = disagreement.drift(P, disagreement.state, speed)  # includes `speed * T`
-            without_exchanges = drift + squared_gradient_jumps(P, disagreement)
-            first_order_exchanges = disagreement.exchange(P, laplacian_times_message)
+            variables = variables_of.disagreement_decrease
+            m, laplacian_m = variables.message, variables.laplacian_times_message
+            drift = variables.drift(P, variables.state, speed)  # includes `speed * T`
+            without_exchanges = drift + squared_gradient_jumps(P, variables)
+            first_order_exchanges = variables.exchange(P, laplacian_m)
             # An exchange moves both of its nodes, which gives the factor 2.
-            squared_exchanges = 2 * _scaled_product(_squared_jump(P, gossip_jump), laplacian_times_message, message)
+            squared_exchanges = 2 * _scaled_product(_squared_jump(P, gossip_jump), laplacian_m, m)
             return -(without_exchanges + first_order_exchanges + squared_exchanges)
 
         def lower_bound(P: Array) -> Array:
@@ -377,14 +389,15 @@ class EventInequalities:
 
             v is the nodes' disagreement, and `Lam^+` the pseudo-inverse of the Laplacian Lam.
             """
-            disagreement = variables_of.disagreement_decrease
-            message = disagreement.message  # an exchange applies Lam to it, which cancels `Lam^+`
-            return -disagreement.drift(P, disagreement.state_over_laplacian, speed) - disagreement.exchange(P, message)
+            variables = variables_of.disagreement_decrease
+            drift = variables.drift(P, variables.state_over_laplacian, speed)  # includes `speed * T`
+            # An exchange applies Lam to the message, which cancels `Lam^+`.
+            first_order_exchanges = variables.exchange(P, variables.message)
+            return -drift - first_order_exchanges
 
         def lower_bound(P: Array) -> Array:
-            return _bilinear_form(
-                variables_of.disagreement_bound.state_over_laplacian, P, variables_of.disagreement_bound.state
-            )
+            variables = variables_of.disagreement_bound
+            return _bilinear_form(variables.state_over_laplacian, P, variables.state)
 
         forms = {
             _DISAGREEMENT_DECREASE: decrease,
@@ -454,33 +467,16 @@ class EventInequalities:
     def _convexity_multiplier(self, speed: Any, variables_of: _VariablesByInequality) -> Multiplier:
         """Return the unknown weights of the convexity inequalities, and of the Lyapunov function's values of f.
 
-        They form one matrix with three diagonal blocks. `_IN_DECREASE` and `_IN_BOUND` weight the convexity
-        inequalities in the decrease and in the lower bound. `_OF_VALUES` is the weight of the function values.
+        The weights form one matrix, whose layout `_basis_of_function_weights` describes.
         """
         L = self.network.L
         factors = smooth_convexity(L, self.network.mu)
-
-        def convexity_with_optimum(variables: _Variables) -> Form:
-            """Return the weighted sum of the inequalities between the current point and the optimum."""
-            return convexity_form(variables.point[None], variables.gradient[None], factors)
-
-        def form_in_decrease(variables: _Variables) -> Form:
-            convexity_terms = convexity_with_optimum(variables)
-            return lambda weights: (
-                convexity_terms(weights[..., _IN_DECREASE, _IN_DECREASE])
-                - weights[..., _OF_VALUES, _OF_VALUES] * variables.bound_on_change_of_values(L)
-            )
-
-        def form_in_bound(variables: _Variables) -> Form:
-            convexity_terms = convexity_with_optimum(variables)
-            return lambda weights: convexity_terms(weights[..., _IN_BOUND, _IN_BOUND])
-
         basis = _basis_of_function_weights(speed, value_factor=factors.linear)
         forms = {
-            _MEAN_DECREASE: form_in_decrease(variables_of.mean_decrease),
-            _DISAGREEMENT_DECREASE: form_in_decrease(variables_of.disagreement_decrease),
-            _MEAN_BOUND: form_in_bound(variables_of.mean_bound),
-            _DISAGREEMENT_BOUND: form_in_bound(variables_of.disagreement_bound),
+            _MEAN_DECREASE: _function_terms_in_decrease(variables_of.mean_decrease, factors, L),
+            _DISAGREEMENT_DECREASE: _function_terms_in_decrease(variables_of.disagreement_decrease, factors, L),
+            _MEAN_BOUND: _function_terms_in_bound(variables_of.mean_bound, factors),
+            _DISAGREEMENT_BOUND: _function_terms_in_bound(variables_of.disagreement_bound, factors),
         }
         return Multiplier(basis=basis, cone="positive", forms=forms)
 
@@ -507,8 +503,10 @@ class _Variables:
     def of(cls, table: Table, n_variables: int) -> _Variables:
         """Return each variable of an inequality as a unit row of length `n_variables`.
 
-        The order is: state v, gradient u, v / Lam, Lam m. If an inequality lacks v / Lam, its rows are empty. If it
-        lacks Lam m, the last row stands in for it. For the mean, this is harmless because its `gossip_jump` is 0.
+        The order is: state v, gradient u, v / Lam, Lam m. Lam is the Laplacian, and m the message.
+
+        Only the decrease of the disagreement has all four. The mean has no v / Lam, so these rows are empty. Without
+        Lam m, the last row is a placeholder: the lower bounds never read it, and the mean multiplies it by 0.
         """
         unit_rows = identity(n_variables).astype(table.flow.dtype)
         p = len(table.flow)  # the length of v
@@ -592,17 +590,46 @@ def _basis_of_function_weights(speed: Any, value_factor: Any) -> Array:
     In a 2 x 2 block, entry (0, 1) weights the inequality from the current point to the optimum, and (1, 0) the opposite
     one. These inequalities contain f with the coefficient `value_factor`, and with opposite signs.
     """
-    basis = np.zeros((3, 5, 5), object)
-    for_decrease, for_bound, for_values = basis  # views
     # With equal weights in both directions, f cancels.
     both_directions = [[0, 1], [1, 0]]
+    for_decrease = np.zeros((5, 5), object)
     for_decrease[_IN_DECREASE, _IN_DECREASE] = both_directions
+    for_bound = np.zeros((5, 5), object)
     for_bound[_IN_BOUND, _IN_BOUND] = both_directions
+
     # The term `a f` brings `speed a f` into the decrease, and `a f` into the bound. One direction cancels each.
+    for_values = np.zeros((5, 5), object)
     for_values[_OF_VALUES, _OF_VALUES] = 1
-    for_values[_IN_DECREASE, _IN_DECREASE][1, 0] = speed / value_factor
-    for_values[_IN_BOUND, _IN_BOUND][0, 1] = 1 / value_factor
-    return basis
+    current_point, optimum = 0, 1
+    for_values[_IN_DECREASE, _IN_DECREASE][optimum, current_point] = speed / value_factor
+    for_values[_IN_BOUND, _IN_BOUND][current_point, optimum] = 1 / value_factor
+    return np.stack([for_decrease, for_bound, for_values])
+
+
+def _function_terms_in_decrease(variables: _Variables, factors: ConvexityFactors, L: Any) -> Form:
+    """Return the terms that the nodes' functions add to the decrease of V, as a function of the matrix of weights.
+
+    These are the convexity inequalities, minus a bound on the change of the function values in V.
+    """
+    convexity_terms = _convexity_with_optimum(variables, factors)
+
+    def form(weights: Array) -> Array:
+        convexity_weights = weights[..., _IN_DECREASE, _IN_DECREASE]
+        weight_of_values = weights[..., _OF_VALUES, _OF_VALUES]
+        return convexity_terms(convexity_weights) - weight_of_values * variables.bound_on_change_of_values(L)
+
+    return form
+
+
+def _function_terms_in_bound(variables: _Variables, factors: ConvexityFactors) -> Form:
+    """Return the convexity inequalities in the lower bound of V, as a function of the matrix of weights."""
+    convexity_terms = _convexity_with_optimum(variables, factors)
+    return lambda weights: convexity_terms(weights[..., _IN_BOUND, _IN_BOUND])
+
+
+def _convexity_with_optimum(variables: _Variables, factors: ConvexityFactors) -> Form:
+    """Return the sum of the inequalities between the current point and the optimum, for 2 x 2 weights."""
+    return convexity_form(variables.point[None], variables.gradient[None], factors)
 
 
 def _bilinear_form(left: Array, P: Array, right: Array) -> Array:

@@ -157,19 +157,24 @@ def _column_basis(columns: Exact, tolerance: Fraction) -> Exact:
 def _reduced_echelon_form(matrix: Exact, width: int, tolerance: Fraction) -> tuple[Exact, list[int]]:
     """Return the reduced row echelon form over the first `width` columns, and the columns of the pivots."""
     reduced = matrix.copy()
-    pivots = []
+    pivot_columns = []
     for column in range(width):
-        row = len(pivots)
+        row = len(pivot_columns)  # the first row without a pivot
         if row == len(reduced):
             break
-        pivot_row = row + int(np.argmax(abs(reduced[row:, column])))
-        if abs(reduced[pivot_row, column]) <= tolerance:
+        row_of_largest = row + int(np.argmax(abs(reduced[row:, column])))
+        if abs(reduced[row_of_largest, column]) <= tolerance:  # The rest of the column counts as 0, and has no pivot.
             reduced[row:, column] = 0
             continue
-        reduced[[row, pivot_row]] = reduced[[pivot_row, row]]
-        reduced[row] = reduced[row] * (1 / Fraction(reduced[row, column]))
-        for other in range(len(reduced)):
-            if other != row and reduced[other, column]:
-                reduced[other] = reduced[other] - reduced[other, column] * reduced[row]
-        pivots.append(column)
-    return reduced, pivots
+        reduced[[row, row_of_largest]] = reduced[[row_of_largest, row]]
+        _eliminate_column(reduced, row, column)
+        pivot_columns.append(column)
+    return reduced, pivot_columns
+
+
+def _eliminate_column(matrix: Exact, pivot_row: int, column: int) -> None:
+    """Turn a column into 1 in the pivot row and 0 in all other rows, by row operations in place."""
+    matrix[pivot_row] = matrix[pivot_row] * (1 / Fraction(matrix[pivot_row, column]))
+    for row in range(len(matrix)):
+        if row != pivot_row and matrix[row, column]:
+            matrix[row] = matrix[row] - matrix[row, column] * matrix[pivot_row]

@@ -25,18 +25,23 @@ def draw(cases: Sequence[Case], key: str, out: Path) -> list[Path]:
     has_gap_panel = any(_has_mixing_matrix(case) for case in cases)
     columns = 2 if has_gap_panel else 1
     with panels(1, columns, (3.5 * columns, 3.0), sharey=True) as (figure, axes):
+        step_size_panel = axes[0, 0]
+        gap_panel = axes[0, -1]  # only used with two columns
         for index, case in enumerate(cases):
             best, _ = tuned(case, key)
             colour = COLOURS[index % len(COLOURS)]
             marker = MARKERS[index % len(MARKERS)]
             step_sizes = best.value(key) * RELATIVE_STEP_SIZES
             proved_rounds = [_rounds_to_a_tenth(best.with_parameter(key, step_size)) for step_size in step_sizes]
-            axes[0, 0].plot(step_sizes, proved_rounds, color=colour, marker=marker, markersize=4, label=case.name)
+            step_size_panel.plot(step_sizes, proved_rounds, color=colour, marker=marker, markersize=4, label=case.name)
             if isinstance(best, RoundCase) and _has_mixing_matrix(best):
-                axes[0, 1].plot(GAPS, list(_tuned_rounds_by_gap(best, key)), color=colour, marker=marker, markersize=4)
-        axes[0, 0].set(xscale="log", yscale="log", xlabel=key, ylabel="rounds for a tenth of the distance (proved)")
+                rounds_by_gap = list(_tuned_rounds_by_gap(best, key))
+                gap_panel.plot(GAPS, rounds_by_gap, color=colour, marker=marker, markersize=4)
+        step_size_panel.set(
+            xscale="log", yscale="log", xlabel=key, ylabel="rounds for a tenth of the distance (proved)"
+        )
         if has_gap_panel:
-            axes[0, 1].set(xscale="log", xlabel=f"spectral gap of W (best {key} at each)")
+            gap_panel.set(xscale="log", xlabel=f"spectral gap of W (best {key} at each)")
         figure.legend(loc="outside upper center", ncols=4, frameon=False)
         return save(figure, out)
 

@@ -168,23 +168,27 @@ def _check_on_random_vectors(
 
 
 def _recorded_round(algorithm: SyncAlgorithm, state: Any, k: int, tape: Any) -> Recursion:
-    """Run round k symbolically, and return the linear recursion that the tape has recorded.
+    """Run round k from an unknown state, and return the linear recursion that the tape has recorded.
 
-    Every vector of the state is replaced by a new symbol (an unknown). The tape creates these symbols, and stands in
-    for the oracle and the network.
+    The tape creates the unknown vectors, and stands in for the oracle and the network.
     """
     _check_all_nodes_take_part(algorithm, k, tape)
+    unknown_state, is_shared = _with_unknown_vectors(state, tape)
+    new_state = tape.run_coroutine(algorithm.round(unknown_state, k, tape, tape.draws))
+    _check_coefficients_stay(state, new_state)
+    return tape.recursion(algorithm, new_state, is_shared)
+
+
+def _with_unknown_vectors(state: Any, tape: Any) -> tuple[Any, NDArray[np.bool_]]:
+    """Return a copy of the state with a new unknown for each vector, and which vectors are equal on all nodes."""
     unknowns_by_field = {}
-    is_shared_by_all_nodes = []  # one flag for each unknown vector
+    is_shared = []
     for name, value, is_per_node in parts_of(state):
         if isinstance(value, torch.Tensor) and value.numel():
             n_vectors = value.numel() // tape.width
             unknowns_by_field[name] = tape.new_unknowns(n_vectors).reshape(value.shape)
-            is_shared_by_all_nodes += [not is_per_node] * n_vectors
-    symbolic_state = dataclasses.replace(state, **unknowns_by_field)
-    new_state = tape.run_coroutine(algorithm.round(symbolic_state, k, tape, tape.draws))
-    _check_coefficients_stay(state, new_state)
-    return tape.recursion(algorithm, new_state, np.array(is_shared_by_all_nodes))
+            is_shared += [not is_per_node] * n_vectors
+    return dataclasses.replace(state, **unknowns_by_field), np.array(is_shared)
 
 
 def _check_all_nodes_take_part(algorithm: SyncAlgorithm, k: int, tape: Any) -> None:
@@ -211,19 +215,21 @@ def _predicts_simulation(recursion: Recursion, simulated: Recursion, random_inpu
         simulated: has the computed vectors `[width]` themselves in the place of these rows.
         random_inputs: `[inputs, width]`, the vectors that the round got as its state and as its operators' results.
     """
-
-    def is_predicted(coefficients: Matrix, values: Matrix) -> bool:
-        tolerance = TOLERANCE * np.abs(random_inputs).max()
-        if coefficients.shape[-1] != len(random_inputs):
-            return False
-        return np.allclose(coefficients @ random_inputs, values, rtol=0, atol=tolerance)
-
     if [operator.kind for operator in recursion.operators] != [operator.kind for operator in simulated.operators]:
         return False
-    pairs = [(recursion.transition, simulated.transition), (recursion.output, simulated.output)]
-    for operator, simulated_operator in zip(recursion.operators, simulated.operators, strict=True):
-        pairs += [(operator.argument, simulated_operator.argument), (operator.value, simulated_operator.value)]
-    return all(is_predicted(coefficients, values) for coefficients, values in pairs)
+    tolerance = TOLERANCE * np.abs(random_inputs).max()
+    for coefficients, vectors in zip(_computed_arrays(recursion), _computed_arrays(simulated), strict=True):
+        if coefficients.shape[-1] != len(random_inputs):  # The simulated round had another number of inputs.
+            return False
+        if not np.allclose(coefficients @ random_inputs, vectors, rtol=0, atol=tolerance):
+            return False
+    return True
+
+
+def _computed_arrays(recursion: Recursion) -> list[Matrix]:
+    """Return the transition, the output, and the argument and value of each operator."""
+    operator_rows = [row for operator in recursion.operators for row in (operator.argument, operator.value)]
+    return [recursion.transition, recursion.output, *operator_rows]
 
 
 class _TooNarrow(Exception):

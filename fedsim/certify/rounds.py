@@ -92,21 +92,24 @@ class Unrolled:
         n_states = recursion.n_states
         n_results = recursion.n_inputs  # of the operators in one round
         unknowns = identity(n_states + rounds * n_results)
-        state = unknowns[:n_states]
+        first_state, results = unknowns[:n_states], unknowns[n_states:]
+
+        state = first_state
         second_state = unknowns[:0]  # stays empty without rounds
         operators_by_round = []
-        for number in range(rounds):
-            begin = n_states + number * n_results
-            state_and_results = np.vstack([state, unknowns[begin : begin + n_results]])
+        for k in range(rounds):
+            results_of_round = results[k * n_results : (k + 1) * n_results]
+            state_and_results = np.vstack([state, results_of_round])
             operators = recursion.operators
             state = recursion.transition @ state_and_results
-            if number == 0:
+            if k == 0:
                 # Two states u and v may always satisfy `v = W u`. The proof can use that like a mixing step.
                 operators = (*operators, *recursion.tied_pairs)
                 second_state = state
             operators_by_round.append(tuple(operator.in_coordinates(state_and_results) for operator in operators))
-        before = unknowns[: len(unknowns) - n_results]
-        after = np.vstack([second_state, unknowns[n_states + n_results :]])
+
+        before = unknowns[: len(unknowns) - n_results]  # without the results of the last round
+        after = np.vstack([second_state, results[n_results:]])  # without the results of the first round
         return cls(before, after, tuple(operators_by_round))
 
     def operators(self, kind: str, rounds: slice = slice(None)) -> list[Operator]:
@@ -224,20 +227,15 @@ class RoundInequalities:
         """
         n_points = len(self.unrolled_rounds[_MEAN_DECREASE].operators(kind))
         n_past_points = len(self.unrolled_rounds[_MEAN_BOUND].operators(kind))
-        decrease_block = slice(0, n_points + 1)  # the optimum is one more point
-        bound_block = slice(n_points + 1, None)
-        forms = {}
-        for inequality, unrolled_rounds in enumerate(self.unrolled_rounds):
-            block = decrease_block if inequality in (_MEAN_DECREASE, _DISAGREEMENT_DECREASE) else bound_block
-            points, gradients = unrolled_rounds.rows(kind)
-            forms[inequality] = _on_diagonal_block(convexity_form(points, gradients, factors), block)
+        forms = self._convexity_forms(kind, factors, n_points)
 
         if not self.assumptions.minimiser_is_fixed_point:
             # Then the Lyapunov function cannot contain function values.
             basis_without_values = convexity_weight_basis(n_points, n_past_points, rho_squared=None)
             yield Multiplier(basis_without_values, "positive", forms)
             return
-        yield Multiplier(convexity_weight_basis(n_points, n_past_points, rho_squared), "positive", forms)
+        basis_with_values = convexity_weight_basis(n_points, n_past_points, rho_squared)
+        yield Multiplier(basis_with_values, "positive", forms)
         if kind == "subgradient":
             # All nodes have the same composite term. Its inequalities also hold for the disagreement alone.
             disagreement_forms = {
@@ -245,6 +243,21 @@ class RoundInequalities:
             }
             basis_without_values = convexity_weight_basis(n_points, n_past_points, rho_squared=None)
             yield Multiplier(basis_without_values, "positive", disagreement_forms)
+
+    def _convexity_forms(self, kind: str, factors: ConvexityFactors, n_points: int) -> dict[int, Form]:
+        """Return the convexity terms in each of the four inequalities, as functions of one matrix of weights.
+
+        The first diagonal block of this matrix is for the decrease, which has `n_points` points and the optimum. The
+        second block is for the lower bound.
+        """
+        decrease_block = slice(0, n_points + 1)
+        bound_block = slice(n_points + 1, None)
+        forms = {}
+        for inequality, unrolled_rounds in enumerate(self.unrolled_rounds):
+            block = decrease_block if inequality in (_MEAN_DECREASE, _DISAGREEMENT_DECREASE) else bound_block
+            points, gradients = unrolled_rounds.rows(kind)
+            forms[inequality] = _on_diagonal_block(convexity_form(points, gradients, factors), block)
+        return forms
 
     def _network_multipliers(
         self, inequality: int, matrix_name: str, interval: tuple[Any, Any]
@@ -295,16 +308,16 @@ def convexity_weight_basis(n_points: int, n_past_points: int, rho_squared: Any) 
     size = n_points + n_past_points + 2
     has_function_values = rho_squared is not None
     # The rows and columns are `[points of the decrease, optimum, points of the lower bound, optimum]`.
-    points_of_decrease = range(n_points)
-    points_of_bound = range(n_points + 1, size - 1)
+    optimum_of_decrease, optimum_of_bound = n_points, size - 1
+    points_of_decrease = range(optimum_of_decrease)
+    points_of_bound = range(optimum_of_decrease + 1, optimum_of_bound)
     basis = []
-    for points in (points_of_decrease, points_of_bound):
-        optimum = points.stop
+    for points, optimum in ((points_of_decrease, optimum_of_decrease), (points_of_bound, optimum_of_bound)):
         # Along a cycle from the optimum through one or two points, the function values cancel.
-        for a, b in product(points, repeat=2):
-            visits_one_point = a == b
-            if visits_one_point or has_function_values:
-                basis.append(_cycle_weights(size, optimum, a, b))
+        if has_function_values:
+            basis += [_cycle_weights(size, optimum, a, b) for a, b in product(points, repeat=2)]
+        else:
+            basis += [_cycle_weights(size, optimum, a, a) for a in points]
     if has_function_values:
         basis += [_weights_for_value_at(a, n_points, n_past_points, rho_squared) for a in range(n_past_points)]
     return np.array(basis).reshape(-1, size, size)

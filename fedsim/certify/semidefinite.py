@@ -66,14 +66,14 @@ def _attempt(blocks: list[Array], scalings: list[Array]) -> _Attempt | None:
     """
     scaled = [scaling @ block @ scaling.T for scaling, block in zip(scalings, blocks, strict=True)]
     theta = _maximise_margin_balanced(scaled)
-    spectra = [np.linalg.eigh(np.tensordot(theta, block, axes=1)) for block in scaled]
-    largest = max(float(values[-1]) for values, _ in spectra)
-    if not largest > 0:
+    spectra = [np.linalg.eigh(np.tensordot(theta, block, axes=1)) for block in scaled]  # with ascending eigenvalues
+    smallest = min(float(eigenvalues[0]) for eigenvalues, _ in spectra)
+    largest = max(float(eigenvalues[-1]) for eigenvalues, _ in spectra)
+    if not largest > 0:  # This includes NaN.
         return None
-    better_scalings = [
-        _whitening(values, axes, largest) @ scaling for (values, axes), scaling in zip(spectra, scalings, strict=True)
-    ]
-    smallest = min(float(values[0]) for values, _ in spectra)
+    better_scalings = []
+    for (eigenvalues, eigenvectors), scaling in zip(spectra, scalings, strict=True):
+        better_scalings.append(_whitening(eigenvalues, eigenvectors, largest_of_all=largest) @ scaling)
     return _Attempt(theta, smallest, better_scalings)
 
 
@@ -108,19 +108,9 @@ def _maximise_margin(blocks: list[Array]) -> Array:
     from scipy.sparse import csc_matrix
 
     library: Any = clarabel  # clarabel has no type annotations
-    # The unknowns are `[theta, t]`. The rows are `[entries of the matrices, plain inequalities, sum of the traces]`.
-    # Clarabel requires `right_hand_side - constraints @ unknowns` to lie in the cones, so rows hold `t I - sum`.
-    matrix_blocks = [block for block in blocks if block.shape[1] != 1]
-    scalar_rows = [np.append(-block[:, 0, 0], 1.0) for block in blocks if block.shape[1] == 1]
-    traces = np.sum([np.trace(block, axis1=1, axis2=2) for block in blocks], axis=0)
-    trace_row = np.append(traces, 0.0)
-    constraints = np.vstack([*map(_triangle_rows, matrix_blocks), *scalar_rows, trace_row])
-    cones = [library.PSDTriangleConeT(block.shape[1]) for block in matrix_blocks]
-    cones.append(library.NonnegativeConeT(len(scalar_rows) + 1))
-    right_hand_side = np.zeros(len(constraints))
-    right_hand_side[-1] = 1.0  # bounds the sum of the traces
-    objective = np.zeros(constraints.shape[1])
-    objective[-1] = -1.0  # maximises t
+    constraints, right_hand_side, cones = _conic_constraints(blocks, library)
+    objective = np.zeros(constraints.shape[1])  # The unknowns are `[theta, t]`.
+    objective[-1] = -1.0  # Clarabel minimises, so this maximises t.
 
     settings = library.DefaultSettings()
     settings.verbose = False
@@ -130,6 +120,24 @@ def _maximise_margin(blocks: list[Array]) -> Array:
     )
     theta_and_t = np.array(solver.solve().x)
     return theta_and_t[:-1]
+
+
+def _conic_constraints(blocks: list[Array], clarabel: Any) -> tuple[Array, Array, list[Any]]:
+    """Return the constraints of `_maximise_margin` as `(A, b, cones)`: `b - A @ [theta, t]` must lie in the cones."""
+    # Each `sum_k theta_k block_k - t I` is semidefinite. So b is 0 there, and A holds `t I` minus the sum.
+    matrix_blocks = [block for block in blocks if block.shape[1] != 1]
+    matrix_rows = [_triangle_rows(block) for block in matrix_blocks]
+    scalar_rows = [np.append(-block[:, 0, 0], 1.0) for block in blocks if block.shape[1] == 1]
+    # The last row demands `1 - traces @ theta >= 0`.
+    traces = np.sum([np.trace(block, axis1=1, axis2=2) for block in blocks], axis=0)
+    trace_row = np.append(traces, 0.0)
+    A = np.vstack([*matrix_rows, *scalar_rows, trace_row])
+    b = np.zeros(len(A))
+    b[-1] = 1.0
+
+    cones = [clarabel.PSDTriangleConeT(block.shape[1]) for block in matrix_blocks]
+    cones.append(clarabel.NonnegativeConeT(len(scalar_rows) + 1))  # for the scalar rows and the trace row
+    return A, b, cones
 
 
 def _triangle_rows(block: Array) -> Array:

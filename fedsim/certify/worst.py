@@ -18,6 +18,7 @@ N_DRAWN = 400  # random instances
 N_KEPT = 8  # slowest instances, which are improved
 N_CLIMBS = 25  # steps of the local search
 _RADIUS_DECAY = 0.7  # factor by which each step of the local search shrinks its random changes
+_MIN_SLOWDOWN = 1 + 1e-6  # ratio by which an instance must be slower to replace one with fewer nodes
 
 
 @dataclass(frozen=True, eq=False)
@@ -60,11 +61,11 @@ def worst(
     """
     assumptions = assumptions.in_floats()
     rng = np.random.default_rng(seed)
-    results = [_slowest_with(n, assumptions, mean, disagreement, rng) for n in NODE_COUNTS]
-    largest_factor, slowest = results[0]
-    for factor, instance in results[1:]:
-        # Prefer the instance with fewer nodes if the rates are equal.
-        if factor > largest_factor * (1 + 1e-6):
+    fewest_nodes, *larger_node_counts = NODE_COUNTS
+    largest_factor, slowest = _slowest_with(fewest_nodes, assumptions, mean, disagreement, rng)
+    for n in larger_node_counts:
+        factor, instance = _slowest_with(n, assumptions, mean, disagreement, rng)
+        if factor > largest_factor * _MIN_SLOWDOWN:
             largest_factor, slowest = factor, instance
     return largest_factor, slowest
 
@@ -98,11 +99,12 @@ def spectral_radii(mean: ExactRecursion, disagreement: ExactRecursion, instances
     """
     n = instances.curvature.shape[1]
     recursions = [mean] + [disagreement] * (n - 1)  # one for each eigenvector of W
-    selectors = _selectors(recursions)
+    selectors = _selectors(recursions)  # Each one picks a recursion's variables from those of all recursions.
     round_matrix = _round_matrix(recursions, selectors, instances)
+    disagreement_selectors = selectors[1:]
     # Some pairs of states always satisfy `v = W u`. States that break this never occur, and must not count.
     for relation in disagreement.tied_pairs:
-        round_matrix = _without_unreachable_states(round_matrix, relation, selectors[1:], instances)
+        round_matrix = _without_unreachable_states(round_matrix, relation, disagreement_selectors, instances)
     return np.abs(np.linalg.eigvals(round_matrix)).max(axis=1)
 
 
@@ -113,19 +115,15 @@ def _round_matrix(recursions: list[ExactRecursion], selectors: list[Array], inst
     linear in the states, and can be eliminated. A selector picks a recursion's variables from `[states, inputs]`.
     """
     n_states = sum(recursion.n_states for recursion in recursions)
-    # Solve `state_coefficients @ states + input_coefficients @ inputs = 0` for the inputs.
+    # The operators give the equations `C states + D inputs = 0`, so `inputs = -D^-1 C states`.
     equations = _equations(recursions, selectors, instances)
-    state_coefficients, input_coefficients = np.split(equations, [n_states], axis=2)
-    minus_inputs_from_states = np.linalg.solve(input_coefficients, state_coefficients)
-    transition = np.concatenate(
-        [
-            recursion.transition.astype(float) @ selector
-            for recursion, selector in zip(recursions, selectors, strict=True)
-        ]
-    )
-    next_from_states = transition[:, :n_states]
-    next_from_inputs = transition[:, n_states:]
-    return next_from_states - next_from_inputs @ minus_inputs_from_states
+    C, D = np.split(equations, [n_states], axis=2)
+    # The recursions give `next states = A states + B inputs`.
+    transitions = [
+        recursion.transition.astype(float) @ selector for recursion, selector in zip(recursions, selectors, strict=True)
+    ]
+    A, B = np.split(np.concatenate(transitions), [n_states], axis=1)
+    return A - B @ np.linalg.solve(D, C)
 
 
 def _without_unreachable_states(
