@@ -75,7 +75,7 @@ def certify(
 ) -> None:
     """Prove a convergence rate for all problems and networks of a class, or find an instance where the method fails."""
     import fedsim.certify.answer
-    from fedsim.certify.answer import write
+    from fedsim.certify.answer import write as write_worst_instance
     from fedsim.certify.scenarios import Constants, cases
     from fedsim.certify.tuning import tuned
 
@@ -88,14 +88,12 @@ def certify(
             case, _speed = tuned(case, tune)
         answer = fedsim.certify.answer.certify(case)
         case_name = answer.case.name if len(all_cases) > 1 else None
-        worst_file = write(answer, _worst_instance_file(out, case_name))  # None if there is no worst instance
+        worst_file = write_worst_instance(answer, _worst_instance_file(out, case_name))  # None if there is none
+        tuned_values = {tune: case.value(tune)} if tune else {}
         if as_json:
-            best_value = {"tuned": {tune: case.value(tune)}} if tune else {}
-            print(to_json(answer.as_dict(worst_file) | best_value))
-            continue
-        _print_certificate(answer, worst_file, heading=case_name)
-        if tune:
-            print(f"Best {tune}: {case.value(tune):.3g}")
+            _print_certificate_as_json(answer, worst_file, tuned_values)
+        else:
+            _print_certificate(answer, worst_file, tuned_values, heading=case_name)
     if plot:
         from fedsim.certify.pictures import draw
 
@@ -103,11 +101,21 @@ def certify(
             print(f"figure   {figure_file}", file=sys.stderr if as_json else sys.stdout)
 
 
-def _print_certificate(answer: Any, worst_instance_file: Path | None, heading: str | None) -> None:
-    """Print the answer of `certify` for one method, below a heading if there is one."""
+def _print_certificate_as_json(answer: Any, worst_instance_file: Path | None, tuned_values: dict[str, float]) -> None:
+    """Print the answer of `certify` for one method as JSON, with the key "tuned" if a parameter was tuned."""
+    tuning = {"tuned": tuned_values} if tuned_values else {}
+    print(to_json(answer.as_dict(worst_instance_file) | tuning))
+
+
+def _print_certificate(
+    answer: Any, worst_instance_file: Path | None, tuned_values: dict[str, float], heading: str | None
+) -> None:
+    """Print the answer of `certify` for one method, with its heading and its tuned parameter if it has them."""
     if heading is not None:
         print(heading)
     print(answer.text(worst_instance_file))
+    for key, value in tuned_values.items():
+        print(f"Best {key}: {value:.3g}")
 
 
 def _worst_instance_file(out: Path | None, case_name: str | None) -> Path:
@@ -212,13 +220,19 @@ def rates(
         print(to_json(table.as_dict()))
         return
     file = out or _default_rates_file(graph.name)
-    write_rates(file, graph, table.schemes[table.best].rates)
+    best_rates = table.schemes[table.best].rates
+    write_rates(file, graph, best_rates)
     if as_json:
         print(to_json({**table.as_dict(), "file": str(file)}))
-        return
+    else:
+        _present_rates(table, file)
+
+
+def _present_rates(table: RatesTable, rates_file: Path) -> None:
+    """Print the table of rates, draw the best ones next to their file, and print the names of all files."""
     _print_rates(table)
-    figure_files = _draw_best_rates(table, file.with_suffix(""))
-    print(f"\nrates    {file}   (use it: rates: {{file: {file.name}}})")
+    figure_files = _draw_best_rates(table, rates_file.with_suffix(""))
+    print(f"\nrates    {rates_file}   (use it: rates: {{file: {rates_file.name}}})")
     for figure_file in figure_files:
         print(f"figure   {figure_file}")
 

@@ -20,6 +20,10 @@ def summary_on_error(as_json: bool) -> Iterator[None]:
     """
     from fedsim.results.result import STUDY, load
 
+    def print_summary(folder: Path) -> None:
+        with suppress(InputError):  # The run ended before it wrote any results.
+            print(to_json(load(folder).summary()))
+
     def has_results(folder: Path) -> bool:
         return any((folder / name).exists() for name in (RUN, STUDY))
 
@@ -27,11 +31,11 @@ def summary_on_error(as_json: bool) -> Iterator[None]:
         yield
     except BaseException as error:
         folder = folder_of(error)
-        is_input_error = isinstance(error, InputError)
-        if as_json and folder is not None and not is_input_error and is_rank_zero():
-            with suppress(InputError):  # The run ended before it wrote any results.
-                print(to_json(load(folder).summary()))
-        if isinstance(error, KeyboardInterrupt) and folder and has_results(folder):
+        if folder is None or isinstance(error, InputError):  # There are no results to report.
+            raise
+        if as_json and is_rank_zero():
+            print_summary(folder)
+        if isinstance(error, KeyboardInterrupt) and has_results(folder):
             interrupted = RunError("interrupted")
             interrupted.folder = folder  # type: ignore[attr-defined]
             raise interrupted from error

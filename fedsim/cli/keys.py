@@ -48,10 +48,7 @@ def keys_of_section(cls: type) -> list[Key]:
     if not is_dataclass(cls):
         return []
     types = get_type_hints(cls, include_extras=True)
-    key_fields = [field for field in fields(cls) if field.init]
-    has_one_kind = len(get_args(types.get("kind"))) == 1  # as in `kind: Literal["sgd"]`
-    if has_one_kind:
-        key_fields = [field for field in key_fields if field.name != "kind"]
+    key_fields = _fields_to_list(cls, types)
     meanings = _inherited_meanings(cls, [field.name for field in key_fields])
     keys = []
     for field in key_fields:
@@ -65,6 +62,15 @@ def keys_of_section(cls: type) -> list[Key]:
     required = [key for key in keys if key.is_required]
     optional = [key for key in keys if not key.is_required]
     return required + optional
+
+
+def _fields_to_list(cls: type, types: dict[str, Any]) -> list[Field[Any]]:
+    """Return the fields that a scenario can set, without a `kind` that has only one value."""
+    key_fields = [field for field in fields(cls) if field.init]
+    has_one_kind = len(get_args(types.get("kind"))) == 1  # as in `kind: Literal["sgd"]`
+    if has_one_kind:
+        return [field for field in key_fields if field.name != "kind"]
+    return key_fields
 
 
 def _inherited_meanings(cls: type, names: list[str]) -> dict[str, str]:
@@ -99,18 +105,23 @@ def _meanings(cls: type, names: list[str]) -> dict[str, str]:
 
     An entry can describe several attributes, as in `low, high: the bounds.`
     """
-    docstring = inspect.cleandoc(cls.__doc__ or "")
-    after_heading = docstring.partition("Attributes:\n")[2]
-    attributes_section = after_heading.partition("\n\n")[0]
-    # The indentation shows where an entry starts, also for attributes that a subclass has removed.
-    parts = re.split(r"^    (\w+(?:, \w+)*): ", attributes_section, flags=re.MULTILINE)
-    entries = zip(parts[1::2], parts[2::2], strict=True)  # `parts` is ["", names, meaning, names, meaning, ...].
     meanings = {}
-    for names_of_entry, meaning in entries:
+    for names_of_entry, meaning in _attribute_entries(cls):
         for name in names_of_entry.split(", "):
             if name in names:
                 meanings[name] = " ".join(meaning.split()).rstrip(";.")
     return meanings
+
+
+def _attribute_entries(cls: type) -> list[tuple[str, str]]:
+    """Return the entries under `Attributes:` in a class's docstring, such as `("low, high", "the bounds.")`."""
+    docstring = inspect.cleandoc(cls.__doc__ or "")
+    after_heading = docstring.partition("Attributes:\n")[2]
+    attributes_section = after_heading.partition("\n\n")[0]
+    # The indentation shows where an entry starts, also for attributes that a subclass has removed.
+    _, *names_and_meanings = re.split(r"^    (\w+(?:, \w+)*): ", attributes_section, flags=re.MULTILINE)
+    names, meanings = names_and_meanings[0::2], names_and_meanings[1::2]
+    return list(zip(names, meanings, strict=True))
 
 
 def values_of(type_: Any) -> str:

@@ -36,29 +36,28 @@ def list_(
     """List the kinds that a scenario can use in each section."""
     from fedsim.cli.describe import describe, kinds_by_section
 
-    names = kinds_by_section() | _shipped_files(section)
-    if section is not None and section not in names:
-        raise InputError(
-            f"list: there is no section {section!r}{did_you_mean(section, names)}. Use one of {', '.join(names)}"
-        )
+    all_sections = kinds_by_section() | _shipped_files(section)  # {section: {kind: one line about it}}
+    if section is not None and section not in all_sections:
+        suggestion = did_you_mean(section, all_sections)
+        raise InputError(f"list: there is no section {section!r}{suggestion}. Use one of {', '.join(all_sections)}")
     if kind is not None:
         description = describe(str(section), kind)
         print(to_json({section: {kind: description}}) if as_json else description)
         return
-    chosen = names if section is None else {section: names[section]}
+    shown_sections = all_sections if section is None else {section: all_sections[section]}
     if as_json:
-        print(to_json(chosen))
-        return
-    _print_kinds(chosen, section)
+        print(to_json(shown_sections))
+    else:
+        _print_kinds(shown_sections, with_algorithm_traits=section == "algorithm")
 
 
-def _print_kinds(sections: dict[str, dict[str, str]], section: str | None) -> None:
-    """Print a line for each kind. If the user has asked for the `section` of algorithms, add their traits."""
+def _print_kinds(sections: dict[str, dict[str, str]], with_algorithm_traits: bool) -> None:
+    """Print a line for each kind, and optionally a table that helps to choose an algorithm."""
     for title, kinds in sections.items():
         print(title)
         for kind, summary in kinds.items():
             print(f"  {kind:<26}{summary}".rstrip())
-    if section == "algorithm":
+    if with_algorithm_traits:
         from fedsim.cli.describe import TRAITS, as_columns, traits_by_algorithm
 
         print(f"\n{TRAITS}\n{as_columns(traits_by_algorithm())}")

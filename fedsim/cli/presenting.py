@@ -198,16 +198,14 @@ def compare(
 
     needs_plain_text = format is not None or bool(as_json or out or clients)
     wants_terminal_table = not needs_plain_text and sys.stdout.isatty()
-    format = format or "markdown"
-    if format not in ("markdown", "csv", "latex"):
-        raise InputError(f"--format: got {format!r}. Use markdown, csv or latex")
+    text_format = _checked_table_format(format)
     if clients:
         _refuse_options_for_variants(to, at, reference, pivot)
-        frame, text = _comparison_of_clients(folders, metric=columns, format=format, as_json=as_json)
+        frame, text = _comparison_of_clients(folders, metric=columns, format=text_format, as_json=as_json)
     else:
         frame = fedsim.results.compare.compare(folders, to=to, at=at, reference=reference, columns=columns, pivot=pivot)
-        text = to_json_text(frame) if as_json else written(frame, format)  # type: ignore[arg-type]
-    if format == "latex" and not as_json:
+        text = to_json_text(frame) if as_json else written(frame, text_format)  # type: ignore[arg-type]
+    if text_format == "latex" and not as_json:
         _print_notes_of_paper_table(frame)
     if wants_terminal_table:
         from fedsim.cli.terminal import print_comparison
@@ -215,6 +213,14 @@ def compare(
         print_comparison(frame)
     else:
         _print_or_write(text, out)
+
+
+def _checked_table_format(option: str | None) -> str:
+    """Return the format that `--format` names, by default markdown. Raise an InputError if it is unknown."""
+    format = option or "markdown"
+    if format not in ("markdown", "csv", "latex"):
+        raise InputError(f"--format: got {format!r}. Use markdown, csv or latex")
+    return format
 
 
 def _refuse_options_for_variants(*options: str | None) -> None:

@@ -63,12 +63,19 @@ def _print_for_terminal(result: Any, files: list[Path]) -> None:
 def _print_main_files(folder: Path, files: list[Path]) -> None:
     """Print the folder, one file of each kind, and the command for a report if none was written."""
     print(f"results  {folder}")
-    # Figures come in several formats. The first file of each label is shown: in reverse, it overwrites the others.
-    first_file_by_label = {LABEL_BY_SUFFIX.get(file.suffix, "figure"): file for file in reversed(files)}
+    # Figures come in several formats, of which only the first is shown. The last kind of file is printed first.
+    first_file_by_label = {}
+    for file in reversed(files):
+        first_file_by_label[_label_of(file)] = file  # An earlier file replaces a later one.
     for label, file in first_file_by_label.items():
         print(f"{label:<8} {file}")
     if not any(file.suffix == ".html" for file in files):
         print(f"report   fedsim report {shell_word(folder)}")
+
+
+def _label_of(file: Path) -> str:
+    """Return the word that is printed before a file: "table", "page" or "figure"."""
+    return LABEL_BY_SUFFIX.get(file.suffix, "figure")
 
 
 def _write_files(result: Any) -> list[Path]:
@@ -140,7 +147,7 @@ def _print_for_pipe(result: Any, files: list[Path]) -> None:
     _print_notes(result)
     print(f"results  {result.folder}")
     for file in files:
-        print(f"{LABEL_BY_SUFFIX.get(file.suffix, 'figure'):<8} {file}")
+        print(f"{_label_of(file):<8} {file}")
     if conclusion:
         print(f"\n{conclusion}")
 

@@ -30,7 +30,7 @@ def run_progress_display(wanted: bool, silent: bool = False) -> Iterator[Progres
         silent: whether to hide the message that numerical code is being compiled, too.
     """
     if not (wanted and sys.stderr.isatty()):
-        with compilation_explained(None if silent else write_to_stderr):
+        with _announcing_compilation(silent):
             yield None
         return
     display = _RunDisplay()
@@ -98,8 +98,8 @@ def sweep_progress_display(wanted: bool, silent: bool = False) -> Iterator[Progr
 
 @contextmanager
 def _announcing_compilation(silent: bool) -> Iterator[None]:
-    """Show no progress bar, but say when numerical code is being compiled, unless `silent`."""
-    with run_progress_display(wanted=False, silent=silent):
+    """Write a line to stderr when numerical code is being compiled, unless `silent`."""
+    with compilation_explained(None if silent else write_to_stderr):
         yield
 
 

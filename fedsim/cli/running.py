@@ -140,11 +140,12 @@ def sweep(
     from fedsim.cli.progress import sweep_progress_display
 
     _check_executor_options(on, slurm, jobs)
-    # The progress appears before the imports, which take seconds.
     only_lists_cells = cells
+    is_whole_sweep = cell is None
+    # The progress appears before the imports, which take seconds.
     progress_display = sweep_progress_display(wanted=not (no_progress or as_json or only_lists_cells), silent=as_json)
-    # If the sweep fails, `summary_on_error` still prints its JSON summary. That is not wanted for a single cell.
-    with summary_on_error(as_json and cell is None), progress_display as progress:
+    # If a whole sweep fails, its JSON summary is still printed. A single cell prints none.
+    with summary_on_error(as_json and is_whole_sweep), progress_display as progress:
         from fedsim.runtime.user_hooks import hooks
         from fedsim.scenario.load import load_study
         from fedsim.study import sweep as sweeping

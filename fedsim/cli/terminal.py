@@ -70,10 +70,11 @@ def swept_values_text(cell: Mapping[str, Any]) -> str:
     """
     from fedsim.scenario.grid import value_as_text
 
-    last_parts = [key.rpartition(".")[2] for key in cell]
+    endings = [key.rpartition(".")[2] for key in cell]
     texts = []
-    for (key, value), last in zip(cell.items(), last_parts, strict=True):
-        name = last if last_parts.count(last) == 1 else key.partition(".")[2]
+    for (key, value), ending in zip(cell.items(), endings, strict=True):
+        key_without_section = key.partition(".")[2]
+        name = ending if endings.count(ending) == 1 else key_without_section
         texts.append(f"{name}={value_as_text(value)}")
     return ", ".join(texts)
 
@@ -97,25 +98,26 @@ def _rendered_answer(study_answer: Answer, count: int, width: int) -> Group:
 
     Each of the answer's `views` compares the variants at one value of a swept key, such as the number of nodes.
     """
-    parts: list[Text | Table] = [Text()]
     sentences = study_answer.sentences
-    if len(study_answer.views) > 1:  # Each view gets one column.
-        # The question is the title of the table, so the sentences need not begin with it.
+    if len(study_answer.views) > 1:
+        # The question is then the title of the table, so the sentences need not begin with it.
         sentences = [sentence.replace(f"{study_answer.question}: ", "", 1) for sentence in sentences]
-        heads, rows = study_answer.overview(count)
-        parts += [Text(str(study_answer.question)), *_side_by_side(heads, rows, width)]
-        n_shown = len(rows)
-    elif study_answer.views:  # A single view gets a full table.
-        heads, rows = study_answer.table(study_answer.views[0], count)
-        parts.append(_table_with_selected_parameters(study_answer, heads, rows, width))
-        n_shown = len(rows)
-    else:
-        n_shown = 0
+    tables, n_shown = _tables_of_answer(study_answer, count, width)
+    notes = [Text(printable(note), "dim") for note in _notes_below_table(study_answer, n_shown)]
+    conclusion = [Text(printable(sentence), "bold") for sentence in sentences]
+    return Group(Text(), *tables, *notes, Text(), *conclusion)  # An empty text is a blank line.
 
-    parts += [Text(printable(note), "dim") for note in _notes_below_table(study_answer, n_shown)]
-    parts.append(Text())
-    parts += [Text(printable(sentence), "bold") for sentence in sentences]
-    return Group(*parts)
+
+def _tables_of_answer(study_answer: Answer, count: int, width: int) -> tuple[list[Text | Table], int]:
+    """Return the tables of the `count` best variants, with their title if any, and the number of variants shown."""
+    if not study_answer.views:
+        return [], 0
+    if len(study_answer.views) == 1:  # A single comparison gets a full table.
+        heads, rows = study_answer.table(study_answer.views[0], count)
+        return [_table_with_selected_parameters(study_answer, heads, rows, width)], len(rows)
+    heads, rows = study_answer.overview(count)  # Each comparison gets one column.
+    title = Text(str(study_answer.question))
+    return [title, *_side_by_side(heads, rows, width)], len(rows)
 
 
 def _notes_below_table(study_answer: Answer, n_shown: int) -> list[str]:
@@ -167,11 +169,13 @@ def _table_with_selected_parameters(study_answer: Answer, heads: list[str], rows
     if not choices:
         return table(heads, table_rows)
     selected_by_variant = {choice["variant"]: swept_values_text(choice["cell"]) for choice in choices}
-    runs_by_name = study_answer.views[0].lines
-    for row, (name, _) in zip(table_rows, rows, strict=True):
-        first_run = runs_by_name[name][0]
-        row.insert(1, selected_by_variant[first_run.variant])
-    return table([heads[0], "selected", *heads[1:]], table_rows, n_text_columns=2)
+    runs_by_row_name = study_answer.views[0].lines
+    rows_with_selection: list[list[Cell]] = []
+    for row_name, *number_cells in table_rows:
+        variant = runs_by_row_name[str(row_name)][0].variant  # A row's name can differ from that of its variant.
+        rows_with_selection.append([row_name, selected_by_variant[variant], *number_cells])
+    name_head, *number_heads = heads
+    return table([name_head, "selected", *number_heads], rows_with_selection, n_text_columns=2)
 
 
 def _fitting_cells(rows: Rows, room: int) -> list[list[Cell]]:
