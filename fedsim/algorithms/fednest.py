@@ -88,15 +88,15 @@ class FedNest(SyncAlgorithm):
         `direction` is the global gradient at z. A client adds the change of its own gradient between z and its local
         point. This keeps the clients from drifting towards their own minima.
         """
-        local = z.repeat(len(f.nodes), 1)
-        z = z.clone()
+        client_points = z.repeat(len(f.nodes), 1)
+        common_point = z.clone()  # a copy, because the mean is written to it at the end
         for _ in range(self.local_steps):
             batch = f.sample(self.batch, rng)
-            gradient_change = f.gradient(local, batch) - f.gradient(z, batch)
-            local[:, part] -= step * (gradient_change[:, part] + direction)
+            gradient_change = f.gradient(client_points, batch) - f.gradient(common_point, batch)
+            client_points[:, part] -= step * (gradient_change[:, part] + direction)
             del gradient_change  # before the next gradients need memory
-        z[:, part] = await Mean(local[:, part])
-        return z
+        common_point[:, part] = await Mean(client_points[:, part])
+        return common_point
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
         """Solve the inner problem approximately, estimate the hypergradient h, and descend along it.
@@ -114,12 +114,21 @@ class FedNest(SyncAlgorithm):
             mean_gradient = await Mean(inner.gradient(z, self.batch, rng)[:, y_columns])
             z = await self.descended(inner, z, y_columns, mean_gradient, self.beta, rng)
 
-        # h is the gradient of the outer function in x, if y follows x as that minimiser. The class has the formula.
-        outer_gradient = f.gradient(z, self.batch, rng)
-        inverse_hessian_gradient = await self._inverse_hessian_product(inner, z, outer_gradient, y_columns, rng)
-        hypergradients = outer_gradient - inner.hessian_product(z, inverse_hessian_gradient, self.batch, rng)
-        h = await Mean(hypergradients[:, x_columns])
+        h = await self._hypergradient(f, inner, z, x_columns, y_columns, rng)
         return State(await self.descended(f, z, x_columns, h, self.alpha, rng))
+
+    async def _hypergradient(
+        self, outer: Oracle, inner: Oracle, z: torch.Tensor, x_columns: slice, y_columns: slice, rng: Draws
+    ) -> torch.Tensor:
+        """Estimate the gradient of the outer function f in x, if y follows x as the minimiser of the inner function g.
+
+        At the point z, it is the clients' mean of `grad_x f - hess_xy g p`, where `p = (hess_yy g)^-1 grad_y f`.
+        """
+        outer_gradient = outer.gradient(z, self.batch, rng)
+        p = await self._inverse_hessian_product(inner, z, outer_gradient, y_columns, rng)
+        # p is 0 in the columns of x. In these columns, its product with the whole Hessian is therefore `hess_xy g p`.
+        hypergradients = outer_gradient - inner.hessian_product(z, p, self.batch, rng)
+        return await Mean(hypergradients[:, x_columns])
 
     async def _inverse_hessian_product(
         self, inner: Oracle, point: torch.Tensor, gradients: torch.Tensor, inner_columns: slice, rng: Draws

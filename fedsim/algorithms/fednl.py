@@ -133,23 +133,31 @@ class FedNL(SyncAlgorithm):
         `s.learned` has each client's estimate of its Hessian, flattened, and `s.mean` is their mean.
         """
         d = s.x.shape[1]
-        residual = hessians(f, s.x) - s.learned.view(-1, d, d)
-        eigenvalues, eigenvectors = torch.linalg.eigh(residual.nan_to_num())
-        error_norm = self._sent_error_norm(eigenvalues)
-        # Clients send these arrays. `decoded` turns them into rows `[gradient | error norm | flat correction]`.
-        message = Packed(decoded, f.gradient(s.x), error_norm, *self._largest_eigenpairs(eigenvalues, eigenvectors))
+        message = self._gradients_and_corrections(s, f)
+        n_norm_columns = 0 if self.option == 1 else 1  # option 1 does not send the error norm
 
         def server(uploads: torch.Tensor, _: Any) -> tuple[torch.Tensor, torch.Tensor]:
             """Return the Newton step as the reply to all clients, and the new mean Hessian as the server's memory."""
-            n_error_columns = error_norm.shape[1]  # 0 if the norm is not sent
-            g, mean_error, mean_correction = uploads.mean(dim=0).split([d, n_error_columns, d * d])
-            step = self._newton_step(s.mean.view(d, d), g, mean_error)
+            g, mean_error_norm, mean_correction = uploads.mean(dim=0).split([d, n_norm_columns, d * d])
+            step = self._newton_step(s.mean.view(d, d), g, mean_error_norm)
             return step[None], s.mean + mean_correction
 
         step, mean_hessian = await Serve(message, server)
         correction_columns = slice(-d * d, None)
         own_corrections = message.dense[:, correction_columns]
         return State(s.x - step, s.learned + own_corrections, mean_hessian)
+
+    def _gradients_and_corrections(self, s: State, f: Oracle) -> Packed:
+        """Return the clients' message, which decodes to rows `[gradient | error norm | flat correction]`.
+
+        A client's error is its true Hessian minus its learned one. The correction approximates the error with a low
+        rank, and is sent as eigenpairs.
+        """
+        d = s.x.shape[1]
+        errors = hessians(f, s.x) - s.learned.view(-1, d, d)
+        eigenvalues, eigenvectors = torch.linalg.eigh(errors.nan_to_num())  # eigh may fail on NaN
+        error_norm = self._sent_error_norm(eigenvalues)
+        return Packed(decoded, f.gradient(s.x), error_norm, *self._largest_eigenpairs(eigenvalues, eigenvectors))
 
     def _sent_error_norm(self, eigenvalues: torch.Tensor) -> torch.Tensor:
         """Return the norm `[rows, 1]` of each client's error, which is its true Hessian minus its learned one.

@@ -33,7 +33,7 @@ def trusted_mean(changes: torch.Tensor, _: Any) -> tuple[torch.Tensor, None]:
     signature that `Serve` expects.
     """
     changes = changes.nan_to_num(nan=0.0, posinf=0.0, neginf=0.0)
-    tiny = torch.finfo(changes.dtype).tiny
+    tiny = torch.finfo(changes.dtype).tiny  # the smallest denominator, which prevents a division by 0
     norms = changes.norm(dim=1, keepdim=True)
     unit_changes = changes / norms.clamp(min=tiny)
     server_direction, client_directions = unit_changes[0], unit_changes[1:]
@@ -41,7 +41,8 @@ def trusted_mean(changes: torch.Tensor, _: Any) -> tuple[torch.Tensor, None]:
     trust = (client_directions * server_direction).sum(dim=1, keepdim=True).relu()
     weighted_sum = (trust * client_directions).sum(dim=0, keepdim=True)
     total_trust = trust.sum().clamp(min=tiny)
-    return norms[0] * weighted_sum / total_trust, None
+    server_norm = norms[0]
+    return server_norm * weighted_sum / total_trust, None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -121,17 +122,14 @@ class FLTrust(WithEta):
         return await super().start(x0, f, rng) if self.plays_in_cohorts else State(x0)
 
     def packed(self, change: torch.Tensor, f: Oracle, purpose: str = "change") -> WrappedPacket:
-        """Compress the clients' changes. Node 0 belongs to the server, so its change stays exact.
-
-        Node 0 also has a compressed length, which costs nothing because its message crosses no link.
-        """
+        """Compress the clients' changes. Node 0 belongs to the server, so its change stays exact."""
         all_compressed = super().packed(change, f, purpose)
         is_server = torch.from_numpy(f.nodes == 0).to(change.device)
         decoded_changes = torch.where(is_server[:, None], change, all_compressed.dense)
-        # The server gets the columns without personal layers, and they count with their compressed size in bytes.
-        n_shared_parameters = sum(self._sizes)
-        for_server = Decoded(decoded_changes[:, :n_shared_parameters].cpu(), all_compressed.lengths())
-        return WrappedPacket(decoded_changes, for_server)
+        # Each row counts with its compressed size in bytes. That of node 0 costs nothing, because it crosses no link.
+        n_shared_parameters = sum(self._sizes)  # personal layers are not sent
+        as_sent = Decoded(decoded_changes[:, :n_shared_parameters].cpu(), all_compressed.lengths())
+        return WrappedPacket(decoded_changes, as_sent)
 
     async def exchange(self, s: Any, message: tuple[torch.Tensor, ...], f: Oracle) -> tuple[tuple, dict]:
         """Return `((alpha * trusted mean of the changes,), {})`: the model's step, and no changed state fields."""

@@ -84,6 +84,14 @@ def _move_towards_server_gradients(g: torch.Tensor, corrections: torch.Tensor, s
         g[row] += gamma * correction
 
 
+def _noise_increases(clients: Clients, like: torch.Tensor) -> torch.Tensor:
+    """Return how often each client has raised the noise of a fit in this round, to keep its matrix positive definite.
+
+    The result has the shape and the type of `like`.
+    """
+    return clients.per_row(lambda _, history: torch.tensor(history.n_noise_increases), torch.zeros_like(like))
+
+
 def _participation_mask(f: Oracle) -> torch.Tensor:
     """Return whether each client takes part in this round, `[1, n]`."""
     if f.cohort is None:
@@ -290,9 +298,7 @@ class FZooS(Federated):
 
     def _clients_after_first_queries(self, centre: torch.Tensor, f: Oracle, rng: Draws) -> Clients:
         """Return new clients that have queried random points around the start `centre [rows, dim]`."""
-        n_random_points = self.initial
-        uniform = rng.uniform("initial", n_random_points * centre.shape[1], dtype=torch.float64)
-        points = self._points_around(centre, self.radius, uniform, f)
+        points = self._random_points_around(centre, self.radius, "initial", f, rng, n_points=self.initial)
         # With `repeat_query`, the first round will query the start itself. Otherwise, that must happen here.
         if not self.repeat_query:
             points = torch.cat([centre[:, None], points], dim=1)
@@ -343,11 +349,12 @@ class FZooS(Federated):
         await self._count_download_of_returning_clients(s, f)
         clients = self._clients_of_round(s, f)
         x = self._local_steps(s, k, clients, f, rng)
-        averages, weights, feature_scales = await self._exchange_points_and_weights(x, s, clients, f, rng)
-        # A client raises the noise level of its surrogate if the kernel matrix is numerically singular.
-        new_noise_increases = clients.per_row(
-            lambda _, history: torch.tensor(history.n_noise_increases), torch.zeros_like(s.raised)
-        )
+        n_queries_around_mean = self.server_active
+        if n_queries_around_mean == 0:
+            averages, weights, feature_scales = await self._average_in_one_exchange(x, s, clients, f)
+        else:
+            averages, weights, feature_scales = await self._average_in_two_exchanges(x, s, clients, f, rng)
+        new_noise_increases = _noise_increases(clients, like=s.raised)
         server_minus_client_weights = (averages.mean_weights - weights).double()  # gives the next round's correction
         client_weights = None if s.own is None else weights.double()  # only kept for `gamma: learned`
         return FZooSState(
@@ -364,22 +371,26 @@ class FZooS(Federated):
             raised=s.raised + new_noise_increases,
         )
 
-    async def _exchange_points_and_weights(
-        self, x: torch.Tensor, s: FZooSState, clients: Clients, f: Oracle, rng: Draws
+    async def _average_in_one_exchange(
+        self, x: torch.Tensor, s: FZooSState, clients: Clients, f: Oracle
     ) -> tuple[_Averages, torch.Tensor, torch.Tensor]:
-        """Average the clients' points x and their feature weights, in one exchange or in two.
-
-        The feature weights of a client are the coefficients of random features that approximate its function.
+        """Fit each client's feature weights near its point x, and average the points and the weights together.
 
         Returns:
             The server's averages, the clients' feature weights `[rows, M]`, and the length scales of their features.
         """
-        n_queries_around_mean = self.server_active
-        if n_queries_around_mean == 0:  # the weights are known at once, and are sent with the points
-            feature_weights, feature_scales = self._fit_feature_weights(x, s, s.scale, clients)
-            return await self._average(x, feature_weights, s, clients, f), feature_weights, feature_scales
+        feature_weights, feature_scales = self._fit_feature_weights(x, s, s.scale, clients)
+        averages = await self._average(x, feature_weights, s, clients, f)
+        return averages, feature_weights, feature_scales
 
-        # The weights depend on queries around the mean point, so they follow in a second exchange.
+    async def _average_in_two_exchanges(
+        self, x: torch.Tensor, s: FZooSState, clients: Clients, f: Oracle, rng: Draws
+    ) -> tuple[_Averages, torch.Tensor, torch.Tensor]:
+        """Average the clients' points x. Then query around the mean, fit the feature weights there, and average them.
+
+        Returns:
+            The server's averages, the clients' feature weights `[rows, M]`, and the length scales of their features.
+        """
         no_weights = x[:, :0]  # without columns, so that nothing is sent for them
         averages = await self._average(x, no_weights, s, clients, f)
         self._evaluate_around_server(averages.point, x, clients, f, rng)
@@ -415,20 +426,16 @@ class FZooS(Federated):
                 x = f.inside(x)  # the projection onto the problem's box
             clients.evaluate(x[:, None])
             is_last_step = t + 1 == self.local_steps
-            if self.active > 0 and not is_last_step:  # `active` further queries near x
-                clients.evaluate(
-                    self._points_to_query(
-                        x,
-                        self.radius,
-                        f"candidates {t}",
-                        clients,
-                        f,
-                        rng,
-                        n_chosen=self.active,
-                        n_candidates=self.candidates,
-                    )
-                )
+            if self.active > 0 and not is_last_step:
+                self._evaluate_around_clients(x, t, clients, f, rng)
         return x
+
+    def _evaluate_around_clients(self, x: torch.Tensor, t: int, clients: Clients, f: Oracle, rng: Draws) -> None:
+        """Let every client evaluate its function at `active` further points near its point x, after local step t."""
+        nearby_points = self._points_to_query(
+            x, self.radius, f"candidates {t}", clients, f, rng, n_chosen=self.active, n_candidates=self.candidates
+        )
+        clients.evaluate(nearby_points)
 
     def _surrogate_gradients(self, x: torch.Tensor, clients: Clients) -> torch.Tensor:
         """Return the gradient of each client's surrogate at its row of `x [rows, dim]`."""
@@ -546,26 +553,22 @@ class FZooS(Federated):
         By default, each client samples `n_candidates` points, and chooses those at which its surrogate is most
         uncertain. `purpose` names the random numbers.
         """
-
-        def random_points(count: int) -> torch.Tensor:
-            uniform = rng.uniform(purpose, count * centre.shape[1], dtype=torch.float64)
-            return self._points_around(centre, radius, uniform, f)
-
         if self.selection == "random":
-            return random_points(n_chosen)
-        return clients.most_uncertain(centre, random_points(n_candidates), n_chosen)
+            return self._random_points_around(centre, radius, purpose, f, rng, n_points=n_chosen)
+        candidates = self._random_points_around(centre, radius, purpose, f, rng, n_points=n_candidates)
+        return clients.most_uncertain(centre, candidates, n_chosen)
 
-    def _points_around(
-        self, centre: torch.Tensor, radius: torch.Tensor | float, uniform: torch.Tensor, f: Oracle
+    def _random_points_around(
+        self, centre: torch.Tensor, radius: torch.Tensor | float, purpose: str, f: Oracle, rng: Draws, *, n_points: int
     ) -> torch.Tensor:
-        """Return random points `[rows, n_points, dim]` in the cubes around `centre [rows, dim]`.
+        """Return uniformly random points `[rows, n_points, dim]` in the cubes around `centre [rows, dim]`.
 
-        `uniform [rows, n_points * dim]` has random numbers between 0 and 1. `radius` is half the width of a cube: one
-        number, or `[rows, 1]`. With the option `clip`, the points are projected onto the problem's box.
+        `radius` is half the width of a cube: one number, or `[rows, 1]`. `purpose` names the random numbers. With the
+        option `clip`, the points are projected onto the problem's box.
         """
-        offsets = (2.0 * uniform - 1.0) * radius
         rows, dim = centre.shape
-        n_points = uniform.shape[1] // dim
+        uniform = rng.uniform(purpose, n_points * dim, dtype=torch.float64)  # [rows, n_points * dim], between 0 and 1
+        offsets = (2.0 * uniform - 1.0) * radius
         points = centre[:, None] + offsets.view(rows, n_points, dim)
         return f.inside(points) if self.clip else points
 

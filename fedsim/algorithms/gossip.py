@@ -51,17 +51,19 @@ class RandomisedGossip(_Averaging):
 
     def dynamics(self, setting: Setting) -> Dynamics:
         """Return the dynamics of one variable that only changes when nodes communicate."""
+        start_at_x0 = (1.0, 0.0, 0.0)  # the coefficients of x0, its gradient and the mean gradient
         return Dynamics(
             variables=("x",),
-            flow=np.zeros((1, 1)),
-            point=np.ones(1),  # where a gradient would be taken; unused without gradient events
-            residual=np.zeros(1),  # what would be added to that gradient
-            gradient_jump=np.zeros(1),
-            message=np.ones(1),
-            gossip_jump=np.array([-0.5]),
-            start=np.array([[1.0, 0, 0]]),  # x = x0; the columns weight x0, its gradient and the mean gradient
+            flow=np.zeros((1, 1)),  # x stays constant between events
+            message=np.ones(1),  # a node sends x
+            gossip_jump=np.array([-0.5]),  # x_i -= (x_i - x_j) / 2
+            start=np.array([start_at_x0]),
             output=np.ones(1),
+            # There are no gradient events, so the three arrays that describe them have no effect.
             node_clocks=False,
+            point=np.ones(1),
+            residual=np.zeros(1),
+            gradient_jump=np.zeros(1),
         )
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
@@ -106,8 +108,9 @@ class AcceleratedGossip(_Averaging):
 
     def resolve(self, setting: Setting) -> Self:
         """Compute the constants that are `auto` from the actual rates."""
-        auto = momentum(setting)
-        return replace(self, **{name: value for name, value in auto.items() if field_values(self)[name] == "auto"})
+        automatic_values = momentum(setting)  # of eta, alpha and alpha_t
+        replacements = {name: value for name, value in automatic_values.items() if field_values(self)[name] == "auto"}
+        return replace(self, **replacements)
 
     def dynamics(self, setting: Setting) -> Dynamics:
         """Return the dynamics of the model x and its momentum partner xt, which attract each other at the rate eta.

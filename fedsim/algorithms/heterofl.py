@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Annotated, Any, ClassVar, Literal, Self
 
@@ -28,11 +29,11 @@ def weights_in_order(problem: Problem) -> list[str]:
     Raises:
         InputError: a weight does not depend on all earlier ones, so that the layers form no chain.
     """
-    needed = _needed_weights(problem)
-    order = sorted(needed, key=lambda weight: len(needed[weight]))
-    # In a chain, each weight needs exactly itself and all weights before it.
+    dependencies = _needed_weights(problem)  # for each weight, the weights on which its layer's output depends
+    order = sorted(dependencies, key=lambda weight: len(dependencies[weight]))
+    # In a chain, each layer depends on exactly its own weight and all weights before it.
     for place, weight in enumerate(order):
-        if needed[weight] != set(order[: place + 1]):
+        if dependencies[weight] != set(order[: place + 1]):
             raise InputError(NO_CHAIN)
     return order
 
@@ -76,18 +77,19 @@ class _BackwardGraph:
     def visit(self, operation: Any) -> frozenset[str]:
         """Return the names of the weights on which the result of an operation depends.
 
-        A layer applies its weight in an operation with several inputs, such as a product. The weights behind each such
-        operation are recorded, because they show which layers come before which.
+        On the way, this fills `needed` from the operations that can be layers.
         """
         if operation is None:  # an input without a gradient
             return frozenset()
         if operation in self.visited:
             return self.visited[operation]
-        weights_of_inputs = [self.visit(source) for source, _ in operation.next_functions]
-        weights = self._own_weight(operation).union(*weights_of_inputs)
+        weights_by_input = [self.visit(source) for source, _ in operation.next_functions]
+        weights = self._own_weight(operation).union(*weights_by_input)
         self.visited[operation] = weights
-        if len(weights_of_inputs) > 1:
-            self._keep_smallest_sets(weights)
+        # A layer applies its weight in an operation with several inputs, such as a product.
+        can_be_layer = len(weights_by_input) > 1
+        if can_be_layer:
+            self._update_needed(weights)
         return weights
 
     def _own_weight(self, operation: Any) -> frozenset[str]:
@@ -96,10 +98,10 @@ class _BackwardGraph:
         name = self.names.get(id(tensor))
         return frozenset([name]) if name else frozenset()
 
-    def _keep_smallest_sets(self, weights: frozenset[str]) -> None:
-        """Store the weights behind an operation in `needed`, for each of them whose set is missing or larger.
+    def _update_needed(self, weights: frozenset[str]) -> None:
+        """Record that these weights meet in an operation. For each weight, `needed` keeps the smallest such set.
 
-        Later layers also depend on a weight, but add their own. So its smallest set is that of its own layer.
+        The smallest set is that of the weight's own layer, because each later layer adds another weight.
         """
         for weight in weights:
             if weight not in self.needed or len(weights) < len(self.needed[weight]):
@@ -117,7 +119,8 @@ def factors(shapes: dict[str, list[int]], order: list[str], rate: float) -> torc
     """
     _check_shapes_chain(shapes, order)
     factors_by_tensor = {name: torch.zeros(shape, dtype=torch.float64) for name, shape in shapes.items()}
-    previous_kept_units = previous_units = 1  # outputs of the previous layer: those in the submodel, and all
+    # The record acts as a previous layer with one unit, which is kept. So the first layer keeps all its inputs.
+    previous_kept_units = previous_units = 1
     for weight_name in order:
         units, inputs, *_ = shapes[weight_name]
         if weight_name == order[-1]:
@@ -126,12 +129,24 @@ def factors(shapes: dict[str, list[int]], order: list[str], rate: float) -> torc
             kept_units = _ceil_of_share(rate, units)
             factor = 1 / rate  # HeteroFL's scaler, which makes up for the missing units
         # The layer keeps the inputs that come from kept units. After a flattened convolution, a unit gives several.
-        kept_inputs = previous_kept_units * inputs // previous_units
+        inputs_per_previous_unit = inputs // previous_units
+        kept_inputs = previous_kept_units * inputs_per_previous_unit
         factors_by_tensor[weight_name][:kept_units, :kept_inputs] = factor
         if _bias_of(weight_name) in factors_by_tensor:
             factors_by_tensor[_bias_of(weight_name)][:kept_units] = factor
         previous_kept_units, previous_units = kept_units, units
     return torch.cat([part.flatten() for part in factors_by_tensor.values()])
+
+
+def _tensor_shapes(setting: Setting) -> dict[str, list[int]]:
+    """Return the shapes of the network's tensors by name. Raise an error unless they make up exactly the model."""
+    layout, _ = setting.problem.tensors()
+    shapes = {tensor["name"]: tensor["shape"] for tensor in layout}
+    n_numbers_in_tensors = sum(map(math.prod, shapes.values()))
+    # The sizes differ if the problem is no neural network, or if it has tensors that are not trained.
+    if n_numbers_in_tensors != setting.dim:
+        raise InputError(NO_CHAIN)
+    return shapes
 
 
 def _ceil_of_share(share: float, count: int) -> int:
@@ -155,6 +170,20 @@ def _check_shapes_chain(shapes: dict[str, list[int]], order: list[str]) -> None:
     tensors_of_layers = {*order, *map(_bias_of, order)}
     if not tensors_of_layers.issuperset(shapes):
         raise InputError(NO_CHAIN)
+
+
+def _parameter_groups(is_trained: torch.Tensor, min_clients: int) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+    """Yield the masks `(clients, parameters)` of each group of parameters that the same clients have trained.
+
+    `is_trained` is `[clients, dim]`. Groups with fewer than `min_clients` clients are left out.
+    """
+    # The submodels are nested, so parameters with the same number of clients have the same clients.
+    n_clients_by_parameter = is_trained.sum(dim=0)
+    has_enough_clients = n_clients_by_parameter >= min_clients
+    for n_clients in n_clients_by_parameter[has_enough_clients].unique().tolist():
+        parameter_mask = n_clients_by_parameter == n_clients
+        client_mask = is_trained[:, parameter_mask][:, 0]  # these columns are all equal
+        yield client_mask, parameter_mask
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -200,11 +229,7 @@ class HeteroFL(WithEta):
         Raises:
             InputError: there are too many rates, or the model is no chain of layers that each feed the next one.
         """
-        layout, _ = setting.problem.tensors()
-        shapes = {tensor["name"]: tensor["shape"] for tensor in layout}
-        # The sizes differ if the problem is no neural network, or if it has tensors that are not trained.
-        if sum(map(math.prod, shapes.values())) != setting.dim:
-            raise InputError(NO_CHAIN)
+        shapes = _tensor_shapes(setting)
         if len(self.rates) > setting.n:
             raise InputError(f"algorithm.rates: got more rates than the {setting.n} clients. Use fewer")
         layer_order = weights_in_order(setting.problem)
@@ -272,23 +297,25 @@ class HeteroFL(WithEta):
     def packed(self, change: torch.Tensor, f: Oracle, purpose: str = "change") -> Decoded:
         """Return the changes, each compressed as a vector of the parameters of its client's submodel.
 
-        `rates` are the relative widths of the submodels. Client i has the width number `i % len(rates)`.
+        Client i has the submodel number `i % len(rates)`. The changes decode to 0 outside of it.
         """
         assert self.compress is not None
         assert f.rng is not None
         stream_name = f.rng.fresh(purpose)
-        values = torch.zeros_like(change)
+        decoded_changes = torch.zeros_like(change)
         lengths = np.zeros(len(change), np.int64)
-        # Each pass compresses all rows for one width, and keeps the rows of the clients that have this width.
-        for width_number, factors in enumerate(self._factors):
-            is_in_submodel = (factors > 0).to(change.device)  # parameters outside the submodel have the factor 0
-            has_this_width = f.nodes % len(self.rates) == width_number
-            tensor_sizes = [int(part.sum()) for part in is_in_submodel.split(self._sizes)]
-            packet = compressed(self.compress, change[:, is_in_submodel], f.rng, stream_name, tensor_sizes)
-            is_sent = torch.from_numpy(has_this_width).to(change.device)[:, None] & is_in_submodel
-            values[is_sent] = packet.dense[has_this_width].flatten()
-            lengths[has_this_width] = packet.lengths()[has_this_width]
-        return Decoded(values, lengths)
+        for submodel_number, factors in enumerate(self._factors):
+            # Compress the columns of this submodel, in the rows of all clients.
+            column_mask = (factors > 0).to(change.device)  # parameters outside the submodel have the factor 0
+            tensor_sizes = [int(tensor_mask.sum()) for tensor_mask in column_mask.split(self._sizes)]
+            packet = compressed(self.compress, change[:, column_mask], f.rng, stream_name, tensor_sizes)
+
+            # Keep the result only for the clients that have this submodel.
+            row_mask = f.nodes % len(self.rates) == submodel_number
+            entry_mask = torch.from_numpy(row_mask).to(change.device)[:, None] & column_mask  # [rows, dim]
+            decoded_changes[entry_mask] = packet.dense[row_mask].flatten()
+            lengths[row_mask] = packet.lengths()[row_mask]
+        return Decoded(decoded_changes, lengths)
 
     async def exchange(self, s: ServerState, message: tuple[torch.Tensor, ...], f: Oracle) -> tuple[tuple, dict]:
         """Upload the clients' submodels, or their changes, and average each parameter over the clients that have it.
@@ -340,13 +367,8 @@ class HeteroFL(WithEta):
         changes = changes.cpu()
         is_trained = is_trained.cpu()
         mean = torch.zeros_like(changes[:1])
-        # The submodels are nested, so parameters with the same number of clients have the same clients.
-        n_clients_by_parameter = is_trained.sum(dim=0)
-        has_enough_clients = n_clients_by_parameter >= self.min_clients
-        for n_clients in n_clients_by_parameter[has_enough_clients].unique().tolist():
-            parameter_mask = n_clients_by_parameter == n_clients
-            client_mask = is_trained[:, parameter_mask][:, 0]  # these columns are all equal
-            rows = changes[client_mask][:, parameter_mask]
+        for client_mask, parameter_mask in _parameter_groups(is_trained, self.min_clients):
+            group_changes = changes[client_mask][:, parameter_mask]
             previous_result = s.change[0].cpu()[parameter_mask]
-            mean[0, parameter_mask] = applied(self.robust, rows, previous_result, f.rng)
+            mean[0, parameter_mask] = applied(self.robust, group_changes, previous_result, f.rng)
         return mean.to(s.x.device)

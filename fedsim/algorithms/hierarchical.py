@@ -123,28 +123,29 @@ class HierarchicalFedAvg(WithEta):
             InputError: an edge to a server is missing, or a group is too small for the robust rule.
         """
         self._check_edges_to_servers(setting)
-        group_starts = np.arange(0, setting.n, self.group)
+        group_size = self.group
+        group_starts = np.arange(0, setting.n, group_size)
         last_group_size = setting.n - group_starts[-1]
-        if min(last_group_size, self.group) < self.min_clients:
+        if min(last_group_size, group_size) < self.min_clients:
             raise InputError(f"algorithm.robust: the rule needs {self.min_clients} nodes in every group. Reduce bad")
-        group_weights = np.add.reduceat(setting.problem.scale, group_starts)
-        return (
-            super()
-            .resolve(setting)
-            .derived(_node_weights=setting.problem.scale, _group_weights=torch.from_numpy(group_weights))
-        )
+        node_weights = setting.problem.scale
+        group_weights = np.add.reduceat(node_weights, group_starts)  # the sum in each group
+        resolved = super().resolve(setting)
+        return resolved.derived(_node_weights=node_weights, _group_weights=torch.from_numpy(group_weights))
 
     def _check_edges_to_servers(self, setting: Setting) -> None:
-        """Raise an error unless the graph links each node to its group's server, and each such server to node 0.
+        """Raise an error unless the graph links each node to its edge server, and each edge server to the cloud.
 
-        A group has `self.group` consecutive nodes, and the first one is its server.
+        The edge server is the first of a group's consecutive nodes. The cloud is node 0, which needs no such link.
         """
+        cloud = 0
+        group_size = self.group
         nodes = np.arange(1, setting.n)
-        group_starts = nodes - nodes % self.group
-        is_group_server = nodes == group_starts
-        servers = np.where(is_group_server, 0, group_starts)
-        # An edge (u, v) is encoded as the number u n + v.
-        needed_edges = servers * setting.n + nodes
+        edge_servers = nodes - nodes % group_size
+        is_edge_server = nodes == edge_servers
+        server_above = np.where(is_edge_server, cloud, edge_servers)
+        # An edge (u, v) with u < v is encoded as the number u n + v.
+        needed_edges = server_above * setting.n + nodes
         existing_edges = setting.edges[:, 0] * setting.n + setting.edges[:, 1]
         has_edge = np.isin(needed_edges, existing_edges)
         if not has_edge.all():
@@ -201,16 +202,24 @@ class HierarchicalFedAvg(WithEta):
         group_size = self.group
         edge_servers = f.nodes - f.nodes % group_size  # the first node of each group
         receivers = edge_servers[rows]
-        at_edge = await Route(_weighted_messages(models_or_changes, f, rows), receivers, rows)
-        total_weights = self._weights_of_senders(at_edge, s, f)
+        at_edge_servers = await Route(_weighted_messages(models_or_changes, f, rows), to=receivers, source=rows)
+        return self._sums_of_groups(at_edge_servers, s, f)
+
+    def _sums_of_groups(self, received: Routed, s: State, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
+        """Return `((weighted sums of models, total weights), changed fields of the state)` at the edge servers.
+
+        They have received their clients' weighted models or changes. With a robust rule, every client counts as having
+        made the change that the rule returns.
+        """
+        total_weights = self._weights_of_senders(received, s, f)
         if self.robust is not None:
-            mean_changes = self._robust_changes(at_edge, s, f)
-            model_sums = total_weights * (s.x + mean_changes.now)
-            remembered_for_robust_rule = {"change": mean_changes.latest}
-            return (model_sums, total_weights), remembered_for_robust_rule
-        model_sums = totals(at_edge)
+            robust_changes = self._robust_changes(received, s, f)
+            model_sums = total_weights * (s.x + robust_changes.now)
+            return (model_sums, total_weights), {"change": robust_changes.latest}
         if self._sends_changes:
-            model_sums = model_sums + total_weights * s.x  # turns the sum of the changes into that of the models
+            model_sums = totals(received) + total_weights * s.x
+        else:
+            model_sums = totals(received)
         return (model_sums, total_weights), {}
 
     def _weights_of_senders(self, received: Routed, s: State, f: Oracle) -> torch.Tensor:
@@ -250,10 +259,12 @@ class HierarchicalFedAvg(WithEta):
         """
         weighted_sums, total_weights = received
         models = torch.where(total_weights > 0, weighted_sums / total_weights, s.x)
-        all_take_part = self._takes_part is None
         # In the cloud, a group counts with the weight of all its nodes, even if only some took part.
-        # If all took part, the weighted sum is already the model times that weight.
-        weighted_models = weighted_sums if all_take_part else self._weights_of_whole_groups(f).to(s.x) * models
+        all_take_part = self._takes_part is None
+        if all_take_part:
+            weighted_models = weighted_sums  # these are already the models times that weight
+        else:
+            weighted_models = self._weights_of_whole_groups(f).to(s.x) * models
         return torch.stack([models, weighted_models], dim=1), {}
 
     async def server_fields(self, s: State, k: int, to: torch.Tensor, f: Oracle) -> dict[str, Any]:
@@ -266,15 +277,16 @@ class HierarchicalFedAvg(WithEta):
         group_size = self.group
         edge_server_rows = np.flatnonzero(f.nodes % group_size == 0)
         is_cloud_round = (k + 1) % self.every == 0
-        if is_cloud_round:
-            group_models = group_models.clone()
-            group_models[edge_server_rows] = await self._mean_at_cloud(weighted_models, edge_server_rows)
-        x = await self._send_to_groups(group_models, edge_server_rows, f)
-        # The cloud only keeps a model if it has an optimiser. Its step comes last, when all nodes have the mean.
-        if is_cloud_round and s.cloud is not None:
-            cloud_state = ServerState(s.cloud, s.moments)
-            return await self._step_of_cloud(cloud_state, step_number=k // self.every, means=x, f=f)
-        return {"x": x}
+        if not is_cloud_round:
+            return {"x": await self._send_to_groups(group_models, edge_server_rows, f)}
+
+        group_models = group_models.clone()
+        group_models[edge_server_rows] = await self._mean_at_cloud(weighted_models, edge_server_rows)
+        means = await self._send_to_groups(group_models, edge_server_rows, f)
+        if s.cloud is None:  # the cloud only keeps a model if it has an optimiser
+            return {"x": means}
+        cloud_state = ServerState(s.cloud, s.moments)
+        return await self._step_of_cloud(cloud_state, step_number=k // self.every, means=means, f=f)
 
     async def _step_of_cloud(
         self, old: ServerState, step_number: int, means: torch.Tensor, f: Oracle
@@ -296,23 +308,27 @@ class HierarchicalFedAvg(WithEta):
     async def _send_to_groups(self, models: torch.Tensor, server_rows: NDArray[np.int64], f: Oracle) -> torch.Tensor:
         """Return the model of each node's edge server. As in FedAvg, only the participants' downloads count.
 
-        A server is the first node of its group. `server_rows` index `models`, and `f.nodes` turns them into node
-        numbers.
+        `server_rows` are the rows of `models` that belong to edge servers.
         """
-        group_size = self.group
-        # `members` has the nodes of each group, `[servers, group_size]`. The last group may be smaller.
-        members = f.nodes[server_rows, None] + np.arange(group_size)
-        exists = members < f.n
-        receivers = members[exists]
-        sender_rows = np.repeat(server_rows, exists.sum(axis=1))
-
+        sender_rows, receivers = self._links_to_members(server_rows, f)
         items: Any = models[sender_rows]
         if self._takes_part is not None:
             # `Decoded` sets the bytes that are counted for each message: 0 for nodes that do not take part.
             model_bytes = f.dim * models.element_size()
             lengths = self._takes_part[receivers] * model_bytes
             items = Decoded(items, lengths)
-        return (await Route(items, receivers, sender_rows)).values
+        return (await Route(items, to=receivers, source=sender_rows)).values
+
+    def _links_to_members(
+        self, server_rows: NDArray[np.int64], f: Oracle
+    ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+        """Return two arrays with an entry for each node in these servers' groups: its server's row, and its number."""
+        group_size = self.group
+        first_nodes = f.nodes[server_rows, None]  # a server is the first node of its group
+        members = first_nodes + np.arange(group_size)  # [servers, group_size]
+        exists = members < f.n  # the last group may be smaller
+        n_members_by_server = exists.sum(axis=1)
+        return np.repeat(server_rows, n_members_by_server), members[exists]
 
 
 def _weighted_messages(sent: torch.Tensor | Packet, f: Oracle, rows: NDArray[np.int64]) -> torch.Tensor | Packet:

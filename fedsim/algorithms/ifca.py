@@ -133,10 +133,10 @@ class IFCA(Personalised):
 
     def message(self, s: ClusterState, update: Update, f: Oracle) -> Parts:
         """Return the clients' messages, whose changes refer to the models of their clusters."""
-        cluster_numbers = update.extra[1].long()  # they follow the running statistics
-        start = s.models[0, cluster_numbers, : f.dim]
-        # The base class subtracts the state's `x` if clients send changes. Here, that is each client's own start.
-        return super().message(ServerState(start), update, f)
+        cluster_numbers = update.extra[1].long()  # `extra` is (running statistics, cluster numbers)
+        client_starts = s.models[0, cluster_numbers, : f.dim]
+        # If clients send changes, the base class subtracts the state's `x`. So it gets a state with these starts.
+        return super().message(ServerState(x=client_starts), update, f)
 
     async def exchange(self, s: ClusterState, message: Parts, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
         """Average the clients' models within each cluster. Return `((new models,), changed fields of the state)`.
@@ -168,14 +168,15 @@ class IFCA(Personalised):
         A row of `models` has a cluster's dim parameters, and then its running statistics, such as those of batch norm.
         `previous_changes` has each cluster's last change of parameters, which a robust rule may need.
         """
-        parameters, running_statistics, chosen_clusters = uploads
-        client_rows = torch.cat([parameters, running_statistics], dim=1)
+        parameters_or_changes, running_statistics, cluster_of_client = uploads
+        client_rows = torch.cat([parameters_or_changes, running_statistics], dim=1)
         new_models = models.to("cpu", copy=True)
         for cluster in range(len(new_models)):
-            members = client_rows[chosen_clusters == cluster]
-            if len(members) >= self.min_clients:
-                old_parameters = new_models[cluster, : f.dim]
-                new_models[cluster] = self.of_cluster(members, old_parameters, previous_changes[cluster].cpu(), f.rng)
+            member_rows = client_rows[cluster_of_client == cluster]
+            if len(member_rows) >= self.min_clients:
+                old_parameters = new_models[cluster, : f.dim]  # this row is not replaced yet
+                previous_change = previous_changes[cluster].cpu()
+                new_models[cluster] = self.of_cluster(member_rows, old_parameters, previous_change, f.rng)
         return new_models
 
     def target(self, s: ClusterState, received: Parts, f: Oracle) -> tuple[torch.Tensor, dict[str, Any]]:
@@ -195,14 +196,15 @@ class IFCA(Personalised):
         old_parameters = s.models[0, :, : f.dim]
         old_moments = None if s.moments is None else s.moments[0]
         # The optimiser treats the clusters as rows.
-        stepped, moments = await self.advance(ServerState(old_parameters, old_moments), k, mean_parameters, f)
+        stepped, stepped_moments = await self.advance(ServerState(old_parameters, old_moments), k, mean_parameters, f)
 
         # A cluster whose mean equals its old model skips the step: it keeps its parameters and its moments.
-        has_changed = (mean_parameters != old_parameters).any(dim=1, keepdim=True)
-        models = torch.cat([torch.where(has_changed, stepped, old_parameters), mean_statistics], dim=1)
-        if moments is not None and old_moments is not None:
-            moments = torch.where(has_changed[..., None], moments, old_moments).unsqueeze(0)
-        return {"models": models.unsqueeze(0), "moments": moments}
+        has_changed = (mean_parameters != old_parameters).any(dim=1, keepdim=True)  # [clusters, 1]
+        new_models = torch.cat([torch.where(has_changed, stepped, old_parameters), mean_statistics], dim=1)
+        if stepped_moments is None or old_moments is None:
+            return {"models": new_models[None], "moments": stepped_moments}
+        new_moments = torch.where(has_changed[..., None], stepped_moments, old_moments)
+        return {"models": new_models[None], "moments": new_moments[None]}
 
     def of_cluster(self, rows: torch.Tensor, old: torch.Tensor, last: torch.Tensor, rng: Draws | None) -> torch.Tensor:
         """Return the new model of a cluster, followed by its running statistics.

@@ -90,17 +90,16 @@ class LEAD(GradientMethod):
     def resolve(self, setting: Setting) -> Self:
         """Replace `auto` in gamma and alpha, the step sizes of the dual variable and of the compression's reference.
 
-        Both depend on the compressor's relative variance. A biased compressor has none, and gets the paper's values.
-        The copy also stores the sizes of the model's tensors, and whether all nodes start from one point.
+        Both depend on omega, the relative squared error of an unbiased compressor. A biased compressor gets the paper's
+        values. The copy also stores the sizes of the model's tensors, and whether all nodes start from one point.
         """
         resolved = super().resolve(setting).derived(_sizes=tuple(setting.tensor_sizes), _common=setting.common_start)
-        variance = self.compress.usual_omega(resolved._sizes)
-        is_biased = variance is None
+        omega = self.compress.usual_omega(resolved._sizes)  # None for a biased compressor
         if self.gamma == "auto":
-            gamma = PAPER["gamma"] if is_biased else stable_gamma(variance, self.step, setting)
+            gamma = PAPER["gamma"] if omega is None else stable_gamma(omega, self.step, setting)
             resolved = resolved.derived(gamma=gamma)
         if self.alpha == "auto":
-            alpha = PAPER["alpha"] if is_biased else min(0.5, 1 / (1 + variance))
+            alpha = PAPER["alpha"] if omega is None else min(0.5, 1 / (1 + omega))
             resolved = resolved.derived(alpha=alpha)
         return resolved
 
@@ -127,8 +126,8 @@ class LEAD(GradientMethod):
         return *super().constants(setting), *steps, *quality
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
-        """Return a note if gamma or alpha is too large for the compressor."""
-        omega = self.compress.usual_omega(self._sizes)
+        """Return a note if gamma or alpha is too large for the compressor, or if the compressor is biased."""
+        omega = self.compress.usual_omega(self._sizes)  # its relative squared error, or None if it is biased
         if omega is not None:
             return (*super().notes(setting), *self._large_step_notes(omega, setting))
         bias_note = (

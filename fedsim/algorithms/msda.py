@@ -122,23 +122,24 @@ class MSDA(SyncAlgorithm):
     async def _accelerated_gossip(self, x: torch.Tensor) -> torch.Tensor:
         """Return an approximation of x minus its mean over the nodes, from K exchanges.
 
-        The mean is approximated by a Chebyshev polynomial of degree K in the averaging step `v - step * Laplacian v`.
+        The mean is approximated by `T_K(c2 A) x / T_K(c2)`. A is the averaging step `v - step * Laplacian v`, and the
+        Chebyshev polynomials are `T_0(z) = 1`, `T_1(z) = z` and `T_{k+1}(z) = 2 z T_k(z) - T_{k-1}(z)`.
         """
         chebyshev = self._chebyshev
         assert chebyshev is not None
         step = chebyshev.c3 / chebyshev.scale
-        shrinkage = chebyshev.c2  # an averaging step divides the distance from the mean by at least this number
-        if math.isinf(shrinkage):  # one step gives the exact mean, because all positive eigenvalues are equal
+        c2 = chebyshev.c2  # an averaging step divides the distance from the mean by at least this number
+        if math.isinf(c2):  # `A x` is the exact mean, so the result is `x - A x`
             return step * (await Mix(x, "laplacian"))
 
-        # The vectors and their normaliser follow the same three-term recurrence.
-        previous_normaliser, normaliser = 1.0, shrinkage
+        # `current` is `T_k(c2 A) x`, and `normaliser` is `T_k(c2)`, for k = 1, ..., K.
+        previous_normaliser, normaliser = 1.0, c2
         previous = x
-        current = shrinkage * await _averaging_step(x, step)
+        current = c2 * await _averaging_step(x, step)
         for _ in range(chebyshev.K - 1):
-            previous_normaliser, normaliser = normaliser, 2 * shrinkage * normaliser - previous_normaliser
+            previous_normaliser, normaliser = normaliser, 2 * c2 * normaliser - previous_normaliser
             averaged = await _averaging_step(current, step)
-            previous, current = current, 2 * shrinkage * averaged - previous
+            previous, current = current, 2 * c2 * averaged - previous
         return x - current / normaliser
 
 

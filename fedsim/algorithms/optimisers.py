@@ -32,6 +32,7 @@ Places = tuple[tuple[int, int], ...]
 Missing = Mapping[tuple[int, int], Sequence[int]]
 
 _NEWTON_SCHULZ_ITERATIONS = 5
+_NEWTON_SCHULZ_COEFFICIENTS = (3.4445, -4.7750, 2.0315)
 _SMALLEST_NORM = 1e-7  # prevents a division by 0 for a matrix of zeros
 
 
@@ -58,7 +59,10 @@ class _Buffers(NamedTuple):
 
 
 def _copied_parts(tensor: torch.Tensor, indices: Sequence[tuple[Any, ...]], n_rows: int) -> list[torch.Tensor]:
-    """Return copies of some parts of a tensor. If it has only one row, this stands for `n_rows` equal ones."""
+    """Return copies of some parts of a tensor. If it has only one row, this stands for `n_rows` equal ones.
+
+    Each index starts with a list of rows, which makes torch copy the part instead of returning a view.
+    """
     all_rows = tensor.expand(n_rows, *tensor.shape[1:])
     return [all_rows[index] for index in indices]
 
@@ -98,17 +102,19 @@ class _Rule(ABC):
             missing: `{(first column, end column): rows}` for a network's tensors that got no gradient in these rows.
                 The default is `_skipped`: the tensors that got none when fedsim tested the model before the run.
         """
-        if not (missing or self._skipped):
+        if not (missing or self._skipped):  # every tensor has a gradient
             return self._step(x, g, moments, k, step, reuse)
 
-        # As in torch, a tensor without a gradient keeps its values and its moments. Save them, and put them back.
-        n_rows = max(len(x), len(g))
+        # As in torch, a tensor without a gradient keeps its values and its moments. So save them before the step.
+        n_rows = max(len(x), len(g))  # either may have a single row for all
         without_gradient = self._tensors_without_gradient(g.expand(n_rows, -1), missing)
         value_indices = [(tensor.rows, slice(tensor.begin, tensor.end)) for tensor in without_gradient]
-        moment_indices = self._moment_indices(without_gradient, x.shape[1])
+        moment_indices = self._moment_indices(without_gradient, dim=x.shape[1])
         saved_values = _copied_parts(x, value_indices, n_rows)
         saved_moments = None if moments is None else _copied_parts(moments, moment_indices, n_rows)
+
         new_x, new_moments = self._step(x, g, moments, k, step, reuse)
+
         _restore_parts(new_x, value_indices, saved_values)
         if new_moments is not None and saved_moments is not None:
             _restore_parts(new_moments, moment_indices, saved_moments)
@@ -185,7 +191,7 @@ class SGD(_Rule):
         """Take a step of SGD, which does not depend on the step number k.
 
         The moments `[rows, 1, dim]` are the momentum buffers, or None without momentum. With `reuse`, the results
-        overwrite x and the moments, so `new_moments` is then the same tensor as `moments`.
+        overwrite x and the moments.
         """
         step = self.step if step is None else step
         assert step is not None
@@ -193,16 +199,18 @@ class SGD(_Rule):
             return descended(x, g, step, reuse), None
 
         new_x = _output_for(x, g, reuse)
-        new_moments = moments
-        if moments is not None and not reuse:
-            new_moments = moments.new_empty(len(new_x), *moments.shape[1:])
+        if moments is None:
+            new_moments = None
+        else:
+            new_moments = moments if reuse else moments.new_empty(len(new_x), *moments.shape[1:])
         for part in parts(new_x):  # parts of the columns keep the intermediate results small
             direction = g[:, part]
             if self.weight_decay:
                 direction = direction + self.weight_decay * x[:, part]
             if moments is not None and new_moments is not None:
-                buffer = torch.add(self.momentum * moments[:, 0, part], direction, out=new_moments[:, 0, part])
-                direction = (direction + self.momentum * buffer) if self.nesterov else buffer
+                new_buffer = new_moments[:, 0, part]
+                torch.add(self.momentum * moments[:, 0, part], direction, out=new_buffer)
+                direction = (direction + self.momentum * new_buffer) if self.nesterov else new_buffer
             torch.sub(x[:, part], step * direction, out=new_x[:, part])
         return new_x, new_moments
 
@@ -262,12 +270,12 @@ class Adam(_Rule):
         has_own_corrections = moments.shape[1] == 4
         new_x = _output_for(x, moments[:, 0], reuse)
         new_moments = moments if reuse else moments.new_empty(moments.shape)
-        for chunk in parts(new_x):
-            old, new = moments[:, :, chunk], new_moments[:, :, chunk]
-            old_mean, old_square = old[:, 0], old[:, 1]
-            new_mean, new_square = new[:, 0], new[:, 1]
-            point, gradient = self._with_weight_decay(x[:, chunk], g[:, chunk], step, chunk.start)
-            corrections = self._update_corrections(old, new) if has_own_corrections else common_corrections
+        for chunk in parts(new_x):  # chunks of the columns keep the intermediate results small
+            old_chunk, new_chunk = moments[:, :, chunk], new_moments[:, :, chunk]
+            point, gradient = self._with_weight_decay(x[:, chunk], g[:, chunk], step, first_column=chunk.start)
+            corrections = self._update_corrections(old_chunk, new_chunk) if has_own_corrections else common_corrections
+            old_mean, old_square = old_chunk[:, 0], old_chunk[:, 1]
+            new_mean, new_square = new_chunk[:, 0], new_chunk[:, 1]
             outputs = (new_x[:, chunk], new_mean, new_square)
             _write_adam_step(self, point, gradient, (old_mean, old_square), step, corrections, into=outputs)
         return new_x, new_moments
@@ -429,14 +437,14 @@ class Muon(_Rule):
         A row of the moments is `[mean gradients, in the dim columns of x | mean squares of these chunks, in order]`.
         """
         dim = x.shape[1]
-        squares_start = dim
+        squares_start = dim  # where the mean squares of the next range begin
         chunks = []
-        for non_matrix in self._non_matrix_columns(dim):
-            for chunk_in_range in parts(x[:, non_matrix]):
-                columns = _shifted_slice(chunk_in_range, by=non_matrix.start)
-                square_columns = _shifted_slice(chunk_in_range, by=squares_start)
+        for adamw_range in self._non_matrix_columns(dim):
+            for chunk in parts(x[:, adamw_range]):  # its columns count from the start of the range
+                columns = _shifted_slice(chunk, by=adamw_range.start)
+                square_columns = _shifted_slice(chunk, by=squares_start)
                 chunks.append(_AdamWChunk(columns, square_columns))
-            squares_start += non_matrix.stop - non_matrix.start
+            squares_start += adamw_range.stop - adamw_range.start
         return chunks
 
     def _moment_columns(self, begin: int, end: int, dim: int) -> list[slice]:
@@ -501,10 +509,11 @@ def _orthogonal(u: torch.Tensor) -> torch.Tensor:
     is_wide = u.shape[0] <= u.shape[1]
     wide = u if is_wide else u.T  # has the smaller Gram matrix
     wide = wide / wide.norm().clamp(min=_SMALLEST_NORM)
+    a, b, c = _NEWTON_SCHULZ_COEFFICIENTS
     for _ in range(_NEWTON_SCHULZ_ITERATIONS):
         gram = wide @ wide.T
-        # This is 3.4445 wide + (-4.7750 gram + 2.0315 gram^2) wide.
-        wide = torch.addmm(wide, torch.addmm(gram, gram, gram, beta=-4.7750, alpha=2.0315), wide, beta=3.4445)
+        # The inner call gives `P = b gram + c gram^2`, and the outer one `a wide + P wide`.
+        wide = torch.addmm(wide, torch.addmm(gram, gram, gram, beta=b, alpha=c), wide, beta=a)
     return wide if is_wide else wide.T
 
 
