@@ -75,10 +75,11 @@ def read_held_out(folder: Path, node: int, split: str) -> NDArray[np.int64]:
             f"{folder}: the run has stored no {split} records of its clients. Use test or validation, set held_out or "
             "validation in problem.partition, and run the scenario to its end"
         )
+    # The records of all nodes are concatenated. Node i has the entries from `ends[i]` to `ends[i + 1]`.
     ends = arrays[f"{key} ends"]
-    if not isinstance(node, int | np.integer) or not 0 <= node < len(ends) - 1:
-        raise InputError(f"node {node!r}: the run has nodes 0 to {len(ends) - 2}")
-    # The records of all nodes are concatenated. `ends [n + 1]` starts with 0 and delimits those of each node.
+    n_nodes = len(ends) - 1
+    if not isinstance(node, int | np.integer) or not 0 <= node < n_nodes:
+        raise InputError(f"node {node!r}: the run has nodes 0 to {n_nodes - 1}")
     return np.sort(arrays[key][ends[node] : ends[node + 1]])
 
 

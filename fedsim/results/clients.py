@@ -54,12 +54,12 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
     """
     results = several(folders)
     runs_by_variant = ungrouped("compare", results)
-    finished = {name: [run for run in runs if run.status == "finished"] for name, runs in runs_by_variant.items()}
-    algorithms = {name: runs[0].facts.get("algorithm") for name, runs in finished.items() if runs}
+    finished = _finished_runs_by_variant(runs_by_variant)
+    algorithms = {name: runs[0].facts.get("algorithm") for name, runs in finished.items()}
     default_baseline = _first_local_variant(algorithms)
 
     # Read the metric of all clients, by variant and seed.
-    client_tables = {name: {run.seed: run.clients for run in finished[name]} for name in algorithms}
+    client_tables = {name: {run.seed: run.clients for run in runs} for name, runs in finished.items()}
     first_table = next(iter(client_tables[default_baseline].values()))
     _refuse_other_clients(first_table, client_tables)
     metric_name = _client_metric(metric, first_table, results)
@@ -68,13 +68,19 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
     # Compare each variant with its baseline.
     record_counts: dict[str, Any] = {"records": first_table["records"], "tests": first_table["tests"]}
     baseline_of = _baselines(finished, algorithms, default_baseline)
-    sizes = _sample_sizes(finished[default_baseline][0], metric_name)
-    columns, benefits = _compare_with_baselines(values, baseline_of, finished, metric_name, n_held_out=sizes)
+    n_held_out = _sample_sizes(finished[default_baseline][0], metric_name)
+    columns, benefits = _compare_with_baselines(values, baseline_of, finished, metric_name, n_held_out)
     frame = pd.DataFrame(record_counts | columns, index=first_table.index)
     frame.attrs = {"metric": metric_name, "alone": default_baseline, "baselines": baseline_of, "benefits": benefits}
     conclusions = [_conclusion(name, count, len(frame), baseline_of[name]) for name, count in benefits.items()]
     frame.attrs["notes"] = [*_caveats(runs_by_variant, metric_name), *conclusions]
     return frame
+
+
+def _finished_runs_by_variant(runs_by_variant: RunsByVariant) -> RunsByVariant:
+    """Return the finished runs of each variant that has any."""
+    finished = {name: [run for run in runs if run.status == "finished"] for name, runs in runs_by_variant.items()}
+    return {name: runs for name, runs in finished.items() if runs}
 
 
 def _compare_with_baselines(
@@ -195,13 +201,22 @@ def _mean_with_error(differences: Values) -> tuple[Values, Values]:
 
 
 def _client_metric(metric: str | None, clients: pd.DataFrame, results: Sequence[Any]) -> str:
-    """Return the metric to compare, by default the one by which the study ranks its variants."""
+    """Return the column of `clients` to compare.
+
+    This is `metric` if it is given. The default is the study's metric, else an accuracy, else the first metric.
+    """
     record_count_columns = ("records", "tests")
-    recorded_metrics = [name for name in clients.columns if name not in record_count_columns]
-    study_criterion = stated_question(results)
-    if metric is None and study_criterion and study_criterion.metric in recorded_metrics:
-        metric = study_criterion.metric
-    return _checked_metric(metric, recorded_metrics)
+    recorded = [name for name in clients.columns if name not in record_count_columns]
+    study_question = stated_question(results)
+    if metric is None:
+        if study_question and study_question.metric in recorded:
+            return study_question.metric
+        return next((name for name in recorded if name.endswith("accuracy")), recorded[0])
+    if metric not in recorded:
+        raise InputError(
+            f"compare --clients: {metric!r} was not recorded for each client. Choose {' or '.join(recorded)}"
+        )
+    return metric
 
 
 def _first_local_variant(kinds: Mapping[str, Any]) -> str:
@@ -213,15 +228,6 @@ def _first_local_variant(kinds: Mapping[str, Any]) -> str:
             f" {ALONE}, and the other keys of your federated method"
         )
     return alone
-
-
-def _checked_metric(metric: str | None, known: Sequence[str]) -> str:
-    """Return the metric to compare: the one that was asked for, or else the accuracy if there is one."""
-    if metric is None:
-        return next((name for name in known if name.endswith("accuracy")), known[0])
-    if metric not in known:
-        raise InputError(f"compare --clients: {metric!r} was not recorded for each client. Choose {' or '.join(known)}")
-    return metric
 
 
 def _count_benefits(

@@ -89,20 +89,29 @@ def band(runs: Sequence[Result], metric: str, cost: str, logarithmic: bool) -> t
     costs_and_curves = [_drawable_curve(run, metric, cost, logarithmic) for run in runs]
     costs_by_run = [costs for costs, _ in costs_and_curves]
     curves = [curve for _, curve in costs_and_curves]
-    grid = costs_by_run[0]
     if len(runs) == 1:
-        return grid, curves[0], curves[0], curves[0]
-    if logarithmic:
-        curves = [np.log(curve) for curve in curves]
+        return costs_by_run[0], curves[0], curves[0], curves[0]
+    if not logarithmic:
+        grid, quantiles = _quantile_curves(runs, metric, costs_by_run, curves)
+        return grid, *quantiles
+    grid, log_quantiles = _quantile_curves(runs, metric, costs_by_run, [np.log(curve) for curve in curves])
+    return grid, *np.exp(log_quantiles)
+
+
+def _quantile_curves(
+    runs: Sequence[Result],
+    metric: str,
+    costs_by_run: Sequence[NDArray[np.float64]],
+    curves: Sequence[NDArray[np.float64]],
+) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+    """Return common costs `[points]` for the runs' curves, and the lower, median and upper curve `[3, points]`."""
+    grid = costs_by_run[0]
     # Runs that were observed at different costs need a common grid.
     if not all(np.array_equal(grid, costs) for costs in costs_by_run):
         grid = _common_grid(runs, metric, costs_by_run)
         curves = [_resampled(metric, costs, curve, grid) for costs, curve in zip(costs_by_run, curves, strict=True)]
     levels = [0.25, 0.5, 0.75] if len(runs) > 2 else [0.0, 0.5, 1.0]
-    quantiles = np.quantile(curves, levels, axis=0)
-    if logarithmic:
-        quantiles = np.exp(quantiles)
-    return grid, *quantiles
+    return grid, np.quantile(curves, levels, axis=0)
 
 
 def _drawable_curve(
@@ -160,18 +169,22 @@ def reaching_row(run: Result, metric: str, goal: float, highest: bool) -> int | 
     Observations without a value are ignored.
     """
     values = run.column(metric)
-    is_bad = values < goal if highest else values > goal
-    is_bad_now_or_later = np.logical_or.accumulate(is_bad[::-1])[::-1]
-    good = np.flatnonzero(~is_bad_now_or_later & ~np.isnan(values))
-    return int(good[0]) if len(good) else None
+    rows_short_of_goal = np.flatnonzero(values < goal if highest else values > goal)
+    last_row_short_of_goal = rows_short_of_goal.max(initial=-1)
+    rows_with_value = np.flatnonzero(~np.isnan(values))
+    later_rows = rows_with_value[rows_with_value > last_row_short_of_goal]
+    return int(later_rows[0]) if len(later_rows) else None
 
 
 def quartiles(values: Sequence[float]) -> Quartiles:
     """Return the quartiles of some values, or NaNs if there are none."""
-    if len(set(values)) < 2:
-        value = float(values[0]) if values else math.nan
+    if len(values) == 0:
+        return Quartiles(math.nan, math.nan, math.nan)
+    if len(set(values)) == 1:
+        value = float(values[0])
         return Quartiles(value, value, value)
-    if not all(map(math.isfinite, values)):  # They cannot be interpolated.
+    if not all(map(math.isfinite, values)):
+        # Values that are not finite cannot be interpolated.
         return Quartiles(*np.quantile(values, [0.25, 0.5, 0.75], method="nearest").tolist())
     # This is `np.quantile`, bit for bit, whose overhead would dominate the tables of a large study.
     ordered = sorted(values)
@@ -338,11 +351,7 @@ def tie_note(choice: dict[str, Any]) -> str:
 def default_goal(runs: list[Result], metric: str) -> float | None:
     """Return a round value of the metric that all improving runs reach, or None if there is none.
 
-    - If no run improves, the result is None.
-    - For a score (higher is better), it is the worst final value, rounded down to whole percent. It is None if a run
-      already starts there or higher.
-    - For an error, it is the worst final value, rounded up by `_error_goal`. It is None unless this is positive and
-      finite.
+    It is the worst final value of these runs, rounded down for a score (higher is better), and up for an error.
     """
     is_score = is_maximised(runs, metric)
     is_better = operator.gt if is_score else operator.lt
@@ -353,9 +362,14 @@ def default_goal(runs: list[Result], metric: str) -> float | None:
     starts = [values[0] for values in improving]
     ends = [values[-1] for values in improving]
     if is_score:
-        goal = float(np.floor(100 * min(ends)) / 100)
-        return goal if goal > max(starts) else None
+        return _score_goal(best_start=max(starts), worst_end=min(ends))
     return _error_goal(runs, metric, best_start=min(starts), worst_end=max(ends))
+
+
+def _score_goal(best_start: float, worst_end: float) -> float | None:
+    """Return the worst final score, rounded down to whole percent, or None if a run already starts there or higher."""
+    goal = float(np.floor(100 * worst_end) / 100)
+    return goal if goal > best_start else None
 
 
 def _error_goal(runs: list[Result], metric: str, best_start: float, worst_end: float) -> float | None:

@@ -197,11 +197,13 @@ def _look_up(root: Mapping[str, Any], dotted_key: str) -> Any:
 def path_titles(folders: Iterable[Path]) -> dict[Path, str]:
     """Return for each folder the end of its path, with just enough parts to distinguish all folders."""
     absolute_paths = {folder: folder.resolve() for folder in folders}
+    n_distinct_folders = len(set(absolute_paths.values()))
+    max_parts = max((len(path.parts) for path in absolute_paths.values()), default=1)
     titles: dict[Path, str] = {}
-    max_depth = max((len(path.parts) for path in absolute_paths.values()), default=1)
-    for depth in range(1, max_depth + 1):
-        titles = {folder: "/".join(path.parts[-depth:]) for folder, path in absolute_paths.items()}
-        if len(set(titles.values())) == len(set(absolute_paths.values())):
+    for n_parts in range(1, max_parts + 1):
+        titles = {folder: "/".join(path.parts[-n_parts:]) for folder, path in absolute_paths.items()}
+        are_distinct = len(set(titles.values())) == n_distinct_folders
+        if are_distinct:
             break
     return titles
 
@@ -212,7 +214,7 @@ def _runs_by_name(group: Sequence[_Variant], all_groups: Sequence[Sequence[_Vari
     If any of `all_groups` has a name twice, every name begins with the folder of its result, as in `folder: name`. A
     name ends in a dagger if the tuned parameters are at an edge of their grid.
     """
-    has_duplicate_name = any(len({variant.name for variant in members}) < len(members) for members in all_groups)
+    has_duplicate_name = any(map(_repeats_a_name, all_groups))
     folder_names = {}
     if has_duplicate_name:
         folder_names = path_titles([variant.source.folder for members in all_groups for variant in members])
@@ -222,6 +224,10 @@ def _runs_by_name(group: Sequence[_Variant], all_groups: Sequence[Sequence[_Vari
         dagger = EDGE_MARK if variant.is_tuned_to_edge else ""
         by_name.setdefault(prefix + variant.name + dagger, []).extend(variant.runs)
     return by_name
+
+
+def _repeats_a_name(group: Sequence[_Variant]) -> bool:
+    return len({variant.name for variant in group}) < len(group)
 
 
 def dotted_items(section: Mapping[str, Any], above: str = "") -> Iterator[tuple[str, Any]]:
@@ -308,8 +314,10 @@ def _without_parts(name: str, redundant: set[str]) -> str:
     pieces = SEPARATOR.split(name)  # such as ["EXTRA", ", ", "n=8"]
     parts = pieces[::2]
     separators_before = ["", *pieces[1::2]]
-    kept = [(before, part) for before, part in zip(separators_before, parts, strict=True) if part not in redundant]
-    if not kept:
+    kept_pieces = []
+    for separator, part in zip(separators_before, parts, strict=True):
+        if part not in redundant:
+            kept_pieces += [separator, part]
+    if not kept_pieces:
         return name
-    (_, first_part), *later = kept
-    return first_part + "".join(before + part for before, part in later)
+    return "".join(kept_pieces[1:])  # The first remaining part needs no separator.

@@ -92,6 +92,7 @@ PAGE_COLUMN_POINTS = 234.0  # points of the narrowest common column of two
 CELL_PADDING_POINTS = 4.0  # points on either side of a cell
 HEADING_LETTER_POINTS = 4.2  # approximate width of a letter in a heading
 MIN_HEADING_LETTERS = 8  # A line of a wrapped heading has room for at least this number of letters.
+_UNBREAKABLE_EQUALS = "\0"  # stands in for " = " while a heading is wrapped
 BRACKET_FONT_SCALE = 0.75  # width of the text in brackets, relative to that of normal text
 WIDE_CHARACTERS = set("MWmw@%")
 NARROW_CHARACTERS = set("ijlI.,:;!'()[]| ")
@@ -112,16 +113,17 @@ def escaped(text: str) -> str:
 
 def _escaped_character(c: str) -> str:
     """Return LaTeX code for a special or non-ASCII character."""
-    if c in SPECIAL or c in SYMBOLS:
-        return SPECIAL.get(c) or SYMBOLS[c]
+    if c in SPECIAL:
+        return SPECIAL[c]
+    if c in SYMBOLS:
+        return SYMBOLS[c]
     base, *marks = unicodedata.normalize("NFD", c)  # This splits a letter from its accents.
     if base.isascii() and len(marks) == 1 and marks[0] in ACCENTS:
         return "\\" + ACCENTS[marks[0]] + "{" + base + "}"  # such as \'{e}
-    name = unicodedata.name(c, "")
-    if letter := re.fullmatch(r"GREEK (SMALL|CAPITAL) LETTER (FINAL )?(\w+)", name):
-        case, final, letter_name = letter.groups()
-        # Unicode spells lambda without its b.
-        return _greek(letter_name.lower().replace("lamda", "lambda"), capital=case == "CAPITAL", final=bool(final))
+    if greek_name := re.fullmatch(r"GREEK (SMALL|CAPITAL) LETTER (FINAL )?(\w+)", unicodedata.name(c, "")):
+        case, final, letter = greek_name.groups()
+        latex_name = letter.lower().replace("lamda", "lambda")  # Unicode spells lambda without its b.
+        return _greek(latex_name, capital=case == "CAPITAL", final=bool(final))
     if unicodedata.category(c) in ("Cf", "Mn"):  # invisible, or a second accent
         return ""
     return _uncommon_character(c)
@@ -155,7 +157,7 @@ def _greek(name: str, capital: bool, final: bool) -> str:
 
 def tabular(section: Section) -> list[str]:
     """Return the LaTeX lines of a table, with headings that are wrapped to the width of their cells."""
-    head = [_stacked_heading(heading_lines) for heading_lines in _wrapped_headings(section)]
+    head = [_stacked_heading(heading_lines) for heading_lines in _lines_of_each_heading(section)]
     alignments = "l" + "r" * (len(head) - 1)
     top = [r"\begin{tabular}{@{}" + alignments + "@{}}", r"\toprule"]  # `@{}` removes the outer padding.
     if section.spans:
@@ -192,24 +194,24 @@ def heading(text: str, width: float, below: Sequence[str] = ()) -> str:
 
     Several lines are stacked in a small right-aligned table.
     """
-    latex_lines = [_heading_line(line) for line in _wrapped_heading(text, width)]
+    latex_lines = [_heading_line(line) for line in _wrap_to_points(text, width)]
     latex_lines += below
     if len(latex_lines) < 2:
         return "".join(latex_lines)
     return "".join([r"\begin{tabular}[b]{@{}r@{}}", r"\\{}".join(latex_lines), r"\end{tabular}"])
 
 
-def _wrapped_heading(text: str, width: float) -> list[str]:
+def _wrap_to_points(text: str, width: float) -> list[str]:
     """Break a text into lines of about `width` points: after commas if possible, and never inside `n = 8`."""
     longest_word = max(map(len, text.split()), default=0)
     letters_per_line = max(int(width / HEADING_LETTER_POINTS), longest_word, MIN_HEADING_LETTERS)
-    unbreakable_equals = "\0"  # stands in for " = " while the text is wrapped
-    parts = [text]
-    if len(text) > letters_per_line:
-        space_after_comma = r"(?<=,) "
-        parts = re.split(space_after_comma, text.replace(" = ", unbreakable_equals))
-    lines = [line for part in parts for line in textwrap.wrap(part, letters_per_line, break_long_words=False)]
-    return [line.replace(unbreakable_equals, " = ") for line in lines]
+    if len(text) <= letters_per_line:
+        return textwrap.wrap(text, letters_per_line, break_long_words=False)
+    lines = []
+    space_after_comma = r"(?<=,) "
+    for part in re.split(space_after_comma, text.replace(" = ", _UNBREAKABLE_EQUALS)):
+        lines += textwrap.wrap(part, letters_per_line, break_long_words=False)
+    return [line.replace(_UNBREAKABLE_EQUALS, " = ") for line in lines]
 
 
 def fit_to_page_column(section: Section) -> Section:
@@ -234,7 +236,7 @@ def with_dashes_for_words(section: Section) -> Section:
 
 def width_of(section: Section) -> float:
     """Estimate the width of a table in points, for a font size of 8 points."""
-    widest_heading_lines = [max(lines, key=width_in_points, default="") for lines in _wrapped_headings(section)]
+    widest_heading_lines = [max(lines, key=width_in_points, default="") for lines in _lines_of_each_heading(section)]
     columns = zip(widest_heading_lines, *section.rows, strict=True)
     text_width = sum(max(map(width_in_points, column)) for column in columns)
     n_gaps = len(section.head) - 1
@@ -256,17 +258,17 @@ def _letter_points(letter: str) -> float:
     return 5.8 if letter.isupper() else 4.0
 
 
-def _wrapped_headings(section: Section) -> list[list[str]]:
+def _lines_of_each_heading(section: Section) -> list[list[str]]:
     """Return the lines of each heading, which is wrapped to about the width of the values below it."""
     if section.rows:
         columns = zip(*section.rows, strict=True)
     else:
         columns = ([""] for _ in section.head)
-    widths = [max(map(len, column)) for column in columns]
     headings = []
-    for head, width in zip(section.head, widths, strict=True):
-        word_lengths = map(len, head.split())
-        letters_per_line = max(width, *word_lengths, MIN_HEADING_LETTERS)
+    for head, cells in zip(section.head, columns, strict=True):
+        longest_cell = max(map(len, cells))
+        longest_word = max(map(len, head.split()), default=0)
+        letters_per_line = max(longest_cell, longest_word, MIN_HEADING_LETTERS)
         headings.append(textwrap.wrap(head, letters_per_line, break_long_words=False) if head else [""])
     return headings
 

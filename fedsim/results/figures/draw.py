@@ -64,10 +64,13 @@ def draw_partition(result: Result | StudyResult, out: Path, width: Width | None 
     counts, labels = _counts_by_class(partition)
     for_paper = width is not None
     inches = SCREEN_INCHES if width is None else inches_of("plot", width)
+    height = min(MAX_HEIGHT_INCHES, HEIGHT_PER_WIDTH * inches)
+    legend_columns = 1
     # With more classes than colours, the colours repeat, and a legend would be ambiguous.
     has_legend = 1 < len(labels) <= len(CLASS_COLOURS)
-    legend_columns, legend_height = legend_shape(labels, inches, for_paper) if has_legend else (1, 0.0)
-    height = min(MAX_HEIGHT_INCHES, HEIGHT_PER_WIDTH * inches) + legend_height
+    if has_legend:
+        legend_columns, legend_height = legend_shape(labels, inches, for_paper)
+        height += legend_height
     with panels(1, 1, (inches, height), for_paper) as (figure, axes):
         axis = axes[0, 0]
         _draw_stacked_bars(axis, counts, node_names=partition.get("names") or ())
@@ -91,20 +94,28 @@ def _draw_stacked_bars(axis: Axes, counts: NDArray[np.int64], node_names: Sequen
     from matplotlib.collections import PolyCollection
     from matplotlib.ticker import MaxNLocator
 
-    n_nodes = len(counts)
-    corner_x = np.arange(n_nodes)[:, None] + np.array([-0.45, 0.45, 0.45, -0.45])  # `[nodes, 4 corners]`
+    n_nodes, n_classes = counts.shape
     tops = counts.cumsum(axis=1)
     bottoms = tops - counts
     # `axis.bar` would take a millisecond for each node and class.
-    for class_index, (bottom, top) in enumerate(zip(bottoms.T, tops.T, strict=True)):
-        corner_y = np.column_stack([bottom, bottom, top, top])
-        rectangles = list(np.stack([corner_x, corner_y], axis=2))  # `[4 corners, 2]` for each node
+    for class_index in range(n_classes):
+        rectangles = _bar_corners(bottoms[:, class_index], tops[:, class_index])
         colour = CLASS_COLOURS[class_index % len(CLASS_COLOURS)]
-        axis.add_collection(PolyCollection(rectangles, facecolors=colour, linewidths=0))
+        axis.add_collection(PolyCollection(list(rectangles), facecolors=colour, linewidths=0))
     axis.set(xlabel="node", ylabel="records", xlim=(-0.7, n_nodes - 0.3), ylim=(0, 1.05 * max(1, tops.max())))
     axis.xaxis.set_major_locator(MaxNLocator(integer=True))
     if len(node_names) == n_nodes and n_nodes <= MAX_NAMED_NODES:
         axis.set_xticks(range(n_nodes), [as_label(str(name)) for name in node_names], rotation=40, ha="right")
+
+
+def _bar_corners(bottoms: NDArray[np.int64], tops: NDArray[np.int64]) -> NDArray[np.float64]:
+    """Return the corners `[nodes, 4, 2]` of one bar for each node. Bar i is centred at x = i."""
+    half_width = 0.45
+    centres = np.arange(len(bottoms))
+    left, right = centres - half_width, centres + half_width
+    corner_x = np.column_stack([left, right, right, left])
+    corner_y = np.column_stack([bottoms, bottoms, tops, tops])
+    return np.stack([corner_x, corner_y], axis=2)
 
 
 def _draw_graph(axis: Axes, topology: Topology, places: NDArray[np.float64], rates: NDArray[np.float64]) -> None:

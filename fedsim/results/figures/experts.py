@@ -64,6 +64,7 @@ def draw(result: Result | StudyResult, metric: str, out: Path | None, width: Wid
             axis.set_title(as_label(name))
             heat_map = _draw_panel(axis, runs, metric)
         _label_outer_panels(axes, len(groups), metric)
+        # Only loads are drawn as heat maps. All have one colour scale, so the last one serves for the colour bar.
         if heat_map is not None:
             figure.colorbar(heat_map, ax=axes, label="load / mean load", extend="max")
         if metric in ("lagrangian", "regret"):
@@ -141,12 +142,13 @@ def _draw_heat_map(axis: Axes, frame: pd.DataFrame) -> Any:
     layers = [column.split(".")[1] for column in loads]  # The columns are called `load.LAYER.EXPERT`.
     values = _relative_loads(loads, layers)
     time = frame["round"].to_numpy(float)
-    norm = TwoSlopeNorm(vcenter=1.0, vmin=0.0, vmax=3.0)
-    heat_map = axis.pcolormesh(time, np.arange(len(values)), values, cmap="RdBu_r", norm=norm, rasterized=True)
-    # A line separates the experts of two layers. For the layers [0, 0, 1], it follows row 1.
-    is_last_of_layer = np.array(layers[1:]) != np.array(layers[:-1])
-    for row in np.flatnonzero(is_last_of_layer):
-        axis.axhline(row + 0.5, color="black", linewidth=0.8)
+    expert_rows = np.arange(len(values))
+    colour_scale = TwoSlopeNorm(vcenter=1.0, vmin=0.0, vmax=3.0)  # in multiples of the mean load
+    heat_map = axis.pcolormesh(time, expert_rows, values, cmap="RdBu_r", norm=colour_scale, rasterized=True)
+    # A line separates the experts of two layers.
+    for row in range(1, len(layers)):
+        if layers[row] != layers[row - 1]:
+            axis.axhline(row - 0.5, color="black", linewidth=0.8)
     axis.set_ylabel("expert" if len(set(layers)) == 1 else "experts of each layer")
     return heat_map
 

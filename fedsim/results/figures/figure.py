@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from io import BytesIO
 from pathlib import Path
@@ -66,13 +66,13 @@ def inches_of(command: str, width: Width | str) -> float:
     Raises:
         InputError: it is neither a known one nor between 1 and 40.
     """
-    try:
-        inches = INCHES.get(str(width)) or float(width)
-    except (TypeError, ValueError):
-        inches = 0.0
-    if not 1.0 <= inches <= 40.0:
-        raise InputError(f"{command}: got the width {width!r}. Use column, text, or a number of inches from 1 to 40")
-    return inches
+    if str(width) in INCHES:
+        return INCHES[str(width)]
+    with suppress(TypeError, ValueError):  # The width may not be a number.
+        inches = float(width)
+        if 1.0 <= inches <= 40.0:
+            return inches
+    raise InputError(f"{command}: got the width {width!r}. Use column, text, or a number of inches from 1 to 40")
 
 
 @dataclass(frozen=True)
@@ -202,7 +202,7 @@ class Drawing(list[Path]):
 
 def save(figure: Figure, out: Path, suffixes: Sequence[str] = (".png", ".svg"), notes: Sequence[str] = ()) -> Drawing:
     """Write the figure as one file if `out` has the suffix of a format, or else in all formats of `suffixes`."""
-    from fedsim.results.figures.fonts import use_fonts, without_glyph_warnings
+    from fedsim.results.figures.fonts import use_fonts
     from fedsim.results.figures.log_ticks import set_log_ticks
 
     with writing(out.parent):
@@ -211,18 +211,26 @@ def save(figure: Figure, out: Path, suffixes: Sequence[str] = (".png", ".svg"), 
         files = [out]
     else:
         files = [out.parent / (out.name + suffix) for suffix in suffixes]
-    undated = {".svg": {"Date": None}, ".pdf": {"CreationDate": None}}  # Without dates, equal results give equal files.
     use_fonts(figure)
     set_log_ticks(figure)
+    _write_with_one_layout(figure, files)
+    return Drawing(files, figure, notes)
+
+
+def _write_with_one_layout(figure: Figure, files: Sequence[Path]) -> None:
+    """Write a figure to each file. Its layout is computed only once for all of them."""
+    from fedsim.results.figures.fonts import without_glyph_warnings
+
+    undated = {".svg": {"Date": None}, ".pdf": {"CreationDate": None}}  # Without dates, equal results give equal files.
     with without_glyph_warnings():
         if len(files) > 1:
+            # Compute the layout, and freeze it.
             figure.draw_without_rendering()
-            figure.set_layout_engine(None)  # The layout is computed once for all files.
+            figure.set_layout_engine(None)
         for file in files:
             with writing(file):
                 figure.savefig(file, metadata=undated.get(file.suffix))
-    figure.set_layout_engine("constrained")  # A script may add to the figure.
-    return Drawing(files, figure, notes)
+    figure.set_layout_engine("constrained")  # The layout adapts again, since a script may add to the figure.
 
 
 def as_label(name: str) -> str:
