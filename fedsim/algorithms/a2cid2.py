@@ -125,10 +125,6 @@ def with_momentum(table: Dynamics, step: float, momentum: float) -> Dynamics:
     """
     if momentum == 0:
         return table
-    b = len(table.variables)  # index of the buffer
-    gradient_map = np.eye(b + 1)
-    gradient_map[:b, b] = -step * momentum
-    gradient_map[b, b] = momentum
 
     def padded(row: np.ndarray) -> np.ndarray:
         """Append the coefficient 0 for b."""
@@ -145,5 +141,19 @@ def with_momentum(table: Dynamics, step: float, momentum: float) -> Dynamics:
         # A row of `start` has the coefficients of x0, its gradient and the mean gradient. So b starts at 0.
         start=np.vstack([table.start, np.zeros(3)]),
         output=padded(table.output),
-        gradient_map=gradient_map,
+        gradient_map=_momentum_map(len(table.variables), step, momentum),
     )
+
+
+def _momentum_map(n_variables: int, step: float, momentum: float) -> np.ndarray:
+    """Return the matrix that applies `v -= step momentum b` to each of the variables v, and then `b *= momentum`.
+
+    The buffer b has an additional last row and column. For a single variable, the matrix is
+
+        [[1, -step momentum],
+         [0,       momentum]]
+    """
+    matrix = np.eye(n_variables + 1)
+    matrix[:-1, -1] = -step * momentum
+    matrix[-1, -1] = momentum
+    return matrix

@@ -238,10 +238,11 @@ class LTADMM(GradientMethod):
     async def round(self, s: EdgeState, k: int, f: Oracle, rng: Draws) -> EdgeState:
         """Take `local_steps` gradient steps, exchange the models, and update the sums of the edges' variables.
 
-        In the formulas of the class docstring, `own_sum` is s, `neighbours_sum` is t, and `total_penalty` is rho d_i.
+        An edge has an auxiliary variable at each end. `own_sum` adds up those at a node's own ends, and
+        `neighbours_sum` those at the other ends. The class docstring calls these sums s and t.
         """
         own_sum, neighbours_sum = s.s, s.t
-        total_penalty = self.penalty * self._degrees[f.nodes].to(s.x)
+        total_penalty = self.penalty * self._degrees[f.nodes].to(s.x)  # rho times the number of neighbours
         penalty_gradient = total_penalty * s.x - own_sum  # constant during the local steps
 
         x, memory = s.x, s.memory
@@ -252,9 +253,9 @@ class LTADMM(GradientMethod):
             dual_step = self.step if self.dual_step is None else self.dual_step
             x = x - self.step * g - dual_step * penalty_gradient
 
-        # The Laplacian gives `d_i x_i - sum_j x_j`, so this is `rho sum_j x_j`.
-        weighted_models = total_penalty * x - self.penalty * await Mix(x, "laplacian")
+        # This is rho times the sum of the neighbours' models, because the Laplacian gives `d_i x_i - sum_j x_j`.
+        neighbours_models = total_penalty * x - self.penalty * await Mix(x, "laplacian")
         a = self.relaxation
-        new_own_sum = (1 - a) * own_sum - a * neighbours_sum + 2 * a * weighted_models
+        new_own_sum = (1 - a) * own_sum - a * neighbours_sum + 2 * a * neighbours_models
         new_neighbours_sum = (1 - a) * neighbours_sum - a * own_sum + 2 * a * total_penalty * x
         return EdgeState(x=x, s=new_own_sum, t=new_neighbours_sum, memory=memory)

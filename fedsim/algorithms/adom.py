@@ -66,11 +66,16 @@ def _implicit_step(
     The symbols are those of the docstring of `ADOMPlus`. xg is a weighted mean of `s.x` and `s.x_f`, and likewise yg
     and zg. d is `grad f(xg) - nu xg`, and `c` has the constants.
     """
-    # The first equation gives `x = (s.x + eta alpha xg - eta d + eta y) / x_divisor`. Insert this into the second one.
+    # Solved for x, the first equation is `x = x_offset + (eta / x_divisor) y`.
     x_divisor = 1 + c.eta * c.alpha
+    x_offset = (s.x + c.eta * c.alpha * xg - c.eta * d) / x_divisor
+
+    # Insert this x into the second equation, and solve it for y.
     y_divisor = 1 + c.theta * c.beta + c.theta * c.eta / x_divisor
-    y = s.y + c.theta * c.beta * d - c.theta * ((yg + zg) / c.nu + (s.x + c.eta * c.alpha * xg - c.eta * d) / x_divisor)
-    y = y / y_divisor
+    y = (s.y + c.theta * c.beta * d - c.theta * ((yg + zg) / c.nu + x_offset)) / y_divisor
+    del x_offset  # frees its memory
+
+    # With y known, the first equation gives x.
     x = (s.x + c.eta * c.alpha * xg - c.eta * (d - y)) / x_divisor
     return x, y
 
@@ -233,11 +238,14 @@ class ADOMPlus(SyncAlgorithm):
         )
 
     async def _gossip(self, v: torch.Tensor) -> torch.Tensor:
-        """Return `v - (I - G)^T v` for the gossip matrix G and T mixings. With one mixing, this is `G v`."""
-        remainder = v  # each mixing multiplies it by I - G
+        """Return v minus its value after `_T` mixings, each of which multiplies by `I - G`.
+
+        G is the gossip matrix. With one mixing, the result is `G v`.
+        """
+        mixed = v
         for _ in range(self._T):
             if self._laplacian_norm is None:  # G = I - W, for the mixing matrix W
-                remainder = await Mix(remainder)
+                mixed = await Mix(mixed)
             else:  # G is the Laplacian divided by its norm
-                remainder = remainder - (await Mix(remainder, "laplacian")) / self._laplacian_norm
-        return v - remainder
+                mixed = mixed - (await Mix(mixed, "laplacian")) / self._laplacian_norm
+        return v - mixed

@@ -197,7 +197,10 @@ class FedBuff(Asynchronous):
     _sizes: tuple[int, ...] = field(default=(), init=False, repr=False)
 
     def resolve(self, setting: Setting) -> Self:
-        """Raise an error if the buffer is too small for the robust rule, or if clients have different weights."""
+        """Check the robust rule, and store the sizes of the model's tensors for the compressor.
+
+        A robust rule needs a buffer that is large enough, and clients with equal weights.
+        """
         if self.buffer < needed_clients(self.robust):
             raise InputError(
                 f"algorithm.robust: the rule needs {needed_clients(self.robust)} changes, but the buffer holds "

@@ -112,8 +112,8 @@ class CBO(SyncAlgorithm):
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
         """Move each particle towards the consensus point, with noise that grows with its distance from that point."""
-        # Each row has a particle's position, followed by its function value.
-        particles = torch.cat([s.x, f.query(s.x[:, None]).to(s.x)], dim=1)
+        values = f.query(s.x[:, None]).to(s.x)  # one point per node, so this is [rows, 1]
+        particles = torch.cat([s.x, values], dim=1)  # each row is a position, followed by its function value
         if self.graph:
             centre = await self._neighbourhood_consensus(particles)
         else:

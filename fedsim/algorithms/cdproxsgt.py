@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Literal, NamedTuple
+from typing import Any, ClassVar, Literal, NamedTuple, Self
 
 import torch
 
@@ -82,27 +82,38 @@ class Compressed(WithUpdateRule):
         If an unbiased compressor is too noisy for any gamma, fedsim first replaces it by a version with scaled-down
         values, and keeps a note for the user.
         """
-        resolved = super().resolve(setting)
-        sizes = tuple(setting.tensor_sizes)
-        with_auto_gamma = [message for message in self._messages() if message.gamma == "auto"]
-        too_noisy = [message for message in with_auto_gamma if _needs_scaling(message.compressor, sizes)]
-        new_compressors = self._options_with_scaling(too_noisy)
-        new_gammas = _automatic_gammas(with_auto_gamma, new_compressors, sizes)
-        notes = [self._scaling_note(message.compressor, sizes) for message in too_noisy]
-        distinct_notes = tuple(dict.fromkeys(notes))  # two messages may share a compressor
-        return resolved.derived(**new_compressors, **new_gammas, _sizes=sizes, _scaled=distinct_notes)
+        resolved = super().resolve(setting).derived(_sizes=tuple(setting.tensor_sizes))
+        return resolved._with_scaled_compressors()._with_automatic_gammas()
 
-    def _options_with_scaling(self, too_noisy: list[_Message]) -> dict[str, Compressor]:
-        """Return the compressor options to change, by name, so that only the messages `too_noisy` are scaled down."""
-        scaled = {message.compressor_key: message.compressor.contraction() for message in too_noisy}
-        if not scaled:
-            return {}
-        # A message with a gamma from the user must stay unscaled. Its compressor is set explicitly, because an unset
+    def _with_scaled_compressors(self) -> Self:
+        """Return a copy in which the messages with `gamma: auto` have scaled-down compressors, if they need them.
+
+        The copy's `_scaled` has the notes that tell the user about this.
+        """
+        with_auto_gamma = [message for message in self._messages() if message.gamma == "auto"]
+        too_noisy = [message for message in with_auto_gamma if _needs_scaling(message.compressor, self._sizes)]
+        if not too_noisy:
+            return self.derived(_scaled=())
+
+        # Messages with a gamma from the user keep their compressors. These are set explicitly, because an unset
         # `compress_y` would otherwise fall back to the scaled `compress`.
-        unscaled = {
-            message.compressor_key: message.compressor for message in self._messages() if message.gamma != "auto"
+        with_user_gamma = [message for message in self._messages() if message.gamma != "auto"]
+        compressors = {message.compressor_key: message.compressor for message in with_user_gamma}
+        notes = []
+        for message in too_noisy:
+            compressors[message.compressor_key] = message.compressor.contraction()  # the scaled-down version
+            notes.append(self._scaling_note(message.compressor, self._sizes))
+        distinct_notes = tuple(dict.fromkeys(notes))  # two messages may share a compressor
+        return self.derived(**compressors, _scaled=distinct_notes)
+
+    def _with_automatic_gammas(self) -> Self:
+        """Return a copy in which each gossip step size that is `auto` has the value that its compressor allows."""
+        gammas = {
+            message.gamma_key: _automatic_gamma(message.compressor, self._sizes)
+            for message in self._messages()
+            if message.gamma == "auto"
         }
-        return unscaled | scaled
+        return self.derived(**gammas)
 
     def _scaling_note(self, compressor: Compressor, sizes: Sequence[int]) -> str:
         """Return the note that tells the user why fedsim scales this compressor down.
@@ -148,7 +159,7 @@ class Compressed(WithUpdateRule):
     def _compressor_constants(self) -> tuple[Constant, ...]:
         """Return the quality of the compressor, or of both if the tracker y has its own."""
         quality_x = self.compress.quality(self._sizes)
-        compress_y = getattr(self, "compress_y", None)
+        compress_y = getattr(self, "compress_y", None)  # not every subclass has this option
         if compress_y is None:
             return tuple(quality_constants(quality_x, ""))
         quality_y = compress_y.quality(self._sizes)
@@ -161,12 +172,11 @@ class Compressed(WithUpdateRule):
 
         `copy` is the public copy of v: the approximation that the neighbours have built from the messages so far.
         `name` identifies these copies and the compressor's random numbers.
-
-        fedsim mixes the copies themselves. If it added up the received messages, rounding errors would accumulate, and
-        the mean of the trackers would drift away from the mean of the gradients.
         """
         packet = compressed(compressor, torch.sub(v, copy, out=empty_rows(v)), rng, name, self._sizes)
-        copy = torch.add(copy, packet.dense, out=empty_rows(v))
+        copy = torch.add(copy, packet.dense, out=empty_rows(v))  # `dense` is the difference after decompression
+        # Only the packet counts as traffic, but `Mix` averages the copies themselves. A running sum of the packets
+        # would accumulate rounding errors, so that the mean of the trackers would drift from that of the gradients.
         return copy, await Mix(packet, copies=copy, name=name)
 
 
@@ -182,20 +192,6 @@ def _needs_scaling(compressor: Compressor, sizes: Sequence[int]) -> bool:
         return False
     # `contraction` returns an equal compressor if there is no scaled-down version.
     return compressor.contraction() != compressor
-
-
-def _automatic_gammas(
-    messages: list[_Message], new_compressors: Mapping[str, Compressor], sizes: Sequence[int]
-) -> dict[str, float]:
-    """Return the value of `gamma: auto` for each message, as in `{"gamma_x": 0.5}`.
-
-    `new_compressors` has the compressors that replace those of some messages, by option name.
-    """
-    gammas = {}
-    for message in messages:
-        compressor = new_compressors.get(message.compressor_key, message.compressor)
-        gammas[message.gamma_key] = _automatic_gamma(compressor, sizes)
-    return gammas
 
 
 def _automatic_gamma(compressor: Compressor, sizes: Sequence[int]) -> float:

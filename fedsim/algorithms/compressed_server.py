@@ -108,11 +108,15 @@ class EF21(CompressedGradients):
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> KnownState:
         """Start the server's estimates at the clients' uncompressed gradients."""
         x = await self.begin(x0, f)
-        # The last `_n_unseen` clients never train, so a mask leaves them out. None selects all clients.
-        n_training = f.n - self._n_unseen
-        training_clients = (np.arange(f.n) < n_training) if self._n_unseen else None
-        g = f.own(f.gradient(x, self.batch, rng, training_clients))
+        # `own` removes the clients' weights, which the server applies in its mean.
+        g = f.own(f.gradient(x, self.batch, rng, self._training_clients(f.n)))
         return KnownState(x=x, known=g, mean=await self.mean(g, f))
+
+    def _training_clients(self, n_clients: int) -> np.ndarray | None:
+        """Return a mask of the clients that train, or None if all do. The last `_n_unseen` clients never train."""
+        if not self._n_unseen:
+            return None
+        return np.arange(n_clients) < n_clients - self._n_unseen
 
     async def round(self, s: KnownState, k: int, f: Oracle, rng: Draws) -> KnownState:
         """Take the server's step, then correct its estimates of the clients' gradients by compressed changes."""

@@ -181,11 +181,10 @@ class DADAO(DynamicsAlgorithm):
         """Return whether the constant `name` equals the result of its formula. False if that cannot be computed."""
         if setting.L is None:
             return False
-        if name != "nu":  # the other formulas use the nu of this run, even if the user has set it
-            return field_values(self)[name] == theory(setting, self.nu)[name]
-        if not setting.mu:
-            return False
-        return self.nu == theory(setting, nu="auto")["nu"]
+        if name == "nu":  # its formula needs a positive mu
+            return bool(setting.mu) and self.nu == theory(setting, nu="auto")["nu"]
+        # The other formulas use the nu of this run, even if the user has set it.
+        return field_values(self)[name] == theory(setting, self.nu)[name]
 
     def guarantee(self, setting: Setting) -> Guarantee | None:
         """Return the bound of the paper's Theorem 4, or None unless L and a positive mu are known.

@@ -69,4 +69,5 @@ class DANE(SyncAlgorithm):
         else:
             # The minimiser of `f_i(u) - <correction, u>` is the dual gradient at `correction`.
             solved = f.dual_gradient(correction)
-        return State((await Mean(solved)).expand_as(solved).contiguous())
+        mean_solution = await Mean(solved)  # [1, dim], of which every client gets a copy
+        return State(mean_solution.expand_as(solved).contiguous())

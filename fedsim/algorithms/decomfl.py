@@ -91,6 +91,7 @@ class DeComFL(SyncAlgorithm):
         return super().resolve(setting)
 
     async def cohort(self, k: int, n: int, rng: Draws) -> NDArray[np.int64]:
+        """Return `participants` random clients, or all clients if this option is None."""
         return rng.shared("clients").permutation(n)[: self.participants]
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
@@ -106,26 +107,39 @@ class DeComFL(SyncAlgorithm):
         clients = np.arange(f.n) if f.cohort is None else f.cohort
         await self._download_missed_slopes(s, clients)
 
-        # Each client takes its local steps. Step t has the directions `directions_by_step[t]`, `[P, dim]`.
-        shape = self.local_steps, self.directions, s.x.shape[1]
-        directions_by_step = torch.from_numpy(rng.shared("directions").standard_normal(shape)).to(s.x)
-        x = s.x.expand(len(f.nodes), -1)
-        slopes_by_step = []
-        for z in directions_by_step:
-            slopes = self._slopes_along(z, x, f, rng)  # [clients, P]
-            slopes_by_step.append(slopes)
-            x = self.step(x, slopes, z, f)
-
-        # The clients discard their models and send only the slopes. All repeat the steps with the mean slopes.
-        x = s.x
-        all_mean_slopes = await Mean(torch.cat(slopes_by_step, dim=1))  # [1, K P]
-        mean_slopes_by_step = all_mean_slopes.split(self.directions, dim=1)
-        for mean_slopes, z in zip(mean_slopes_by_step, directions_by_step, strict=True):
-            x = self.step(x, mean_slopes, z, f)
+        shape = self.local_steps, self.directions, s.x.shape[1]  # K steps with P directions each
+        directions = torch.from_numpy(rng.shared("directions").standard_normal(shape)).to(s.x)
+        slopes = self._slopes_of_local_steps(s.x, directions, f, rng)
+        mean_slopes = await Mean(slopes)
+        x = self._repeat_steps(s.x, mean_slopes, directions, f)
 
         missed_rounds = s.missed + 1
         missed_rounds[0, clients] = 0
         return State(x, missed_rounds)
+
+    def _slopes_of_local_steps(
+        self, start: torch.Tensor, directions: torch.Tensor, f: Oracle, rng: Draws
+    ) -> torch.Tensor:
+        """Take the clients' local steps from the model `start`, along `directions [K, P, dim]`.
+
+        The result has the slopes of all steps side by side, `[clients, K P]`. The clients discard their models.
+        """
+        x = start.expand(len(f.nodes), -1)
+        slopes_by_step = []
+        for z in directions:
+            slopes = self._slopes_along(z, x, f, rng)  # [clients, P]
+            slopes_by_step.append(slopes)
+            x = self.step(x, slopes, z, f)
+        return torch.cat(slopes_by_step, dim=1)
+
+    def _repeat_steps(
+        self, x: torch.Tensor, mean_slopes: torch.Tensor, directions: torch.Tensor, f: Oracle
+    ) -> torch.Tensor:
+        """Return the model x after K steps along `directions [K, P, dim]`, with the slopes `mean_slopes [1, K P]`."""
+        slopes_by_step = mean_slopes.split(self.directions, dim=1)  # K tensors [1, P]
+        for slopes, z in zip(slopes_by_step, directions, strict=True):
+            x = self.step(x, slopes, z, f)
+        return x
 
     async def _download_missed_slopes(self, s: State, clients: NDArray[np.int64]) -> None:
         """Count the traffic of clients that fetch the slopes (directional derivatives) of their missed rounds.

@@ -121,9 +121,7 @@ class DIFF2GD(PrivateAlgorithm):
         """
         resolved = super().resolve(setting).derived(_rounds=setting.rounds)
         if resolved.eta == "auto":
-            setting.require(f"algorithm {self.kind}, eta: auto,", "L")
-            assert setting.L is not None
-            resolved = resolved.derived(eta=1 / setting.L, _step_from_L=True)
+            resolved = resolved._with_step_from_smoothness(setting)
         recommendation = resolved._recommend_period_and_share(setting)
         if recommendation is not None:
             return resolved._with_recommendation(recommendation)
@@ -133,6 +131,12 @@ class DIFF2GD(PrivateAlgorithm):
                 "clip_diff. Set these, or give numbers"
             )
         return resolved
+
+    def _with_step_from_smoothness(self, setting: Setting) -> Any:
+        """Return a copy with `eta = 1/L`. Raise an error if the smoothness L is unknown."""
+        setting.require(f"algorithm {self.kind}, eta: auto,", "L")
+        assert setting.L is not None
+        return self.derived(eta=1 / setting.L, _step_from_L=True)
 
     def _with_recommendation(self, advice: Advice) -> Any:
         """Return a copy that stores the advice, and uses its period and budget share in place of `auto`."""
@@ -175,7 +179,10 @@ class DIFF2GD(PrivateAlgorithm):
         """Return the planned releases: full gradients (in every T-th round, including the first) and differences."""
         share = float(self.refresh_share)
         refreshes = math.ceil(setting.rounds / int(self.restart_period))
-        return Planned("refresh", refreshes, share), Planned("difference", setting.rounds - refreshes, 1 - share)
+        return (
+            Planned("refresh", count=refreshes, share=share),
+            Planned("difference", count=setting.rounds - refreshes, share=1 - share),
+        )
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> DIFF2State:
         """Start without a gradient estimate. Sample the round, from 1 on, whose model `returned: random` outputs."""
@@ -209,7 +216,8 @@ class DIFF2GD(PrivateAlgorithm):
         """Register the releases of round k, and return the clipped gradient at x with noise."""
         await Spend(k, (REFRESH, *self.local_charges(k, f)))
         max_norm = radius(self.clip_grad)
-        return await Release(k, f.clipped(x, self._clipping_rule(max_norm)), REFRESH, max_norm)
+        clipped_gradient = f.clipped(x, self._clipping_rule(max_norm))
+        return await Release(k, clipped_gradient, charge=REFRESH, radius=max_norm)
 
     async def _release_difference(self, s: DIFF2State, distance: float, k: int, f: Oracle) -> torch.Tensor:
         """Register the releases of round k, and return the clipped change of the gradient with noise.
@@ -218,7 +226,8 @@ class DIFF2GD(PrivateAlgorithm):
         """
         await Spend(k, (DIFFERENCE, *self.local_charges(k, f)))
         max_norm = radius(self.clip_diff, distance)
-        return await Release(k, f.clipped(s.x, self._clipping_rule(max_norm), before=s.x_before), DIFFERENCE, max_norm)
+        clipped_difference = f.clipped(s.x, self._clipping_rule(max_norm), before=s.x_before)
+        return await Release(k, clipped_difference, charge=DIFFERENCE, radius=max_norm)
 
     async def routine(
         self, x: torch.Tensor, v: torch.Tensor, k: int, f: Oracle, rng: Draws
@@ -292,11 +301,11 @@ class DIFF2GD(PrivateAlgorithm):
     def _growing_noise_notes(self, setting: Setting) -> tuple[str, ...]:
         """Return a warning if the noise grows between two full gradients.
 
-        Noise makes a step longer, and a longer step needs more noise in the next gradient difference. The constant
-        "kappa T" measures this feedback over `restart_period` rounds. Above 1, the noise grows.
+        Noise makes a step longer, and a longer step needs more noise in the next gradient difference. The reported
+        constant "kappa T" measures this feedback over `restart_period` rounds. Above 1, the noise grows.
         """
-        kappa_T_values = (constant.value for constant in self.constants(setting) if constant.name == "kappa T")
-        kappa_T = next(kappa_T_values, 0.0)  # a run without privacy has no noise, and lacks this constant
+        reported = {constant.name: constant.value for constant in self.constants(setting)}
+        kappa_T = reported.get("kappa T", 0.0)  # a run without privacy has no noise, and lacks this constant
         if kappa_T > 1 and int(self.restart_period) > 1:
             return (
                 f"kappa T = {kappa_T:.3g} > 1: the noise of differences amplifies itself. Use a shorter restart_period",

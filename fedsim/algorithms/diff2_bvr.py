@@ -89,9 +89,9 @@ class DIFF2BVRLSGD(DIFF2GD):
         The local steps get the share `local_part` of the privacy budget. The other two kinds divide the rest.
         """
         releases = super().plan(setting)
-        local_part = self.local_part
-        if self.local_steps == 1:
+        if self.local_steps == 1:  # the first local step uses no records, so it releases nothing
             return releases
+        local_part = self.local_part
         global_releases = tuple(replace(release, share=release.share * (1 - local_part)) for release in releases)
         n_local_releases = _most_turns(setting) * (self.local_steps - 1)
         local = Planned("local", count=n_local_releases, share=local_part, rate=self.batch_rate)
@@ -103,7 +103,7 @@ class DIFF2BVRLSGD(DIFF2GD):
         return self.local_share if self.local_steps > 1 else 0.0
 
     def local_charges(self, k: int, f: Oracle) -> tuple[Charge, ...]:
-        """Return the privacy costs of the local steps in round k. The first step has none, as it uses no records."""
+        """Return the privacy costs of the local steps in round k. Step 0 has none, as it uses no records."""
         worker_in_turn = k % f.n
         return tuple(
             Charge("local", step, rate=self.batch_rate, worker=worker_in_turn) for step in range(1, self.local_steps)
@@ -116,26 +116,34 @@ class DIFF2BVRLSGD(DIFF2GD):
 
         All workers take the steps, but only the one whose turn it is uses its records, and broadcasts its results.
         """
+        random_step = int(rng.shared("local candidate").integers(self.local_steps))  # steps count from 0
+        last_iterates, random_iterates = await self._take_local_steps(x, v, k, f, recorded_step=random_step)
+        last = await _broadcast_from_worker_in_turn(last_iterates, k, f)
+        # The random iterate needs no second broadcast if it is unused, or if it is the last iterate.
+        if self.returned == "last" or random_step == self.local_steps - 1:
+            return last, last
+        return last, await _broadcast_from_worker_in_turn(random_iterates, k, f)
+
+    async def _take_local_steps(
+        self, x: torch.Tensor, v: torch.Tensor, k: int, f: Oracle, recorded_step: int
+    ) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return each worker's iterate after all local steps from x, and after the step number `recorded_step`.
+
+        Step 0 follows the private gradient v. Each later step first corrects this estimate with the records.
+        """
         eta = float(self.eta)
         l2_gradient = f.regular_gradient
-        random_step = 1 + int(rng.shared("local candidate").integers(self.local_steps))
-        # Step 1 follows v, which is already private.
         estimate = v.expand(len(f.nodes), -1)
         y_before = x.expand(len(f.nodes), -1)
         y = y_before - eta * (estimate + l2_gradient(y_before))
-        random_iterate = y
-        # Steps 2 to `local_steps` correct the gradient estimate with the records. Each has one privacy cost.
-        for step, privacy_cost in enumerate(self.local_charges(k, f), start=2):
+        recorded = y  # the result of step 0, which stays if `recorded_step` is 0
+        for step, privacy_cost in enumerate(self.local_charges(k, f), start=1):
             estimate = estimate + await self._private_difference(y, y_before, privacy_cost, k, f)
             y_before = y
             y = y - eta * (estimate + l2_gradient(y))
-            if step == random_step:
-                random_iterate = y
-        last = await _broadcast_from_worker_in_turn(y, k, f)
-        # The random iterate needs no second broadcast if it is unused, or if it is the last iterate.
-        if self.returned == "last" or random_step == self.local_steps:
-            return last, last
-        return last, await _broadcast_from_worker_in_turn(random_iterate, k, f)
+            if step == recorded_step:
+                recorded = y
+        return y, recorded
 
     async def _private_difference(
         self, y: torch.Tensor, y_before: torch.Tensor, charge: Charge, k: int, f: Oracle

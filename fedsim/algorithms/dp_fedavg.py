@@ -156,7 +156,8 @@ class DPFedAvg(PrivateAlgorithm):
         # `Release` returns the weighted sum with noise. Dividing by the sampling rate makes it an unbiased estimate of
         # the mean over all clients. `max_norm` stays undivided, because `Release` divides the radius itself.
         mean_change = await Release(k, change / self.client_rate, charge=self._charge, radius=max_norm)
-        x, moments = await fedavg.advance(s, k, s.x + self.server_eta * mean_change, f)
+        target = s.x + self.server_eta * mean_change
+        x, moments = await fedavg.advance(s, k, target, f)  # the step of the server's optimiser towards the target
         return ServerState(x, moments)
 
 

@@ -61,7 +61,8 @@ class DualDiffusion(SyncAlgorithm):
         return super().resolve(setting)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
-        return State(x0, x0[:, f.part("y")])
+        multipliers = x0[:, f.part("y")]
+        return State(x=x0, psi=multipliers)
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
         """Take a step in the private variables, then a step of exact diffusion in the multiplier.

@@ -64,19 +64,19 @@ class FiniteDifferences:
         itself has no value, the estimate is 0.
         """
         dim = x.shape[1]
-        if self.directions is None:  # the number of directions is not set
+        if self.directions is None:  # start again with the default number of directions
             with_default_number = self.resolve(dim)
             return with_default_number(f, x, rng, purpose, batch)
         u = self.along(rng, purpose, dim)  # [rows, Q, dim]
         # `inside` moves points into the problem's box, so differences across its boundary are smaller than the slope.
         values = f.query(f.inside(self._query_points(x, u)), batch=batch)  # [rows, 1 + Q]
         at_x, ahead = values[:, :1], values[:, 1:]
-        # Unit directions have `E u u^T = I / dim`, so the estimate needs the factor dim.
+
+        # The estimate is a weighted sum of the directions. Each weight is the slope along the direction, times
+        # `scale / Q`. Directions of length 1 have `E u u^T = I / dim`, so they need the scale dim.
         scale = dim if self.kind in ("sphere", "coordinate") else 1
-        # Dividing by the number of directions here makes the sum below a mean.
-        slopes = (ahead - at_x) * (scale / (self.smoothing * self.directions))  # [rows, Q]
-        slopes = _without_failures(slopes)
-        return (slopes[:, :, None] * u).sum(dim=1).to(x.dtype)
+        weights = _without_failures((ahead - at_x) * (scale / (self.smoothing * self.directions)))  # [rows, Q]
+        return (weights[:, :, None] * u).sum(dim=1).to(x.dtype)
 
     def _query_points(self, x: torch.Tensor, u: torch.Tensor) -> torch.Tensor:
         """Return x, followed by a nearby point along each of the Q directions u: `[rows, 1 + Q, dim]` in float64."""
@@ -106,11 +106,11 @@ class FiniteDifferences:
         return torch.nn.functional.one_hot(coordinates, uniforms.shape[1]).double()
 
 
-def _without_failures(slopes: torch.Tensor) -> torch.Tensor:
-    """Replace NaN in `slopes [rows, directions]` by 0, and scale up the rest of each row to make up for it."""
-    has_value = ~slopes.isnan()
+def _without_failures(weights: torch.Tensor) -> torch.Tensor:
+    """Replace NaN in `weights [rows, directions]` by 0, and scale up the rest of each row to make up for it."""
+    has_value = ~weights.isnan()
     n_values = has_value.sum(dim=1, keepdim=True).clamp(min=1)
-    return torch.where(has_value, slopes, 0.0) * (slopes.shape[1] / n_values)
+    return torch.where(has_value, weights, 0.0) * (weights.shape[1] / n_values)
 
 
 def _orthonormal(u: torch.Tensor) -> torch.Tensor:
