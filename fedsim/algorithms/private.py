@@ -128,16 +128,17 @@ def _noise_constants(privacy: Privacy, plan: tuple[Planned, ...]) -> list[Consta
     ends with the epsilon that they spend.
     """
     noise_multipliers = multipliers(privacy, plan)
-    counts = {kind.name: kind.count for kind in plan}
+    n_releases = {kind.name: kind.count for kind in plan}
     if privacy.epsilon is None:
         source = "from the scenario"
     else:
         source = f"as epsilon = {privacy.epsilon:g} needs ({privacy.calibration} calibration)"
     constants = [
-        Constant(f"z {name}", value, f"noise over sensitivity of {counts[name]} releases, {source}")
-        for name, value in noise_multipliers.items()
+        Constant(f"z {name}", multiplier, f"noise over sensitivity of {n_releases[name]} releases, {source}")
+        for name, multiplier in noise_multipliers.items()
     ]
-    if privacy.epsilon is None and any(counts.values()):
+    releases_anything = any(n_releases.values())
+    if privacy.epsilon is None and releases_anything:
         epsilon = spent(privacy, noise_multipliers, plan)
         # This is printed below the multipliers, as in "epsilon 2, that these spend at delta = 1e-05".
         constants.append(Constant("epsilon", epsilon, f"that these spend at delta = {privacy.delta:g}"))

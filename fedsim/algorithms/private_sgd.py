@@ -5,7 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from fedsim.algorithms.federated import ServerState
 from fedsim.algorithms.optimisers import PLAIN, UpdateRule
@@ -174,22 +176,28 @@ class DPSRM(PrivateAlgorithm):
         new_weight = 1.0 if k == 0 else self.momentum  # a in the formula; round 0 has no old estimate
         await Spend(k, (charge,))  # books the privacy cost before any record is used
         record_weights = await Subsample(k, charge)
-        per_layer = self.clipping == "per_layer"
-
-        # `update` is a * gradient + (1 - a) * gradient difference, both clipped for each record.
-        # `max_norm` bounds one record's part of it, and so determines the noise that `Release` adds.
-        gradient_radius = radius(self.clip_grad)
-        max_norm = new_weight * gradient_radius
-        update = new_weight * f.clipped(s.x, Clip(gradient_radius, per_layer), weights=record_weights)
-        if new_weight < 1:
-            last_step_length = float(torch.linalg.vector_norm(s.x - s.x_before))
-            difference_radius = radius(self.clip_diff, distance=last_step_length)
-            max_norm += (1 - new_weight) * difference_radius
-            difference_clip = Clip(difference_radius, per_layer)
-            # With `before`, `clipped` clips each record's gradient at x minus its gradient at the previous point.
-            update = update + (1 - new_weight) * f.clipped(
-                s.x, difference_clip, before=s.x_before, weights=record_weights
-            )
+        update, max_norm = self._clipped_update(s, new_weight, record_weights, f)
+        # `Release` sums over the workers, and adds noise in proportion to `max_norm`.
         v = (1 - new_weight) * s.v + await Release(k, update, charge, max_norm)
         x = s.x - self.eta * (v + f.regular_gradient(s.x))
         return MomentumState(x=x, x_before=s.x, v=v)
+
+    def _clipped_update(
+        self, s: MomentumState, a: float, record_weights: NDArray[np.float64], f: Oracle
+    ) -> tuple[torch.Tensor, float]:
+        """Return each worker's `a gradient + (1 - a) gradient difference`, and the largest norm of one record's term.
+
+        The gradient and the difference are clipped separately for each record.
+        """
+        per_layer = self.clipping == "per_layer"
+        gradient_radius = radius(self.clip_grad)
+        max_norm = a * gradient_radius
+        update = a * f.clipped(s.x, Clip(gradient_radius, per_layer), weights=record_weights)
+        if a < 1:
+            last_step_length = float(torch.linalg.vector_norm(s.x - s.x_before))
+            difference_radius = radius(self.clip_diff, distance=last_step_length)
+            max_norm += (1 - a) * difference_radius
+            difference_clip = Clip(difference_radius, per_layer)
+            # With `before`, `clipped` clips each record's gradient at x minus its gradient at the previous point.
+            update = update + (1 - a) * f.clipped(s.x, difference_clip, before=s.x_before, weights=record_weights)
+        return update, max_norm

@@ -127,6 +127,11 @@ def _nearest_centre_layer(centres: torch.Tensor, is_known: torch.Tensor) -> tupl
     return 2 * centres.flatten() / centres.shape[1], -mean_squares
 
 
+def _tensor_name(layer: str, tensor: str) -> str:
+    """Return the full name of a layer's tensor, such as "fc.bias". A layer that is the whole model has the name ""."""
+    return f"{layer}.{tensor}".lstrip(".")
+
+
 def _linear_layer(problem: Problem, head: str) -> str:
     """Return the name of the linear layer that gets the features: the head, or the layer after its dropout.
 
@@ -135,8 +140,7 @@ def _linear_layer(problem: Problem, head: str) -> str:
     """
     assert problem.module is not None
     name = _first_active_layer(problem.module, head)
-    # The name is empty if the whole model is this one layer.
-    needed = {f"{name}.{tensor}".lstrip(".") for tensor in ("weight", "bias")}
+    needed = {_tensor_name(name, "weight"), _tensor_name(name, "bias")}
     if not needed.issubset(problem.tensor_names):
         raise InputError("algorithm.predict: nearest needs a trained linear head with a bias. Name it as head")
     return name
@@ -149,14 +153,10 @@ def _first_active_layer(module: torch.nn.Module, head: str) -> str:
     such layer, the result is "?", which matches no parameter.
     """
     passive_types = torch.nn.Dropout | torch.nn.Identity | torch.nn.Flatten
-    prefix = f"{head}." if head else ""
+    leaves = [(name, layer) for name, layer in module.named_modules() if not list(layer.children())]
     has_reached_head = False
-    for name, layer in module.named_modules():
-        is_container = bool(list(layer.children()))
-        if is_container:
-            continue
-        is_head_or_inside_it = f"{name}.".startswith(prefix)
-        if is_head_or_inside_it:
+    for name, layer in leaves:
+        if head == "" or name == head or name.startswith(f"{head}."):
             has_reached_head = True
         if has_reached_head and not isinstance(layer, passive_types):
             return name
@@ -246,7 +246,7 @@ class FedProto(OnFeatures):
 
     def of_head(self, *names: str) -> list[str]:
         """Return the full names of tensors of the linear head: "bias" gives "fc.bias" if that layer is called "fc"."""
-        return [f"{self._linear}.{name}".lstrip(".") for name in names]
+        return [_tensor_name(self._linear, name) for name in names]
 
     def loss(self, model: Any, inputs: torch.Tensor, labels: torch.Tensor, prototypes: torch.Tensor) -> torch.Tensor:
         """Return each record's loss plus gamma times the mean squared distance of its features from a prototype.
@@ -301,13 +301,13 @@ class FedProto(OnFeatures):
         changed_state_fields: dict[str, torch.Tensor] = {}
         return received_parts, changed_state_fields
 
-    async def _with_forged_features(self, means: torch.Tensor, s: PrototypeState) -> torch.Tensor:
-        """Return the message `means [rows, classes, features + 1]` after the Byzantine clients have forged theirs.
+    async def _with_forged_features(self, message: torch.Tensor, s: PrototypeState) -> torch.Tensor:
+        """Return the `message [clients, classes, features + 1]` after the Byzantine clients have forged their rows.
 
         Attacks work on changes. Here, the change is a client's mean features minus the server's prototypes. The last
         column, which is 1 if the client has the class, is not forged.
         """
-        features, has_class = means[..., :-1], means[..., -1:]
+        features, has_class = message[..., :-1], message[..., -1:]
         prototypes = 0.0 if s.prototypes is None else s.prototypes[..., :-1]
         change = has_class * (features - prototypes)
         forged_change = (await self.attacked(change.flatten(1))).view(change.shape)
@@ -333,7 +333,8 @@ class FedProto(OnFeatures):
         if not replacements:
             return s.own
         # Clients that have never taken part share one stored row, which needs only one copy.
-        distinct_models = s.own[:1] if alike(s.own) else s.own
+        share_one_row = alike(s.own)
+        distinct_models = s.own[:1] if share_one_row else s.own
         x = distinct_models.clone()
         for columns, values in replacements:
             x[:, columns] = values

@@ -68,14 +68,20 @@ def moved_towards(
     """Return the server's next point and the new moments, after step k from x towards `to`, both `[1, dim]`."""
     if x.shape[1] <= PART:
         return optimiser(x, x - to, moments, k)
-    # A large model takes the same step in slices of columns, so that intermediate results need little memory.
+    return _moved_in_slices(optimiser, x, to, moments, k)
+
+
+def _moved_in_slices(
+    optimiser: SGD | Adaptive, x: torch.Tensor, to: torch.Tensor, moments: Moments, k: int
+) -> tuple[torch.Tensor, Moments]:
+    """Take the step of `moved_towards` in slices of columns, so that a large model needs little temporary memory."""
     new_x = torch.empty_like(x)
     new_moments = None if moments is None else torch.empty_like(moments)
-    for part in parts(x):
-        part_moments = None if moments is None else moments[..., part]  # plain SGD has no moments
-        new_x[:, part], part_moments = optimiser(x[:, part], x[:, part] - to[:, part], part_moments, k)
-        if new_moments is not None and part_moments is not None:
-            new_moments[..., part] = part_moments
+    for columns in parts(x):
+        moments_before = None if moments is None else moments[..., columns]  # plain SGD has no moments
+        new_x[:, columns], moments_after = optimiser(x[:, columns], x[:, columns] - to[:, columns], moments_before, k)
+        if new_moments is not None and moments_after is not None:
+            new_moments[..., columns] = moments_after
     return new_x, new_moments
 
 

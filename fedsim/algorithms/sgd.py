@@ -87,8 +87,10 @@ class AllReduceSGD(Aggregating):
         """
         mean = await Mean(x0)
         has_common_start = self._common
-        ignores_mean = self._attacked and has_common_start
-        x = (x0 if ignores_mean else mean).expand_as(x0).clone()
+        if self._attacked and has_common_start:
+            x = x0.clone()
+        else:
+            x = mean.expand_as(x0).clone()
         return ModelState(x, self.optimiser.start(x))
 
     async def round(self, s: ModelState, k: int, f: Oracle, rng: Draws) -> ModelState:
@@ -120,12 +122,17 @@ class AllReduceSGD(Aggregating):
         """
         if not self._sends_changes:
             return await Mean(g), None
-        # Robust rules and compressors depend on the norm, so they get the real step `-eta g`. Attacks only need `-g`.
-        # A step size of 0 also gives `-g`, because the aggregate is divided by the factor.
-        length_matters = self.robust is not None or self.compress is not None
-        factor = -self.eta if length_matters and self.eta != 0 else -1.0
+        factor = self._change_per_gradient()
         mean_change, robust_rule_memory = await self._mean_change(factor * g, s, f)
         return mean_change / factor, robust_rule_memory
+
+    def _change_per_gradient(self) -> float:
+        """Return the factor that turns a gradient into the change that a node sends. It is never 0."""
+        # Robust rules and compressors depend on the norm, so they get the real step. Attacks only need its direction.
+        length_matters = self.robust is not None or self.compress is not None
+        if length_matters and self.eta != 0:
+            return -self.eta
+        return -1.0
 
     def _common_step(
         self, s: ModelState, mean_gradient: torch.Tensor, k: int
@@ -137,14 +144,13 @@ class AllReduceSGD(Aggregating):
             return self.optimiser(s.x, mean_gradient, s.moments, k, self.eta)
 
         # All nodes take the same step, so compute it for the first row, and repeat the result for the others.
-        moments_of_first_row = None if s.moments is None else s.moments[:1]
-        x, moments = self.optimiser(s.x[:1], mean_gradient, moments_of_first_row, k, self.eta)
+        moments_before = None if s.moments is None else s.moments[:1]
+        x_row, moments_row = self.optimiser(s.x[:1], mean_gradient, moments_before, k, self.eta)
         n_rows = len(s.x)
         if n_rows == 1:
-            return x, moments
-        if moments is not None:
-            moments = moments.expand(n_rows, -1, -1)
-        return x.expand_as(s.x).clone(), moments
+            return x_row, moments_row
+        moments = None if moments_row is None else moments_row.expand(n_rows, -1, -1)
+        return x_row.expand_as(s.x).clone(), moments
 
     async def _mean_change(
         self, changes: torch.Tensor, s: ModelState, f: Oracle
@@ -215,12 +221,15 @@ class DecentralizedSGD(WithUpdateRule):
         if self.order == "mix_first":
             x = await Mix(x)
         x, moments = self.optimiser(x, g, s.moments, k, self.eta, missing=side_effects.missing)
-        del g  # g, x and the old state are freed early, because mixing a large model needs their memory
+
+        # Mixing a large model needs much memory, so each tensor is freed after its last use.
+        del g
         after_prox = f.prox(x, self.eta)
         del x
         self._free_old_state(s)
-        x = await Mix(after_prox) if self.order == "step_first" else after_prox
-        return HalfState(x=x, half=after_prox, moments=moments)  # `half` is kept for the metrics of sparsity
+
+        next_x = await Mix(after_prox) if self.order == "step_first" else after_prox
+        return HalfState(x=next_x, half=after_prox, moments=moments)  # `half` is kept for the metrics of sparsity
 
     def _free_old_state(self, s: HalfState) -> None:
         """Free the memory of the old models, unless a subclass overrides `round` and may still read them."""

@@ -146,7 +146,15 @@ def space_of(cls: Any, scales: Scales, name: str = "") -> Space:
     """
     if hasattr(cls, "search_space"):
         return _checked_space(cls, cls.search_space(scales))
-    kind = name if name in PRESETS else _builtin_kind(cls)
+    return _default_space(cls, scales, kind=name if name in PRESETS else _builtin_kind(cls))
+
+
+def _default_space(cls: type, scales: Scales, kind: str) -> Space:
+    """Return the search space of a class without `search_space`. `kind` names its built-in method or preset.
+
+    The step sizes come first, then the options that are listed for `kind`, and then other required real numbers. A
+    step size that is listed keeps the place and the values that it has in the list.
+    """
     tuned_options = _tuned_options_by_kind(scales).get(kind, {})
     usual_step = Around(1 / scales.L)
     space: dict[str, Any] = {key: usual_step for key in _step_keys(cls) if key not in tuned_options}
@@ -197,10 +205,12 @@ def step_key(cls: type) -> str | None:
     """
     if "lr" in keys_of(cls):
         return "lr"
-    if _builtin_kind(cls) in PLAIN_STEPS:
-        return PLAIN_STEPS[_builtin_kind(cls)]
-    if _step_fields(cls):
-        return _step_fields(cls)[0]
+    kind = _builtin_kind(cls)
+    if kind in PLAIN_STEPS:
+        return PLAIN_STEPS[kind]
+    step_fields = _step_fields(cls)
+    if step_fields:
+        return step_fields[0]
     return "optimiser.step" if _optimiser_has_step(cls) else None
 
 
@@ -217,8 +227,9 @@ def is_real(cls: type, key: str) -> bool:
         return False
     if StepSize in types:  # a step size is a number, although its schedule may be a list
         return True
-    origins = [getattr(hint, "__origin__", hint) for hint in types]  # turns `list[float]` into `list`
-    return list not in origins
+    # The `__origin__` of `list[float]` is `list`.
+    accepts_list = any(getattr(hint, "__origin__", hint) is list for hint in types)
+    return not accepts_list
 
 
 def _builtin_kind(cls: type) -> str:
@@ -245,13 +256,15 @@ def _types_of(cls: type, key: str) -> list[Any]:
 
     For example, `list[float] | None` gives `[list[float] | None, list[float], float, NoneType]`.
     """
+    return list(_with_nested_types(_hints(cls).get(key)))
 
-    def parts(hint: Any) -> Iterator[Any]:
-        yield hint
-        for part in get_args(getattr(hint, "__value__", hint)):  # `__value__` is the definition of a type alias
-            yield from parts(part)
 
-    return [*parts(_hints(cls).get(key))]
+def _with_nested_types(hint: Any) -> Iterator[Any]:
+    """Yield a type, and then all types that are nested in it, at any depth."""
+    yield hint
+    definition = getattr(hint, "__value__", hint)  # a type alias keeps its definition in `__value__`
+    for argument in get_args(definition):
+        yield from _with_nested_types(argument)
 
 
 @lru_cache(maxsize=256)

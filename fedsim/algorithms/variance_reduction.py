@@ -22,6 +22,7 @@ from fedsim.api.ranges import Count, Share
 from fedsim.errors import InputError
 
 Memory = torch.Tensor | None
+_MEAN_SLOT = -1  # place in SAGA's table, after the records' gradients, that holds their mean
 ONE = Sampling(1)  # a single record: the batch of SAGA, SVRG and SARAH if the user sets none
 
 
@@ -92,7 +93,8 @@ class SAGA(_Estimator):
             single_record = Minibatch(indices=np.where(has_record, record, 0), weights=has_record.astype(np.float64))
             g = f.gradient(x, single_record)
             memory[:, record] = torch.where(torch.from_numpy(has_record).to(x.device), g, torch.zeros_like(g))
-        memory[:, -1] = memory.sum(dim=1) / _column(f.records, x)
+        gradient_sums = memory.sum(dim=1)  # the place of the mean still holds zeros
+        memory[:, _MEAN_SLOT] = gradient_sums / _column(f.records, x)
         return memory
 
     def __call__(
@@ -107,8 +109,7 @@ class SAGA(_Estimator):
         assert minibatch is not None
         old_table = memory
         new_table = old_table.clone()
-        mean_slot = -1
-        estimate = old_table[:, mean_slot].clone()
+        estimate = old_table[:, _MEAN_SLOT].clone()
         batch_size = minibatch.indices.shape[1]
         rows = torch.arange(len(x), device=x.device)
         for place in range(batch_size):
@@ -118,7 +119,7 @@ class SAGA(_Estimator):
             # The estimate compares with the old table. The stored mean must follow the new table, in which this record
             # has already changed if it was sampled twice.
             estimate += (g - old_table[rows, record]) / batch_size
-            new_table[:, mean_slot] += (g - new_table[rows, record]) / _column(f.records, x)
+            new_table[:, _MEAN_SLOT] += (g - new_table[rows, record]) / _column(f.records, x)
             new_table[rows, record] = g
         return estimate, new_table
 
@@ -145,19 +146,25 @@ class SVRG(_Estimator):
     def __call__(
         self, f: Oracle, x: torch.Tensor, memory: Memory, k: int, batch: Sampling | None, rng: Draws
     ) -> tuple[torch.Tensor, Memory]:
-        """Return the estimate `grad_j(x) - grad_j(t) + grad f(t)` and the new memory, with the reference point t.
+        """Return the estimate `grad_j(x) - grad_j(t) + grad f(t)` on a minibatch j, and the new memory.
 
-        j is a minibatch. Some random nodes make x their new reference point, and compute its gradient on all records.
+        `memory [rows, 2, dim]` has each node's reference point t, and its gradient on all records.
         """
         assert memory is not None
         minibatch = f.sample(batch or ONE, rng)
         reference_point, reference_gradient = memory.unbind(dim=1)
         v = f.gradient(x, minibatch) - f.gradient(reference_point.contiguous(), minibatch) + reference_gradient
+        return v, self._with_new_reference_points(f, x, memory, k, rng)
+
+    def _with_new_reference_points(
+        self, f: Oracle, x: torch.Tensor, memory: torch.Tensor, k: int, rng: Draws
+    ) -> torch.Tensor:
+        """Return the memory after randomly chosen nodes have replaced theirs by x and its gradient on all records."""
         # The random choice covers all n nodes, of which this block has the rows `f.nodes`.
-        renews_by_node = rng.shared(f"snapshot {k}").random(f.n) < self.probability
-        renewed_memory = torch.stack([x, f.gradient(x, batch=None, rng=rng, rows=renews_by_node)], dim=1)
-        renews_by_row = torch.from_numpy(renews_by_node[f.nodes]).to(x.device)
-        return v, torch.where(renews_by_row[:, None, None], renewed_memory, memory)
+        is_chosen_node = rng.shared(f"snapshot {k}").random(f.n) < self.probability
+        renewed_memory = torch.stack([x, f.gradient(x, batch=None, rng=rng, rows=is_chosen_node)], dim=1)
+        is_chosen_row = torch.from_numpy(is_chosen_node[f.nodes]).to(x.device)
+        return torch.where(is_chosen_row[:, None, None], renewed_memory, memory)
 
 
 @dataclass(frozen=True)

@@ -25,10 +25,10 @@ def _weights_of_directions(ranks: torch.Tensor, like: torch.Tensor) -> torch.Ten
     g is the mean of `xi_worse - xi_better` over the pairs without a tie. So a point gets +1 for each better point and
     -1 for each worse one, divided by the number of these pairs. The ranks `[0, 1, 2]` give `[-2/3, 0, 2/3]`.
     """
-    # `is_worse[row, i, j]` is 1 if point i ranks worse than j, -1 if it ranks better, and 0 for a tie.
-    is_worse = (ranks[:, :, None] - ranks[:, None]).sign()
-    n_ordered_pairs = (is_worse > 0).sum(dim=(1, 2)).clamp(min=1)
-    return is_worse.sum(dim=2).to(like) / n_ordered_pairs[:, None]
+    # `comparison[row, i, j]` is 1 if point i ranks worse than j, -1 if it ranks better, and 0 for a tie.
+    comparison = (ranks[:, :, None] - ranks[:, None, :]).sign()
+    n_pairs_without_tie = (comparison > 0).sum(dim=(1, 2)).clamp(min=1)  # at least 1, because it is a divisor
+    return comparison.sum(dim=2).to(like) / n_pairs_without_tie[:, None]
 
 
 @dataclass(frozen=True)
@@ -84,15 +84,18 @@ class ZORankSGD(SyncAlgorithm):
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
         """Rank random points near the model, and step towards the better ones."""
-        n_points = self.m
-        n_best = self.k  # the paper's k, not the round: the oracle only ranks the k best points
-        distance = self.mu
-        project_onto_box = f.inside
-        rows, dim = s.x.shape
-        directions = rng.normal("directions", n_points * dim).view(rows, n_points, -1).to(s.x)
-        ranks = f.rank(s.x[:, None] + distance * directions, best=n_best, batch=f.sample(self.batch, rng))
-        weights = _weights_of_directions(ranks, like=directions)
-        g = torch.zeros_like(s.x)
+        g = self._ascent_direction(s.x, f, rng)
+        # `inside` projects onto the box constraints of the problem.
+        return State(f.inside(s.x - self.eta * await Mean(g)))
+
+    def _ascent_direction(self, x: torch.Tensor, f: Oracle, rng: Draws) -> torch.Tensor:
+        """Let each node rank random points near x, and return its direction g from better to worse, `[rows, dim]`."""
+        n_points, n_best, distance = self.m, self.k, self.mu
+        n_rows, dim = x.shape
+        directions = rng.normal("directions", n_points * dim).view(n_rows, n_points, -1).to(x)
+        ranks = f.rank(x[:, None] + distance * directions, best=n_best, batch=f.sample(self.batch, rng))
+        weights = _weights_of_directions(ranks, like=directions)  # `[rows, points]`
+        g = torch.zeros_like(x)
         for j in range(n_points):
             g = g + weights[:, j, None] * directions[:, j]
-        return State(project_onto_box(s.x - self.eta * await Mean(g)))
+        return g
