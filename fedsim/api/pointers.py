@@ -24,20 +24,19 @@ def function_at(signature: Any) -> Any:
     function_type = types.FunctionType(signature)
 
     @intrinsic
-    def convert(_context: Any, _address: Any = None) -> Any:
-        """Return the signature and the code generator of the conversion, as numba expects from an intrinsic.
+    def convert(_typing_context: Any, _address_type: Any = None) -> Any:
+        """Return the signature and the code generator of the conversion, as numba expects from an intrinsic."""
 
-        numba passes its typing context and the type of the address here. The address itself is `args[0]` below.
-        """
-
-        def code(context: Any, builder: Any, _signature: Any, args: Any) -> Any:
+        def generate_code(context: Any, builder: Any, _signature: Any, args: Any) -> Any:
+            address = args[0]
             # Numba represents a function as a struct, whose first member is its address.
-            pointer = builder.inttoptr(args[0], context.get_value_type(types.voidptr))
+            pointer = builder.inttoptr(address, context.get_value_type(types.voidptr))
             empty_struct = ir.Constant(context.get_value_type(function_type), None)
             return builder.insert_value(empty_struct, pointer, 0)
 
         # In numba's notation, `result_type(argument_type)` is a signature.
-        return function_type(types.int64), code
+        int64_to_function = function_type(types.int64)
+        return int64_to_function, generate_code
 
     return convert
 

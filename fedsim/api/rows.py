@@ -111,9 +111,13 @@ def joined(blocks: Sequence[torch.Tensor]) -> torch.Tensor:
         return first
     if not _are_adjacent(blocks):
         return torch.cat(list(blocks))
-    # The row stride is set anew, because that of a first block with a single row can be 0.
-    n_rows = sum(map(len, blocks))
+    return _extended_view(first, n_rows=sum(map(len, blocks)))
+
+
+def _extended_view(first: torch.Tensor, n_rows: int) -> torch.Tensor:
+    """Return a view of `n_rows` rows that starts with the contiguous block `first`, and continues in its storage."""
     row_shape = first.shape[1:]
+    # The row stride is computed, because that of a block with a single row can be 0.
     strides = (row_shape.numel(), *first.stride()[1:])
     return first.as_strided((n_rows, *row_shape), strides)
 

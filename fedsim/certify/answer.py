@@ -51,15 +51,14 @@ class Answer:
         `file` is the file with the problem and the network on which the method is slowest.
         """
         where = self._instance_phrase(file)  # such as " on 4 nodes, written to worst.yaml"
-        proved_speed = self.speed
-        worst_growth = self.worst_growth  # factor by which a round changes the distance on that problem
-        if proved_speed is None and worst_growth is not None and worst_growth > 1:
-            for_some_problem = self.scope_text("some")
-            lines = [f"Diverges {for_some_problem}: grows by {_format_factor(worst_growth)} a round{where}"]
-        else:
+        growth = self.worst_growth  # factor by which a round changes the distance on that problem
+        if growth is None:  # fedsim has not searched for the slowest problem
             lines = [self._verdict_on_proof()]
-            if worst_growth is not None:
-                lines.append(f"Worst case found: {_format_factor(worst_growth)}{where}")
+        elif self.speed is None and growth > 1:
+            for_some_problem = self.scope_text("some")
+            lines = [f"Diverges {for_some_problem}: grows by {_format_factor(growth)} a round{where}"]
+        else:
+            lines = [self._verdict_on_proof(), f"Worst case found: {_format_factor(growth)}{where}"]
         lines += [f"Certified: {alternative}" for alternative in self.advice]
         return "\n".join(lines)
 
@@ -167,9 +166,11 @@ def try_quick_proof(p: Prepared) -> Answer | None:
         speed = fastest(inequalities, digits=digits)
     except OverflowError:  # for example, if L is 1e300
         return None
-    if speed is None and _has_untried_proofs(case):
+    if speed is not None:
+        return Answer(case, speed=float(speed))
+    if _has_untried_proofs(case):
         return None
-    return Answer(case, speed=None if speed is None else float(speed))
+    return Answer(case, speed=None)
 
 
 def _takes_too_long(case: Case) -> bool:
@@ -226,15 +227,15 @@ def write(answer: Answer, file: Path) -> Path | None:
     return file
 
 
-def _format_factor(rate: float) -> str:
+def _format_factor(factor: float) -> str:
     """Return a factor near 1 as text, with four significant digits of its distance from 1.
 
     For example, 0.99912347 gives "0.9991235", and 1.5 gives "1.5".
     """
-    distance_from_one = max(abs(1 - rate), 1e-9)  # the logarithm needs a positive number
-    first_significant_decimal = -math.floor(math.log10(distance_from_one))
-    n_decimals = max(first_significant_decimal + 3, 3)
-    return f"{rate:.{n_decimals}f}".rstrip("0").rstrip(".")
+    distance_from_one = max(abs(1 - factor), 1e-9)  # the logarithm needs a positive number
+    place_of_first_digit = -math.floor(math.log10(distance_from_one))  # 4 for the distance 0.00087653
+    n_decimals = max(place_of_first_digit, 0) + 3  # three more digits follow the first
+    return f"{factor:.{n_decimals}f}".rstrip("0").rstrip(".")
 
 
 def _scenario_of_instance(case: RoundCase, growth: float, curvatures: Any, mixing: Any) -> dict[str, Any]:
@@ -244,12 +245,17 @@ def _scenario_of_instance(case: RoundCase, growth: float, curvatures: Any, mixin
     """
     uses_mixing = "W" in case.assumptions.spectrum
     sections = quadratics(case.method, curvatures, mixing if uses_mixing else None)
-    log_growth = math.log(max(growth, 1e-9))  # the growth may be 0
-    log_change_per_round = max(abs(log_growth), 1e-3)  # limits the number of rounds for a growth near 1
-    rounds = math.ceil(TARGET_LOG_CHANGE / log_change_per_round)
+    rounds = _rounds_to_show(growth)
     verb = "grows" if growth > 1 else "contracts"
     claim = f"{case.name} {verb} by {_format_factor(growth)} a round here"
     return {"name": "worst", "claim": claim, **sections, "schedule": {"horizon": rounds}}
+
+
+def _rounds_to_show(growth: float) -> int:
+    """Return after how many rounds with the factor `growth` the log of the distance changes by `TARGET_LOG_CHANGE`."""
+    log_growth = math.log(max(growth, 1e-9))  # the growth may be 0
+    log_change_per_round = max(abs(log_growth), 1e-3)  # limits the number of rounds for a growth near 1
+    return math.ceil(TARGET_LOG_CHANGE / log_change_per_round)
 
 
 def _certified_instead(case: Case) -> Iterator[str]:
