@@ -133,8 +133,13 @@ def _fence(_context: Any = None) -> Any:
 def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma: no cover - compiled
     """Write rows `first..first + len(out)` of `W v` to `out [count, dim]`.
 
-    The work is divided into passes, each of which covers some columns of all rows. If these columns of v fit into the
-    second-level cache, each number is loaded from memory once, not once per neighbour.
+    The work is divided into passes, each of which covers some columns of all rows. All three modes give the same sums:
+
+    - `prefetches_input`: v exceeds all caches, but one pass of it fits into the second-level cache. Each number is then
+      loaded from memory once, not once per neighbour. The columns of the next pass are loaded in advance.
+    - `bypasses_caches`: otherwise, if `out` exceeds all caches and has long rows. Each sum is formed in a small buffer,
+      and then written directly to memory.
+    - Otherwise: plain passes of `TILE` columns.
 
     Args:
         offsets, columns, weights: this process's rows of W in CSR form.
@@ -146,42 +151,40 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
     out_address = out.ctypes.data
     # Try the largest multiple of 32 columns for which all rows fit into the cache.
     pass_width = CACHE // (len(addresses) * itemsize) // 32 * 32
-    # There are three modes:
-    # - The input exceeds all caches (BEYOND_CACHE_BYTES), and passes are wide enough (MIN_PASS_COLUMNS): prefetch the
-    #   next pass's columns.
-    # - Otherwise, if the output exceeds all caches: sum STREAMED_COLUMNS at a time, and write them directly to memory.
-    # - Otherwise: plain passes of TILE columns.
-    prefetches = pass_width >= MIN_PASS_COLUMNS and len(addresses) * dim * itemsize > BEYOND_CACHE_BYTES
-    bypasses_caches = not prefetches and dim >= STREAMED_COLUMNS and out.shape[0] * dim * itemsize > BEYOND_CACHE_BYTES
+    prefetches_input = pass_width >= MIN_PASS_COLUMNS and len(addresses) * dim * itemsize > BEYOND_CACHE_BYTES
+    bypasses_caches = (
+        not prefetches_input and dim >= STREAMED_COLUMNS and out.shape[0] * dim * itemsize > BEYOND_CACHE_BYTES
+    )
     if bypasses_caches:
         pass_width = STREAMED_COLUMNS
-    elif not prefetches:
+    elif not prefetches_input:
         pass_width = TILE
-    # Part of a sum that is then written directly to memory.
     streaming_buffer = np.empty(STREAMED_COLUMNS if bypasses_caches else 1, out.dtype)
     # For rows of a length within `PREFETCHED_ROW_BYTES`, the output row after the next is prefetched for writing.
     if PREFETCHED_ROW_BYTES[0] <= dim * itemsize <= PREFETCHED_ROW_BYTES[1]:
         output_prefetch_bytes = dim * itemsize
     else:
         output_prefetch_bytes = 0
+
     for first_column in range(0, dim, pass_width):
         n_columns = min(pass_width, dim - first_column)
         column_offset = first_column * itemsize
         input_base = base + column_offset
         # The next pass's columns are prefetched. That pass may be narrower, or there may be none.
-        input_prefetch_bytes = min(pass_width, dim - first_column - n_columns) * itemsize if prefetches else 0
+        input_prefetch_bytes = min(pass_width, dim - first_column - n_columns) * itemsize if prefetches_input else 0
         for row in range(out.shape[0]):
             # Ask the CPU for the cache lines (64 bytes each) that will be needed soon. This changes no result.
             for line in range(0, input_prefetch_bytes, 64):
                 _fetch(input_base + addresses[first + row] + n_columns * itemsize + line)
             for line in range(0, output_prefetch_bytes, 64):
                 _fetch_for_writing(out_address + (row + 2) * dim * itemsize + line)
+
             entry = offsets[first + row]  # the next entry of this row of the matrix
             end = offsets[first + row + 1]
-            target = out_address + row * dim * itemsize + column_offset
-            total = _pointer(streaming_buffer.ctypes.data if bypasses_caches else target, out)
+            target_address = out_address + row * dim * itemsize + column_offset
+            total = _pointer(streaming_buffer.ctypes.data if bypasses_caches else target_address, out)
             # Start the row's sum with five terms (as in a torus or a 4-regular graph), with its only three (as in a
-            # ring), or with 0. This is unrolled for speed.
+            # ring), or with 0. This is unrolled for speed: a, b, c, d and e point to this pass's columns of rows of v.
             if entry + 5 <= end:
                 a = _pointer(input_base + addresses[columns[entry]], out)
                 b = _pointer(input_base + addresses[columns[entry + 1]], out)
@@ -234,7 +237,7 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
                 _add(n_columns, total, _pointer(input_base + addresses[columns[entry]], out), weights[entry])
                 entry += 1
             if bypasses_caches:
-                _stream_to_memory(streaming_buffer, n_columns, target)
+                _stream_to_memory(streaming_buffer, n_columns, target_address)
     if bypasses_caches:
         _fence()
 

@@ -33,22 +33,22 @@ def answered_together(requests: list[Any], answer: Callable[[list[Any]], list[An
         answer: answers requests with a single tensor or packet.
     """
     first = requests[0]
-    shapes_and_types = _forms_of_parts(first.v)
-    if shapes_and_types is not None:  # The message is a tuple.
+    forms = _forms_of_parts(first.v)
+    if forms is not None:  # The message is a tuple.
         # `request.models` marks which tensors of the tuple are models, so it does not apply to the joined message.
         requests = [replace(request, v=_joined(request.v, type(first).__name__), models=None) for request in requests]
     if isinstance(first, Serve):
-        return _answer_serve(requests, shapes_and_types, answer)
+        return _answer_serve(requests, forms, answer)
     if isinstance(first, Collect):
-        return _answer_collect(requests, shapes_and_types, answer)
-    assert shapes_and_types is not None  # Other requests only get here with a tuple.
-    return _split_answers(requests, shapes_and_types, answer)
+        return _answer_collect(requests, forms, answer)
+    assert forms is not None  # Other requests only get here with a tuple.
+    return _split_answers(requests, forms, answer)
 
 
 def _split_answers(requests: list[Any], forms: Sequence[_Form], answer: Callable[[list[Any]], list[Any]]) -> list[Any]:
     """Answer requests whose tensors (parts) were joined into one message, and split each answer into parts again.
 
-    `forms` has the shape and type of each part as it was sent. The answer may need other types for integers.
+    `forms` has the shape and type of each part as it was sent.
     """
     first = requests[0]
     # With `copies`, a message is a compressed change of one model that receivers store. It cannot have several parts.
@@ -57,26 +57,22 @@ def _split_answers(requests: list[Any], forms: Sequence[_Form], answer: Callable
     if isinstance(first, Gather | Route):
         return [_split_received(received, forms) for received in answer(requests)]
 
-    if isinstance(first, Attacked):  # This request only replaces values.
-        answer_forms = forms
-    elif isinstance(first, Sum):
-        # Sums of integers need a wide type, but their bytes are counted in the type that was sent.
-        answer_forms = _with_integers_as(torch.int64, forms)
-        _declare_reply_bytes(requests, forms)
-    elif isinstance(first, Mean):
-        answer_forms = _with_integers_as(torch.float64, forms)
-        _declare_reply_bytes(requests, answer_forms)
-    else:  # `Mix` averages over neighbours. It has no server, and so no reply whose bytes must be declared.
-        answer_forms = _with_integers_as(torch.float64, forms)
+    answer_forms = _forms_of_answer(first, forms)
+    if isinstance(first, Sum | Mean):
+        # A server sends the result back. A sum is counted in the types that were sent, although its own may be wider.
+        counted_forms = forms if isinstance(first, Sum) else answer_forms
+        # The network only reads `length` of the first request.
+        requests[0] = replace(first, length=_reply_bytes_function(first.length, counted_forms))
     return [_split(joined, answer_forms) for joined in answer(requests)]
 
 
-def _declare_reply_bytes(requests: list[Any], forms: Sequence[_Form]) -> None:
-    """Make the network count the server's reply with the shapes and types in `forms`.
-
-    The network only reads `length` of the first request, so this replaces `requests[0]` in place.
-    """
-    requests[0] = replace(requests[0], length=_reply_bytes_function(requests[0].length, forms))
+def _forms_of_answer(request: Any, sent_forms: Sequence[_Form]) -> Sequence[_Form]:
+    """Return the shape and type of each part of the answer. Sums and averages of integers need other types."""
+    if isinstance(request, Attacked):  # This request only replaces values.
+        return sent_forms
+    if isinstance(request, Sum):
+        return _with_integers_as(torch.int64, sent_forms)
+    return _with_integers_as(torch.float64, sent_forms)  # `Mean` and `Mix` compute averages.
 
 
 def _split_received(received: Any, forms: Sequence[_Form]) -> tuple[Any, ...]:
@@ -152,26 +148,24 @@ def _answer_collect(
 
     `forms` has the shape and type of each uploaded tensor, or is None if the upload is no tuple.
     """
-    function = requests[0].of
-    result_forms = None
+    server_function = requests[0].of
+    result_forms = None  # This stays None if the result is no tuple.
 
-    def server(rows: torch.Tensor) -> torch.Tensor:
-        """Split the uploads into their tensors, call the algorithm's server function, and join its result.
-
-        The shapes and types of the result are stored in `result_forms`, so that the caller can split it again.
-        """
+    def collect_joined(uploads: torch.Tensor) -> torch.Tensor:
+        """Split the uploads into their tensors, call the algorithm's server function, and join its result."""
         nonlocal result_forms
-        result = function(_split(rows, forms))
+        result = server_function(_split(uploads, forms))
         if not isinstance(result, tuple):
             return result
         # `_joined` works on rows, so each vector becomes a single row, and the joined row becomes a vector again.
-        parts = tuple(part[None] for part in result)
-        result_forms = _forms_of_parts(parts)
-        return dense(_joined(parts, "Collect"))[0]
+        single_rows = tuple(part[None] for part in result)
+        result_forms = _forms_of_parts(single_rows)
+        return dense(_joined(single_rows, request_name="Collect"))[0]
 
     # The network only calls the server function (`of`) of the first request, so only that one is wrapped.
-    answers = answer([replace(requests[0], of=server), *requests[1:]])
-    return [_split(one, result_forms) for one in answers]
+    joined_answers = answer([replace(requests[0], of=collect_joined), *requests[1:]])
+    # During that call, `collect_joined` has recorded the shapes and types of the result in `result_forms`.
+    return [_split(joined, result_forms) for joined in joined_answers]
 
 
 def _repeated_for_clients(part: Part, rows: int) -> Part:

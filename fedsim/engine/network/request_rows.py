@@ -44,15 +44,15 @@ def refuse_misfit(request: Any, n_block_rows: int, n: int) -> None:
             raise RunError(f"{name} got {type(part).__name__}. Give it a torch tensor, a packet, or a tuple of them")
         # `Route` sends any number of items, instead of one row for each node.
         if not isinstance(request, Route):
-            _refuse_misfit_rows(request, values, is_tuple, n_block_rows, n)
+            _refuse_misfit_rows(name, values, is_tuple, n_block_rows)
+            _refuse_misfit_options(request, values, n)
 
 
-def _refuse_misfit_rows(request: Any, values: torch.Tensor, is_in_tuple: bool, n_block_rows: int, n: int) -> None:
-    """Raise RunError if a request does not fit a block of `n_block_rows` nodes, in a run of n nodes.
+def _refuse_misfit_rows(name: str, values: torch.Tensor, is_in_tuple: bool, n_block_rows: int) -> None:
+    """Raise RunError unless `values` has a row for each node of the block, and a type that the request `name` accepts.
 
     `values` must be a matrix. Only a tensor in a tuple may have other axes, because tuples are flattened and joined.
     """
-    name = type(request).__name__
     has_allowed_axes = is_in_tuple or values.ndim == 2
     if values.shape[:1] != (n_block_rows,) or not has_allowed_axes:
         raise RunError(
@@ -61,7 +61,6 @@ def _refuse_misfit_rows(request: Any, values: torch.Tensor, is_in_tuple: bool, n
         )
     if name == "Mix" and values.dtype not in NUMPY_DTYPES:
         raise RunError(f"Mix got {values.dtype}. Give it float64 or float32; Sum and Gather accept other types, too")
-    _refuse_misfit_options(request, values, n)
 
 
 def _refuse_misfit_options(request: Any, values: torch.Tensor, n: int) -> None:

@@ -79,7 +79,8 @@ class Routes:
         values = values.detach().contiguous()
         to, source = self._destinations_and_sources(requests, len(values))
         order, groups = sorted_items(to, source, self._layout.n)  # `order` is None if the items are sorted already.
-        self._charge(groups, _bytes_by_group(requests, order, groups, _item_bytes(values)), listeners)
+        group_bytes = _bytes_by_group(requests, order, groups, plain_item_bytes=_item_bytes(values))
+        self._charge(groups, group_bytes, listeners)
         if self._layout.size > 1:
             received_items, received_groups = self._exchange_across_ranks(values, order, groups)
             return self._split_by_block(received_items, received_groups)
@@ -159,20 +160,30 @@ class Routes:
         # `final_order` sorts a list that has the items from other ranks first, and the staying ones last.
         from_other_ranks = incoming_by_rank[:rank] + incoming_by_rank[rank + 1 :]
         final_order, groups = merged([*from_other_ranks, incoming_by_rank[rank]])
+        arrived = self._exchange_with_other_ranks(items, send_order, bounds, incoming_by_rank)
 
-        # Send all items but the staying ones.
-        n_sent = np.diff(bounds)
-        n_received = [incoming.sizes.sum() for incoming in incoming_by_rank]
-        n_sent[rank] = n_received[rank] = 0
-        staying = slice(bounds[rank], bounds[rank + 1])
-        arrived = self._all_to_all(taken(items, np.delete(send_order, staying)), n_sent, n_received)
-
-        # Sort the memory addresses of the items, and only then copy the items.
-        staying_addresses = addresses_of(items.numpy())[send_order[staying]]
+        # Build that list from the memory addresses of the items, sort it, and only then copy the items.
+        staying_indices = send_order[bounds[rank] : bounds[rank + 1]]
+        staying_addresses = addresses_of(items.numpy())[staying_indices]
         addresses = np.concatenate([addresses_of(arrived.numpy()), staying_addresses])
         if final_order is not None:  # Otherwise they are sorted already.
             addresses = addresses[final_order]
         return rows_at(addresses, like=items), groups
+
+    def _exchange_with_other_ranks(
+        self, items: torch.Tensor, send_order: Ints, bounds: Ints, incoming_by_rank: list[Groups]
+    ) -> torch.Tensor:
+        """Send the items that leave this rank, and return those that arrive from other ranks, rank by rank.
+
+        Rank r gets the range `bounds[r]:bounds[r + 1]` of `items[send_order]`.
+        """
+        rank = self._layout.rank
+        n_sent = np.diff(bounds)
+        n_received = [incoming.sizes.sum() for incoming in incoming_by_rank]
+        n_sent[rank] = n_received[rank] = 0
+        own_range = slice(bounds[rank], bounds[rank + 1])
+        leaving_items = taken(items, np.delete(send_order, own_range))
+        return self._all_to_all(leaving_items, n_sent, n_received)
 
     def _all_to_all(self, items: torch.Tensor, n_sent: Iterable[Any], n_received: Iterable[Any]) -> torch.Tensor:
         """Send the given numbers of consecutive items to the ranks, and return those that arrive, rank by rank."""
@@ -298,12 +309,19 @@ def sorted_items(to: Ints, source: Ints, n_nodes: int) -> tuple[Ints | None, Gro
     # The second sort is stable, so items with the same destination stay sorted by source.
     by_source = _counting_sort(source, n_nodes)
     order = by_source[_counting_sort(to[by_source], n_nodes)]
-    # A pair of nodes is encoded as one number. A group starts wherever this number changes.
-    pairs = (to * n_nodes + source)[order]
-    starts = np.flatnonzero(np.diff(pairs, prepend=-1))
-    first_items = order[starts]
-    groups = Groups(to[first_items], source[first_items], sizes=np.diff(starts, append=len(order)))
+    groups = _groups_of_items(to, source, order, n_nodes)
     return (None if _is_ascending(order) else order), groups
+
+
+def _groups_of_items(to: Ints, source: Ints, order: Ints, n_nodes: int) -> Groups:
+    """Return the groups of items with the same destination and source, given the indices that sort them by both."""
+    # A pair of nodes is encoded as one number. A group starts wherever this number changes. No pair has the number -1,
+    # so the first item starts a group too.
+    sorted_pairs = (to * n_nodes + source)[order]
+    group_starts = np.flatnonzero(np.diff(sorted_pairs, prepend=-1))
+    group_sizes = np.diff(group_starts, append=len(order))
+    first_items = order[group_starts]
+    return Groups(destinations=to[first_items], sources=source[first_items], sizes=group_sizes)
 
 
 def _is_ascending(indices: Ints) -> bool:
@@ -313,12 +331,14 @@ def _is_ascending(indices: Ints) -> bool:
 @njit(cache=True)
 def _counting_sort(keys, n_keys):  # pragma: no cover - compiled
     """Return the indices of a stable sort of `keys`, which are below `n_keys`. It takes linear time."""
-    # Each key starts after all smaller keys. For the keys 1, 0, 1, key 0 starts at place 0, and key 1 at place 1.
+    # `next_place[key]` is the place in the result for the next item with this key. It starts at the number of items
+    # with smaller keys. To find these numbers, count each key in the entry after its own, and then add up the counts.
     next_place = np.zeros(n_keys + 1, np.int64)
     for key in keys:
         next_place[key + 1] += 1
     for key in range(n_keys):
         next_place[key + 1] += next_place[key]
+
     order = np.empty(len(keys), np.int64)
     for i in range(len(keys)):
         order[next_place[keys[i]]] = i
@@ -335,12 +355,13 @@ def merged(groups_by_rank: list[Groups]) -> tuple[Ints | None, Groups]:
     `[0A, 0B, 1A, 1B]`. The indices `[0, 2, 1, 3]` sort them into `[0A, 1A, 0B, 1B]`.
     """
     arrived = Groups(*(np.concatenate(field_by_rank) for field_by_rank in zip(*groups_by_rank, strict=True)))
-    group_order = np.lexsort((arrived.sources, arrived.destinations))
+    group_order = np.lexsort((arrived.sources, arrived.destinations))  # by destination, and then by source
     if _is_ascending(group_order):
         return None, arrived
-    groups = Groups(*(field[group_order] for field in arrived))
-    # All items of a group move by the same distance, so an item's old index is its new index plus this shift.
-    shift_by_item = np.repeat(arrived.starts[group_order] - groups.starts, groups.sizes)
+    groups = Groups(arrived.destinations[group_order], arrived.sources[group_order], arrived.sizes[group_order])
+    # All items of a group move by the same distance, so an item's old index is its new index plus its group's shift.
+    old_starts = arrived.starts[group_order]
+    shift_by_item = np.repeat(old_starts - groups.starts, groups.sizes)
     return np.arange(len(shift_by_item)) + shift_by_item, groups
 
 

@@ -85,8 +85,10 @@ class Clients:
         def initial_models_by_block(blocks: Sequence[slice]) -> list[torch.Tensor]:
             return [self._x0[rows] for rows in blocks]
 
-        if self._n_training_clients < self._layout.n:
-            self._network.here = np.arange(self._layout.n) < self._n_training_clients
+        has_held_out_clients = self._n_training_clients < self._layout.n
+        if has_held_out_clients:
+            is_training_client = np.arange(self._layout.n) < self._n_training_clients
+            self._network.here = is_training_client  # Only the nodes in this mask send and receive.
         try:
             state = self._play(
                 everybody, before=None, step=step, inputs_by_block=initial_models_by_block, run_block=algorithm.start
@@ -119,6 +121,13 @@ class Clients:
 
         work = algorithm.work(self._oracle_of_all.problem.records[members])
         cohort = Cohort(self._layout, members, work, shared=True)  # The ranks share the clients' work evenly.
+        try:
+            return self._play_round(algorithm, state, k, cohort, needs_old_state)
+        except TooFewClients:  # Too many clients were late, so the round changes nothing.
+            return state
+
+    def _play_round(self, algorithm: SyncAlgorithm, state: Any, k: int, cohort: Cohort, needs_old_state: bool) -> Any:
+        """Run round k on the clients of a cohort, and return the state of all nodes. See `round` for the arguments."""
         states_of_blocks = partial(self._protected_states, state, cohort, needs_old_state)
 
         def run_block(block_state: Any, oracle: BlockOracle, draws: RoundDraws) -> Any:
@@ -126,11 +135,9 @@ class Clients:
 
         try:
             # Only built-in algorithms may reuse the memory of the old state, and only if all clients replace theirs.
-            is_state_replaced = not needs_old_state and len(members) == self._layout.n
+            is_state_replaced = not needs_old_state and len(cohort.members) == self._layout.n
             self._oracle_of_all.may_overwrite = is_state_replaced and comes_with_fedsim(algorithm)
             return self._play(cohort, before=state, step=k, inputs_by_block=states_of_blocks, run_block=run_block)
-        except TooFewClients:  # Too many clients were late, so the round changes nothing.
-            return state
         finally:
             # A deadline may have masked out late clients during this round.
             self._network.here = self._network.late = None
@@ -193,20 +200,23 @@ class Clients:
         """
         self.played = _Played()  # This frees the states of the last round.
         is_start = before is None
-        blocks = self._blocks_of(cohort, self._block_bytes_at_start(cohort) if is_start else BLOCK_BYTES)
+        block_bytes = self._block_bytes_at_start(cohort) if is_start else BLOCK_BYTES
+        blocks = self._blocks_of(cohort, block_bytes)
         oracles = self._prepare_oracles(cohort, blocks, before)
         try:
             with self._network.serving(cohort, blocks):
                 states = self._player.play(step, run_block, inputs_by_block(blocks), oracles)
-                for finish in self._network.hooks.end_blocks:
-                    finish(oracles, cohort)
+                for notify_feature in self._network.hooks.end_blocks:
+                    notify_feature(oracles, cohort)
         finally:
             # The blocks' oracles are discarded now. Keep the first one's count of minibatches and its features' data.
             self._oracle_of_all.take_over(oracles[0])
+
         self._free_copies_and_old_model(states, oracles)
         self.played = _Played(states, nodes_by_block=[oracle.nodes for oracle in oracles])
         # Late clients keep the state that they had before the round.
-        return merged(states, before, cohort, changes=self._network.rows_in_time(cohort))
+        has_met_deadline = self._network.rows_in_time(cohort)
+        return merged(states, before, cohort, changes=has_met_deadline)
 
     @staticmethod
     def _free_copies_and_old_model(states: list[Any], oracles: Sequence[BlockOracle]) -> None:

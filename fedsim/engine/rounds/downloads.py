@@ -103,12 +103,14 @@ class Downloads:
         carry no names, so only the total sizes can be compared. If clients lack at least one model's worth of numbers,
         all these fields are returned, and otherwise none.
         """
-        changed_fields = []
-        for name in sorted(self._fields_needed_by_clients & self._fingerprint_by_field.keys()):
-            value = getattr(state, name, None)
-            if isinstance(value, torch.Tensor) and _Fingerprint.of(value) != self._fingerprint_by_field[name]:
-                changed_fields.append(name)
+        needed_large_fields = sorted(self._fields_needed_by_clients & self._fingerprint_by_field.keys())
+        changed_fields = [name for name in needed_large_fields if self._has_changed(state, name)]
         n_numbers_needed = sum(self._sizes[name] for name in changed_fields)
         shortfall = n_numbers_needed - self._n_numbers_received
         # Each of these fields is at least as large as a model, so a smaller shortfall cannot be a whole missing field.
         return changed_fields if shortfall >= self._model_size else []
+
+    def _has_changed(self, new_state: Any, name: str) -> bool:
+        """Return whether the round has replaced a large shared field by another tensor, or has changed it in place."""
+        value = getattr(new_state, name, None)
+        return isinstance(value, torch.Tensor) and _Fingerprint.of(value) != self._fingerprint_by_field[name]

@@ -97,18 +97,16 @@ class Outputs:
         return self._models_from_field(blocks, algorithm, field)
 
     def _models_from_field(self, blocks: Sequence[Any], algorithm: SyncAlgorithm, field: str) -> Models:
-        """Return the models that a field of the state stores, without computing them by `local_model`.
-
-        The field holds several models of the server from which clients choose, the server's only model, or a row for
-        each client.
-        """
+        """Return the models that a field of the state stores, without computing them by `local_model`."""
         stored_models = getattr(blocks[0], field)
         choose = getattr(algorithm, "_model_choice", None)
         if choose is not None:
-            # The field is shared, `[1, models, dim + buffers]`.
+            # The field has several models of the server, `[1, models, dim + buffers]`, from which the clients choose.
             return self._chosen_models(blocks, candidates=stored_models[0], choose=choose)
         if not isinstance(stored_models, ClientRows):
+            # The field is the server's only model.
             return self._models_of_server(stored_models)
+        # The field has a row for each client. The method may replace some columns of all rows, such as a linear head.
         replacements = algorithm._replaced_columns(blocks[0], self._uncounted_oracles[0])  # type: ignore[attr-defined]
         return self._models_of_clients(stored_models.blocks(), replacements)
 
@@ -147,25 +145,27 @@ class Outputs:
             return self._as_models(rows)
         replacements_on_cpu = [(columns, values.cpu()) for columns, values in replacements]
 
-        def whole_models(own: torch.Tensor, layers_and_buffers: torch.Tensor) -> torch.Tensor:
-            """Append the columns that the stored rows `own` lack, and then apply the replacements."""
-            missing_buffers = layers_and_buffers[:, own.shape[1] :]
-            models = torch.cat([own, missing_buffers], dim=1)
+        def whole_models(stored_rows: torch.Tensor, layers_and_buffers: torch.Tensor) -> torch.Tensor:
+            """Append the columns that the stored rows lack, and then apply the replacements."""
+            missing_buffers = layers_and_buffers[:, stored_rows.shape[1] :]
+            models = torch.cat([stored_rows, missing_buffers], dim=1)
             for columns, values in replacements_on_cpu:
                 models[:, columns] = values
             return models
 
-        return combined([RowBlocks(rows), self._stored_layers_and_buffers()], whole_models, self._row_bytes)
+        # `combined` only calls `whole_models` when models are read, and passes it their rows of both sources.
+        sources = [RowBlocks(rows), self._stored_layers_and_buffers()]
+        return combined(sources, whole_models, self._row_bytes)
 
     def _default_models(self, blocks: Sequence[Any], algorithm: SyncAlgorithm) -> Models:
-        """Return the models of an algorithm without named models: from `final_model`, or else from `local_model`.
-
-        `blocks` has the state of each block of nodes. To save memory, local models are computed for some rows at a
-        time.
-        """
+        """Return the models of an algorithm without named models: from `final_model`, or else from `local_model`."""
         overrides_final_model = type(algorithm).final_model is not SyncAlgorithm.final_model
         if overrides_final_model:
             return self._with_buffers_and_layers(self._models_of_coroutine(blocks, algorithm.final_model))
+        return self._local_models(blocks, algorithm)
+
+    def _local_models(self, blocks: Sequence[Any], algorithm: SyncAlgorithm) -> Models:
+        """Return the results of `local_model`, with buffers. To save memory, it is called for some nodes at a time."""
         parts = []
         for _rows, state, oracle in self._states_by_range(blocks):
             x = algorithm.local_model(state, oracle)
@@ -182,21 +182,23 @@ class Outputs:
         The function may fine-tune, so its oracle has copies of the nodes' personal layers and buffers.
         """
         parts = []
-        stored = self._stored_layers_and_buffers()
+        layers_and_buffers = self._stored_layers_and_buffers()
         for rows, state, block_oracle in self._states_by_range(blocks):
-            stored_rows = stored.between(rows.start, rows.stop)
+            stored_rows = layers_and_buffers.between(rows.start, rows.stop)
             oracle = self._fine_tuning_oracle(block_oracle.nodes, stored_rows)
             x = compute_models(state, oracle).detach()
             self._check_model_shape(x, stored_rows)
             if _is_servers_model(x, blocks[0]):
                 return self._models_of_server(x)  # All other nodes use it too.
-            lacks_buffers = x.shape[1] == self._run.problem.dim
-            if lacks_buffers:
-                whole_models = oracle.whole(x)  # This appends the buffers as fine-tuning has left them.
-            else:
-                whole_models = x.expand(len(stored_rows), -1)
-            parts.append(self._on_observing_device(whole_models))
+            parts.append(self._on_observing_device(self._whole_trained_models(x, oracle)))
         return self._as_models(parts)
+
+    def _whole_trained_models(self, x: torch.Tensor, oracle: BlockOracle) -> torch.Tensor:
+        """Return a model with buffers for each node of a fine-tuning oracle. x may be one row, and may lack buffers."""
+        lacks_buffers = x.shape[1] == self._run.problem.dim
+        if lacks_buffers:
+            return oracle.whole(x)  # This appends the buffers as fine-tuning has left them.
+        return x.expand(len(oracle.nodes), -1)
 
     def _on_observing_device(self, models: torch.Tensor) -> torch.Tensor:
         """Return the models of a server's clients on the CPU, and those of other nodes where they are.
@@ -293,9 +295,9 @@ class Outputs:
         is_copy_costly = not parts[0].is_cpu or are_large(self._run.layout.rows, self._row_bytes)
         if is_copy_costly:
             return RowBlocks(parts)
-        if self._has_no_custom_code:
-            return joined(parts)  # This avoids a copy where possible.
-        return torch.cat(parts)  # A custom algorithm's next round could change the models, so they are copied.
+        if self._has_custom_algorithm:
+            return torch.cat(parts)  # Its next round could change the models, so they are copied.
+        return joined(parts)  # This avoids a copy where possible.
 
     def _models_of_coroutine(self, blocks: Sequence[Any], model: Callable[[Any, Any], Any]) -> list[torch.Tensor]:
         """Return the models of each block from an algorithm's method that may communicate.

@@ -113,15 +113,21 @@ def merged(values: Sequence[Any], n: int) -> Any:
     if len(set(map(type, values))) > 1:
         raise TypeError("the cells have parameters of different types")
     if is_dataclass(first) and not isinstance(first, type):
-        # `_changing` holds the schedules. It is skipped, because they have already set the step sizes of this round.
-        names = vars(first).keys() - {"_changing"}
-        values_by_field = {name: [vars(value)[name] for value in values] for name in names}
-        merged_fields = {name: merged(values_of_runs, n) for name, values_of_runs in values_by_field.items()}
-        return with_fields(first, **merged_fields)
+        return _merged_dataclass(values, n)
     # For a mutable object, such as a list, `set` raises a TypeError. This is intended, since runs must not share one.
     are_different = len(set(values)) > 1
-    if isinstance(first, float) and are_different:
-        return PerCell(values, n)
-    if are_different:
+    if not are_different:
+        return first
+    if not isinstance(first, float):
         raise TypeError("the cells differ in more than numbers")
-    return first
+    return PerCell(values, n)
+
+
+def _merged_dataclass(objects: Sequence[Any], n: int) -> Any:
+    """Return a copy of the first run's dataclass, in which each field is merged over the `objects` of all runs."""
+    first = objects[0]
+    # `_changing` holds the schedules. It is skipped, because they have already set the step sizes of this round.
+    names = vars(first).keys() - {"_changing"}
+    values_by_field = {name: [vars(object_of_run)[name] for object_of_run in objects] for name in names}
+    merged_fields = {name: merged(values_of_runs, n) for name, values_of_runs in values_by_field.items()}
+    return with_fields(first, **merged_fields)
