@@ -137,6 +137,7 @@ class RowBlocks:
     def without(self, is_left_out: NDArray[np.bool_]) -> RowBlocks:
         """Return these rows with zeros for those in the mask `[rows]`."""
         zeros = torch.zeros_like(self.between(0, 1))
+        # These are the rows whose value in the mask differs from that of the row before.
         mask_changes = np.flatnonzero(np.diff(is_left_out)) + 1
         # Cut the rows into ranges that each lie in one stored block, and have one value of the mask.
         cuts = np.union1d(self.ends, mask_changes).tolist()  # from 0 to the number of rows
@@ -181,27 +182,35 @@ class RowBlocks:
     def _sum(self, begin: int, end: int, cached_sums: dict[tuple[int, int], torch.Tensor]) -> torch.Tensor:
         """Return the sum of the rows `begin:end`, added in pairs along a binary tree, whatever the blocks are.
 
-        A block may be a single row that is expanded to many. `cached_sums` keeps the sums of such rows, by the memory
-        address of the row and the number of repetitions.
+        `cached_sums` is only passed on to `_sum_within_block`.
         """
         spans_blocks = bisect_right(self.ends, begin) != bisect_right(self.ends, end - 1)
-        if spans_blocks:
-            # The tree splits an interval after the largest power of two below its length: 6 rows into 4 and 2.
-            height = (end - begin - 1).bit_length()
-            n_left_rows = 1 << (height - 1)
-            middle = begin + n_left_rows
-            left = self._sum(begin, middle, cached_sums)
-            return torch.add(left, self._sum(middle, end, cached_sums), out=empty_rows(left))
-        rows = self.between(begin, end)
-        if len(rows) == 1:
-            return rows[0]
-        is_one_expanded_row = alike(rows)
-        if not is_one_expanded_row:
-            return tree_sum(rows) if rows.is_cpu else rows.sum(dim=0)
-        key = rows.data_ptr(), len(rows)
-        if key not in cached_sums:
-            cached_sums[key] = total_of_equal(rows[0], len(rows))
-        return cached_sums[key]
+        if not spans_blocks:
+            return _sum_within_block(self.between(begin, end), cached_sums)
+        # The tree splits an interval after the largest power of two below its length: 6 rows into 4 and 2.
+        height = (end - begin - 1).bit_length()
+        n_left_rows = 1 << (height - 1)
+        middle = begin + n_left_rows
+        left_sum = self._sum(begin, middle, cached_sums)
+        right_sum = self._sum(middle, end, cached_sums)
+        return torch.add(left_sum, right_sum, out=empty_rows(left_sum))
+
+
+def _sum_within_block(rows: torch.Tensor, cached_sums: dict[tuple[int, int], torch.Tensor]) -> torch.Tensor:
+    """Return the sum of some rows of one block.
+
+    A block may be a single row that is expanded to many. `cached_sums` keeps the sums of such rows, by the memory
+    address of the row and the number of repetitions.
+    """
+    if len(rows) == 1:
+        return rows[0]
+    is_one_expanded_row = alike(rows)
+    if not is_one_expanded_row:
+        return tree_sum(rows) if rows.is_cpu else rows.sum(dim=0)
+    key = rows.data_ptr(), len(rows)
+    if key not in cached_sums:
+        cached_sums[key] = total_of_equal(rows[0], len(rows))
+    return cached_sums[key]
 
 
 def deferred(own: Sequence[torch.Tensor], whole: Callable[[torch.Tensor], torch.Tensor], row_bytes: int) -> RowBlocks:
@@ -238,28 +247,36 @@ def combined(sources: Sequence[RowBlocks], whole: Callable[..., torch.Tensor], r
         whole: builds complete models, given the rows of some nodes from each source, on the CPU.
         row_bytes: the size of a complete model.
     """
+
+    def models_of(row_numbers: torch.Tensor) -> torch.Tensor:
+        """Build the models of some consecutive rows."""
+        begin = int(row_numbers[0])
+        end = begin + len(row_numbers)
+        return whole(*(source.between(begin, end).cpu() for source in sources))
+
     # `deferred` takes a single source, so it gets row numbers, which `models_of` looks up in all sources.
+    return deferred(_blocks_of_row_numbers(sources), models_of, row_bytes)
+
+
+def _blocks_of_row_numbers(sources: Sequence[RowBlocks]) -> list[torch.Tensor]:
+    """Return, for each node, the number of the row from which its model is built. A block ends where any source's does.
+
+    Usually this is the node's own row. But nodes for which every source repeats the same stored row all get the number
+    of the first such node, as in the blocks `[0, 0, 0]`, `[3, 4]`, `[0, 0]`.
+    """
     row_numbers = torch.arange(len(sources[0]))
-    blocks_of_numbers = []
+    blocks = []
     first_row_by_addresses: dict[tuple[int | None, ...], int] = {}
     borders = sorted({border for source in sources for border in source.ends})
     for begin, end in pairwise(borders):
         addresses = tuple(source.address_of_shared_row(begin) for source in sources)
         has_distinct_rows = None in addresses
         if has_distinct_rows:
-            blocks_of_numbers.append(row_numbers[begin:end])
+            blocks.append(row_numbers[begin:end])
         else:
-            # All nodes of this range have the same model. Earlier ranges with the same addresses have it too, so they
-            # all repeat one row number.
             first_row = first_row_by_addresses.setdefault(addresses, begin)
-            blocks_of_numbers.append(repeated(row_numbers[first_row : first_row + 1], end - begin))
-
-    def models_of(consecutive_rows: torch.Tensor) -> torch.Tensor:
-        begin = int(consecutive_rows[0])
-        end = begin + len(consecutive_rows)
-        return whole(*(source.between(begin, end).cpu() for source in sources))
-
-    return deferred(blocks_of_numbers, models_of, row_bytes)
+            blocks.append(repeated(row_numbers[first_row : first_row + 1], end - begin))
+    return blocks
 
 
 Models = torch.Tensor | RowBlocks

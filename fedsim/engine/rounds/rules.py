@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -91,9 +91,11 @@ class CheckedPlayer(Player):
         if not self._options_to_check:
             return
         was_read_here = np.array([int(name in self._options_read) for name in self._options_to_check])
-        totals = self._run.total(was_read_here)
-        for (name, advice), n_reading_ranks in zip(self._options_to_check.items(), totals, strict=True):
-            if self._has_played_round and not n_reading_ranks:
+        n_reading_ranks_by_option = self._run.total(was_read_here)  # All ranks must take part in this sum.
+        if not self._has_played_round:
+            return
+        for (name, advice), n_ranks in zip(self._options_to_check.items(), n_reading_ranks_by_option, strict=True):
+            if not n_ranks:
                 error = InputError(
                     f"algorithm.{name}: the rounds of {self._run.algorithm.called} have ignored this setting. Remove"
                     f" it, or {advice}"
@@ -116,6 +118,17 @@ class CheckedPlayer(Player):
             inputs: each block's state or initial models. The algorithm must not change them in place.
         """
         self._begin_watching(step, inputs, oracles)
+        states = self._play_watched(step, start_or_round, inputs, oracles)
+        self._check_new_states(states, oracles, is_start=step == START)
+        self._has_played_round = step != START
+        # Watch the new states until the next round, because observations could change them in place.
+        self._watch_inputs(states)
+        return states
+
+    def _play_watched(
+        self, step: int, start_or_round: Begin, inputs: list[Any], oracles: Sequence[BlockOracle]
+    ) -> list[Any]:
+        """Run a step as `Player.play` does, report its changes in place, and then stop watching its tensors."""
         try:
             with self._recording_read_fields():
                 states = super().play(step, start_or_round, inputs, oracles)
@@ -126,11 +139,6 @@ class CheckedPlayer(Player):
             self._report_changes_in_place()
         finally:
             self._watched = []
-
-        self._check_new_states(states, oracles, is_start=step == START)
-        self._has_played_round = step != START
-        # Watch the new states until the next round, because observations could change them in place.
-        self._watch_inputs(states)
         return states
 
     def watch_replaced(self, states: Sequence[Any]) -> None:
@@ -282,17 +290,16 @@ class CheckedPlayer(Player):
     def _watch(self, name: str, by_block: Sequence[Sequence[torch.Tensor]]) -> None:
         """Start to watch tensors for changes in place, which torch counts in each tensor's `_version`.
 
-        `by_block` has a list of tensors for each block of nodes, all in the same order. A tensor whose memory is common
-        to all blocks is watched only once.
+        `by_block[b][i]` is tensor number i of block b. If the blocks have the same memory for it, it is watched once.
         """
         for one_per_block in zip(*by_block, strict=True):
             is_common = _share_memory(one_per_block)
             distinct_tensors = one_per_block[:1] if is_common else one_per_block
             for tensor in distinct_tensors:
-                if not tensor.is_inference():  # torch does not count the changes of inference tensors.
-                    handle = _version_handle(tensor)
-                    watched = _Watched(name, handle, last_seen_version=handle._version, is_common=is_common)
-                    self._watched.append(watched)
+                if tensor.is_inference():
+                    continue  # torch does not count the changes of inference tensors.
+                handle = _version_handle(tensor)
+                self._watched.append(_Watched(name, handle, last_seen_version=handle._version, is_common=is_common))
 
     def _report_changes_in_place(self, by_server: bool = False) -> None:
         """Report watched tensors that were changed in place since the last look.
@@ -305,14 +312,14 @@ class CheckedPlayer(Player):
             return
         for watched in changed:
             watched.mark_as_seen()
-        names = list(dict.fromkeys(watched.name for watched in changed))
-        common = [watched.name for watched in changed if watched.is_common]
-        if common and not by_server:
+        common_names = [watched.name for watched in changed if watched.is_common]
+        if common_names and not by_server:
             raise BrokenRule(
-                f"algorithm: {common[0]} was changed in place {self._when}, but several blocks of nodes share it, so"
-                f" that the change is applied several times. {NEW_TENSORS}"
+                f"algorithm: {common_names[0]} was changed in place {self._when}, but several blocks of nodes share it,"
+                f" so that the change is applied several times. {NEW_TENSORS}"
             )
-        for name in names:
+        distinct_names = dict.fromkeys(watched.name for watched in changed)
+        for name in distinct_names:
             self._note_once(
                 f"in place {name}",
                 f"{name} was changed in place {self._when}, so every other name of this tensor has lost its old value,"
@@ -398,16 +405,19 @@ class CheckedPlayer(Player):
 
         The ranks exchange checksums first, and only send the fields whose checksums differ.
         """
-        transport = self._run.layout.transport
         shared = {name: value for name, value, is_per_node in parts_of(state) if not is_per_node}
         if self._run.layout.size == 1 or not shared:
             return
-        own_checksums = np.array([_checksum(value) for value in shared.values()], np.int64)
-        bytes_by_rank = transport.all_gather(as_bytes(own_checksums))
-        checksums = np.array([part.view(np.int64) for part in bytes_by_rank])  # `[ranks, fields]`
-        for (name, value), checksum_by_rank in zip(shared.items(), checksums.T, strict=True):
+        checksums = self._checksums_of_all_ranks(shared.values())
+        for (name, value), checksum_by_rank in zip(shared.items(), checksums, strict=True):
             if (checksum_by_rank != checksum_by_rank[0]).any():
                 self._check_same_on_all_ranks(f"{type(state).__name__}.{name}", value)
+
+    def _checksums_of_all_ranks(self, values: Iterable[Any]) -> NDArray[np.int64]:
+        """Return every rank's checksum of each value, `[values, ranks]`. All ranks must call this together."""
+        own_checksums = np.array([_checksum(value) for value in values], np.int64)
+        bytes_by_rank = self._run.layout.transport.all_gather(as_bytes(own_checksums))
+        return np.array([part.view(np.int64) for part in bytes_by_rank]).T
 
     def _check_same_on_all_ranks(self, field: str, value: Any) -> None:
         """Raise BrokenRule on all ranks if their values of a shared field differ by more than rounding."""

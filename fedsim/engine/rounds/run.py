@@ -102,6 +102,8 @@ class Rounds(Runner):
         self._streams = Streams(seed)
         if algorithm.declared_batch is not None:
             check(algorithm.declared_batch, problem)
+
+        # Each block of nodes computes through its own oracle, and all blocks communicate through one network.
         self._blocks = self._make_blocks(problem, block)
         self._network = self._make_network(matrices, links, problem.dtype)
         nodes_by_block = [layout.nodes[rows] for rows in self._blocks]
@@ -109,16 +111,21 @@ class Rounds(Runner):
         self._run = Run(
             algorithm, problem, layout, self.counts, self._costs, self._network, self._oracles, x0, stop or {}
         )
+
         # The player runs the algorithm on all blocks. For a custom algorithm, it also checks the rules.
         player_class = Player if comes_with_fedsim(algorithm) else CheckedPlayer
         self.player = player_class(self._run, self._streams)
-        self._clients = Clients(self._run, self.player, self._streams, block) if algorithm.plays_in_cohorts else None
+        has_server = algorithm.plays_in_cohorts
+        self._clients = Clients(self._run, self.player, self._streams, block) if has_server else None
         self._features = Features(self._run, features)
         self._hooks = self._features.hooks
         self._outputs = Outputs(self._run, self._features, self._streams)
-        self._states: list[Any] = []
+
+        self._states: list[Any] = []  # one state for each block, from `start` on
         self._round = 0
         self._open_contexts: ExitStack | None = None  # the features' contexts, between `open` and `close`
+
+        # A run computes its rounds alone, unless it can join a stack, which computes several runs of a sweep at once.
         self._init_without_stack()
         if self._is_stackable(problem, block, links) and siblings:
             self._join_stack(siblings, problem, matrices, seed)
@@ -282,8 +289,8 @@ class Rounds(Runner):
         k = self._run.round = self._round
         hooks = self._hooks
         self._network.at_round(k)
-        for begin in hooks.begin_round:
-            begin(k)
+        for begin_round in hooks.begin_round:
+            begin_round(k)
         try:
             is_within_limits = self._try_round(k)
         finally:
@@ -293,8 +300,8 @@ class Rounds(Runner):
             return
         states.deduplicate_shared_fields(self._states)
         self._round += 1
-        for accept in hooks.end_round:
-            accept()
+        for end_round in hooks.end_round:
+            end_round()
 
     def _try_round(self, k: int) -> bool:
         """Run round k, and return whether it stays within the limits of the run, such as a budget of bytes.
@@ -310,7 +317,9 @@ class Rounds(Runner):
             self._stop_after_interruption(interruption, states_for_undo)
             return False
 
-        is_undone = checks_after_round and self._undo_if_exceeded(states_for_undo)
+        if not checks_after_round:
+            return True
+        is_undone = self._undo_if_exceeded(states_for_undo)
         return not is_undone
 
     def _stop_after_interruption(self, interruption: Spent, states_for_undo: list[Any]) -> None:
@@ -350,7 +359,8 @@ class Rounds(Runner):
             self._is_known_finite = False  # From now on, this run must check its own values.
             return False
         self._adopt_round(result, run_index)
-        # The run is charged its share of the stack's time, instead of the time that this call took.
+        # `shared_seconds` corrects the run's measured time. It adds this run's share of the stack's round, and removes
+        # the time of this call, which may include that round for all runs.
         elapsed_seconds = time.perf_counter() - begun
         self.shared_seconds += result.seconds - elapsed_seconds
         return True
@@ -418,8 +428,8 @@ class Rounds(Runner):
         self._set_present_nodes(present)
         try:
             self._states = self.player.play(k, lambda s, f, rng: algorithm.round(s, k, f, rng), inputs, self._oracles)
-            for finish in self._hooks.end_blocks:
-                finish(self._oracles, None)  # There is no cohort of clients.
+            for notify_feature in self._hooks.end_blocks:
+                notify_feature(self._oracles, None)  # There is no cohort of clients.
         finally:
             self._set_present_nodes(None)  # Observations concern all nodes, even if a limit interrupts the round.
         if present is not None:
@@ -570,15 +580,18 @@ class Rounds(Runner):
         self._network.forget_remote_copies()
         round_and_minibatches = saved["round"]  # Both counts share one entry.
         self._round, n_minibatches = (int(number) for number in round_and_minibatches)
-        # Counts are added up over ranks, so rank 0 continues with those of all.
-        counts = {name.removeprefix("count."): int(count) for name, count in saved.items() if name.startswith("count.")}
-        self.counts.restore(counts if self._layout.rank == 0 else {})
+        self._load_counts(saved)
         for oracle in self._oracles:
             oracle.draws = n_minibatches
         self._load_states(saved)
         self._features.load(saved)
         self.player.load(saved)
         self._stop_if_limit_reached()
+
+    def _load_counts(self, saved: dict[str, NDArray]) -> None:
+        """Restore the costs of the run. Counts are added up over ranks, so rank 0 continues with those of all."""
+        counts = {name.removeprefix("count."): int(count) for name, count in saved.items() if name.startswith("count.")}
+        self.counts.restore(counts if self._layout.rank == 0 else {})
 
     def _load_states(self, saved: dict[str, NDArray]) -> None:
         """Replace the initial state of each block of nodes by its state in a checkpoint."""

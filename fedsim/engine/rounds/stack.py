@@ -82,12 +82,10 @@ class _StackedNetwork(LocalNetwork):
         """
         (request,) = requests
         is_plain_mix = type(request) is Mix and request.copies is None and request.rows is None
-        v: Any = request.v if is_plain_mix else None
         # The message must be a single matrix, `[nodes * cells, dim]`.
-        mixes_all_rows = isinstance(v, torch.Tensor) and v.shape[:-1] == (self._rows,)
-        if not mixes_all_rows:
+        if not (is_plain_mix and isinstance(request.v, torch.Tensor) and request.v.shape[:-1] == (self._rows,)):
             raise TypeError("the cells can only mix whole rows")
-        one_row_per_node = v.reshape(self._layout.n, -1)
+        one_row_per_node = request.v.reshape(self._layout.n, -1)  # `[nodes, cells * dim]`
         mixed = super().answer([Mix(one_row_per_node, request.matrix)])[0]
         return [mixed.view(self._rows, -1)]
 
@@ -104,10 +102,10 @@ class _StackedOracle(BlockOracle):
             return None
         # Each node has one row for every run. With two runs, `self.nodes` is 0, 0, 1, 1, ...
         n_runs = len(self.nodes) // self.n
-        first_run = slice(None, None, n_runs)
-        nodes = self.nodes[first_run].copy()
+        rows_of_first_run = slice(None, None, n_runs)
+        nodes = self.nodes[rows_of_first_run].copy()
         draw_indices = self.next_draws()
-        batch = draw(sampling, self.streams.seed, nodes, draw_indices[first_run], self.problem.records)
+        batch = draw(sampling, self.streams.seed, nodes, draw_indices[rows_of_first_run], self.problem.records)
         return Minibatch(batch.indices.repeat(n_runs, axis=0), batch.weights.repeat(n_runs, axis=0), draw_indices)
 
 
@@ -160,32 +158,35 @@ def play_together(
     streams = Streams(seed)
     oracle = _StackedOracle(problem, layout.nodes.repeat(n_runs), streams, joint_counts)
     network = _StackedNetwork(layout, matrices, joint_counts, n_runs)
-    exchanges_of_round = _record_exchanges(network, n_runs)
+    exchanges_of_round = _record_exchanges(network, n_runs)  # The network appends to this list.
 
-    algorithm = _joint_algorithm(algorithm_by_run, k=0, n_nodes=layout.n)
+    joint_algorithm = _joint_algorithm(algorithm_by_run, k=0, n_nodes=layout.n)
     x0 = x0.repeat_interleave(n_runs, dim=0)
-    state = drive_one(algorithm.start(x0, oracle, RoundDraws(streams, oracle.nodes, START)), network)
+    joint_state = drive_one(joint_algorithm.start(x0, oracle, RoundDraws(streams, oracle.nodes, START)), network)
     has_schedules = any(algorithm_of_run._changing for algorithm_of_run in algorithm_by_run)
     free_bytes = _memory_budget()
-    totals = _counts_of_one_run(joint_counts, n_runs)
+    counts_per_run = _counts_of_one_run(joint_counts, n_runs)
     for k in itertools.count():
+        # Run round k once for all runs.
         begun = time.perf_counter()
         if has_schedules:
-            algorithm = _joint_algorithm(algorithm_by_run, k, layout.n)
+            joint_algorithm = _joint_algorithm(algorithm_by_run, k, layout.n)
         exchanges_of_round.clear()
         network.at_round(k)
-        state = drive_one(algorithm.round(state, k, oracle, RoundDraws(streams, oracle.nodes, k)), network)
+        draws = RoundDraws(streams, oracle.nodes, k)
+        joint_state = drive_one(joint_algorithm.round(joint_state, k, oracle, draws), network)
 
-        state_by_run, stored_tensors = _split_by_run(state, n_runs, layout.n)
+        # Divide its state, costs and time among the runs.
+        state_by_run, stored_tensors = _split_by_run(joint_state, n_runs, layout.n)
         free_bytes -= _bytes_to_keep(stored_tensors, n_runs)
         if free_bytes < 0:
             return
-        totals_before = totals
-        totals = _counts_of_one_run(joint_counts, n_runs)
+        counts_before_round = counts_per_run
+        counts_per_run = _counts_of_one_run(joint_counts, n_runs)
         yield Played(
             states=state_by_run,
-            counts=totals,
-            costs=_increases(totals_before, totals),
+            counts=counts_per_run,
+            costs=_increases(counts_before_round, counts_per_run),
             draws=oracle.draws,
             exchanges=[*exchanges_of_round],
             is_finite=all(map(states.is_finite, stored_tensors)),
@@ -241,23 +242,29 @@ def _split_by_run(state: Any, n_runs: int, n_nodes: int) -> tuple[list[Any], lis
     The new states are views of copies, which no later round can change. These copies are returned too, so that the
     caller can measure their memory and check their values.
     """
-    # The states start empty, without a call of `__init__`. The loop sets their fields.
-    run_states = [object.__new__(type(state)) for _ in range(n_runs)]
     copies = []
     # If two fields are the same tensor, it is copied once, and they are the same tensor in the new states too.
     views_by_tensor_id = dict[int, Sequence[torch.Tensor]]()
+    run_values_by_field = dict[str, Sequence[Any]]()
     for name, value, is_per_node in states.parts_of(state):
-        if isinstance(value, torch.Tensor) and is_per_node:
-            if id(value) not in views_by_tensor_id:
-                copy = _copy_by_run(value, n_runs, n_nodes)
-                copies.append(copy)
-                views_by_tensor_id[id(value)] = copy.unbind()
-            value_by_run = views_by_tensor_id[id(value)]
-        else:
-            value_by_run = _shared_value_by_run(value, n_runs)
-        for run_state, value_of_run in zip(run_states, value_by_run, strict=True):
-            object.__setattr__(run_state, name, value_of_run)
-    return run_states, copies
+        if not (isinstance(value, torch.Tensor) and is_per_node):
+            run_values_by_field[name] = _shared_value_by_run(value, n_runs)
+            continue
+        if id(value) not in views_by_tensor_id:
+            copy = _copy_by_run(value, n_runs, n_nodes)
+            copies.append(copy)
+            views_by_tensor_id[id(value)] = copy.unbind()
+        run_values_by_field[name] = views_by_tensor_id[id(value)]
+    return _states_of_runs(type(state), run_values_by_field, n_runs), copies
+
+
+def _states_of_runs(state_class: type, run_values_by_field: dict[str, Sequence[Any]], n_runs: int) -> list[Any]:
+    """Return a state for each run, given each field's value in every run. The class's `__init__` is not called."""
+    run_states = [object.__new__(state_class) for _ in range(n_runs)]
+    for name, run_values in run_values_by_field.items():
+        for run_state, value in zip(run_states, run_values, strict=True):
+            object.__setattr__(run_state, name, value)
+    return run_states
 
 
 def _copy_by_run(rows: torch.Tensor, n_runs: int, n_nodes: int) -> torch.Tensor:

@@ -28,19 +28,26 @@ def fields_in_blocks(blocks: Sequence[Any], rows: int) -> dict[str, NDArray | Ke
         blocks: the state of each block of nodes.
         rows: the number of nodes in all blocks together.
     """
+    large_fields = _large_fields(blocks, rows)
+    # `fields_of` copies every field that is not None, so hide the large fields from it.
+    none_by_large_field = dict.fromkeys(large_fields, None)
+    small_states = [replace(state, **none_by_large_field) for state in blocks]
+    return states.fields_of(small_states) | large_fields
+
+
+def _large_fields(blocks: Sequence[Any], n_nodes: int) -> dict[str, RowBlocks]:
+    """Return the fields whose rows are too large to copy, by name. `blocks` has the state of each block of nodes."""
     large: dict[str, RowBlocks] = {}
     for name, value, is_per_node in states.parts_of(blocks[0]):
-        if isinstance(value, ClientRows) and are_large(rows, value.row_bytes):
+        if isinstance(value, ClientRows) and are_large(n_nodes, value.row_bytes):
             # `value.blocks()` may have to store the last round's rows. First return the memory that the round has
             # freed to the system, so that the two do not add up.
             release_free_memory()
             large[name] = RowBlocks(value.blocks())
-        elif is_per_node and isinstance(value, torch.Tensor) and are_large(rows, value[:1].nbytes):
+        elif is_per_node and isinstance(value, torch.Tensor) and are_large(n_nodes, row_bytes=value[:1].nbytes):
             # Each block's state has a tensor with its own rows.
             large[name] = RowBlocks([getattr(state, name) for state in blocks])
-    # `fields_of` copies every field that is not None, so hide the large fields from it.
-    without_large = [replace(state, **dict.fromkeys(large, None)) for state in blocks]
-    return states.fields_of(without_large) | large
+    return large
 
 
 def pieces_of_clients(state: Any, rows: int, row_bytes: int, copies: bool) -> Iterator[tuple[slice, Any]]:
@@ -61,15 +68,16 @@ def pieces_of_clients(state: Any, rows: int, row_bytes: int, copies: bool) -> It
 def _ranges_after_first_client(state: Any, n_clients: int, row_bytes: int, copies: bool) -> Iterator[tuple[slice, Any]]:
     """Yield ranges of the clients from 1 on, each with a state that has only their rows, or copies of these rows."""
     client_fields = {name: value for name, value, _ in states.parts_of(state) if isinstance(value, ClientRows)}
-    stored_rows = {name: RowBlocks(field.blocks()) for name, field in client_fields.items()}
-    range_borders = _borders_after_first_client(list(stored_rows.values()), n_clients, row_bytes)
+    all_rows_by_field = {name: RowBlocks(field.blocks()) for name, field in client_fields.items()}
+    range_borders = _borders_after_first_client(list(all_rows_by_field.values()), n_clients, row_bytes)
     for begin, end in pairwise(range_borders):
-        rows_by_field = {
-            name: moved(rows.between(begin, end), client_fields[name].device) for name, rows in stored_rows.items()
+        fields_of_range = {
+            name: moved(all_rows.between(begin, end), client_fields[name].device)
+            for name, all_rows in all_rows_by_field.items()
         }
         if copies:
-            rows_by_field = {name: cloned(value) for name, value in rows_by_field.items()}
-        yield slice(begin, end), replace(state, **rows_by_field)
+            fields_of_range = {name: cloned(rows) for name, rows in fields_of_range.items()}
+        yield slice(begin, end), replace(state, **fields_of_range)
 
 
 def _borders_after_first_client(fields: Sequence[RowBlocks], n_clients: int, row_bytes: int) -> list[int]:
