@@ -84,7 +84,7 @@ class LocalOnly(OnGradients):
     async def round(self, s: LocalState, k: int, f: Oracle, rng: Draws) -> LocalState:
         """Take the local steps of one round. Every client continues with its own model and optimiser state."""
         trainer = self.with_loss(s, f)  # uses the custom loss of a subclass, if there is one
-        trained = trainer.train(s.x, k, f, rng, memory=Memory(s.moments, s.steps))
+        trained = trainer.train(s.x, k, f, rng, None, Memory(s.moments, s.steps))
         return LocalState(trained.x, trained.moments, s.steps + trained.steps)
 
 
