@@ -157,28 +157,31 @@ def _move_table(trace: Trace, order: Ints, row_of_node: Ints, ends: Ints) -> Mov
     )
 
 
-def _play_table(events: MoveTable, nodes: Moves, gradients: RowGradients, n_rows: int) -> None:
-    """Replay all events, which changes `nodes.state`.
+def _play_table(move_table: MoveTable, nodes: Moves, gradients: RowGradients, n_rows: int) -> None:
+    """Replay all moves of the table, which changes `nodes.state`.
 
-    The compiled loop `play_on` pauses at an event that needs a gradient. Python computes it, and the loop resumes at
-    the same event.
+    The compiled loop `play_on` pauses at a move that needs a gradient. Python computes it, and the loop resumes at the
+    same move.
     """
     dim = len(nodes.scratch.x)
     underway = Underway.empty(rows=n_rows, n_starters=n_rows, dim=dim, dtype=nodes.state.v.dtype)
     # The loop writes a row's point into this view, and expects the gradient at that point in its place.
     point_or_gradient = underway.gradients.reshape(-1, dim)
-    n_events = len(events.time)
-    next_event = 0
-    while next_event < n_events:
-        next_event, is_finite = play_on(nodes.state, nodes.table, nodes.scratch, underway, events, next_event)
+    n_moves = len(move_table.time)
+    resume_at = 0
+    while resume_at < n_moves:
+        stopped_at, is_finite = play_on(nodes.state, nodes.table, nodes.scratch, underway, move_table, resume_at)
         if not is_finite:
-            # The event has been applied. A live run continues until its next observation, so the replay continues too.
-            next_event += 1
-        elif next_event < n_events:
-            # Compute one gradient at a time, as the live run did. A batch of them could be rounded differently.
-            row = int(events.row[next_event])
-            point_or_gradient[row] = gradient_of(gradients, row, point_or_gradient[row].copy(), nodes)
-            underway.known[row] = True
+            # The move has been made. A live run continues until its next observation, so the replay continues too.
+            resume_at = stopped_at + 1
+            continue
+        if stopped_at >= n_moves:
+            return
+        # Compute one gradient at a time, as the live run did. A batch of them could be rounded differently.
+        row = int(move_table.row[stopped_at])
+        point_or_gradient[row] = gradient_of(gradients, row, point_or_gradient[row].copy(), nodes)
+        underway.known[row] = True
+        resume_at = stopped_at
 
 
 @njit(cache=True)
@@ -186,8 +189,10 @@ def _messages_first(kind, edge, offer_number, by_node, begins, n_edges):  # prag
     """Return an order of the entries in which every message is sent before it is received.
 
     An entry is one logged event of a node. An exchange has three: OFFER sends a message, ACCEPT receives it and sends
-    one back, and ANSWER receives that. Each node advances through its entries until it lacks a message, and continues
-    when that has been sent. Entries that wait for a message that is never sent are left out.
+    one back, and ANSWER receives that.
+
+    Each node advances through its entries until it lacks a message, and continues when that has been sent. Entries that
+    wait for a message that is never sent are left out.
 
     Args:
         kind, edge: the kind and the edge of each entry.
@@ -196,15 +201,16 @@ def _messages_first(kind, edge, offer_number, by_node, begins, n_edges):  # prag
         begins: int64 `[n + 1]`, start of the entries of each node in `by_node`.
         n_edges: the number of edges.
     """
-    n = len(begins) - 1
-    n_ready = n
+    n_nodes = len(begins) - 1
+    n_ready = n_nodes
     result = np.empty(len(kind), np.int64)
     n_ordered = 0
     # For each node, this is the index in `by_node` of its first entry that is not in the result yet.
     next_place = begins[:-1].copy()
     # The first `n_ready` nodes on this stack can advance. At the start, all can.
-    ready_stack = np.arange(n)
-    # For each edge: the kind and number of the message under way, and the node that waits for one. -1 means none.
+    ready_stack = np.arange(n_nodes)
+    # For each edge, these store the kind and the offer number of the entry whose message is under way, and the node
+    # that waits for a message. -1 means none.
     sent_kind = np.full(n_edges, -1)
     sent_number = np.full(n_edges, -1)
     waiting_node = np.full(n_edges, -1)
@@ -216,8 +222,8 @@ def _messages_first(kind, edge, offer_number, by_node, begins, n_edges):  # prag
             its_edge = edge[entry]
             # Receive a message, or wait for it.
             if kind[entry] == ACCEPT or kind[entry] == ANSWER:
-                awaited = OFFER if kind[entry] == ACCEPT else ACCEPT
-                if sent_kind[its_edge] != awaited or sent_number[its_edge] != offer_number[entry]:
+                kind_of_sender = OFFER if kind[entry] == ACCEPT else ACCEPT
+                if sent_kind[its_edge] != kind_of_sender or sent_number[its_edge] != offer_number[entry]:
                     waiting_node[its_edge] = node
                     break
                 sent_kind[its_edge] = -1
@@ -374,15 +380,17 @@ def passes(node, kind, edge, starter, answerer, rank_of_node, node_pass, arrival
     """
     pass_of = np.empty(len(node), np.int64)
     for entry in range(len(node)):
-        i = node[entry]
-        e = edge[entry]
+        its_node = node[entry]
+        its_edge = edge[entry]
         if kind[entry] == READ or kind[entry] == APPLY:
-            pass_of[entry] = node_pass[i]
+            pass_of[entry] = node_pass[its_node]
             continue
         if kind[entry] != OFFER:  # ACCEPT and ANSWER receive a message, so they wait for its arrival.
-            node_pass[i] = max(node_pass[i], arrival_pass[e])
-        pass_of[entry] = node_pass[i]
-        # A message arrives in the same pass within a rank, and one pass later on another rank.
+            node_pass[its_node] = max(node_pass[its_node], arrival_pass[its_edge])
+        pass_of[entry] = node_pass[its_node]
+        # A message arrives in the same pass within a rank, and one pass later on another rank: True counts as 1.
         # An ANSWER sends nothing. The value that it writes is harmless, because the edge's next OFFER overwrites it.
-        arrival_pass[e] = node_pass[i] + (rank_of_node[starter[e]] != rank_of_node[answerer[e]])
+        arrival_pass[its_edge] = node_pass[its_node] + (
+            rank_of_node[starter[its_edge]] != rank_of_node[answerer[its_edge]]
+        )
     return pass_of

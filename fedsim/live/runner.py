@@ -35,6 +35,8 @@ MIN_PLANNED_EXCHANGES = 200
 MIN_ACHIEVED_SHARE = 0.9
 # Largest factor by which one such increase lengthens the unit.
 _MAX_STRETCH_AT_ONCE = 4.0
+# Seconds that take the place of the gradients' time, which is 0 for a method without gradients.
+_UNIT_SECONDS_WITHOUT_GRADIENTS = 1e-3
 # Number of times that an exchange is timed. The fastest time counts, which excludes compilation.
 _N_EXCHANGE_TIMINGS = 6
 # Largest number of edges that the result lists, which keeps it small.
@@ -156,8 +158,7 @@ class LiveEvents(Events):
         A unit is as long as one gradient of every node takes on an average rank, or longer if gossip needs more time.
         """
         computing_by_rank, gossiping_by_rank = self._measure_seconds_per_unit()
-        # A method without gradients has the mean 0, and gets one millisecond instead.
-        needed_for_gradients = float(computing_by_rank.mean()) or 1e-3
+        needed_for_gradients = float(computing_by_rank.mean()) or _UNIT_SECONDS_WITHOUT_GRADIENTS
         # Gossip may only take a share of the unit, even on the busiest rank.
         needed_for_gossip = float(gossiping_by_rank.max()) / MAX_GOSSIP_SHARE
         if not self._is_unit_given:
@@ -199,21 +200,28 @@ class LiveEvents(Events):
         return Moves(state, self.moves.table, kernel.scratch(self.state.v), self.moves.messages.copy())
 
     def _exchange_seconds(self) -> float:
-        """Measure the seconds of an exchange: a node's update, plus the transfer if there are several ranks."""
+        """Measure the seconds of an exchange: a node's update, plus the transfer if there are several ranks.
+
+        This also compiles the steps of a gradient, so that no compilation delays the run.
+        """
         trial = self._copy_of_moves()
         zeros = np.zeros(self._problem.dim, self.state.v.dtype)
         _compile_gradient_steps(trial, zeros)
-        assert self._mesh is not None
-        # Messages in shared memory need no transfer, so a single byte stands for their header.
-        uses_shared_memory = bool(self._mesh.slots)
-        body = as_bytes(zeros)[:1] if uses_shared_memory else as_bytes(zeros)
+        transferred_bytes = self._bytes_on_connection(zeros)
         update_seconds, transfer_seconds = [], []
         for _ in range(_N_EXCHANGE_TIMINGS):
             update_seconds.append(_seconds_of_update(trial, received=zeros))
-            transfer_seconds.append(self._seconds_of_transfer(body))
+            transfer_seconds.append(self._seconds_of_transfer(transferred_bytes))
         if self._layout.transport.size > 1:
             return min(update_seconds) + min(transfer_seconds)
         return min(update_seconds)
+
+    def _bytes_on_connection(self, message: NDArray) -> NDArray[np.uint8]:
+        """Return the bytes with which to time the transfer of a message."""
+        assert self._mesh is not None
+        # Messages in shared memory need no transfer, so a single byte stands for their header.
+        uses_shared_memory = bool(self._mesh.slots)
+        return as_bytes(message)[:1] if uses_shared_memory else as_bytes(message)
 
     def _seconds_of_transfer(self, body: NDArray[np.uint8]) -> float:
         """Return the seconds in which all ranks send each other these bytes. All ranks call this."""
@@ -264,27 +272,27 @@ class LiveEvents(Events):
     def _compute_gradients(self, now: Callable[[], float], until: float, gossip_thread: Future[None]) -> None:
         """Compute gradients of this rank's nodes until the time is up, or until the gossip thread has ended."""
         transport = self._layout.transport
-        while (t := now()) < until and not gossip_thread.done():
+        while (current_time := now()) < until and not gossip_thread.done():
             # The job's watchdog takes a rank for stuck unless this counter grows.
             transport.calls += 1
             if not self._has_gradient_events:
                 # Without gradients, only wait. Wake up regularly to see whether gossip has failed.
-                remaining_seconds = (until - t) * self._unit
+                remaining_seconds = (until - current_time) * self._unit
                 time.sleep(min(remaining_seconds, CANCEL_POLL_SECONDS))
                 continue
             # The row with the fewest gradients comes next.
             row = int(np.argmin(self.state.gradients))
             # The gossip thread changes the state too. It can take the lock while the gradient is being computed.
             with self._lock:
-                t = now()
-                point = self.moves.read(row, t)
-                self._log.add(int(self._layout.nodes[row]), READ, t)
+                read_time = now()
+                point = self.moves.read(row, read_time)
+                self._log.add(int(self._layout.nodes[row]), READ, read_time)
             with self._pace.computing(1):
                 gradient = gradient_of(self._gradients, row, point, self.moves)
             with self._lock:
-                t = now()
-                self._gossip.is_finite &= self.moves.apply(row, t, gradient)
-                self._log.add(int(self._layout.nodes[row]), APPLY, t)
+                apply_time = now()
+                self._gossip.is_finite &= self.moves.apply(row, apply_time, gradient)
+                self._log.add(int(self._layout.nodes[row]), APPLY, apply_time)
 
     def _finish_interval(self, until: float) -> None:
         """Finish an `advance` up to the time `until`: count its exchanges, and check that all values are finite.
@@ -359,21 +367,26 @@ class LiveEvents(Events):
 
         All ranks call this.
         """
-        assert self._mesh is not None
-        # One message holds the exchanges of each edge, followed by the number of edges in shared memory.
-        n_edges_in_shared_memory = len(self._mesh.slots)
-        message = np.append(self._exchanges_by_edge, n_edges_in_shared_memory)
-        total = np.sum(self._layout.transport.gather(message), axis=0)
-        exchanges, shared_ends = total[:-1], total[-1]
+        exchanges, n_shared_edges = self._exchanges_and_shared_edges_of_all_ranks()
         live = {
             "unit_seconds": self._unit,
             "stretched": self.total_stretch,  # the unit, relative to the time that the gradients alone would need
             "ranks": self._layout.size,
             "parts": self._n_trace_parts,
-            "shared_edges": int(shared_ends) // 2,  # The ranks of both ends have counted each such edge.
+            "shared_edges": n_shared_edges,
             **self._achieved_rates(exchanges),
         }
         return {"player": "live", "live": live}
+
+    def _exchanges_and_shared_edges_of_all_ranks(self) -> tuple[NDArray[np.int64], int]:
+        """Return the number of exchanges over each edge, and of edges in shared memory. All ranks call this."""
+        assert self._mesh is not None
+        # Both counts are added up over the ranks in one message.
+        own_counts = np.append(self._exchanges_by_edge, len(self._mesh.slots))
+        totals = np.sum(self._layout.transport.gather(own_counts), axis=0)
+        exchanges_by_edge, n_shared_ends = totals[:-1], totals[-1]
+        # The ranks of both ends have counted each edge in shared memory.
+        return exchanges_by_edge, int(n_shared_ends) // 2
 
     def _achieved_rates(self, exchanges: NDArray[np.int64]) -> dict[str, Any]:
         """Compare the completed `exchanges [m]` over each edge with the planned ones, `rate * duration`.

@@ -13,6 +13,7 @@ import mmap
 import os
 import secrets
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -94,22 +95,13 @@ def _memory_by_peer(transport: Transport, sizes: dict[int, int]) -> dict[int, mm
     memory = {}
     files = {}
     try:
-        # In each pair of ranks, the lower one creates the file.
+        # In each pair of ranks, the lower one creates the file, and the higher one opens it.
         higher_peers = sorted(peer for peer in sizes if peer > own_rank)
         for peer in higher_peers:
             with contextlib.suppress(OSError):
                 files[peer], memory[peer] = _create_file(sizes[peer])
-
-        # It announces the path, and the random id by which the higher rank recognises the file.
-        created_here = {peer: (files[peer], memory[peer][:FILE_ID_BYTES]) for peer in memory}
-        created_by_rank = transport.gather_objects(created_here)
-
-        # The higher rank opens the file.
-        creators = sorted(peer for peer in sizes if own_rank in created_by_rank[peer])
-        for peer in creators:
-            with contextlib.suppress(OSError, ValueError):
-                file, file_id = created_by_rank[peer][own_rank]
-                memory[peer] = _open_file(file, file_id, sizes[peer])
+        paths_and_ids = {peer: (files[peer], memory[peer][:FILE_ID_BYTES]) for peer in memory}
+        memory |= _open_files_of_lower_peers(transport.gather_objects(paths_and_ids), own_rank, sizes)
 
         # Both learn whether the other side has succeeded.
         mapped_peers_by_rank = transport.gather_objects(list(memory))
@@ -117,6 +109,22 @@ def _memory_by_peer(transport: Transport, sizes: dict[int, int]) -> dict[int, mm
         for file in files.values():
             file.unlink()  # Processes that have opened the file can still use it.
     return {peer: shared for peer, shared in memory.items() if own_rank in mapped_peers_by_rank[peer]}
+
+
+def _open_files_of_lower_peers(
+    created_files: Sequence[dict[int, tuple[Path, bytes]]], own_rank: int, sizes: dict[int, int]
+) -> dict[int, mmap.mmap]:
+    """Open the files that peers have created for this rank, and return the memory by peer. Leave out those that fail.
+
+    `created_files[creator][reader]` is the path and the random id of the file that one rank has created for another.
+    """
+    memory = {}
+    creators = sorted(peer for peer in sizes if own_rank in created_files[peer])
+    for peer in creators:
+        with contextlib.suppress(OSError, ValueError):
+            file, file_id = created_files[peer][own_rank]
+            memory[peer] = _open_file(file, file_id, sizes[peer])
+    return memory
 
 
 def _create_file(size: int) -> tuple[Path, mmap.mmap]:
