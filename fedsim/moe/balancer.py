@@ -48,6 +48,13 @@ def _copy_without_padding(scores: torch.Tensor, mask: torch.Tensor | None) -> to
     return by_token.clone() if mask is None else by_token[mask.flatten().bool()]
 
 
+def _summed_over_processes(values: torch.Tensor, n_processes: int) -> torch.Tensor:
+    """Return the sum of all processes' values. It overwrites `values`."""
+    if n_processes > 1:
+        torch.distributed.all_reduce(values)
+    return values
+
+
 class LoadBalancer(torch.nn.Module):
     """Selects experts by biased scores, and adjusts the biases so that all experts have the same load.
 
@@ -238,19 +245,23 @@ class LoadBalancer(torch.nn.Module):
         self.steps += 1
         if self._scores is not None:  # Only quantile balancing stores scores. The other rules use the loads.
             self._follow_quantiles(n_processes=torch.distributed.get_world_size() if across_processes else 1)
-        elif bool(self.loads.any()):  # without loads, the biases stay as they are
-            bias, velocity = updated(self.rule, self.bias, self.velocity, self.loads, self.top_k, int(self.steps))
-            self.bias.copy_(bias)
-            self.velocity.copy_(velocity)
+        else:
+            self._follow_loads()
+
+    def _follow_loads(self) -> None:
+        """Update the biases and their momentum from the loads. If no token was counted, they stay as they are."""
+        if not bool(self.loads.any()):
+            return
+        bias, velocity = updated(self.rule, self.bias, self.velocity, self.loads, self.top_k, int(self.steps))
+        self.bias.copy_(bias)
+        self.velocity.copy_(velocity)
 
     def _follow_quantiles(self, n_processes: int) -> None:
         """Move the biases towards those that would have balanced the stored scores, averaged over the processes.
 
         The biases only change if the schedule has an update in this step. The stored scores are always discarded.
         """
-        sum_of_targets = self._balancing_bias()  # So far, this is the target of this process alone.
-        if n_processes > 1:
-            torch.distributed.all_reduce(sum_of_targets)
+        sum_of_targets = _summed_over_processes(self._balancing_bias(), n_processes)
         if self._is_update_scheduled():
             old_weight = self.rule.ema
             self.bias.copy_(old_weight * self.bias + (1 - old_weight) * sum_of_targets / n_processes)

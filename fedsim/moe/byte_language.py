@@ -193,14 +193,16 @@ class ByteLanguage(Problem):
     def split_weights(self, whole: torch.Tensor) -> tuple[Weights, list[list[Weights]]]:
         """Split a model `[dim]` into the common weights, and the experts' weights as `[layer][expert]`."""
         common_weights = model.named(whole[: self.n_common_weights], self.shape.common_sizes())
-        # The vector is ordered by host first, so each layer collects its experts from all hosts.
-        experts_by_host = [self.host_experts(part) for part in whole[self.n_common_weights :].view(self.n, -1)]
-        expert_sizes = self.shape.expert_sizes()
-        by_layer = []
-        for layer in range(self.shape.layers):
-            flat_experts = [expert for experts_of_host in experts_by_host for expert in experts_of_host[layer]]
-            by_layer.append([model.named(expert, expert_sizes) for expert in flat_experts])
+        weights_by_host = whole[self.n_common_weights :].view(self.n, -1)
+        experts_by_host = [self.host_experts(flat) for flat in weights_by_host]  # `[host][layer][expert of the host]`
+        by_layer = [self._experts_of_layer(experts_by_host, layer) for layer in range(self.shape.layers)]
         return common_weights, by_layer
+
+    def _experts_of_layer(self, experts_by_host: list[list[list[torch.Tensor]]], layer: int) -> list[Weights]:
+        """Collect the experts of one layer from all hosts, and name the weights of each."""
+        expert_sizes = self.shape.expert_sizes()
+        flat_experts = [expert for experts_by_layer in experts_by_host for expert in experts_by_layer[layer]]
+        return [model.named(expert, expert_sizes) for expert in flat_experts]
 
     def gradient(self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None) -> torch.Tensor:
         """Raise an error, because the gradients of a host need the experts of other hosts."""

@@ -170,14 +170,18 @@ class Host:
             mean_scores = cut.gating.mean
             outputs_with_gradients.append((mean_scores, mean_score_gradient.to(mean_scores)))
 
-        block = layer + 1  # `layer` counts only the blocks with experts, and block 0 has none.
-        router = self.weights[f"{block}.router"]
-        balancing_loss = losses.of(self.shape, cut.gating, router, sequences=len(self._targets))
+        balancing_loss = self._balancing_loss(layer, cut.gating, losses)
         if balancing_loss is not None:
             outputs_with_gradients.append((balancing_loss, torch.full_like(balancing_loss, share)))
 
         outputs, gradients = zip(*outputs_with_gradients, strict=True)
         torch.autograd.backward(outputs, gradients)
+
+    def _balancing_loss(self, layer: int, gating: Gating, losses: Losses) -> torch.Tensor | None:
+        """Return the weighted sum of a layer's balancing losses in this micro-batch, or None if all are turned off."""
+        block = layer + 1  # `layer` counts only the blocks with experts, and block 0 has none.
+        router = self.weights[f"{block}.router"]
+        return losses.of(self.shape, gating, router, sequences=len(self._targets))
 
     def forward_experts(self, layer: int, received: torch.Tensor, counts: NDArray[np.int64]) -> torch.Tensor:
         """Run this host's experts on the received rows, and return the results in the same order.
@@ -213,15 +217,21 @@ class Host:
             return torch.argsort(gating.experts.reshape(-1), stable=True), gating.loads
         n_experts = self.shape.experts
         chosen_experts = gating.experts.numpy(force=True)  # `[tokens, K]`
-        # `kept` expects scores `[tokens, E]`. It gets the gates, with 0 for the experts that a token has not chosen.
-        dense_gates = np.zeros((len(chosen_experts), n_experts))
-        np.put_along_axis(dense_gates, chosen_experts, gating.gates.numpy(force=True), axis=1)
-        kept_slots = np.flatnonzero(kept(chosen_experts, dense_gates, self._capacity, self._drop_policy))
+        gates_by_expert = _gates_by_expert(gating.gates.numpy(force=True), chosen_experts, n_experts)
+        is_kept = kept(chosen_experts, scores=gates_by_expert, capacity=self._capacity, policy=self._drop_policy)
+        kept_slots = np.flatnonzero(is_kept)
 
         expert_of_slot = chosen_experts.ravel()[kept_slots]
         sorted_slots = kept_slots[np.argsort(expert_of_slot, kind="stable")]
         counts = np.bincount(expert_of_slot, minlength=n_experts)
         return torch.from_numpy(sorted_slots).to(gating.experts.device), counts
+
+
+def _gates_by_expert(gates: NDArray, chosen_experts: NDArray[np.int64], n_experts: int) -> NDArray[np.float64]:
+    """Spread the `gates [tokens, K]` over `[tokens, E]`, with 0 for the experts that a token has not chosen."""
+    by_expert = np.zeros((len(chosen_experts), n_experts))
+    np.put_along_axis(by_expert, chosen_experts, gates, axis=1)
+    return by_expert
 
 
 def _order_by_expert(counts: NDArray[np.int64]) -> NDArray[np.int64]:

@@ -66,20 +66,23 @@ def _search_with_growing_slack(
 ) -> NDArray[np.bool_]:
     """Return the best balanced assignment `[T, E]`, by solving integer programs over more and more candidates.
 
-    An expert is a candidate for a token if using it costs the token at most `slack` of its best biased total. Any
-    assignment with another expert is therefore more than `slack` below `upper_bound`. So a result within `slack` of
-    that bound is optimal. Each row of `group_sets` lists groups of experts that a token may use together.
+    Each row of `group_sets` lists groups of experts that a token may use together. `upper_bound` is the bound of the
+    total score that the `biases` prove.
     """
     groups_per_token = group_sets.shape[1]
     best_by_set = _best_choices(scores + biases, group_sets, n_groups, top_k)
     slack = FIRST_RELATIVE_SLACK * float(scores.std())
     while True:
+        # An expert is a candidate for a token if using it lowers the token's best biased total by at most `slack`.
         is_candidate = _candidate_experts(scores + biases, best_by_set, group_sets, n_groups, slack)
         is_chosen = _solve_integer_program(scores, top_k, n_groups, groups_per_token, is_candidate)
-        total = -np.inf if is_chosen is None else float(scores[is_chosen].sum())
-        gap = upper_bound - total
-        if is_chosen is not None and gap <= slack + ROUNDING_MARGIN:
-            return is_chosen
+        if is_chosen is None:  # The candidates allow no balanced assignment.
+            gap = np.inf
+        else:
+            gap = upper_bound - float(scores[is_chosen].sum())
+            # An assignment with any other expert is more than `slack` below the bound, so it cannot be better.
+            if gap <= slack + ROUNDING_MARGIN:
+                return is_chosen
         slack_admits_all_experts = slack > 2 * np.ptp(scores) * top_k
         if slack_admits_all_experts:
             raise RunError("exact assignment: no balanced one within the group limits was found")
@@ -107,20 +110,21 @@ def _subgradient_biases(
     """
     tokens, experts = scores.shape
     target_load = tokens * top_k / experts
-    step = 0.5 * float(scores.std())
+    first_step = 0.5 * float(scores.std())
     biases = best_biases = np.zeros(experts)
     lowest_bound = np.inf
     for n in range(1, N_SUBGRADIENT_STEPS + 1):
         biased = scores + biases
-        choices = _best_choices(biased, group_sets, n_groups, top_k)
+        best_by_set = _best_choices(biased, group_sets, n_groups, top_k)
         # Each token takes the set of groups in which its top K biased scores have the largest sum.
-        biased_total = float(choices.total.max(axis=1).sum())
+        biased_total = float(best_by_set.total.max(axis=1).sum())
         dual_bound = dual_value(biased_total, biases, tokens, top_k)
         if dual_bound < lowest_bound:
             best_biases = biases
             lowest_bound = dual_bound
-        loads = _loads_of_best_choices(biased, choices, group_sets, n_groups)
-        biases = biases + step / n**0.7 * (target_load - loads) / target_load
+        loads = _loads_of_best_choices(biased, best_by_set, group_sets, n_groups)
+        step = first_step / n**0.7
+        biases = biases + step * (target_load - loads) / target_load
     return best_biases, lowest_bound
 
 
@@ -174,10 +178,11 @@ class _Variables:
         A "use" is an allowed (token, expert). A "pair" is a (token, group) with at least one use.
         """
         self._n_tokens, self._n_experts = allowed.shape
-        # These three arrays have one entry for each use.
+        # `token`, `expert` and `group` have one entry for each use.
         self.token, self.expert = np.nonzero(allowed)
         group = self.expert * groups // self._n_experts
-        pairs, pair_of_use = np.unique(np.c_[self.token, group], axis=0, return_inverse=True)
+        token_and_group = np.c_[self.token, group]  # `[uses, 2]`; uses in the same group of a token have equal rows
+        pairs, pair_of_use = np.unique(token_and_group, axis=0, return_inverse=True)
         self.n_uses = len(self.token)
         self.n_pairs = len(pairs)
         self._token_of_pair = pairs[:, 0]
@@ -248,13 +253,15 @@ def _best_choices(biased_scores: Floats, group_sets: NDArray[np.int64], n_groups
     `biased_scores` is `[tokens, experts]`, and the experts form groups of equal size. Each row of `group_sets` lists
     groups that a token may use together. Both results are `[tokens, sets]`.
     """
-    sums = np.empty((len(biased_scores), len(group_sets)))
-    smallest = np.empty((len(biased_scores), len(group_sets)))
-    descending = -np.sort(-biased_scores.reshape(len(biased_scores), n_groups, -1), axis=2)
+    n_tokens = len(biased_scores)
+    totals = np.empty((n_tokens, len(group_sets)))
+    kth_scores = np.empty((n_tokens, len(group_sets)))
+    by_group = biased_scores.reshape(n_tokens, n_groups, -1)  # `[tokens, groups, experts per group]`
+    descending = -np.sort(-by_group, axis=2)
     # A final -inf keeps the merge from running past the end of a group.
     padded = np.pad(descending, ((0, 0), (0, 0), (0, 1)), constant_values=-np.inf)
-    _write_best_by_merging(padded, group_sets, top_k, sums, smallest)
-    return Choices(total=sums, kth_score=smallest)
+    _write_best_by_merging(padded, group_sets, top_k, totals, kth_scores)
+    return Choices(total=totals, kth_score=kth_scores)
 
 
 @njit(cache=True)

@@ -50,8 +50,6 @@ class HostRouting:
     def _select(self, n_earlier_tokens: int) -> Selected:
         """Return each token's experts under the balancing rule, with their loads and total scores.
 
-        A rule that ranks the experts by other values than the scores gets the true totals from `_selection_of`.
-
         Args:
             n_earlier_tokens: the number of tokens on earlier hosts. Only the rule `force_balanced` uses it.
         """
@@ -62,19 +60,20 @@ class HostRouting:
                 experts = rules.forced_assignment(
                     len(scores), first=n_earlier_tokens, experts=problem.experts, top_k=problem.top_k, hosts=problem.n
                 )
-                return self._selection_of(experts)
+                return self._with_unbiased_totals(experts)
             case "bip":  # The bias comes from an integer program for this batch.
                 bias = rules.integer_programme_bias(scores, problem.top_k, self.rule.rule_rounds)
                 return problem.select(scores, bias)
             case "sinkhorn":  # The bias comes from Sinkhorn's iteration, on the logits if there are any.
-                values = scores if self.logits is None else self.logits
-                bias = rules.sinkhorn_bias(values, self.rule.rule_rounds)
-                return self._selection_of(problem.select(values, bias).experts)
+                logits_or_scores = scores if self.logits is None else self.logits
+                bias = rules.sinkhorn_bias(logits_or_scores, self.rule.rule_rounds)
+                experts = problem.select(logits_or_scores, bias).experts
+                return self._with_unbiased_totals(experts)
             case "expert_choice":
                 return self._let_experts_choose()
             case "aux_loss":  # The stored bias shifts the logits, and not the scores.
                 experts = problem.select(self._scores_of_biased_logits(), bias=np.zeros(problem.experts)).experts
-                return self._selection_of(experts)
+                return self._with_unbiased_totals(experts)
             case "mult":  # by `scores * (1 + bias)`
                 return problem.select(scores, self.bias, multiply=True)
             case _:  # by `scores + bias`
@@ -94,8 +93,8 @@ class HostRouting:
         # This rule has no bias, so the biased total equals the plain one.
         return Selected(experts=experts_unlisted, loads=is_taken.sum(axis=0), score=score, biased_score=score)
 
-    def _selection_of(self, experts: NDArray[np.int64]) -> Selected:
-        """Return the loads and the total score of the chosen `experts [T, K]`, without any bias."""
+    def _with_unbiased_totals(self, experts: NDArray[np.int64]) -> Selected:
+        """Return the chosen `experts [T, K]` with their loads and their total score, which includes no bias."""
         total = float(np.take_along_axis(self.scores, experts, axis=1).sum())
         loads = np.bincount(experts.ravel(), minlength=self.problem.experts)
         return Selected(experts, loads, score=total, biased_score=total)
@@ -191,12 +190,16 @@ def _aux_loss_gradient(
         return (scores * relative_loads - scores * token_loss).mean(axis=0)
 
     # With the other functions, each score depends only on its own logit.
-    if score_func == "sigmoid":
-        score_derivative = scores * (1 - scores)
-    else:
-        # The derivative of sqrt(softplus) is sigmoid / (2 sqrt(softplus)), and sigmoid(z) = (1 + tanh(z / 2)) / 2.
-        score_derivative = 0.5 * (1 + np.tanh((logits + bias) / 2)) / (2 * scores)
+    score_derivative = _score_derivative(scores, logits, bias, score_func)
     # By the quotient rule, d loss / d s_k = (r_k - loss) / sum(s).
     score_sum = scores.sum(axis=1, keepdims=True)
     token_loss = (scores @ relative_loads)[:, None] / score_sum
     return (score_derivative / score_sum * (relative_loads - token_loss)).mean(axis=0)
+
+
+def _score_derivative(scores: NDArray, logits: NDArray, bias: NDArray, score_func: str) -> NDArray:
+    """Return the derivative of sigmoid or sqrt(softplus) at `logits + bias`, where its values are `scores`."""
+    if score_func == "sigmoid":
+        return scores * (1 - scores)
+    # The derivative of sqrt(softplus) is sigmoid / (2 sqrt(softplus)), and sigmoid(z) = (1 + tanh(z / 2)) / 2.
+    return 0.5 * (1 + np.tanh((logits + bias) / 2)) / (2 * scores)

@@ -149,13 +149,15 @@ def embed(w: Weights, tokens: torch.Tensor) -> torch.Tensor:
 def attend(shape: Shape, w: Weights, block: int, x: torch.Tensor) -> torch.Tensor:
     """Return x plus causal attention on the normalised x."""
     batch, length, d = x.shape
+    head_width = d // shape.heads
     qkv = normalised(x, w[f"{block}.norm1"]) @ w[f"{block}.qkv"]
-    # Each of the three is [batch, heads, length, d / heads].
-    q, k, v = qkv.view(batch, length, 3, shape.heads, d // shape.heads).permute(2, 0, 3, 1, 4)
-    attention_logits = q @ k.transpose(-1, -2) / math.sqrt(d // shape.heads)
+    # The queries, keys and values are `[batch, heads, length, head_width]` each.
+    q, k, v = qkv.view(batch, length, 3, shape.heads, head_width).permute(2, 0, 3, 1, 4)
+    attention_logits = q @ k.transpose(-1, -2) / math.sqrt(head_width)  # `[batch, heads, length, length]`
     is_future = torch.ones(length, length, dtype=torch.bool, device=x.device).triu(1)
-    mixed = attention_logits.masked_fill(is_future, -torch.inf).softmax(dim=-1) @ v
-    return x + mixed.transpose(1, 2).reshape(batch, length, d) @ w[f"{block}.out"]
+    by_head = attention_logits.masked_fill(is_future, -torch.inf).softmax(dim=-1) @ v  # the same shape as v
+    joined_heads = by_head.transpose(1, 2).reshape(batch, length, d)
+    return x + joined_heads @ w[f"{block}.out"]
 
 
 def feed_forward(w: Weights, h: torch.Tensor, prefix: str = "") -> torch.Tensor:

@@ -19,8 +19,9 @@ def selected(
         cpu_result = select(scores.detach().numpy(), bias, top_k, groups, limited, multiply)
         return torch.from_numpy(cpu_result.experts), cpu_result.loads
     experts = by_sorting(scores.detach(), torch.from_numpy(bias).to(scores.device), top_k, groups, limited, multiply)
-    slots = experts.flatten()
-    loads = slots.new_zeros(len(bias)).index_add_(0, slots, torch.ones_like(slots))
+    all_choices = experts.flatten()
+    # Each choice adds 1 to the load of its expert.
+    loads = all_choices.new_zeros(len(bias)).index_add_(0, all_choices, torch.ones_like(all_choices))
     return experts, loads.numpy(force=True)
 
 
@@ -37,13 +38,21 @@ def by_sorting(
     """
     biased = scores.double() * (1.0 + bias) if multiply else scores.double() + bias
     if groups > limited:
-        # A group scores the sum of its two best experts, and only the `limited` best groups stay open.
-        grouped = biased.view(len(biased), groups, -1)
-        group_scores = grouped.topk(min(2, grouped.shape[2]), dim=2).values.sum(dim=2)
-        best_groups = _indices_of_largest(group_scores, limited)
-        is_excluded = torch.ones_like(group_scores, dtype=torch.bool).scatter_(1, best_groups, False)
-        biased = grouped.masked_fill(is_excluded[..., None], -torch.inf).flatten(1)
+        biased = _only_best_groups(biased, n_groups=groups, groups_per_token=limited)
     return _indices_of_largest(biased, top_k)
+
+
+def _only_best_groups(scores: torch.Tensor, n_groups: int, groups_per_token: int) -> torch.Tensor:
+    """Return the scores `[tokens, experts]` with -inf outside each token's best groups of experts.
+
+    A group's score is the sum of its two best scores.
+    """
+    grouped = scores.view(len(scores), n_groups, -1)  # `[tokens, groups, experts per group]`
+    group_size = grouped.shape[2]
+    group_scores = grouped.topk(min(2, group_size), dim=2).values.sum(dim=2)
+    best_groups = _indices_of_largest(group_scores, groups_per_token)
+    is_excluded = torch.ones_like(group_scores, dtype=torch.bool).scatter_(1, best_groups, False)
+    return grouped.masked_fill(is_excluded[..., None], -torch.inf).flatten(1)
 
 
 def _indices_of_largest(values: torch.Tensor, count: int) -> torch.Tensor:

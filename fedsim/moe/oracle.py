@@ -83,12 +83,15 @@ def _nearly_balanced_start(
     The base load is the mean load, rounded down. The remainder of this division goes to the most popular experts, one
     token each. These experts have the smallest biases.
     """
+    n_tokens, n_experts = scores.shape
     bias = _subgradient_biases(scores, top_k, n_subgradient_steps)
-    base_load, n_extra = divmod(len(scores) * top_k, scores.shape[1])
     chosen = np.zeros(scores.shape, np.bool_)
     np.put_along_axis(chosen, select(scores, bias, top_k).experts, True, axis=1)
-    may_take_extra_token = np.zeros(scores.shape[1], np.bool_)
-    may_take_extra_token[np.argsort(bias, kind="stable")[:n_extra]] = True
+
+    base_load, n_extra = divmod(n_tokens * top_k, n_experts)
+    most_popular_experts = np.argsort(bias, kind="stable")[:n_extra]
+    may_take_extra_token = np.zeros(n_experts, np.bool_)
+    may_take_extra_token[most_popular_experts] = True
     return chosen, may_take_extra_token, base_load
 
 
@@ -248,17 +251,16 @@ def _path_to(end, predecessor):  # pragma: no cover - compiled
 def _balance_by_paths(scores, chosen, has_permit, base_load):  # pragma: no cover - compiled
     """Move tokens between experts until the loads are balanced. Return the optimal biases `[experts]`.
 
-    Each iteration finds the cheapest chain of moves from an overloaded to an underloaded expert, and makes them.
+    Each iteration finds the cheapest chain of moves from an overloaded to an underloaded expert, and makes them. An
+    expert's target load is `base_load`, plus 1 if it holds a permit for an extra token.
 
     Args:
         scores: `[tokens, experts]`.
         chosen: the assignment, bool `[tokens, experts]`. It is changed in place.
-        has_permit: bool `[experts]`, the experts that get one token more than the others. It is changed in place too,
-            because a chain may pass a permit on instead of moving a token.
-        base_load: the number of tokens of an expert without a permit.
+        has_permit: bool `[experts]`. It is changed in place too, because a chain may pass a permit to another expert.
     """
     experts = scores.shape[1]
-    # `cost[a, b]` is the least score that is lost by moving a token from expert a to b.
+    # Of all tokens that can move from expert a to b, `cheapest_token[a, b]` loses the least score: `cost[a, b]`.
     cost = np.full((experts, experts), np.inf)
     cheapest_token = np.full((experts, experts), -1)
     for k in range(experts):
@@ -280,8 +282,8 @@ def _balance_by_paths(scores, chosen, has_permit, base_load):  # pragma: no cove
         moves = _move_along(path, chosen, has_permit, loads, cheapest_token)
         _update_cheapest_moves(scores, chosen, moves, cost, cheapest_token)
 
-    # The biases are the shortest distances from any node. These satisfy `distance[b] <= distance[a] + cost[a, b]`.
-    # So no token gains biased score by moving from expert a to b, which proves the assignment optimal.
+    # The biases are the shortest distances from any node, so `bias[b] - bias[a] <= cost[a, b]`. A token that moves from
+    # expert a to b therefore loses at least as much score as it gains in bias, which proves the assignment optimal.
     all_nodes = np.ones(experts + 1, np.bool_)
     _write_shortest_paths(cost, has_permit, all_nodes, distance, predecessor)
     return distance[:experts].copy()

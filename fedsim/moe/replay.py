@@ -53,13 +53,25 @@ class ReplayState:
 def _switching_benefit(new_biased_total: float, bias: torch.Tensor, last: ReplayState, row: int, layer: int) -> float:
     """Return the biased score that one host's tokens gain in one layer by switching experts under a new `bias [E]`.
 
-    The gain is `new_biased_total` minus the biased score that the tokens would have with their last experts.
+    Had the tokens kept their last experts, their biased total would be their last score plus those experts' new biases.
+    The gain is `new_biased_total` minus this value.
     """
     last_loads = last.own[row, layer]
     new_bias_of_last_experts = float((bias * last_loads).sum())
     last_totals = last.sums[row].reshape(len(SUM_NAMES), -1)  # `[SUM_NAMES, layers]`
-    score_of_last_experts = float(last_totals[SUM_NAMES.index("score"), layer])
-    return new_biased_total - new_bias_of_last_experts - score_of_last_experts
+    last_score = float(last_totals[SUM_NAMES.index("score"), layer])
+    return new_biased_total - new_bias_of_last_experts - last_score
+
+
+def _biases_in_own_places(biases: torch.Tensor, hosts: NDArray[np.int64], n_hosts: int) -> torch.Tensor:
+    """Return `[rows, n_hosts, dim]`, which has `biases[row]` at `[row, hosts[row]]`, and 0 elsewhere.
+
+    No two hosts fill the same place, so the mean over the hosts still contains every host's biases.
+    """
+    n_rows, dim = biases.shape
+    placed = torch.zeros(n_rows, n_hosts, dim, dtype=torch.float64)
+    placed[torch.arange(n_rows), torch.from_numpy(hosts)] = biases
+    return placed
 
 
 @dataclass(frozen=True)
@@ -130,16 +142,18 @@ class RouterReplay(Balancing, SyncAlgorithm):
             raise InputError(f"router_replay needs problem 'router_scores', got {problem.kind!r}")
         rules.refuse_contradictions(self)
         self._check_rule_fits(problem)
-        ready = self.derived(_problem=problem)
-        if not self.regret:
-            return ready
-        if not ready._selects_by_common_added_bias:
+        with_problem = self.derived(_problem=problem)
+        return with_problem._with_best_fixed_bias() if self.regret else with_problem
+
+    def _with_best_fixed_bias(self) -> RouterReplay:
+        """Check that the regret is defined, and return a copy with the bias against which it is measured."""
+        if not self._selects_by_common_added_bias:
             raise InputError(
                 "algorithm.regret: the regret needs selection by score plus a bias that is equal on "
                 "all hosts. Use bias_rule sign, prop, tanh, qb or none, bias_sync global, and no "
                 "group limits"
             )
-        return ready.derived(_best=ready._best_fixed_bias())
+        return self.derived(_best=self._best_fixed_bias())
 
     def _check_rule_fits(self, problem: RouterScores) -> None:
         """Raise an InputError if the rule needs logits that were not recorded, or cannot respect limits."""
@@ -252,10 +266,12 @@ class RouterReplay(Balancing, SyncAlgorithm):
         """The largest `bias_update_rate` at which steps in proportion to the load error do not oscillate."""
         problem = self._problem
         mean_load = problem.tokens * problem.top_k / problem.experts
-        # The formula is for errors relative to the mean load. Other units need another rate for the same step.
-        relative_limit = rules.stable_rate(problem.top_k, problem.experts, self._largest_curvature, self.bias_delay)
+        limit_for_relative_errors = rules.stable_rate(
+            problem.top_k, problem.experts, largest=self._largest_curvature, delay=self.bias_delay
+        )
+        # The limit is for errors relative to the mean load. Other units need another rate for the same step.
         factor_by_unit = {"relative": 1.0, "fraction": problem.experts / problem.top_k, "tokens": 1 / mean_load}
-        return factor_by_unit[self.error_unit] * relative_limit
+        return factor_by_unit[self.error_unit] * limit_for_relative_errors
 
     @property
     def _regret_growth(self) -> theory.Growth | None:
@@ -299,9 +315,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
         The engine averages the vectors over the hosts, and `View` unpacks the mean for the metrics.
         """
         n_local_hosts = len(s.bias)
-        # Each host fills only its own place, so that the mean over hosts still contains every host's biases.
-        biases_by_host = torch.zeros(n_local_hosts, f.n, s.bias[0].numel(), dtype=torch.float64)
-        biases_by_host[torch.arange(n_local_hosts), torch.from_numpy(f.nodes)] = s.bias.flatten(1)
+        biases_by_host = _biases_in_own_places(s.bias.flatten(1), hosts=f.nodes, n_hosts=f.n)
         loads_of_own_tokens = s.own.flatten(1).double()
         totals_over_tokens = s.sums  # such as the total score
         best_possible_score = s.optimum.expand(n_local_hosts, 1)
@@ -478,10 +492,9 @@ class RouterReplay(Balancing, SyncAlgorithm):
         return loads, proposal, totals
 
     def _add_terms_of_last_step(self, totals: torch.Tensor, last: ReplayState, bias: torch.Tensor) -> None:
-        """Fill in the two `totals [rows, SUM_NAMES, layers]` that still depend on the last step, in place.
+        """Complete `totals [rows, SUM_NAMES, layers]` in place: set the penalty, and add the regret of earlier steps.
 
-        - penalty = sum over experts of (new bias - last bias) * (target load - last load)
-        - regret = this step's regret + that of all earlier steps
+        The penalty is the sum over the experts of `(new bias - last bias) * (target load - last load)`.
         """
         penalty_column = SUM_NAMES.index("penalty")
         regret_column = SUM_NAMES.index("regret")

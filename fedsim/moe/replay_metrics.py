@@ -21,16 +21,19 @@ class View:
     def __init__(self, mean: NDArray[np.float64], problem: RouterScores) -> None:
         """Unpack the mean of the vectors that the hosts report.
 
-        A vector has a place for the biases of every host, then the loads, the totals over tokens (`SUM_NAMES`), and
-        last the optimum. Each host reports only its own biases and its own part of the loads and totals.
+        A vector has four parts: the biases of every host, the loads, the totals over tokens, and the optimum. Each host
+        reports its own biases, with 0 for those of other hosts, and the loads and totals of its own tokens.
         """
         self.problem = problem
         n_hosts = problem.n
         n_loads = problem.layers * problem.experts
+        biases_end = n_hosts * n_loads  # Each host has one bias for each load.
+        loads_end = biases_end + n_loads
+        totals_end = loads_end + len(SUM_NAMES) * problem.layers
         sum_over_hosts = mean * n_hosts
-        n_biases = n_hosts * n_loads
-        n_totals = len(SUM_NAMES) * problem.layers
-        biases, loads, totals, _ = np.split(sum_over_hosts, np.cumsum([n_biases, n_loads, n_totals]))
+        biases = sum_over_hosts[:biases_end]
+        loads = sum_over_hosts[biases_end:loads_end]
+        totals = sum_over_hosts[loads_end:totals_end]
 
         self.biases_by_host = biases.reshape(n_hosts, problem.layers, problem.experts)
         self.bias_of_host_0 = self.biases_by_host[0]

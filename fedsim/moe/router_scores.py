@@ -242,10 +242,12 @@ class RouterScores(Problem):
             return self.batch(step=0, rng=generator(self._seed, "router scores")).scores
         return self._sample_of_random_stream(tokens)
 
-    def _sample_of_recording(self, tokens: int) -> NDArray:
-        """Return the scores of evenly spaced steps that have about this number of tokens together."""
-        n_batches = math.ceil(tokens / self.tokens)
-        steps = np.unique(np.linspace(0, self.steps - 1, n_batches).round().astype(int))
+    def _sample_of_recording(self, n_wanted: int) -> NDArray:
+        """Return the scores of evenly spaced steps that have about `n_wanted` tokens together."""
+        batch_size = self.tokens
+        n_batches = math.ceil(n_wanted / batch_size)
+        evenly_spaced_steps = np.linspace(0, self.steps - 1, n_batches).round().astype(int)
+        steps = np.unique(evenly_spaced_steps)  # Steps repeat if the recording has fewer than `n_batches`.
         return np.concatenate([self._make_batch(int(step), noise_rng=None).scores for step in steps], axis=1)
 
     def _sample_of_random_stream(self, n_wanted: int) -> NDArray:
@@ -255,8 +257,11 @@ class RouterScores(Problem):
         """
         options = self.p
         n_batches = self._n_batches_for_sample(n_wanted)
-        # With `fresh`, separate generators give other tokens than the simulation's. None means the fixed noise.
-        rngs = generators(self._seed, "router sample", range(n_batches)) if options.fresh else [None] * n_batches
+        if options.fresh:
+            # Separate generators give other tokens than those of the simulation.
+            rngs = generators(self._seed, "router sample", range(n_batches))
+        else:
+            rngs = [None] * n_batches  # Every batch has the same fixed noise.
         evenly_spaced_steps = [k * options.period // n_batches for k in range(n_batches)]
         batches = [self._draw_logits(step, rng) for step, rng in zip(evenly_spaced_steps, rngs, strict=True)]
 
@@ -383,10 +388,17 @@ class RouterScores(Problem):
 
         With `shard: favourite`, the tokens are first sorted by their best expert in layer 0, so that the hosts differ.
         """
-        consecutive_indices = self._consecutive_token_ranges()
+        token_ranges = self._consecutive_token_ranges()
         if self.p.shard != "favourite":
-            # Slices need no copies. An empty part has no first and last index, and stays an array.
-            return [slice(int(part[0]), int(part[-1]) + 1) if len(part) else part for part in consecutive_indices]
+            return [_as_slice(token_range) for token_range in token_ranges]
         best_expert = scores[0].argmax(axis=1)
-        by_best_expert = np.argsort(best_expert, kind="stable")
-        return [np.sort(by_best_expert[part]) for part in consecutive_indices]
+        tokens_by_best_expert = np.argsort(best_expert, kind="stable")
+        # Each host takes a range of this list, and keeps its tokens in the order of the batch.
+        return [np.sort(tokens_by_best_expert[token_range]) for token_range in token_ranges]
+
+
+def _as_slice(consecutive: NDArray[np.int64]) -> NDArray[np.int64] | slice:
+    """Return consecutive indices as a slice, which selects without copying. An empty array stays as it is."""
+    if not len(consecutive):
+        return consecutive
+    return slice(int(consecutive[0]), int(consecutive[-1]) + 1)

@@ -176,16 +176,16 @@ def stable_rate(top_k: int, experts: int, largest: float, delay: int = 0) -> flo
 def quantile_bias(scores: NDArray, bias: NDArray, top_k: int, rounds: int) -> NDArray[np.float64]:
     """Return the biases of quantile balancing for one batch `[T, E]`, with zero mean, starting at `bias [E]`.
 
-    Each token and each expert has a threshold, and a score counts if it exceeds the sum of the two. Each round sets the
-    tokens' thresholds so that K scores count for each token. It then sets the experts' thresholds so that K T / E
-    scores count for each expert. The bias is minus the experts' threshold (Megatron-LM, `quantile_balancing`).
+    Each token and each expert has a threshold, and a score counts if it exceeds the sum of the two. The thresholds are
+    set in turn. The bias is minus the experts' threshold (Megatron-LM, `quantile_balancing`).
     """
     if top_k == scores.shape[1]:  # Every token uses all experts, whatever the bias.
         return bias - bias.mean()
     expert_threshold = -bias
     for _ in range(rounds):
-        token_threshold = _value_at_rank(scores - expert_threshold, top_k, axis=1)
-        expert_threshold = _value_at_rank(scores - token_threshold[:, None], _target_load(scores, top_k), axis=0)
+        # First let K scores count for each token, and then K T / E scores for each expert.
+        token_threshold = _threshold(scores - expert_threshold, n_above=top_k, axis=1)
+        expert_threshold = _threshold(scores - token_threshold[:, None], n_above=_target_load(scores, top_k), axis=0)
     return expert_threshold.mean() - expert_threshold
 
 
@@ -198,9 +198,9 @@ def integer_programme_bias(scores: NDArray, top_k: int, rounds: int) -> NDArray[
     """
     expert_threshold = np.zeros(scores.shape[1])
     for _ in range(rounds):
-        token_threshold = _value_at_rank(scores - expert_threshold, top_k, axis=1)
+        token_threshold = _threshold(scores - expert_threshold, n_above=top_k, axis=1)
         token_threshold = np.maximum(0.0, token_threshold)
-        expert_threshold = _value_at_rank(scores - token_threshold[:, None], _target_load(scores, top_k), axis=0)
+        expert_threshold = _threshold(scores - token_threshold[:, None], n_above=_target_load(scores, top_k), axis=0)
         expert_threshold = np.maximum(0.0, expert_threshold)
     return -expert_threshold
 
@@ -288,10 +288,11 @@ def _target_load(scores: NDArray, top_k: int) -> int:
     return len(scores) * top_k // scores.shape[1]
 
 
-def _value_at_rank(values: NDArray, rank: int, axis: int) -> NDArray[np.float64]:
-    """Return the (rank + 1)-th largest value along an axis of a matrix, or -inf if the axis is too short."""
+def _threshold(values: NDArray, n_above: int, axis: int) -> NDArray[np.float64]:
+    """Return the value that follows the `n_above` largest ones along an axis of a matrix, or -inf if none follows."""
     size = values.shape[axis]
-    if rank >= size:
-        return np.full(values.shape[1 - axis], -np.inf)
-    ascending_index = size - 1 - rank
+    if n_above >= size:
+        other_axis = 1 - axis
+        return np.full(values.shape[other_axis], -np.inf)
+    ascending_index = size - 1 - n_above
     return np.take(np.partition(values, ascending_index, axis=axis), ascending_index, axis=axis)

@@ -146,14 +146,16 @@ def _from_parquet(file: Path) -> NDArray:
     except (OSError, pa.ArrowException) as error:
         raise InputError(f"problem.file: {file}: not a readable Parquet file ({error})") from error
     experts = _expert_columns(table, file)
-    # The three index columns are optional. A missing one counts as 0 in all rows.
-    step, layer, token = (
-        table[key].to_numpy() if key in table.column_names else np.zeros(table.num_rows) for key in INDEX_COLUMNS
-    )
+    step, layer, token = (_index_column(table, name) for name in INDEX_COLUMNS)
     shape = _steps_layers_and_tokens(step, layer, file)
     scores = np.stack([table[name].to_numpy() for name in experts], axis=1)
     order = np.lexsort((token, layer, step))  # by step, then by layer, then by token
     return scores[order].reshape(*shape, len(experts))
+
+
+def _index_column(table: Any, name: str) -> NDArray:
+    """Return the column `step`, `layer` or `token` of a Parquet table. A missing one counts as 0 in all rows."""
+    return table[name].to_numpy() if name in table.column_names else np.zeros(table.num_rows)
 
 
 def _expert_columns(table: Any, file: Path) -> list[str]:
@@ -184,7 +186,9 @@ def _steps_layers_and_tokens(step_column: NDArray, layer_column: NDArray, file: 
     pairs, tokens_by_pair = np.unique(np.stack([step_column, layer_column], axis=1), axis=0, return_counts=True)
     n_steps = len(np.unique(step_column))
     n_layers = len(np.unique(layer_column))
-    if len(set(tokens_by_pair)) > 1 or len(pairs) != n_steps * n_layers:
+    do_token_counts_differ = len(set(tokens_by_pair)) > 1
+    is_pair_missing = len(pairs) != n_steps * n_layers
+    if do_token_counts_differ or is_pair_missing:
         token_counts = sorted(set(tokens_by_pair.tolist()))
         raise InputError(
             f"problem.file: {file}: has {len(pairs)} pairs (step, layer) with {token_counts} tokens."

@@ -175,17 +175,24 @@ def _tie_density(biased_scores: Floats, weakest_chosen: NDArray[np.int64], runne
     gap = biased_scores[rows, weakest_chosen] - biased_scores[rows, runner_up]
     # A bias that was fitted exactly to these tokens causes exact ties, which do not belong to the density.
     is_positive = gap > 1e-12
-
-    # The window holds a share of the smallest gaps. Widening it trades variance for systematic error.
-    share_for_enough_gaps = WANTED_GAPS_PER_EXPERT * experts / tokens
-    share_in_window = min(MAX_SHARE_OF_GAPS, max(MIN_SHARE_OF_GAPS, share_for_enough_gaps))
-    window = float(np.quantile(gap[is_positive], share_in_window)) if is_positive.any() else 1.0
-
+    window = _width_of_window(gap[is_positive], tokens, experts)
     is_close = is_positive & (gap <= window)
     ties = np.zeros((experts, experts))
     np.add.at(ties, (weakest_chosen[is_close], runner_up[is_close]), 1.0)
     # Either expert of a pair may be the chosen one, so the window extends to both sides of the tie.
     return (ties + ties.T) / (2 * tokens * window)
+
+
+def _width_of_window(positive_gaps: Floats, tokens: int, experts: int) -> float:
+    """Return the gap up to which a token counts as nearly tied. The window holds a share of the smallest gaps.
+
+    Widening it trades variance for systematic error.
+    """
+    if not len(positive_gaps):
+        return 1.0  # No gap is counted, so any width gives the density 0.
+    share_for_enough_gaps = WANTED_GAPS_PER_EXPERT * experts / tokens
+    share_in_window = min(MAX_SHARE_OF_GAPS, max(MIN_SHARE_OF_GAPS, share_for_enough_gaps))
+    return float(np.quantile(positive_gaps, share_in_window))
 
 
 def best_fixed(scores: NDArray, top_k: int) -> Floats:
@@ -277,14 +284,11 @@ def _regret_of_sign(schedule: str, step_size: float, tokens: int, share: float, 
     """Return the growth of the regret over N updates, which move each bias by the sign of its load error.
 
     `share` is the probability that a token selects a given expert. The formulas were derived for fedsim with normal
-    load errors. Their mean absolute value, `sqrt(2 / pi)` deviations, gives the constants with pi.
+    load errors.
     """
     n_directions = len(curvature.eigenvalues)  # one less than the experts
     deviation = math.sqrt(share * (1 - share))  # of one token's choice of one expert
-    # Two experts' errors have the correlation -1 / n_directions, which the arcsine converts to that of their signs.
-    correlation_factor = 1 + (2 / math.pi) * math.asin(1 / n_directions)
-    step_times_noise = step_size * math.sqrt(tokens) * n_directions * deviation
-    regret_per_step = step_times_noise * math.sqrt(math.pi / 2) / 4 * correlation_factor
+    regret_per_step = _regret_of_one_sign_step(step_size, tokens, n_directions, deviation)
     # The regret of an update is proportional to its step size. Over N updates, the schedule's factors 1, 1 / sqrt(n)
     # and 1 / n add up to N, 2 sqrt(N) and ln(N).
     if schedule == "const":
@@ -292,11 +296,30 @@ def _regret_of_sign(schedule: str, step_size: float, tokens: int, share: float, 
     if schedule == "inv_sqrt":
         return Growth(law="sqrt N", rate=2 * regret_per_step)
 
-    # The schedule is `inv_n`. Near the optimum, the mean sign is linear in the error.
-    # The rule then acts like gradient descent with this step size.
-    gradient_step = step_size * math.sqrt(2 / math.pi * tokens) / deviation
-    # The squared distance of the start from the optimum shrinks as `n^-decay`. Its sum only converges if decay > 1.
-    decay = 2 * gradient_step * curvature.smallest
+    # The schedule is `inv_n`. The squared distance from the optimum that remains from the start shrinks as `n^-decay`.
+    # Its sum only converges if decay > 1.
+    decay = 2 * _gradient_step_like_sign(step_size, tokens, deviation) * curvature.smallest
     if decay <= 1:
         return Growth(law="N^power", rate=None, power=1 - decay)
     return Growth(law="ln N", rate=regret_per_step)
+
+
+def _regret_of_one_sign_step(step_size: float, tokens: int, n_directions: int, deviation: float) -> float:
+    """Return the asymptotic regret of one update by the rule `sign`.
+
+    `n_directions` is one less than the number of experts. `deviation` is that of one token's choice of one expert.
+    """
+    # Two experts' errors have the correlation -1 / n_directions, which the arcsine converts to that of their signs.
+    correlation_factor = 1 + (2 / math.pi) * math.asin(1 / n_directions)
+    step_times_noise = step_size * math.sqrt(tokens) * n_directions * deviation
+    # The constant with pi comes from the mean absolute value of a normal error, which is sqrt(2 / pi) deviations.
+    return step_times_noise * math.sqrt(math.pi / 2) / 4 * correlation_factor
+
+
+def _gradient_step_like_sign(step_size: float, tokens: int, deviation: float) -> float:
+    """Return the step size of the gradient descent that acts like the rule `sign` near the optimum.
+
+    There, the mean sign of a normal load error is linear in the error. `deviation` is that of one token's choice of one
+    expert.
+    """
+    return step_size * math.sqrt(2 / math.pi * tokens) / deviation
