@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -37,7 +36,7 @@ def minimiser(a: Any, signs: Vector, weight: float, ridge: Vector, linear: Vecto
 
     return _newton(
         gradient_and_curvature,
-        step_for=partial(newton_step, a, ridge=ridge),
+        step_for=lambda curvature, g: newton_step(a, curvature, ridge, g),
         margin_changes=lambda step: a @ step,
         dim=len(linear),
     )
@@ -68,7 +67,7 @@ def softmax_minimiser(a: Any, labels: NDArray[np.int64], weight: float, ridge: V
 
     return _newton(
         gradient_and_curvature,
-        step_for=partial(_softmax_step, a, weight=weight, ridge=ridge),
+        step_for=lambda probabilities, g: _softmax_step(a, probabilities, weight, ridge, g),
         margin_changes=logit_spread,
         dim=len(linear),
     )
@@ -118,7 +117,7 @@ def _softmax_hessian(features: Vector, probabilities: Vector) -> Vector:
 
 def _newton(
     gradient_and_curvature: Callable[[Vector], tuple[Vector, Vector]],
-    step_for: Callable[..., Vector],
+    step_for: Callable[[Vector, Vector], Vector],
     margin_changes: Callable[[Vector], Vector],
     dim: int,
 ) -> Vector:
@@ -128,7 +127,7 @@ def _newton(
 
     Args:
         gradient_and_curvature: function from x to the gradient, and to the curvature of the records.
-        step_for: function from this `curvature` and the gradient `g` to the step, which is subtracted from x.
+        step_for: function from this curvature and the gradient to the step, which is subtracted from x.
         margin_changes: function from a step to the changes of the records' margins.
         dim: length of x.
     """
@@ -139,7 +138,7 @@ def _newton(
         for _ in range(MOST_STEPS):
             # A gradient that is 0 or not finite serves as the step itself. It keeps x, or makes x not finite too.
             has_direction = np.isfinite(g).all() and g.any()
-            step = step_for(curvature, g=g) if has_direction else g
+            step = step_for(curvature, g) if has_direction else g
             largest_change = float(np.abs(margin_changes(step)).max(initial=0.0))
             is_last_step = largest_change <= _NEGLIGIBLE_MARGIN_CHANGE or np.isnan(largest_change)
             if is_last_step:

@@ -13,6 +13,7 @@ from fedsim.problems.analytic.record_sums import dot
 from fedsim.system.kernels import addressable_kernel, njit
 
 VALUES_IN_CACHE = 1 << 16  # number of values that fit into the cache
+_MAX_ASYMMETRY = 1e-12  # largest accepted entry of `|A - A'|`, relative to the largest entry of `|A|`
 
 
 @addressable_kernel
@@ -97,7 +98,10 @@ class Quadratic(CompiledProblem):
         if curvature.shape not in ((self.n, self.dim), (self.n, self.dim, self.dim)):
             raise InputError(f"problem {self.kind}: curvatures {curvature.shape} and centres {centre.shape} do not fit")
         self.diagonal = curvature.ndim == 2
-        self._check_finite_and_symmetric(curvature, centre)
+        self._check_finite("curvature", curvature)
+        self._check_finite("centre", centre)
+        if not self.diagonal:
+            self._check_symmetric(curvature)
         self.records = np.zeros(self.n, dtype=np.int64)
         self._scratch_length = self.dim
         self._store_coefficients(curvature, centre, backing_array)
@@ -149,19 +153,20 @@ class Quadratic(CompiledProblem):
             return torch.from_numpy(curvatures * directions)
         return torch.from_numpy((curvatures * directions[:, None]).sum(axis=2))
 
-    def _check_finite_and_symmetric(self, curvature: NDArray[np.float64], centre: NDArray[np.float64]) -> None:
-        """Raise an InputError if a number is not finite, or if a matrix is not symmetric."""
-        for name, values in (("curvature", curvature), ("centre", centre)):
-            if not np.isfinite(values).all():
-                is_finite_by_node = np.isfinite(values).reshape(self.n, -1).all(axis=1)
-                node = int(np.flatnonzero(~is_finite_by_node)[0])
-                raise InputError(f"problem {self.kind}: the {name} of node {node} contains NaN or infinity")
-        if not self.diagonal:
-            asymmetry = np.abs(curvature - curvature.transpose(0, 2, 1)).max(axis=(1, 2))
-            is_asymmetric = asymmetry > 1e-12 * np.abs(curvature).max(axis=(1, 2))
-            if is_asymmetric.any():
-                node = int(is_asymmetric.argmax())
-                raise InputError(f"problem {self.kind}: the curvature of node {node} is not symmetric")
+    def _check_finite(self, name: str, values: NDArray[np.float64]) -> None:
+        """Raise an InputError for the first node whose `values [n, ...]` are not all finite."""
+        if not np.isfinite(values).all():
+            is_finite_by_node = np.isfinite(values).reshape(self.n, -1).all(axis=1)
+            node = int(np.flatnonzero(~is_finite_by_node)[0])
+            raise InputError(f"problem {self.kind}: the {name} of node {node} contains NaN or infinity")
+
+    def _check_symmetric(self, matrices: NDArray[np.float64]) -> None:
+        """Raise an InputError for the first node whose matrix in `matrices [n, dim, dim]` is not symmetric."""
+        asymmetry = np.abs(matrices - matrices.transpose(0, 2, 1)).max(axis=(1, 2))
+        is_asymmetric = asymmetry > _MAX_ASYMMETRY * np.abs(matrices).max(axis=(1, 2))
+        if is_asymmetric.any():
+            node = int(is_asymmetric.argmax())
+            raise InputError(f"problem {self.kind}: the curvature of node {node} is not symmetric")
 
     def optimum(self) -> torch.Tensor:
         """Return the solution of `sum_i A_i (x - b_i) = 0`."""
@@ -220,20 +225,21 @@ class Consensus(Quadratic):
 def _continue_shuffle(values, last, draws):  # pragma: no cover - compiled
     """Continue a Fisher-Yates shuffle of `values[: last + 1]` until the draws run out, and return the new `last`.
 
-    `draws` has random 32-bit integers. As in NumPy, each is masked to the bits of the largest allowed index, and
-    rejected if it is still too large. For the largest index 5, the mask is 0b111, and 6 and 7 are rejected.
+    `draws` has random 32-bit integers, and is overwritten. As in NumPy, each is masked to the bits of the largest
+    allowed index, and rejected if it is still too large. For the largest index 5, the mask is 0b111, and 6 and 7 are
+    rejected.
     """
-    mask = 2 ** int(np.log2(last) + 1) - 1
+    mask = 2 ** int(np.log2(last) + 1) - 1  # as many ones as `last` has binary digits
     n_accepted = 0
-    # Collect the accepted indices at the front of `draws`. Booleans count as 0 or 1, so that the loop has no branches.
+    # First, overwrite the front of `draws` with the accepted indices. Booleans count as 0 or 1, to avoid branches.
     for draw in draws:
         largest_index = last - n_accepted
         has_spare_bit = (mask >> 1) >= largest_index
-        mask >>= has_spare_bit  # the mask shrinks with the largest index
+        mask >>= has_spare_bit  # drop the highest bit once the largest index no longer needs it
         draws[n_accepted] = draw & mask
         is_accepted = draws[n_accepted] <= largest_index
         n_accepted += is_accepted  # if rejected, the next draw overwrites the entry
-    # The swaps have a separate loop without branches, so that the processor fetches the memory of many at once.
+    # Then swap. In a separate loop without branches, the processor fetches the memory of many swaps at once.
     for k in range(n_accepted):
         values[last - k], values[draws[k]] = values[draws[k]], values[last - k]
     return last - n_accepted
@@ -260,23 +266,36 @@ def random_quadratic(
     Each node has them in its own random order if `diagonal` is set, and otherwise in its own random orthonormal basis.
     `heterogeneity` is the standard deviation of the random centres.
     """
-    # Diagonal curvatures and centres share one buffer, which `Quadratic` can keep instead of copying both.
-    buffer = np.empty((2, n, dim))
-    diagonals, centre = buffer
-    rng.standard_normal(out=centre)
+    if diagonal and dim > 1:
+        return _random_diagonal_quadratic(n, np.geomspace(1.0, condition, dim), heterogeneity, rng)
+    centre = rng.standard_normal((n, dim))
     centre *= heterogeneity
     if dim == 1:
         # A node has only one eigenvalue, so the log-spaced values are spread over the nodes instead.
         curvature_by_node = rng.permutation(np.geomspace(1.0, condition, n))
         return Quadratic(curvature_by_node[:, None], centre)
     eigenvalues = np.geomspace(1.0, condition, dim)
-    mu_and_L_by_node = np.repeat([[eigenvalues[0], eigenvalues[-1]]], n, axis=0)
-    if not diagonal:
-        return Quadratic(_in_random_bases(eigenvalues, n, rng), centre, mu_and_L=mu_and_L_by_node)
+    return Quadratic(_in_random_bases(eigenvalues, n, rng), centre, mu_and_L=_mu_and_L_by_node(eigenvalues, n))
+
+
+def _random_diagonal_quadratic(
+    n: int, eigenvalues: NDArray[np.float64], heterogeneity: float, rng: np.random.Generator
+) -> Quadratic:
+    """Return quadratics with random centres, in which each node has the eigenvalues in its own random order."""
+    # Both arrays are filled in place as the halves of one buffer, which `Quadratic` keeps instead of copying them.
+    buffer = np.empty((2, n, len(eigenvalues)))
+    diagonals, centre = buffer
+    rng.standard_normal(out=centre)
+    centre *= heterogeneity
     diagonals[:] = eigenvalues
     for row in diagonals:
         shuffle(row, rng)
-    return Quadratic(diagonals, centre, mu_and_L=mu_and_L_by_node, backing_array=buffer)
+    return Quadratic(diagonals, centre, mu_and_L=_mu_and_L_by_node(eigenvalues, n), backing_array=buffer)
+
+
+def _mu_and_L_by_node(eigenvalues: NDArray[np.float64], n: int) -> NDArray[np.float64]:
+    """Return `[n, 2]`, with the first and the last of these ascending eigenvalues in every row."""
+    return np.repeat([[eigenvalues[0], eigenvalues[-1]]], n, axis=0)
 
 
 def _in_random_bases(eigenvalues: NDArray[np.float64], n: int, rng: np.random.Generator) -> NDArray[np.float64]:

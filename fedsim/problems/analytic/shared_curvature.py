@@ -46,6 +46,19 @@ class SharedCurvatureParameters(Parameters):
         return SharedCurvature(n, self.records, self.dim, self.seed)
 
 
+def _random_records(count: int, curvatures: NDArray[np.float64], rng: np.random.Generator) -> NDArray[np.float64]:
+    """Return records b `[count, dim]`: a common mean plus noise, shortened to a norm of at most 1."""
+    dim = len(curvatures)
+    mean_norm = 0.5
+    noise_norm = 0.4  # approximately
+    # The mean record has a random direction, whose variance along each coordinate is proportional to the curvature.
+    mean = rng.normal(size=dim) * np.sqrt(curvatures)
+    mean *= mean_norm / np.linalg.norm(mean)
+    b = mean + noise_norm * rng.normal(size=(count, dim)) / np.sqrt(dim)
+    b /= np.maximum(np.linalg.norm(b, axis=1, keepdims=True), 1.0)
+    return b
+
+
 class SharedCurvature(Problem):
     """See `SharedCurvatureParameters`."""
 
@@ -59,16 +72,9 @@ class SharedCurvature(Problem):
         """
         self.n = n
         self.dim = dim
-        rng = np.random.default_rng(seed)
         # The second derivative along coordinate j is at most `2.5 curvature_j`, so dividing by 2.5 gives L = 1.
         curvatures = np.logspace(0, -2, dim) / 2.5
-        mean_norm = 0.5
-        noise_norm = 0.4  # approximately
-        # The mean record has a random direction, whose variance along each coordinate is proportional to the curvature.
-        mean = rng.normal(size=dim) * np.sqrt(curvatures)
-        mean *= mean_norm / np.linalg.norm(mean)
-        b = mean + noise_norm * rng.normal(size=(records, dim)) / np.sqrt(dim)
-        b /= np.maximum(np.linalg.norm(b, axis=1, keepdims=True), 1.0)
+        b = _random_records(records, curvatures, np.random.default_rng(seed))
         self.parts = [torch.from_numpy(np.ascontiguousarray(b[node::n])) for node in range(n)]
         self.records = np.array([len(part) for part in self.parts], dtype=np.int64)
         self.L = np.ones(n)
