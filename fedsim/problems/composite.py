@@ -112,11 +112,11 @@ class ElasticNet(Term):
 
 def _shorten_rows(rows: torch.Tensor, norms: torch.Tensor, by: float) -> torch.Tensor:
     """Scale each row so that its norm falls from `norms [rows]` to `norms - by`. Rows with `norms <= by` become 0."""
-    survives = ~(norms <= by)  # this also keeps nan, which must not be hidden
-    safe_norms = torch.where(survives, norms, torch.ones_like(norms))  # avoids a division by 0
-    factors = torch.where(survives, 1.0 - by / safe_norms, 0.0)[:, None]
+    vanishes = norms <= by  # This is false for nan, which must not be hidden.
+    safe_norms = torch.where(vanishes, torch.ones_like(norms), norms)  # avoids a division by 0
+    factors = torch.where(vanishes, 0.0, 1.0 - by / safe_norms)[:, None]
     # A factor of 0 would turn negative entries into -0.0, but the zeros of every prox are +0.0.
-    return torch.where(survives[:, None], rows * factors.to(rows.dtype), torch.zeros_like(factors))
+    return torch.where(vanishes[:, None], torch.zeros_like(factors), rows * factors.to(rows.dtype))
 
 
 class _EqualGroups(NamedTuple):

@@ -111,8 +111,9 @@ class _LayerDifference(NamedTuple):
     def squared_norm_bounds(self, has_bias: bool) -> torch.Tensor:
         """Return an upper bound of the squared norm of each record's gradient difference in this layer, `[m]`.
 
-        The difference is `outer(signal_change, new_input) + outer(old_signal, input_change)`, where a signal is the
-        gradient of the layer's output. A bias counts as a further input of 1.
+        The difference is the sum of a first term `outer(signal_change, new_input)` and a second term
+        `outer(old_signal, input_change)`. A signal is the gradient of the layer's output, and a bias counts as a
+        further input of 1.
         """
         first_squared = _squared_norms(self.signal_change) * (_squared_norms(self.new_input) + has_bias)
         if self.input_change is None:
@@ -121,7 +122,8 @@ class _LayerDifference(NamedTuple):
         cross_term = (
             2 * _row_products(self.signal_change, self.old_signal) * _row_products(self.new_input, self.input_change)
         )
-        # The cross term can cancel the others, so the bound allows for two errors in proportion to their sizes.
+        # The cross term can cancel the others, so the bound adds two errors in proportion to the sizes of both terms.
+        # The error of summing squares is added to the squared norm, and the error of the entries to the norm.
         error_of_float64_sum = SUMMATION_ERROR * (first_squared + second_squared)
         squared_norm = first_squared + second_squared + cross_term + error_of_float64_sum
         error_of_entries = (
@@ -212,16 +214,26 @@ class DenseRecords:
         features, labels = self._records(node, records)
         weights = self._weights(x)
         inputs, outputs = self._forward(features.to(x.dtype), weights)
+        output_gradient = self._output_gradient(outputs[-1], labels)
+        return DenseSignals(self.layers, self._backward(output_gradient, weights, inputs, outputs))
 
-        # Backpropagate `signal`, the gradient of each record's loss with respect to the current layer's output.
-        signal = self._output_gradient(outputs[-1], labels)
-        last_to_first = [LayerSignals(inputs[-1], signal)]
-        for place in reversed(range(len(weights) - 1)):
-            next_weight, _ = weights[place + 1]
-            activated_output = inputs[place + 1]
-            signal = (signal @ next_weight) * self._activation_derivative(outputs[place], activated_output)
-            last_to_first.append(LayerSignals(inputs[place], signal))
-        return DenseSignals(self.layers, last_to_first[::-1])
+    def _backward(
+        self,
+        last_output_gradient: torch.Tensor,
+        weights: list[tuple[torch.Tensor, torch.Tensor | None]],
+        inputs: list[torch.Tensor],
+        outputs: list[torch.Tensor],
+    ) -> list[LayerSignals]:
+        """Return each layer's input and output gradient, by backpropagation. The lists have one entry per layer."""
+        gradient = last_output_gradient
+        last_to_first = [LayerSignals(inputs[-1], gradient)]
+        for layer in reversed(range(len(weights) - 1)):
+            # The activation turns the output of this layer into the input of the next one.
+            next_weight, _ = weights[layer + 1]
+            next_input = inputs[layer + 1]
+            gradient = (gradient @ next_weight) * self._activation_derivative(outputs[layer], next_input)
+            last_to_first.append(LayerSignals(inputs[layer], gradient))
+        return last_to_first[::-1]
 
     def _forward(
         self, features: torch.Tensor, weights: list[tuple[torch.Tensor, torch.Tensor | None]]

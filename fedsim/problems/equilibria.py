@@ -90,15 +90,15 @@ class AllocationParameters(Parameters):
         irregular = torch.from_numpy(irregular_numbers(self.phase, n, self.dim, 2))
         cost_factors = 2 + irregular[..., 0]
         demand = 1 + irregular[..., 1]
-        # The Lagrangian is least at `x = -y / cost_factors`. These amounts meet the total demand at this negative y.
-        price = -demand.sum(0) / (1 / cost_factors).sum(0)
 
         def lagrangian(i: int, y: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
             return cost_factors[i] @ x**2 / 2 + y @ (x - demand[i])
 
-        parts = {"y": self.dim, "x": self.dim}
+        # The Lagrangian is least at `x_i = -y / cost_factors[i]`. Setting `sum_i x_i = sum_i demand[i]` gives y.
+        price = -demand.sum(0) / (1 / cost_factors).sum(0)
         amounts = -price / cost_factors
         solution = torch.cat([price.expand_as(amounts), amounts], dim=1)  # one row `[y, x_i]` for each node
+        parts = {"y": self.dim, "x": self.dim}
         # `private` applies to the last of the parts, x.
         allocation = Formula(lagrangian, n, parts, maximised=["y"], private=True, solution=solution)
         allocation.kind = "allocation"

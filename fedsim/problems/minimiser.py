@@ -63,18 +63,23 @@ def _mean_gradient_function(
 def _accelerated_descent(
     problem: Problem, gradient: Callable[[torch.Tensor], torch.Tensor], L: float, momentum: float, restarts: bool
 ) -> torch.Tensor | None:
-    """Take accelerated proximal gradient steps from 0. Return the limit `[dim]`, or None if they do not converge."""
+    """Take accelerated proximal gradient steps from 0. Return the limit `[dim]`, or None if they do not converge.
+
+    With `restarts`, a step has no momentum if the move before it went uphill.
+    """
     x = previous = torch.zeros(1, problem.dim, dtype=torch.float64)
     for _ in range(MAX_ITERATIONS):
         y = x + momentum * (x - previous)
         previous = x
         x = problem.prox(y - gradient(y) / L, 1.0 / L)
-        moved = float((x - y).abs().max())
-        if not math.isfinite(moved):
+        step_length = float((x - y).abs().max())
+        if not math.isfinite(step_length):
             return None
-        if moved <= TOLERANCE * max(1.0, float(x.abs().max())):
+        if step_length <= TOLERANCE * max(1.0, float(x.abs().max())):
             return x[0]
-        # `y - x` points uphill. Drop the momentum if the last move, `x - previous`, points that way too.
-        if restarts and float(((y - x) * (x - previous)).sum()) > 0:
-            previous = x
+        if restarts:
+            # The gradient step went from y down to x, so `y - x` points uphill.
+            has_moved_uphill = float(((y - x) * (x - previous)).sum()) > 0
+            if has_moved_uphill:
+                previous = x  # This makes the next momentum term 0.
     return None

@@ -36,6 +36,11 @@ class Failures:
     penalty: Finite | None = None
 
 
+def _failed_places(values: torch.Tensor, is_finite_point: torch.Tensor) -> tuple[torch.Tensor, ...]:
+    """Return the row indices and the column indices of the `values [rows, count]` that are nan at a finite point."""
+    return (values.isnan() & is_finite_point).nonzero(as_tuple=True)
+
+
 class BlackBox(Problem):
     """Base class of functions `f_i` on `[0, 1]^dim`. Points outside are projected onto this cube.
 
@@ -104,7 +109,8 @@ class BlackBox(Problem):
         Raises:
             RunError: the function of a client has failed many times and never returned a value.
         """
-        query_seeds = self._seeds  # the random seeds for user code, which `follow` has stored for this call
+        # `follow` has stored the random seeds for user code in `_seeds`. Each retry overwrites that attribute.
+        query_seeds = self._seeds
         values = self.values(points, nodes)
         # Infinite points come from a diverging method, not from a broken function.
         is_finite_point = points.isfinite().all(dim=2)
@@ -135,19 +141,20 @@ class BlackBox(Problem):
         `points` is `[rows, count, dim]`, with one row for each of the `nodes`. `values`, `is_finite_point` and
         `query_seeds` are `[rows, count]`. The problem's first failure gives a warning with its reason.
         """
-        n_failed = 0
-        # The last iteration has no retries left, and only counts the failures.
-        for retries_left in reversed(range(self.failures.retries + 1)):
-            rows, columns = (values.isnan() & is_finite_point).nonzero(as_tuple=True)
+        rows, columns = _failed_places(values, is_finite_point)
+        n_failed = len(rows)
+        if not n_failed:
+            return 0
+        has_failed_before = self._n_failures.any()
+        if not has_failed_before:
+            warnings.warn(f"{self.reason}; further failures are counted as `failures`", stacklevel=3)
+        for retries_left in range(self.failures.retries, 0, -1):
+            seeds = None if query_seeds is None else query_seeds[rows.numpy(), columns.numpy()]
+            values[rows, columns] = self._retry(points[rows, columns], nodes[rows.numpy()], seeds, retries_left)
+            rows, columns = _failed_places(values, is_finite_point)
             if not len(rows):
                 break
-            is_first_failure = n_failed == 0 and not self._n_failures.any()
-            if is_first_failure:
-                warnings.warn(f"{self.reason}; further failures are counted as `failures`", stacklevel=3)
             n_failed += len(rows)
-            if retries_left:
-                seeds = None if query_seeds is None else query_seeds[rows.numpy(), columns.numpy()]
-                values[rows, columns] = self._retry(points[rows, columns], nodes[rows.numpy()], seeds, retries_left)
         return n_failed
 
     def _retry(

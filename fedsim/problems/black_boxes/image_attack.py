@@ -71,34 +71,36 @@ class Attack(BlackBox):
         self._layer_widths = (self.dim, *p.hidden, len(data.classes))
         self._lowest_pixel = float(data.features.min())
         self._highest_pixel = float(data.features.max())
-        pixels = (data.features - self._lowest_pixel) / (self._highest_pixel - self._lowest_pixel)
+        # The images are `[records, pixels]`, scaled to [0, 1].
+        images = (data.features - self._lowest_pixel) / (self._highest_pixel - self._lowest_pixel)
         labels = np.asarray(data.labels, dtype=np.int64)
-        self._models = [self._train_classifier(node, pixels[part], labels[part]) for node, part in enumerate(parts)]
+        self._models = [self._train_classifier(node, images[part], labels[part]) for node, part in enumerate(parts)]
         self._classes_by_client = [sorted({data.classes[c] for c in labels[part]}) for part in parts]
-        images = torch.from_numpy(np.ascontiguousarray(pixels))
-        self._record = self._choose_record(images, torch.from_numpy(labels), image)
-        self._image_pixels = images[self._record]
+
+        image_tensor = torch.from_numpy(np.ascontiguousarray(images))
+        self._record = self._choose_record(image_tensor, torch.from_numpy(labels), position=image)
+        self._image_pixels = image_tensor[self._record]
         self._true_label = int(labels[self._record])
 
     def _train_classifier(self, node: int, pixels: np.ndarray, labels: np.ndarray) -> torch.Tensor:
         rng = generator(self._p.seed, "classifier", node)
         return tanh_network.trained(self._layer_widths, pixels, labels, rng, l2=1e-4, iterations=60)
 
-    def _choose_record(self, inputs: torch.Tensor, true_labels: torch.Tensor, image: int) -> int:
+    def _choose_record(self, images: torch.Tensor, true_labels: torch.Tensor, position: int) -> int:
         """Return the number of the record to attack, among those that the clients classify correctly on average.
 
-        `image` is an index into a fixed random order of these records, and wraps around.
+        `position` is an index into a fixed random order of these records, and wraps around.
         """
-        margins = torch.stack(
-            [_margins(tanh_network.logits(model, self._layer_widths, inputs), true_labels) for model in self._models]
+        margins_by_client = torch.stack(
+            [_margins(tanh_network.logits(model, self._layer_widths, images), true_labels) for model in self._models]
         )
-        correct_records = np.flatnonzero(margins.mean(dim=0).numpy() > 0)
+        correct_records = np.flatnonzero(margins_by_client.mean(dim=0).numpy() > 0)
         if not len(correct_records):
             raise InputError(
                 "problem attack: the clients' mean classifies no image correctly. Give each client more classes"
             )
         shuffled = generator(0, "attacked images").permutation(correct_records)
-        return int(shuffled[image % len(shuffled)])
+        return int(shuffled[position % len(shuffled)])
 
     def evaluate(self, points: torch.Tensor, node: int) -> torch.Tensor:
         """Return the margins `[count]` of a client's classifier on the changed images. A negative margin is an error.

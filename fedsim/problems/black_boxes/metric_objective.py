@@ -64,9 +64,9 @@ class MetricOptimisation(BlackBox):
         widths = (data.features.shape[1], *p.hidden, len(data.classes))
         n_weights = tanh_network.count(widths)
         super().__init__(len(parts), n_weights, p.noise)
-        short = [node for node, part in enumerate(parts) if len(part) < 2]
-        if short:
-            raise InputError(f"problem metric_optimisation: node {short[0]} has fewer than two records")
+        for node, part in enumerate(parts):
+            if len(part) < 2:  # A node needs one record for training, and one for scoring.
+                raise InputError(f"problem metric_optimisation: node {node} has fewer than two records")
         self._p = p
         self._widths = widths
         labels = np.asarray(data.labels, dtype=np.int64)

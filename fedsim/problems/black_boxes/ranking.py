@@ -49,9 +49,9 @@ def _checked_order(answer: Any, count: int, node: int) -> np.ndarray:
     order = np.asarray(answer).reshape(-1)
     has_integers = order.dtype.kind in "iu"
     if has_integers and len(order) > 0:
-        # The intersection drops duplicates and indices out of range, so either of them makes it shorter.
-        distinct_known_points = np.intersect1d(order, np.arange(count))
-        if len(distinct_known_points) == len(order):
+        is_in_range = order.min() >= 0 and order.max() < count
+        is_distinct = len(np.unique(order)) == len(order)
+        if is_in_range and is_distinct:
             return order
     raise RunError(
         f"problem.function: client {node} returned {quoted(answer)}. Return different numbers of"
@@ -79,10 +79,10 @@ class Ranking(OwnBlackBox):
         feasible_points = self.inside(points.double())
         rows, count = points.shape[:2]
         ranks = np.full((rows, count), float(count))
-        # One call ranks all points of a node, so it only needs the seed of the first point.
         point_seeds = self.seeds_of(feasible_points, nodes)
         with seeded():  # restores the global random generators afterwards
             for row, node in enumerate(nodes.tolist()):
+                # One call ranks all points of a node, so it only needs the seed of the first point.
                 seed_global_generators(point_seeds[row, 0])
                 answer = self._rank(self.to_user_units(feasible_points[row].numpy()), node)
                 best_first = _checked_order(answer, count, node)

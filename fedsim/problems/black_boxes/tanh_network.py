@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import pairwise
 
 import numpy as np
@@ -16,17 +17,23 @@ def count(widths: tuple[int, ...]) -> int:
 
 def logits(weights: torch.Tensor, widths: tuple[int, ...], inputs: torch.Tensor) -> torch.Tensor:
     """Return the outputs `[records, classes]` of one network with the flat weights `[count(widths)]`."""
-    # Layer by layer, `weights` has the matrix `[n_inputs, n_outputs]` and then the bias `[n_outputs]`.
     hidden = inputs
-    start = 0
-    for layer, (n_inputs, n_outputs) in enumerate(pairwise(widths)):
-        bias_start = start + n_inputs * n_outputs
-        matrix = weights[start:bias_start].view(n_inputs, n_outputs)
-        bias = weights[bias_start : bias_start + n_outputs]
-        start = bias_start + n_outputs
+    for layer, (matrix, bias) in enumerate(_matrices_and_biases(weights, widths)):
         # tanh comes between the layers, so it applies neither to the inputs nor to the final outputs.
-        hidden = torch.addmm(bias, hidden if layer == 0 else torch.tanh(hidden), matrix)
+        if layer > 0:
+            hidden = torch.tanh(hidden)
+        hidden = torch.addmm(bias, hidden, matrix)
     return hidden
+
+
+def _matrices_and_biases(weights: torch.Tensor, widths: tuple[int, ...]) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+    """Yield each layer's matrix `[n_inputs, n_outputs]` and bias `[n_outputs]`, as stored in the flat `weights`."""
+    start = 0
+    for n_inputs, n_outputs in pairwise(widths):
+        bias_start = start + n_inputs * n_outputs
+        end = bias_start + n_outputs
+        yield weights[start:bias_start].view(n_inputs, n_outputs), weights[bias_start:end]
+        start = end
 
 
 def _random_weights(widths: tuple[int, ...], rng: np.random.Generator) -> NDArray[np.float64]:

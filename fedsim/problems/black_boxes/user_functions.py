@@ -86,11 +86,13 @@ class FunctionParameters(OwnParameters):
 
     def problem(self, n: int, seed: int, base: Path) -> OwnBlackBox:
         """Return the problem. This imports the function."""
+        # Separate processes import the function themselves. Importing it here, too, reports a wrong name at once.
         function = import_user_function(self.function, "problem.function", base)
         if self.workers == 1 and self.failures.timeout is None:
-            return OwnBlackBox(self, n, base, InThisProcess(function, self.function), {"function": self.function})
-        evaluate = InProcesses(self.function, base, self.failures.timeout)
-        return OwnBlackBox(self, n, base, evaluate, {"function": self.function})
+            evaluate = InThisProcess(function, self.function)
+        else:
+            evaluate = InProcesses(self.function, base, self.failures.timeout)
+        return OwnBlackBox(self, n, base, evaluate, code_facts={"function": self.function})
 
 
 @dataclass(frozen=True)
@@ -154,13 +156,18 @@ def _refuse_what_cannot_start(words: list[str], base: Path) -> None:
     for word in words:
         _refuse_unknown_placeholder(word)
     program, *arguments = (word.replace("{node}", "0") for word in words)  # Only the command of client 0 is checked.
-    is_path = Path(program).name != program  # A bare name is looked up in PATH instead of the scenario's folder.
+    _refuse_missing_program(program, base)
+    first_operand = next((word for word in arguments if not word.startswith("-")), "")  # as `f.py` in `python -u f.py`
+    if first_operand.endswith(SCRIPTS) and not (base / first_operand).exists():
+        raise InputError(f"problem.command: there is no file {base / first_operand}")
+
+
+def _refuse_missing_program(program: str, base: Path) -> None:
+    """Raise an InputError unless the program is executable. Look for a path in `base`, for a bare name in PATH."""
+    is_path = Path(program).name != program
     location = (base / program).absolute() if is_path else program
     if shutil.which(location) is None:
         raise InputError(f"problem.command: there is no program {program}, or it is not executable")
-    first_operand = next((word for word in arguments if not word.startswith("-")), "")
-    if first_operand.endswith(SCRIPTS) and not (base / first_operand).exists():
-        raise InputError(f"problem.command: there is no file {base / first_operand}")
 
 
 def _refuse_unknown_placeholder(word: str) -> None:
@@ -229,14 +236,14 @@ class OwnBlackBox(BlackBox):
     def _start_in_unit_cube(self, start_in_user_units: list[float] | None) -> NDArray[np.float64]:
         """Return the feasible starting point in the unit cube. By default, it is the projection of the centre."""
         if start_in_user_units is None:
-            point = np.full(self.dim, 0.5)
-        else:
-            point = self._user_box.to_unit_cube(self._coordinates("start", start_in_user_units))
+            centre = np.full(self.dim, 0.5)
+            return self.inside(torch.from_numpy(centre)).numpy()
+        point = self._user_box.to_unit_cube(self._coordinates("start", start_in_user_units))
         if not ((point >= 0) & (point <= 1)).all():
             raise InputError("problem.start: a coordinate is outside the bounds. Use values between lower and upper")
         projected = self.inside(torch.from_numpy(point)).numpy()
         tolerated_distance = 1e-9
-        if start_in_user_units is not None and np.abs(projected - point).max() > tolerated_distance:
+        if np.abs(projected - point).max() > tolerated_distance:
             raise InputError(
                 "problem.start: it violates problem.constraints. The nearest feasible point is "
                 f"{self.to_user_units(projected)}"

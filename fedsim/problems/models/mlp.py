@@ -34,18 +34,19 @@ def mlp(
 
 def _linear_layer(inputs: int, outputs: int, initial: str, generator: torch.Generator) -> torch.nn.Linear:
     """Return a float64 layer whose `normal` or `uniform` initial parameters come from the generator."""
-    # On the meta device, the layer draws no random numbers and has no values. The loop replaces its parameters, because
+    scale = inputs**-0.5
+    if initial == "normal":
+        weight = torch.randn(outputs, inputs, generator=generator, dtype=torch.float64) * scale
+        # Biases start at 0. Their draws still advance the generator, so later weights depend on them.
+        bias = torch.randn(outputs, generator=generator, dtype=torch.float64) * 0.0
+    else:  # torch's default
+        weight = (2 * torch.rand(outputs, inputs, generator=generator, dtype=torch.float64) - 1) * scale
+        bias = (2 * torch.rand(outputs, generator=generator, dtype=torch.float64) - 1) * scale
+    # On the meta device, the layer draws no random numbers and has no values. Its parameters are replaced, because
     # allocating them with `layer.to_empty` would import much of torch's compiler.
     layer = torch.nn.Linear(inputs, outputs, device="meta", dtype=torch.float64)
-    scale = inputs**-0.5
-    for name, p in list(layer.named_parameters()):
-        if initial == "normal":
-            # Biases start at 0. Their draws still advance the generator, so later weights depend on them.
-            deviation = scale if name == "weight" else 0.0
-            values = torch.randn(p.shape, generator=generator, dtype=p.dtype) * deviation
-        else:  # torch's default
-            values = (2 * torch.rand(p.shape, generator=generator, dtype=p.dtype) - 1) * scale
-        setattr(layer, name, torch.nn.Parameter(values))
+    layer.weight = torch.nn.Parameter(weight)
+    layer.bias = torch.nn.Parameter(bias)
     return layer
 
 

@@ -77,7 +77,7 @@ class Transformer(nn.Module):
         """Return scores `[m, places, outputs]` for the character that follows each one of `x [m, places]` (int64)."""
         place = torch.arange(x.shape[1], device=x.device)
         hidden = self.character(x) + self.place(place)
+        is_future = place[None, :] > place[:, None]  # Entry (i, j) is true if place j comes after place i.
         for block in self.blocks:
-            # The second argument is the causal mask: its entry (i, j) is true if place j comes after place i.
-            hidden = block(hidden, place[None, :] > place[:, None])
+            hidden = block(hidden, is_future)
         return self.linear(self.norm(hidden))
