@@ -355,19 +355,19 @@ class MoETraining(Step, SyncAlgorithm):
         return math.ceil(self.capacity_factor * shape.top_k * tokens / shape.experts)
 
     async def _run_micro_batch(self, hosts: list[Host], f: Oracle) -> NDArray[np.float64]:
-        """Run the forward and backward pass, and return each host's weighted loss.
+        """Run the forward and backward pass, and return each host's loss, weighted by `1 / accumulation`.
 
         The gradients add up in `.grad` of the hosts' weights.
         """
-        share = 1.0 / self.accumulation
+        micro_batch_weight = 1.0 / self.accumulation
         layers = range(self._problem.shape.layers)
-        # For each layer: between which hosts the tokens have travelled. Their gradients take the same routes.
-        routes = [await self._forward(hosts, layer, f) for layer in layers]
-        unweighted_losses = np.array([host.backpropagate_loss(share) for host in hosts])
-        aux_gradients = await self._aux_gradients(hosts)
+        # The forward pass returns the addresses of the tokens, because their gradients are sent to the same hosts.
+        round_trips = [await self._forward(hosts, layer, f) for layer in layers]
+        unweighted_losses = np.array([host.backpropagate_loss(micro_batch_weight) for host in hosts])
+        aux_gradients = await self._aux_gradients(hosts)  # `[hosts, layers, E]`
         for layer in reversed(layers):
-            await self._backward(hosts, layer, routes[layer], aux_gradients[:, layer])
-        return unweighted_losses * share
+            await self._backward(hosts, layer, round_trips[layer], aux_gradients[:, layer])
+        return unweighted_losses * micro_batch_weight
 
     async def _backward(
         self, hosts: list[Host], layer: int, round_trip: _RoundTrip, aux_gradients: torch.Tensor
@@ -401,8 +401,7 @@ class MoETraining(Step, SyncAlgorithm):
         ]
 
         # Second hop: each result returns to the host from which its token came.
-        n_received_by_host = np.diff(arrived.offsets)
-        to_owners = _Addresses(destinations=arrived.source, senders=np.arange(len(hosts)).repeat(n_received_by_host))
+        to_owners = _return_addresses(arrived, n_local_hosts=len(hosts))
         returned = await Route(torch.cat(results), *to_owners)
         for host, its_results in zip(hosts, returned.by_row(), strict=True):
             host.combine(its_results)
@@ -504,6 +503,13 @@ class MoETraining(Step, SyncAlgorithm):
         v_correction = 1 - self.beta2 ** (k + 1)
         step = (m / m_correction) / ((v / v_correction).sqrt() + self.epsilon)
         return x - rate * (step + self.weight_decay * is_decayed * x), m, v
+
+
+def _return_addresses(arrived: Routed, n_local_hosts: int) -> _Addresses:
+    """Return the addresses that send one reply for each arrived item back to the host from which it came."""
+    n_items_by_host = np.diff(arrived.offsets)
+    receiver_of_item = np.arange(n_local_hosts).repeat(n_items_by_host)
+    return _Addresses(destinations=arrived.source, senders=receiver_of_item)
 
 
 def _padded_for_gathering(values: torch.Tensor, f: Oracle, device: torch.device) -> torch.Tensor:

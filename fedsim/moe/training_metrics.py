@@ -51,14 +51,16 @@ class TrainingView:
     def __init__(self, mean: NDArray[np.float64], problem: ByteLanguage, settings: Step) -> None:
         """Unpack the mean of the vectors from `MoETraining.local_model`.
 
-        It has the model, then the biases and loads of every host, and last the mean loss.
+        It has five parts: the model, three arrays `[hosts, layers, E]` (biases, loads, and loads after dropping), and
+        the mean loss.
         """
         self.problem = problem
         self.settings = settings
         shape = problem.shape
         shape_by_host = (problem.n, shape.layers, shape.experts)
-        size = problem.n * shape.layers * shape.experts
-        model, bias, host_loads, loads_after_dropping, loss = np.split(mean, np.cumsum([problem.dim, size, size, size]))
+        array_size = problem.n * shape.layers * shape.experts
+        part_ends = np.cumsum([problem.dim, array_size, array_size, array_size])
+        model, bias, host_loads, loads_after_dropping, loss = np.split(mean, part_ends)
         self.model = model
         self.train_loss = float(loss[0])
         self.bias = bias.reshape(shape_by_host)

@@ -225,15 +225,21 @@ class Watch:
             self._handle_lost_connection(peer)
             return False
         self._record_heartbeat(peer, heartbeat)
-        is_leader = self._transport.rank == 0
+        self._end_job_if_heartbeat_shows_failure(peer, heartbeat)
+        return True
+
+    def _end_job_if_heartbeat_shows_failure(self, peer: _Peer, heartbeat: _Heartbeat) -> None:
+        """End the job if a peer reports a failure, or waits in a request that contradicts that of rank 0."""
+        if self._transport.rank != 0:
+            # The peer is rank 0, which prints why the job ends.
+            if heartbeat.kind == FAILED:
+                os._exit(1)
+            return
         if heartbeat.kind == FAILED:
-            if not is_leader:
-                os._exit(1)  # rank 0 has said why the job ends
             self._end_job(message=heartbeat.text, culprit=None)
-        elif heartbeat.kind == ALIVE and heartbeat.is_waiting and is_leader:
+        elif heartbeat.kind == ALIVE and heartbeat.is_waiting:
             # The peer waits for other ranks, and the text of its heartbeat says in which request.
             self._end_job_if_requests_differ(peer, peer_status=heartbeat.text)
-        return True
 
     def _handle_lost_connection(self, peer: _Peer) -> None:
         """End the job because a peer has exited, unless the job is ending anyway."""
@@ -296,16 +302,10 @@ class Watch:
     def _end_job_if_deadlocked(self) -> None:
         """On rank 0, end the job if no rank has been active within the timeout, so that all wait for each other.
 
-        This only happens if an algorithm made the ranks disagree. `_last_activity` is the last time at which any rank
-        was active. The heartbeats of the other ranks update it too.
+        This only happens if an algorithm made the ranks disagree.
         """
         now = time.monotonic()
-        calls = self._transport.calls
-        has_communicated = calls != self._n_communications_seen
-        is_active = has_communicated or not self._transport.waiting
-        if is_active or not self.checks_progress:
-            self._n_communications_seen = calls
-            self._last_activity = now
+        self._record_own_activity(now)  # `_record_heartbeat` records that of the other ranks.
         if now - self._last_activity > self._timeout:
             others = [f"{p.name} in request {p.request}" for p in self._peers.values()]
             own_request_text = _request_as_bytes(self._transport.request).decode()
@@ -313,6 +313,15 @@ class Watch:
                 f"all ranks wait for each other: rank 0 in request {own_request_text}, {', '.join(others)}",
                 culprit=None,
             )
+
+    def _record_own_activity(self, now: float) -> None:
+        """Restart the timeout for deadlocks if this rank is active, or if progress is not being checked."""
+        n_communications = self._transport.calls
+        has_communicated = n_communications != self._n_communications_seen
+        is_active = has_communicated or not self._transport.waiting
+        if is_active or not self.checks_progress:
+            self._n_communications_seen = n_communications
+            self._last_activity = now
 
     def _end_job(self, message: str, culprit: _Peer | None) -> None:
         """Report a failure once, and end the job. `culprit` is the peer that has exited or hangs, if there is one."""
@@ -342,15 +351,17 @@ class Watch:
     def _send_to_peers(self, kind: bytes, text: bytes = b"") -> None:
         """Send a heartbeat, a failure or a goodbye to all peers that can still be reached."""
         with self._lock:
-            transport = self._transport
-            # Compiling kernels may take minutes without other progress.
-            if COMPILATION.active:
-                self._n_heartbeats_while_compiling += 1
-            # Peers only check whether this number changes. It does if this rank communicates, compiles or computes.
-            progress = transport.calls + self._n_heartbeats_while_compiling + self._run_progress()
+            progress = self._update_progress()
             for peer in list(self._peers.values()):
                 with contextlib.suppress(OSError):
-                    peer.connection.sendall(HEADER.pack(kind, progress, transport.waiting, len(text)) + text)
+                    peer.connection.sendall(HEADER.pack(kind, progress, self._transport.waiting, len(text)) + text)
+
+    def _update_progress(self) -> int:
+        """Return a number that grows if this rank communicates, compiles or computes. Peers check that it changes."""
+        # Compiling kernels may take minutes without other progress, so every heartbeat in that time counts.
+        if COMPILATION.active:
+            self._n_heartbeats_while_compiling += 1
+        return self._transport.calls + self._n_heartbeats_while_compiling + self._run_progress()
 
 
 class _Peer:

@@ -102,13 +102,18 @@ def finished(line: Sequence[str], timeout: float | None = None) -> subprocess.Co
         try:
             out, err = launcher.communicate(timeout=timeout)
         except BaseException:
-            launcher.terminate()
-            try:
-                launcher.communicate(timeout=GRACE)
-            except subprocess.TimeoutExpired:
-                launcher.kill()
+            _terminate_or_kill(launcher)
             raise
         return subprocess.CompletedProcess(list(line), launcher.returncode, out, err)
+
+
+def _terminate_or_kill(launcher: subprocess.Popen[str]) -> None:
+    """Ask a launcher to end its processes and exit. Kill it if that takes more than `GRACE` seconds."""
+    launcher.terminate()
+    try:
+        launcher.communicate(timeout=GRACE)
+    except subprocess.TimeoutExpired:
+        launcher.kill()
 
 
 def flags(path: str) -> list[str]:

@@ -100,14 +100,14 @@ class Compilation:
         """Register with numba to measure compilations, and the loading of compiled code from its cache."""
         from numba.core import event
 
-        owner = self
+        compilation = self  # Within the listener, `self` is the listener.
 
         class Listener(event.Listener):
             def on_start(self, event: Any) -> None:
-                owner._begin()
+                compilation._begin()
 
             def on_end(self, event: Any) -> None:
-                owner._end()
+                compilation._end()
 
         # numba holds this lock while it compiles, and while it loads code from its cache.
         event.register("numba:compiler_lock", Listener())
@@ -164,12 +164,16 @@ def usable(device: str, transport: Transport) -> Device:
     torch.backends.cudnn.deterministic = True
     from fedsim.parallel.links import own_device
 
-    def identity(index: int) -> str:
-        return str(getattr(torch.cuda.get_device_properties(index), "uuid", index))
-
-    number, is_unshared = own_device(torch.cuda.device_count(), transport, identity)
+    number, is_unshared = own_device(torch.cuda.device_count(), transport, _gpu_identity)
     torch.cuda.set_device(number)
     return Device(f"cuda:{number}", is_unshared)
+
+
+def _gpu_identity(number: int) -> str:
+    """Return a GPU's UUID, because processes may number it differently. Without a UUID, return its number."""
+    import torch
+
+    return str(getattr(torch.cuda.get_device_properties(number), "uuid", number))
 
 
 def refuse_missing_gpu() -> None:

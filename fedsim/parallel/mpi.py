@@ -82,11 +82,14 @@ class MpiTransport(Transport):
         is_too_large_for_one_call = len(everything) > PIECE  # MPI counts bytes in 32 bits.
         if is_too_large_for_one_call:
             self._gather_by_messages(mine, buffers)
-            return buffers
-        receive_spec = [everything, lengths.tolist(), offsets[:-1].tolist(), self._mpi.BYTE]
-        self._wait([self._comm.Iallgatherv([mine, self._mpi.BYTE], receive_spec)])
-        self.bytes_sent += mine.nbytes * (self.size - 1)
+        else:
+            self._gather_in_one_call(mine, everything, lengths=lengths.tolist(), starts=offsets[:-1].tolist())
         return buffers
+
+    def _gather_in_one_call(self, mine: Bytes, everything: Bytes, lengths: list[int], starts: list[int]) -> None:
+        """Write the `lengths[r]` bytes of each rank r to `everything`, at the position `starts[r]`."""
+        self._wait([self._comm.Iallgatherv([mine, self._mpi.BYTE], [everything, lengths, starts, self._mpi.BYTE])])
+        self.bytes_sent += mine.nbytes * (self.size - 1)
 
     def _gather_by_messages(self, mine: Bytes, buffers: list[Bytes]) -> None:
         """Fill each rank's buffer by separate messages. `exchange` splits long ones, and counts the sent bytes."""

@@ -47,17 +47,15 @@ def meet(transport: Transport, peers: Collection[int]) -> dict[int, Peer]:
     # All ranks get the secret of rank 0, by which they recognise connections from this job.
     token = transport.broadcast_object(secrets.token_bytes(32))
     host = socket.gethostname()
-    networks_by_rank = transport.gather_objects(_network(host))
-    is_single_host = len(set(networks_by_rank)) == 1
-    listen_address = "127.0.0.1" if is_single_host else ""  # "" means all network interfaces
-    any_free_port = 0
-    with socket.create_server((listen_address, any_free_port), backlog=transport.size) as server:
+    is_single_host = _share_loopback_network(transport, host)
+    with _listen_on_free_port(loopback_only=is_single_host, backlog=transport.size) as server:
         addresses = [] if is_single_host else _addresses(host)
         port = server.getsockname()[1]
         contacts = transport.gather_objects(_Contact(os.getpid(), host, port, addresses))
-        lower_ranks = {rank: contacts[rank] for rank in peers if rank < transport.rank}
-        connections = _call_all(lower_ranks, hello=HELLO.pack(token, transport.rank))
-        connections |= _accept_ranks(server, {rank for rank in peers if rank > transport.rank}, token)
+        contacts_of_lower_ranks = {rank: contacts[rank] for rank in peers if rank < transport.rank}
+        higher_ranks = {rank for rank in peers if rank > transport.rank}
+        connections = _call_all(contacts_of_lower_ranks, hello=HELLO.pack(token, transport.rank))
+        connections |= _accept_ranks(server, higher_ranks, token)
     # Wait until all have stopped listening. Otherwise, a process that continues early would find the others silent.
     transport.barrier()
     for connection in connections.values():
@@ -65,6 +63,18 @@ def meet(transport: Transport, peers: Collection[int]) -> dict[int, Peer]:
     return {
         rank: Peer(connection, contacts[rank].process, contacts[rank].host) for rank, connection in connections.items()
     }
+
+
+def _share_loopback_network(transport: Transport, host: str) -> bool:
+    """Return whether all processes are on the same loopback network. All of them call this."""
+    networks_by_rank = transport.gather_objects(_network(host))
+    return len(set(networks_by_rank)) == 1
+
+
+def _listen_on_free_port(loopback_only: bool, backlog: int) -> socket.socket:
+    address = "127.0.0.1" if loopback_only else ""  # "" means all network interfaces
+    any_free_port = 0
+    return socket.create_server((address, any_free_port), backlog=backlog)
 
 
 def _call_all(contacts: dict[int, _Contact], hello: bytes) -> dict[int, socket.socket]:

@@ -91,13 +91,17 @@ class _NoiseModel:
         n_differences = self.rounds - n_refreshes
         if n_differences == 0:
             return _DEFAULT_SHARE
-        sensitivity = self.sensitivity_in_radii * self.unit_weight * self.clip_grad
-        refresh_budget = share * self.mu**2  # Budgets add up as mu^2 in Gaussian differential privacy.
-        refresh_noise = self.dim * n_refreshes / refresh_budget * sensitivity**2  # its expected squared norm
         root_a = math.sqrt(n_refreshes * self.clip_grad**2)
         # The noise of a difference grows with the squared length of a step, estimated as `eta^2 * refresh_noise`.
+        refresh_noise = self._squared_norm_of_refresh_noise(share, n_refreshes)
         root_b = math.sqrt(period / 2 * n_differences * self.clip_diff**2 * self.eta**2 * refresh_noise)
         return min(_MAX_SHARE, max(_MIN_SHARE, root_a / (root_a + root_b)))
+
+    def _squared_norm_of_refresh_noise(self, share: float, n_refreshes: int) -> float:
+        """Return the expected squared norm of one refresh's noise, if all refreshes use this share of the budget."""
+        sensitivity = self.sensitivity_in_radii * self.unit_weight * self.clip_grad
+        refresh_budget = share * self.mu**2  # Budgets add up as mu^2 in Gaussian differential privacy.
+        return self.dim * n_refreshes / refresh_budget * sensitivity**2
 
 
 def advise(
@@ -141,14 +145,24 @@ def advise(
         clip_diff=clip_diff,
         eta=eta,
     )
-    chosen_refresh_share = refresh_share if refresh_share else noise_model.best_share()
-    period = noise_model.recommended_period(chosen_refresh_share)
-    if period == 1 and not refresh_share:
-        # Every round is a refresh, so there is no budget to divide. Report the stable period for the paper's share.
-        stable_period = noise_model.stable_period(_DEFAULT_SHARE)
-    else:
-        stable_period = noise_model.stable_period(chosen_refresh_share)
-    return _explained(stable_period, period, chosen_refresh_share, rounds)
+    if refresh_share:
+        return _advice_for_given_share(noise_model, refresh_share)
+    return _advice_with_best_share(noise_model)
+
+
+def _advice_for_given_share(noise_model: _NoiseModel, refresh_share: float) -> Advice:
+    """Recommend a period for the share of the budget that the user has given to refreshes."""
+    period = noise_model.recommended_period(refresh_share)
+    return _explained(noise_model.stable_period(refresh_share), period, refresh_share, noise_model.rounds)
+
+
+def _advice_with_best_share(noise_model: _NoiseModel) -> Advice:
+    """Recommend both the period and the share of the budget for refreshes."""
+    best_share = noise_model.best_share()
+    period = noise_model.recommended_period(best_share)
+    # If every round is a refresh, there is no budget to divide. The stable period is then that of the paper's share.
+    stable_period = noise_model.stable_period(_DEFAULT_SHARE if period == 1 else best_share)
+    return _explained(stable_period, period, best_share, noise_model.rounds)
 
 
 def _explained(stable_period: float, period: int, share: float, rounds: int) -> Advice:

@@ -10,6 +10,7 @@ much weight.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 
 import numpy as np
 import torch
@@ -62,26 +63,41 @@ def clipped_sum(
         before: another point, `[dim]`. `g_j` is then the difference between the gradients at x and at this point.
         chunk: number of records that are processed at a time. It only affects rounding, and the problem has a default.
     """
+
+    def gradients_of(some_records: NDArray[np.int64]) -> Signals:
+        return _gradients_or_differences(gradients, node, some_records, x, clip, before)
+
     total = torch.zeros_like(x)
     chunk_size = chunk or gradients.chunk
     for begin in range(0, len(records), chunk_size):
-        chunk_records = records[begin : begin + chunk_size]
-        chunk_weights = torch.from_numpy(weights[begin : begin + chunk_size])[:, None]
-        per_record = _gradients_or_differences(gradients, node, chunk_records, x, clip, before)
-        squared_norms = per_record.squared_norms()
-        is_finite = _has_finite_norm(squared_norms, x.dtype)
-        # A record with an infinite or nan norm cannot be clipped. It only stays if clipping is off (infinite radius).
-        must_drop_records = not is_finite.all() and not math.isinf(float(clip.radius))
-        if must_drop_records:
-            if not is_finite.any():
-                continue
-            # Compute the gradients again without these records. A weight of 0 would not remove a nan from the sum.
-            finite_records = chunk_records[is_finite.numpy()]
-            per_record = _gradients_or_differences(gradients, node, finite_records, x, clip, before)
-            squared_norms = squared_norms[is_finite]
-            chunk_weights = chunk_weights[is_finite]
-        total += per_record.sum(chunk_weights * _clipping_factors(squared_norms, clip, x.dtype))
+        part = slice(begin, begin + chunk_size)
+        _add_clipped_gradients(total, gradients_of, records[part], torch.from_numpy(weights[part])[:, None], clip)
     return total
+
+
+def _add_clipped_gradients(
+    total: torch.Tensor,
+    gradients_of: Callable[[NDArray[np.int64]], Signals],
+    records: NDArray[np.int64],
+    weights: torch.Tensor,
+    clip: Clip,
+) -> None:
+    """Add the clipped gradients of m records, times their `weights [m, 1]`, to `total` in place.
+
+    A record with an infinite or nan norm cannot be clipped. It is left out, unless clipping is off (infinite radius).
+    """
+    per_record = gradients_of(records)
+    squared_norms = per_record.squared_norms()
+    is_finite = _has_finite_norm(squared_norms, total.dtype)
+    must_drop_records = not is_finite.all() and not math.isinf(float(clip.radius))
+    if must_drop_records:
+        if not is_finite.any():
+            return
+        # Compute the gradients again without these records. A weight of 0 would not remove a nan from the sum.
+        per_record = gradients_of(records[is_finite.numpy()])
+        squared_norms = squared_norms[is_finite]
+        weights = weights[is_finite]
+    total += per_record.sum(weights * _clipping_factors(squared_norms, clip, total.dtype))
 
 
 def _has_finite_norm(squared: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:

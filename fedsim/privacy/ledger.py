@@ -127,10 +127,13 @@ class Ledger:
             earlier = self._latest_by_place.get(entry.place)
             if earlier is None:
                 new.append(entry)
-            elif self._has_fresh_noise or (earlier.release_kind, earlier.key) != (entry.release_kind, entry.key):
-                # With fresh noise, or with another cost or key, a repeated release reveals more. It counts again.
+            elif self._reveals_more(entry, earlier):
                 new.append(replace(entry, attempt=earlier.attempt + 1))
         return new
+
+    def _reveals_more(self, repeated: Entry, earlier: Entry) -> bool:
+        """Return whether a repeated release counts again, because it has fresh noise, another cost or another key."""
+        return self._has_fresh_noise or (earlier.release_kind, earlier.key) != (repeated.release_kind, repeated.key)
 
     def _catch_up_with(self, entry: Entry) -> None:
         """If a release at this entry's place is waiting to be repeated, add that release to the totals so far."""
@@ -195,7 +198,8 @@ class Ledger:
             growth: largest factor by which a count is rounded up. Use it to stay within the run's final counts.
             so_far: whether to bound `epsilon_so_far`, instead of `epsilon`.
         """
-        counts = self._counts_so_far if so_far and self._entries_to_repeat else self._counts_by_kind
+        is_catching_up = bool(self._entries_to_repeat)  # Only then does `epsilon_so_far` have separate totals.
+        counts = self._counts_so_far if so_far and is_catching_up else self._counts_by_kind
         if all(sampling_rate == 1 for _noise, sampling_rate, _worker in counts):
             # Without sampling, the exact value is cheap.
             return self.epsilon_so_far() if so_far else self.epsilon()
@@ -309,39 +313,44 @@ class Ledger:
         largest_mu_squared = 0.0
         largest_counts: dict[tuple[float, float], int] = {}
         for worker in range(len(self.exposure)):
-            mu_squared = 0.0
-            for z, rate, count in self._events_of_worker(self._counts_by_kind, worker):
-                if rate == 1:
-                    mu_squared += count / z**2
-                else:
+            events = self._events_of_worker(self._counts_by_kind, worker)
+            largest_mu_squared = max(largest_mu_squared, _mu_squared(events))
+            for z, rate, count in events:
+                if rate != 1:
                     largest_counts[z, rate] = max(count, largest_counts.get((z, rate), 0))
-            largest_mu_squared = max(largest_mu_squared, mu_squared)
         sampled_events = [(z, rate, count) for (z, rate), count in largest_counts.items()]
         return _as_one_gaussian_event(largest_mu_squared) + sampled_events
 
     def _events_of_worker(self, counts_by_kind: Counter[_ReleaseKind], worker: int) -> Events:
         """Return the releases that use a worker's data, as (noise multiplier, sampling rate, count).
 
-        The noise multiplier z is the noise divided by the sensitivity. Gaussian releases without sampling compose
-        exactly: together they equal one release with `1 / z^2 = mu^2 = sum(count / z^2)`.
+        Gaussian releases without sampling compose exactly: together they equal one release with
+        `1 / z^2 = mu^2 = sum(count / z^2)`.
         """
         mu_squared = 0.0
         sampled = Counter[tuple[float, float]]()
-        for (z, sampling_rate, owner), count in counts_by_kind.items():
+        for z, rate, count in self._releases_using_worker(counts_by_kind, worker):
+            if rate == 1:
+                mu_squared += count / z**2
+            else:
+                sampled[z, rate] += count
+        sampled_events = [(z, rate, count) for (z, rate), count in sorted(sampled.items())]
+        return (*_as_one_gaussian_event(mu_squared), *sampled_events)
+
+    def _releases_using_worker(
+        self, counts_by_kind: Counter[_ReleaseKind], worker: int
+    ) -> Iterator[tuple[float, float, int]]:
+        """Yield (z, sampling rate, count) for each kind of release that uses a worker's data.
+
+        The noise multiplier z is the noise divided by this worker's sensitivity.
+        """
+        for (z, rate, owner), count in counts_by_kind.items():
             if owner is None:
                 # The release uses the data of all workers, and its z is for the largest sensitivity. This worker has
                 # only the share `exposure` of that, so the same noise hides it better.
-                z_of_worker = z / float(self.exposure[worker])
+                yield z / float(self.exposure[worker]), rate, count
             elif owner == worker:
-                z_of_worker = z
-            else:
-                continue
-            if sampling_rate == 1:
-                mu_squared += count / z_of_worker**2
-            else:
-                sampled[z_of_worker, sampling_rate] += count
-        sampled_events = [(z, rate, count) for (z, rate), count in sorted(sampled.items())]
-        return (*_as_one_gaussian_event(mu_squared), *sampled_events)
+                yield z, rate, count
 
     @property
     def reached(self) -> int:
@@ -413,21 +422,26 @@ class Ledger:
         Raises:
             RunError: releases are missing or different, or a line is invalid.
         """
-        n_at_checkpoint = least
-        entries = _entries_of(text, at_least=n_at_checkpoint)
+        entries = _entries_of(text, at_least=least)
         if self._has_fresh_noise:  # Such noise cannot be repeated, so all earlier releases count at once.
             n_reached = len(entries)
         elif reached is None:
-            n_reached = n_at_checkpoint
+            n_reached = least
         else:
             n_reached = reached
-        for number, entry in enumerate(entries, start=1):
-            is_first_to_repeat = number == n_reached + 1
-            if is_first_to_repeat:
+        self._restore_all(entries, n_reached=n_reached, n_sealed=least, seal=seal)
+
+    def _restore_all(self, entries: list[Entry], n_reached: int, n_sealed: int, seal: bytes) -> None:
+        """Add the entries of the file to the totals. Those after the first `n_reached` wait to be repeated.
+
+        If `seal` is not empty, it must be the hash of the first `n_sealed` entries.
+        """
+        for n_before, entry in enumerate(entries):
+            if n_before == n_reached:
                 self._separate_totals_so_far()
-            self._restore(entry, is_yet_to_be_repeated=number > n_reached)
-            if number == n_at_checkpoint and seal:
-                self._check_seal(seal, n_at_checkpoint)
+            self._restore(entry, is_yet_to_be_repeated=n_before >= n_reached)
+            if seal and n_before + 1 == n_sealed:
+                self._check_seal(seal, n_sealed)
 
     def _restore(self, entry: Entry, is_yet_to_be_repeated: bool) -> None:
         """Add an entry from the file to the totals, and note if the resumed run has yet to repeat it."""

@@ -162,14 +162,23 @@ def paper(epsilon: float, delta: float, plan: Sequence[Planned]) -> dict[str, fl
         raise InputError("privacy.calibration: the paper's closed form covers refreshes and differences only")
     rounds = sum(counts.values())
     alpha = 1 + math.ceil(2 * math.log(1 / delta) / epsilon)
-    full_gradient_kind = next(name for name in counts if name != "difference")
+    full_gradient_kind = next(name for name in counts if name != "difference")  # "refresh" or "gradient"
     if not counts.get("difference"):
         return {full_gradient_kind: math.sqrt(alpha * rounds / epsilon)}
     rounds_per_refresh = rounds / counts["refresh"]
     refresh_share = next(kind.share for kind in plan if kind.name == "refresh")
+    return _paper_with_differences(epsilon, alpha, rounds, rounds_per_refresh, refresh_share)
+
+
+def _paper_with_differences(
+    epsilon: float, alpha: int, rounds: int, rounds_per_refresh: float, refresh_share: float
+) -> dict[str, float]:
+    """Return `z = sqrt(alpha * count / (share * epsilon))` for refreshes and for differences.
+
+    The paper counts `rounds / rounds_per_refresh` refreshes, and a difference in every round.
+    """
     inverse_refresh_share = 1 / refresh_share
     inverse_difference_share = inverse_refresh_share / (inverse_refresh_share - 1)  # 1 / (1 - refresh_share)
-    # The formula counts `rounds / rounds_per_refresh` refreshes, and a difference in every round.
     return {
         "refresh": math.sqrt(inverse_refresh_share * alpha * rounds / (rounds_per_refresh * epsilon)),
         "difference": math.sqrt(inverse_difference_share * alpha * rounds / epsilon),
