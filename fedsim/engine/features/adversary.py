@@ -90,17 +90,22 @@ def _places_among(all_senders: Nodes, senders: Nodes) -> NDArray[np.int64]:
     order. With `all_senders = [0, 2, 5, 5]` and `senders = [5, 2, 5]`, the result is `[2, 1, 3]`.
     """
     order = np.argsort(senders, kind="stable")
-    sorted_senders = senders[order]
-    # Count the earlier messages of the same sender: [0, 0, 1] for the sorted senders [2, 5, 5].
-    n_earlier_when_sorted = np.arange(len(senders)) - sorted_senders.searchsorted(sorted_senders)
-    first_place_of_sender = all_senders.searchsorted(senders)
-    undo_sorting = np.argsort(order)
-    return first_place_of_sender + n_earlier_when_sorted[undo_sorting]
+    sorted_senders = senders[order]  # [2, 5, 5]
+    n_earlier_of_same_sender = np.arange(len(senders)) - sorted_senders.searchsorted(sorted_senders)  # [0, 0, 1]
+    first_place_of_sender = all_senders.searchsorted(sorted_senders)  # [1, 2, 2]
+    places = np.empty(len(senders), np.int64)
+    places[order] = first_place_of_sender + n_earlier_of_same_sender
+    return places
 
 
 def _requested_facts(custom_attack: Callable[..., torch.Tensor]) -> list[str]:
     """Return the facts, such as `round`, that an attack names as parameters after its three positional ones."""
     return list(signature(custom_attack).parameters)[3:]
+
+
+def _network_without_communication() -> Any:
+    """Return a stand-in for the network, which sums and gathers only the rows that it is given."""
+    return SimpleNamespace(total=tree_sum, gather_rows_by_node=lambda rows, senders: (rows.clone(), senders))
 
 
 class Adversary(Feature):
@@ -229,19 +234,17 @@ class Adversary(Feature):
         attack_differs_by_receiver = "receiver" in self._attack_keywords
         if attack_differs_by_receiver and isinstance(first, Mix | Gather):
             # The network sends one row to all neighbours. So it sends the true rows, and its answers are corrected.
-            return self._forge_per_receiver(first, torch.cat(true_rows), answers=pass_on(requests))
+            return self._corrected_for_each_receiver(first, torch.cat(true_rows), answers=pass_on(requests))
 
-        return self._forge_for_all_receivers(requests, true_rows, pass_on)
+        return self._pass_on_forged(requests, true_rows, pass_on)
 
     def _note_upload_of_models(self, request: Any, rows: torch.Tensor) -> None:
         """Record if a request uploads whole models. The result then gets a note that the attack is unusually strong."""
         if isinstance(request, ToServer) and self._look_like_models(rows):
             self._has_forged_whole_models = True
 
-    def _forge_for_all_receivers(
-        self, requests: list[Any], true_rows: list[torch.Tensor], pass_on: PassOn
-    ) -> list[Any]:
-        """Pass each block's request on with its Byzantine rows forged, and return the answers."""
+    def _pass_on_forged(self, requests: list[Any], true_rows: list[torch.Tensor], pass_on: PassOn) -> list[Any]:
+        """Forge the Byzantine rows, alike for all receivers. Pass the requests on, and return the answers."""
         forged = self.replaced(torch.cat(true_rows), self._network.nodes, self._sender_mask(requests))
         forged_by_block = forged.split([len(rows) for rows in true_rows])
         if requests[0].copies is None:
@@ -280,11 +283,7 @@ class Adversary(Feature):
             n: the number of all clients.
             version: the version of the server's model. The attack takes it as the number of the round.
         """
-        # Every process has all the updates. So this stand-in for the network sums and gathers without communicating.
-        local_network: Any = SimpleNamespace(
-            total=tree_sum, gather_rows_by_node=lambda rows, senders: (rows.clone(), senders)
-        )
-        self._network = local_network
+        self._network = _network_without_communication()  # Every process already has all the updates.
         self._is_byzantine = self._attack.bad(n)
         self.begin_round(version)
         all_clients_send = np.ones(len(clients), bool)
@@ -314,13 +313,13 @@ class Adversary(Feature):
         The attack sees the messages of all ranks, but only those in the mask `sends`.
         """
         all_messages, all_senders = self._network.gather_rows_by_node(v[torch.from_numpy(sends)], nodes[sends])
-        # This call comes before the test below, because it also remembers the honest messages for later rounds.
-        forged = self._apply_custom_attack(all_messages, all_senders, receiver=None)
         if not self._is_byzantine[all_senders].any():
+            self._remember_honest_messages(all_messages, all_senders)  # The attack may need them in a later round.
             return None
+        attacked_messages = self._apply_custom_attack(all_messages, all_senders, receiver=None)
         # Find each node among the sorted senders. A node that sends nothing may get any row, but needs a valid index.
         places = all_senders.searchsorted(nodes).clip(max=len(all_messages) - 1)
-        return forged[places].to(v.device)
+        return attacked_messages[places].to(v.device)
 
     def _row_of_statistical_attack(
         self, v: torch.Tensor, nodes: Nodes, sends: NDArray[np.bool_]
@@ -391,22 +390,20 @@ class Adversary(Feature):
         remembered for later rounds, even if there is nothing to forge.
         """
         assert self._custom_attack is not None
+        latest_honest_rows = self._remember_honest_messages(rows, senders)
         is_byzantine = self._is_byzantine[senders]
-        is_byzantine_tensor = torch.from_numpy(is_byzantine)
-        byzantine_rows = rows[is_byzantine_tensor]
-        current_honest_rows = None if is_byzantine.all() else rows[~is_byzantine_tensor]
-        latest_honest_rows = self._remember_or_recall_honest(current_honest_rows, rows)
-        if not len(byzantine_rows):
+        if not is_byzantine.any():
             return rows
 
-        keywords = self._requested_keywords(rows, honest_senders=senders[~is_byzantine], receiver=receiver)
+        byzantine_rows = rows[torch.from_numpy(is_byzantine)]
         # If no honest node has ever sent, the Byzantine nodes only know their own true messages.
         known_rows = byzantine_rows if latest_honest_rows is None else latest_honest_rows
+        keywords = self._requested_keywords(rows, honest_senders=senders[~is_byzantine], receiver=receiver)
         # The function gets a copy, because it may change its arguments, and the honest rows are needed again.
         forged = self._custom_attack(known_rows.clone(), byzantine_rows, self._attack.strength, **keywords)
         _check_forged_shape(forged, byzantine_rows)
         result = rows.clone()
-        result[is_byzantine_tensor] = forged.to(rows)
+        result[torch.from_numpy(is_byzantine)] = forged.to(rows)
         return result
 
     def _requested_keywords(self, rows: torch.Tensor, honest_senders: Nodes, receiver: int | None) -> dict[str, Any]:
@@ -415,12 +412,15 @@ class Adversary(Feature):
         facts = {"round": self._round, "receiver": receiver, "nodes": honest_senders, "last": earlier_honest_rows}
         return {name: facts[name] for name in self._attack_keywords if name in facts}
 
-    def _remember_honest_messages(self, rows: torch.Tensor, senders: Nodes) -> None:
-        """Store the honest ones among the messages of these senders, if there are any."""
-        honest = rows[torch.from_numpy(~self._is_byzantine[senders])]
-        self._remember_or_recall_honest(honest if len(honest) else None, rows)
+    def _remember_honest_messages(self, rows: torch.Tensor, senders: Nodes) -> torch.Tensor | None:
+        """Store the honest ones among the messages `rows` of these senders for later rounds, and return them.
 
-    def _forge_per_receiver(self, request: Mix | Gather, v: torch.Tensor, answers: list[Any]) -> list[Any]:
+        If no sender is honest, return those of an earlier round instead, or None if there have never been any.
+        """
+        honest = rows[torch.from_numpy(~self._is_byzantine[senders])]
+        return self._remember_or_recall_honest(honest if len(honest) else None, rows)
+
+    def _corrected_for_each_receiver(self, request: Mix | Gather, v: torch.Tensor, answers: list[Any]) -> list[Any]:
         """Correct the answers to `Mix` or `Gather` for an attack that sends each receiver a different forgery.
 
         Args:
@@ -430,21 +430,19 @@ class Adversary(Feature):
         """
         sends = self._sender_mask([request])
         sent_rows = v[torch.from_numpy(sends)]
-        messages_of_all_ranks, all_senders = self._network.gather_rows_by_node(sent_rows, self._network.nodes[sends])
+        all_messages, all_senders = self._network.gather_rows_by_node(sent_rows, self._network.nodes[sends])
         # Later attacks may need these honest messages, even on a rank that has nothing to forge in this round.
-        self._remember_honest_messages(messages_of_all_ranks, all_senders)
-        results = []
+        self._remember_honest_messages(all_messages, all_senders)
+
+        corrected_answers = []
         neighbours_by_block = self._network.senders(request)
-        by_block = zip(answers, neighbours_by_block, self._network.blocks, strict=True)
-        for answer, neighbours, block in by_block:
-            forgeries = self._forgeries(
-                messages_of_all_ranks, all_senders, neighbours, receivers=self._network.nodes[block]
-            )
+        for answer, neighbours, block in zip(answers, neighbours_by_block, self._network.blocks, strict=True):
+            forgeries = self._forgeries(all_messages, all_senders, neighbours, receivers=self._network.nodes[block])
             if isinstance(request, Gather):
-                results.append(_gathered_with(forgeries, answer))
+                corrected_answers.append(_gathered_with(forgeries, answer))
             else:
-                results.append(_mixed_with(forgeries, answer, neighbours.weights))
-        return results
+                corrected_answers.append(_mixed_with(forgeries, answer, neighbours.weights))
+        return corrected_answers
 
     def _forgeries(
         self, messages: torch.Tensor, senders: Nodes, neighbours: Any, receivers: Nodes
@@ -468,20 +466,26 @@ class Adversary(Feature):
         # Integer items are counts or addresses, which the receiver could not use if they were forged.
         if not items.is_floating_point():
             return requests
+        senders = self._senders_of_items(requests)
+        flat_items = items.flatten(1)
+        if self._attack.kind == "sign_flip":  # Only this attack needs no knowledge of the other ranks' items.
+            forged = self.replaced(flat_items, senders, sends=np.ones(len(senders), bool))
+        else:
+            receivers = np.concatenate([request.to for request in requests])
+            forged = self._gather_and_forge(flat_items, senders, receivers)
+        n_items_by_block = [len(request.to) for request in requests]
+        forged_by_block = forged.view(items.shape).split(n_items_by_block)
+        return _with_values(requests, forged_by_block)
+
+    def _senders_of_items(self, requests: list[Route]) -> Nodes:
+        """Return the node that sends each item, block after block."""
         senders_by_block = []
         for request, block in zip(requests, self._network.blocks, strict=True):
             nodes_of_block = self._network.nodes[block]
             senders_by_block.append(nodes_of_block[request.source])  # `source` has the row that sends each item.
-        senders = np.concatenate(senders_by_block)
-        if self._attack.kind == "sign_flip":  # Only this attack needs no knowledge of the other ranks' items.
-            forged = self.replaced(items.flatten(1), senders, sends=np.ones(len(senders), bool))
-        else:
-            receivers = np.concatenate([request.to for request in requests])
-            forged = self._forged_items(items.flatten(1), senders, receivers)
-        n_items_by_block = [len(request.to) for request in requests]
-        return _with_values(requests, forged.view(items.shape).split(n_items_by_block))
+        return np.concatenate(senders_by_block)
 
-    def _forged_items(self, items: torch.Tensor, own_senders: Nodes, receivers: Nodes) -> torch.Tensor:
+    def _gather_and_forge(self, items: torch.Tensor, own_senders: Nodes, receivers: Nodes) -> torch.Tensor:
         """Return this rank's `items`, messages from `own_senders` to `receivers`, with the Byzantine ones forged.
 
         The attack sees the items of all ranks, so they are gathered first.

@@ -69,7 +69,7 @@ class Budget:
             costs: for each bounded count, the cost of each event, int64 `[events]`. Only one rank counts an event.
         """
         spent_before = reduce_counts(counts.as_dict(), self._layout)
-        times_of_all_ranks, *costs_by_bound = self._events_of_all_ranks(time, costs).T
+        times_of_all_ranks, costs_by_bound = self._events_of_all_ranks(time, costs)
         ends = []
         for (name, bound), event_costs in zip(self.bounds.items(), costs_by_bound, strict=True):
             end = _end_of_budget(bound, spent_before[name], times_of_all_ranks, event_costs)
@@ -77,12 +77,14 @@ class Budget:
                 ends.append((end, name))
         return min(ends, key=lambda time_and_name: time_and_name[0], default=None)
 
-    def _events_of_all_ranks(self, time: Reals, costs: Mapping[str, Ints]) -> Reals:
-        """Return a row for each event of any rank, in the order of time: its time, then its cost for each bound."""
+    def _events_of_all_ranks(self, time: Reals, costs: Mapping[str, Ints]) -> tuple[Reals, Reals]:
+        """Return the ascending times `[events]` of the events of all ranks, and their costs `[bounds, events]`."""
+        # Each event is sent as one row: its time, and then its cost for each bound.
         cost_columns = [costs[name].astype(np.float64) for name in self.bounds]
         of_this_rank = np.stack([time, *cost_columns], axis=1)
         events = np.concatenate(self._layout.transport.gather(of_this_rank))
-        return events[np.argsort(events[:, 0], kind="stable")]
+        sorted_events = events[np.argsort(events[:, 0], kind="stable")]
+        return sorted_events[:, 0], sorted_events[:, 1:].T
 
     def could_be_reached(self, counts: Counts, most: Mapping[str, int]) -> bool:
         """Return whether a count could reach its bound if this rank's next events cost at most `most`."""

@@ -102,23 +102,19 @@ class _Averaged(Feature):
         They use the same nodes and weights. `NO_VALUES_YET` is replaced by the buffers when they are sent.
         """
         first = requests[0]
-        # The simulated clock usually adds the buffers to the exchange's own messages. In a `Serve` (a server's reply
-        # to its clients), one direction may have no message to which they could be added.
+        # The simulated clock usually appends the buffers to the exchange's messages. A `Serve` may have no message in
+        # one direction, so there the buffers are timed separately.
         self._is_timed_separately = isinstance(first, Serve)
         if isinstance(first, Collect | Serve):
             self._plan_average_after_server_function(requests)
         elif isinstance(first, Sum | Mean):
             self._averaging_requests = [Mean(NO_VALUES_YET, request.weight, request.rows) for request in requests]
         else:
-            # Nodes on a graph average with their neighbours.
-            # The weights "row" add up to 1 for each receiver.
-            self._averaging_requests = [Mix(NO_VALUES_YET, "row", rows=first.rows) for _ in requests]
+            # Nodes on a graph average with their neighbours. The weights of the matrix "row" sum to 1 for each node.
+            self._averaging_requests = [Mix(NO_VALUES_YET, matrix="row", rows=first.rows) for _ in requests]
 
     def _plan_average_after_server_function(self, requests: list[Any]) -> None:
-        """Choose how to average the buffers after a server has aggregated with a function of its own.
-
-        The stored requests are normally sent at the end of the round, with the buffers in place of `NO_VALUES_YET`.
-        """
+        """Choose how to average the buffers after a `Collect` or `Serve`, whose server aggregates in an unknown way."""
         if self._run.algorithm.aggregates_robustly:
             # A server with a robust rule takes the median of the buffers.
             self._averaging_requests = [Collect(NO_VALUES_YET, _median) for _ in requests]
@@ -149,17 +145,14 @@ class _Averaged(Feature):
         """
         network = self._run.network
         buffers = [oracle.buffers for oracle in self._oracles]
-        # Training changes buffers. So a client with changed buffers gets the weight 1, and all others get 0.
-        weights = [
-            (now != before).any(dim=1).to(now)
-            for now, before in zip(buffers, self._buffers_when_last_received, strict=True)
-        ]
+        weights = self._ones_for_trained_clients()
         n_trained_here = sum(int(weight.sum()) for weight in weights)
         n_trained, n_clients = self._run.total(np.array([n_trained_here, len(network.nodes)]))  # over all ranks
-        self._prepare_weighted_means(weights, are_weights_equal=n_trained in (0, n_clients))
+        self._plan_weighted_mean(weights, are_weights_equal=n_trained in (0, n_clients))
         if not n_trained:
             return
 
+        # The planned requests are not sent yet, since that would count them. `network.total` is free.
         sent_columns = slice(None, self._n_sent_buffers)
         sum_of_trained = network.total(torch.cat(buffers)[:, sent_columns] * torch.cat(weights)[:, None])
         mean = sum_of_trained / int(n_trained)
@@ -167,7 +160,14 @@ class _Averaged(Feature):
         downloaded = [oracle.buffers for oracle in self._oracles]
         self._provisional_download = _ProvisionalDownload(before=buffers, downloaded=downloaded)
 
-    def _prepare_weighted_means(self, weights: Sequence[torch.Tensor], are_weights_equal: bool) -> None:
+    def _ones_for_trained_clients(self) -> list[torch.Tensor]:
+        """Return weights by block: 1 if training has changed a client's buffers since its last download, else 0."""
+        return [
+            (oracle.buffers != received).any(dim=1).to(oracle.buffers)
+            for oracle, received in zip(self._oracles, self._buffers_when_last_received, strict=True)
+        ]
+
+    def _plan_weighted_mean(self, weights: Sequence[torch.Tensor], are_weights_equal: bool) -> None:
         """Store each block's request for the mean of the buffers. Sending these requests later counts their costs."""
         # If the network has a mask of the clients that are present, it leaves out the others without any weights.
         masks_absent_clients = self._run.network.here is not None
@@ -330,20 +330,21 @@ class ClientBuffers(_Averaged):
     def join(self, run: Run) -> None:
         """Attach this feature to a run, and split the initial buffers between the server and the clients.
 
-        Buffers are numbers such as running statistics. The server holds those that are sent. Each client keeps the
-        local ones, in a row `[personal layers | local buffers]`.
+        The server holds the buffers that are sent. Each client keeps a row `[personal layers | local buffers]`.
         """
         super().join(run)
         problem = run.problem
         n_server_buffers = self._n_sent_buffers
+        n_local_buffers = problem.buffers - n_server_buffers
         self._personal_layers_dim = problem.local_dim
-        self._client_row_length = problem.local_dim + problem.buffers - n_server_buffers
+        self._client_row_length = self._personal_layers_dim + n_local_buffers
+
         if problem.initial_buffers is None:
-            initial = run.start.new_empty(1, 0)
+            initial_buffers = run.start.new_empty(1, 0)  # one row without columns
         else:
-            initial = problem.initial_buffers[None].to(run.start.device)
-        self._server_buffers = initial[:, :n_server_buffers]
-        self._client_rows = self._initial_client_rows(run.start, local_buffers=initial[:, n_server_buffers:])
+            initial_buffers = problem.initial_buffers[None].to(run.start.device)
+        self._server_buffers = initial_buffers[:, :n_server_buffers]
+        self._client_rows = self._initial_client_rows(run.start, local_buffers=initial_buffers[:, n_server_buffers:])
         self._before_round = self._server_buffers, self._client_rows  # a snapshot, to undo a round
         # This has a pair `(buffers, layers)` for each block. Comparing with it shows whether a round has changed them.
         self._buffers_and_layers_before_training: list[tuple[Any, Any]] = []
@@ -390,12 +391,14 @@ class ClientBuffers(_Averaged):
 
         `rows` has a row `[personal layers | local buffers]` for each client, block after block.
         """
+        n_personal = self._personal_layers_dim
         begin = 0
         for oracle in oracles:
-            own = rows[begin : begin + len(oracle.nodes)]
-            begin += len(oracle.nodes)
-            oracle.buffers = torch.cat([oracle.buffers, own[:, self._personal_layers_dim :]], dim=1)
-            oracle.layers = own[:, : self._personal_layers_dim] if self._personal_layers_dim else None
+            end = begin + len(oracle.nodes)
+            local_buffers = rows[begin:end, n_personal:]
+            oracle.buffers = torch.cat([oracle.buffers, local_buffers], dim=1)  # They follow the server's buffers.
+            oracle.layers = rows[begin:end, :n_personal] if n_personal else None
+            begin = end
 
     def end_blocks(self, oracles: Sequence[BlockOracle], cohort: Cohort | None) -> None:
         """End a round: average the server's buffers, and store each client's personal layers and local buffers."""
@@ -416,7 +419,8 @@ class ClientBuffers(_Averaged):
             return
         is_in_time = self._run.network.rows_in_time(cohort)  # a mask of `cohort.rows`; None: all are in time
         row_indices = cohort.rows if is_in_time is None else cohort.rows[is_in_time]
-        states_to_store_here = changed_parts(self._personal_states(oracles), cohort, is_in_time)
+        # This call sends each state back to the rank that stores it, and drops those of late clients.
+        states_to_store_here = changed_parts(self._personal_states(oracles), cohort, changes=is_in_time)
         self._client_rows = self._client_rows.with_rows(rows=row_indices, latest=states_to_store_here)
 
     def _have_changed(self, oracles: Sequence[BlockOracle]) -> bool:

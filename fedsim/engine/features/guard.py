@@ -153,12 +153,13 @@ class Guard(Feature):
         if self.ledger is None:
             return
         started = time.perf_counter()
-        entries = self.ledger.planned(self._ledger_entry(request.round, charge) for charge in request.charges)
-        if self.budget is not None and not self.ledger.fits(entries, self.budget):
+        # `planned` leaves out the entries that a resumed run repeats without revealing anything new.
+        new_entries = self.ledger.planned(self._ledger_entry(request.round, charge) for charge in request.charges)
+        if self.budget is not None and not self.ledger.fits(new_entries, self.budget):
             names = ", ".join(sorted({charge.name for charge in request.charges}))
             self.refusal = f"epsilon: round {request.round} ({names}) would exceed the budget of {self.budget:g}"
             raise PrivacyBudgetExceeded("epsilon", f"{self.budget:g}", self.refusal)
-        self.ledger.write(entries)
+        self.ledger.write(new_entries)
         self._reserved_charges = {(request.round, charge) for charge in request.charges}
         self.seconds += time.perf_counter() - started
 
@@ -216,17 +217,21 @@ class Guard(Feature):
         charge = request.charge
         if self.privacy is None or charge.rate == 1:
             return
-        sample_requests = [
-            earlier
-            for earlier in self._sample_requests_of_round
-            if (earlier.round, earlier.charge) == (request.round, charge)
-        ]
-        if self._leak_checker and not sample_requests:
+        samples = self._samples_drawn_for(request)
+        if self._leak_checker and not samples:
             self._leak_checker.see_missing_sample(charge)
-        has_sampled_workers = any(earlier.of == "workers" for earlier in sample_requests)
+        has_sampled_workers = any(sample.of == "workers" for sample in samples)
         server_sees_who_sends = self.privacy.trust == "local"
         if has_sampled_workers and server_sees_who_sends:
             self._refuse_visible_sample(request)
+
+    def _samples_drawn_for(self, request: Release | Perturb) -> list[Subsample]:
+        """Return the earlier requests for a random sample that have the same round and charge as this request."""
+        return [
+            sample
+            for sample in self._sample_requests_of_round
+            if (sample.round, sample.charge) == (request.round, request.charge)
+        ]
 
     def _refuse_visible_sample(self, request: Release | Perturb) -> None:
         """Raise RunError if only some workers send, because an untrusted server then sees who was sampled.
@@ -250,21 +255,21 @@ class Guard(Feature):
         """Return the standard deviation of the noise that each worker of this rank adds to its message, `[rows]`.
 
         The server sums the messages with the workers' weights. `radius` is the clipping radius, and `charge` has the
-        name and the sampling rate of the sum. Privacy protects units: records or whole workers.
+        name and the sampling rate of the sum.
         """
         assert self.privacy is not None
-        privacy = self.privacy
         # These are the workers that run on this rank now. If only some take part, they differ from `layout.nodes`.
         nodes = self._network.nodes
         worker_weights = self._worker_weights[nodes]
-        if privacy.trust == "local":
+        if self.privacy.trust == "local":
+            # The server sees each message, so the deviation is the noise multiplier times the message's sensitivity:
+            # the largest change that one protected unit (a record, or the whole worker) can cause.
             unit_weight_in_message = self._unit_weights[nodes] / worker_weights
-            # The server sees each message, so the deviation is the noise multiplier times the message's sensitivity.
-            # One unit can change a message by `privacy.factor` radii, times its weight, divided by the sampling rate.
-            return self.multipliers[charge.name] * privacy.factor * radius * unit_weight_in_message / charge.rate
-        # With a secure sum, the noise of the honest workers adds up to that of a central release.
-        n_honest = self._layout.n if privacy.honest is None else privacy.honest
-        return self.deviation(charge, radius) / (worker_weights * math.sqrt(n_honest))
+            return self.multipliers[charge.name] * self.privacy.factor * radius * unit_weight_in_message / charge.rate
+        # In a secure sum, the weighted noise of the honest workers must add up to the noise of a trusted server.
+        deviation_of_sum = self.deviation(charge, radius)
+        n_honest = self._layout.n if self.privacy.honest is None else self.privacy.honest
+        return deviation_of_sum / (worker_weights * math.sqrt(n_honest))
 
     def deviations(self, request: Release | Perturb) -> NDArray[np.float64]:
         """Return the standard deviations of the noise that an observer of a release sees.
@@ -299,8 +304,10 @@ class Guard(Feature):
         if trust == "central":
             total = self._with_server_noise(release, total)
 
-        # With local trust, an observer sees each message. Otherwise only the sum is visible.
-        self._notify_audits(release, lambda: torch.cat(messages) if trust == "local" else total)
+        if trust == "local":  # An observer sees each message, and not only their sum.
+            self._notify_audits(release, lambda: torch.cat(messages))
+        else:
+            self._notify_audits(release, lambda: total)
         return [total] * len(requests)
 
     def _notify_audits(self, request: Release | Perturb, observed: Callable[[], torch.Tensor]) -> None:
@@ -389,20 +396,18 @@ class Guard(Feature):
 
             deviation = noise multiplier * privacy.factor * radius / expected number of sampled units.
 
-        If `charge` names a single worker, all others get the deviation 0.
+        Changing one unit moves its term by at most `privacy.factor` radii: 1 or 2. If `charge` names a single worker,
+        all others get the deviation 0.
         """
         assert self.privacy is not None
         nodes = self._network.nodes
-        if charge.worker is None:
-            adds_noise = np.full(len(nodes), True)
-        else:
-            adds_noise = nodes == charge.worker
         n_units = 1 if self.privacy.unit == "user" else self._n_records_by_worker[nodes]
         expected_sampled_units = charge.rate * n_units
+        adds_noise = np.full(len(nodes), True) if charge.worker is None else nodes == charge.worker
         unit_weight_in_row = np.where(adds_noise, 1.0, 0.0) / expected_sampled_units
-        factor = self.privacy.factor  # Changing one unit moves its term by at most 1 or 2 radii.
+        radius_by_row = radius[:, 0].double().numpy()
         with np.errstate(invalid="ignore"):  # The radius of a run that diverges may be infinite.
-            return self.multipliers[charge.name] * factor * unit_weight_in_row * radius[:, 0].double().numpy()
+            return self.multipliers[charge.name] * self.privacy.factor * unit_weight_in_row * radius_by_row
 
     def _subsample(self, request: Subsample) -> list[Any]:
         """Draw a secret random sample of workers or of records, and return it for each block of rows."""
@@ -451,20 +456,22 @@ class Guard(Feature):
         return self.noise.common_uniform(f"workers {name}", self._noise_counter(request), self._layout.n)
 
     def _stream_name(self, request: Release | Perturb | Subsample, kind: str) -> str:
-        """Return the name of the random stream for a request. `kind` says what it samples, as "noise of workers".
+        """Return the name of the random stream for a request, and reserve it for the request's workers (its owner).
 
-        This is usually the charge's name, such as "gradient". Charges that differ only in their worker need independent
-        random numbers, so the later ones get names such as "gradient for worker 3".
+        Charges that differ only in their worker need independent random numbers. So the first owner gets the charge's
+        name, such as "gradient", and any other owner gets a longer one, such as "gradient for worker 3".
+
+        `kind` says what the stream samples, such as "noise of workers".
         """
         charge = request.charge
-        # A stream has separate numbers for each worker. Requests that only use those of their own worker can share it.
-        uses_only_own_numbers = charge.worker is not None and not isinstance(request, Release)
-        owner = "single workers" if uses_only_own_numbers else f"worker {charge.worker}"
+        if charge.worker is None or isinstance(request, Release):
+            owner = f"worker {charge.worker}"  # "worker None" stands for all workers.
+        else:
+            # A stream has separate numbers for each worker. Requests that only use those of one worker can share it.
+            owner = "single workers"
         stream = kind, charge.name, self._noise_counter(request)
         first_owner = self._first_owner_of_stream.setdefault(stream, owner)
-        if owner == first_owner:
-            return charge.name
-        return f"{charge.name} for {owner}"
+        return charge.name if owner == first_owner else f"{charge.name} for {owner}"
 
     @staticmethod
     def _noise_counter(request: Release | Perturb | Subsample) -> int:
@@ -502,9 +509,10 @@ class Guard(Feature):
         return {"epsilon": epsilon, "epsilon_server": math.inf if server_sees_raw_messages else epsilon}
 
     def _fast_bound_of_epsilon(self, ledger: Ledger, last_round: float) -> float:
-        """Return an upper bound of epsilon that is fast, because it rounds the numbers of releases up.
+        """Return an upper bound of epsilon that is fast: it rounds the numbers of releases up, to reuse cached results.
 
-        The rounding stays within the numbers expected at the end. In round 95 of 100, its factor is at most 100 / 95.
+        The rounded numbers must not exceed those expected in `last_round`. So in round 95 of 100, they may grow by the
+        factor 100 / 95 at most.
         """
         largest_rounding_factor = max(1.0, last_round / self._n_rounds_reached)
         return ledger.rough_epsilon(largest_rounding_factor)
@@ -532,8 +540,8 @@ class Guard(Feature):
             return
         header = _ledger_header(self.privacy, self.ledger)
         is_writer = self._layout.rank == 0
-        text_in_file = self.ledger.open(folder, again) if is_writer else ""
-        existing_text = self._layout.transport.broadcast_object(text_in_file)
+        text_of_writer = self.ledger.open(folder, again) if is_writer else ""
+        existing_text = self._layout.transport.broadcast_object(text_of_writer)  # It is empty for a new ledger.
         try:
             self._continue_ledger(existing_text, header, saved, folder / FILE)
         except RunError:
@@ -557,6 +565,7 @@ class Guard(Feature):
             stored_header, _ = read(text)
             self._refuse_other_ledger(stored_header, header, file)
         checkpoint = _ledger_at_checkpoint(saved)
+        # This call loads the releases, and checks their number and hash against the checkpoint.
         self.ledger.merge(text, least=checkpoint.n_recorded, seal=checkpoint.digest, reached=checkpoint.n_executed)
 
     def _refuse_missing_releases(self, recorded_epsilon: float, file: Path) -> None:

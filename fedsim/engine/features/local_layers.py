@@ -83,6 +83,8 @@ class _ServerWithoutLayers:
     def compute(self, uploads: Any, *client_ids: Any) -> Any:
         """Call the algorithm's server function on whole models, and cut the local layers from its result.
 
+        The call also fills `matching_uploads`.
+
         Args:
             uploads: a tensor or a tuple of tensors, without the local layers. The function gets zeros in their place.
             client_ids: for a `Serve`, one array with the ids of the clients. A `Collect` passes nothing.
@@ -94,24 +96,27 @@ class _ServerWithoutLayers:
         ]
         result = server_function(_packed_like(uploads, padded), *client_ids)
         if isinstance(self._request, Collect):  # The result is one vector for all clients, or a tuple of such vectors.
-            return self._shortened_vectors(result)
+            return self._cut_collect_result(result)
         # The function of a `Serve` returns a row for each client (or None), and what the server keeps to itself.
         replies, server_memory = result
-        return (None if replies is None else self._shortened_rows(replies)), server_memory
+        if replies is None:
+            return None, server_memory
+        return self._cut_serve_replies(replies), server_memory
 
-    def _shortened_vectors(self, result: Any) -> Any:
+    def _cut_collect_result(self, result: Any) -> Any:
         """Cut the local layers from the result of a `Collect`: a vector, or a tuple of vectors."""
         shortened = []
         for index, vector in enumerate(_parts(result)):
-            single_row = vector[None]  # `_shortened_part` works on rows.
-            shortened.append(self._shortened_part(single_row, index)[0])
+            single_row = vector[None]  # `_cut_and_record_match` works on rows.
+            shortened.append(self._cut_and_record_match(single_row, index)[0])
         return _packed_like(result, shortened)
 
-    def _shortened_rows(self, result: Any) -> Any:
+    def _cut_serve_replies(self, replies: Any) -> Any:
         """Cut the local layers from the replies of a `Serve`: rows, or a tuple of such parts."""
-        return _packed_like(result, [self._shortened_part(part, index) for index, part in enumerate(_parts(result))])
+        shortened = [self._cut_and_record_match(part, index) for index, part in enumerate(_parts(replies))]
+        return _packed_like(replies, shortened)
 
-    def _shortened_part(self, tensor: Any, index: int) -> Any:
+    def _cut_and_record_match(self, tensor: Any, index: int) -> Any:
         """Cut the local layers from the tensor at `index` in the server's result, and record where they were.
 
         They are assumed to be in the same columns as in an uploaded tensor whose rows have the same shape. Without such
@@ -164,8 +169,8 @@ class LocalLayers(Feature):
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
         """Cut the local layers from the requests, pass the rest on, and put the layers back into the answers.
 
-        Local layers are the last columns of a model, which a node never sends. A message that is a tuple of tensors is
-        always joined into one tensor before it is passed on.
+        A message that is a tuple of tensors is joined into one tensor here, because `join` has turned that off in the
+        network.
 
         Raises:
             Unsupported: the request does not support local layers.
@@ -182,7 +187,8 @@ class LocalLayers(Feature):
         shortened = [self._shortened(request, column_ranges) for request in requests]
         if isinstance(first, Serve | Collect):  # A function at the server needs whole models.
             return self._through_server(requests, shortened, column_ranges, pass_on)
-        pairs = zip(_pass_on_joined(shortened, pass_on), requests, strict=True)
+        short_answers = _pass_on_joined(shortened, pass_on)
+        pairs = zip(short_answers, requests, strict=True)
         return [self._completed_answer(answer, request, column_ranges) for answer, request in pairs]
 
     def _completed_answer(self, answer: Any, request: Any, column_ranges: Sequence[ColumnRanges]) -> Any:
@@ -214,20 +220,26 @@ class LocalLayers(Feature):
         A model of 100 columns, whose last 10 are local layers, is the range `(width=100, n_sent=90)`. A tensor with two
         such models side by side has two ranges. A tensor without any model has none.
         """
+        if request.models is not None:
+            self._check_declared_models(request)
+            return self._model_range_where(request.models)
         message = request.v
         dim = self._model_range.width
-        has_model_shape = [dense(tensor).shape[1:] == (dim,) for tensor in _parts(message)]
-
-        is_declared_model = request.models  # a flag for each tensor, if the algorithm gives any
-        if is_declared_model is not None:
-            if any(declared and not fits for declared, fits in zip(is_declared_model, has_model_shape, strict=True)):
-                raise RunError(f"{type(request).__name__}: models names a part that does not have {dim} columns")
-            return self._model_range_where(is_declared_model)
-
         is_one_long_tensor = not isinstance(message, tuple) and dense(message).shape[1:].numel() > dim
         if is_one_long_tensor:
             return [self._ranges_of_long_tensor(request)]
-        return self._model_range_where(has_model_shape)
+        return self._model_range_where(self._have_model_shape(message))
+
+    def _have_model_shape(self, message: Any) -> list[bool]:
+        """Return for each tensor of a message whether its rows are as long as one model."""
+        return [dense(tensor).shape[1:] == (self._model_range.width,) for tensor in _parts(message)]
+
+    def _check_declared_models(self, request: Any) -> None:
+        """Raise RunError if `request.models`, a flag for each tensor, declares a tensor of another shape a model."""
+        dim = self._model_range.width
+        for is_declared, has_model_shape in zip(request.models, self._have_model_shape(request.v), strict=True):
+            if is_declared and not has_model_shape:
+                raise RunError(f"{type(request).__name__}: models names a part that does not have {dim} columns")
 
     def _model_range_where(self, are_models: Sequence[bool]) -> list[ColumnRanges]:
         """Return the column ranges of a message whose tensors are each either one whole model or no model."""
@@ -279,14 +291,13 @@ class LocalLayers(Feature):
 
         The answer and `column_ranges` have an entry for each tensor of the message.
         """
+        received_parts = _parts(answer)
+        receivers = _receiving_rows(received_parts[0].offsets)  # All tensors have the same offsets.
+        own_rows_by_tensor = _models_of_receivers(request, receivers)
         completed = []
-        # Receiver r has got the messages from `offsets[r]` up to `offsets[r + 1]`. All tensors share these offsets.
-        offsets = _parts(answer)[0].offsets
-        n_messages_by_receiver = np.diff(offsets)
-        receiver_of_message = np.repeat(np.arange(len(n_messages_by_receiver)), n_messages_by_receiver)
-        own_rows_by_tensor = _rows_of_receivers(request, receiver_of_message)
-        for received, columns, own_rows in zip(_parts(answer), column_ranges, own_rows_by_tensor, strict=True):
-            completed.append(replace(received, values=_with_gaps_filled(received.values, columns, own_rows)))
+        for received, ranges, own_rows in zip(received_parts, column_ranges, own_rows_by_tensor, strict=True):
+            whole_models = _with_gaps_filled(received.values, ranges, own_rows)
+            completed.append(replace(received, values=whole_models))
         return _packed_like(answer, completed)
 
     def _through_server(
@@ -312,7 +323,8 @@ class LocalLayers(Feature):
     def _completed_reply(self, reply: Any, request: Any, server: _ServerWithoutLayers) -> Any:
         """Put a block's own local layers into the server's reply, which lacks them. A missing reply stays None.
 
-        Each tensor of the reply takes its local layers from the uploaded tensor of the same shape.
+        Each tensor of the reply takes its local layers from the uploaded tensor of the same shape. `server` has
+        recorded the index of that upload while it computed the reply.
         """
         if reply is None:
             return None
@@ -380,7 +392,13 @@ def _uncut_rows(request: Any) -> list[torch.Tensor]:
     return [dense(part) for part in _parts(request.v)]
 
 
-def _rows_of_receivers(request: Any, receivers: np.ndarray) -> list[torch.Tensor]:
+def _receiving_rows(offsets: np.ndarray) -> np.ndarray:
+    """Return the row that receives each message, if row r gets those from `offsets[r]` up to `offsets[r + 1]`."""
+    n_messages_by_row = np.diff(offsets)
+    return np.repeat(np.arange(len(n_messages_by_row)), n_messages_by_row)
+
+
+def _models_of_receivers(request: Any, receivers: np.ndarray) -> list[torch.Tensor]:
     """Return the own model of each message's receiver, as `[messages, width]` for each tensor of the request.
 
     `receivers` has the receiving row of each message. If row 3 receives two messages, its model occurs twice.

@@ -147,12 +147,14 @@ class Features:
         self._run = run
         self._active: dict[str, Feature] = {feature.name: feature for feature in chosen}
         _refuse_unlisted(self._active)
-        self.hooks = FeatureCalls()
+        self.hooks = FeatureCalls()  # It starts empty. `_rebuild_hooks` fills this same object.
         run.features = self
         run.network.hooks = self.hooks
         for oracle in run.oracles:
             oracle.hooks = self.hooks
+
         self._add_needed_features()
+        # These features only join the run if the hook that they wait for is called.
         self._waiting_for_first_call = {
             entry.name: entry for entry in FEATURES if entry.waits_for and entry.name not in self._active
         }

@@ -156,18 +156,18 @@ class FunctionValues(Feature):
         """
         queries = self.of(oracle)  # the counts and the log of earlier queries
         count = points.shape[1]
-        device = points.device
-        points = points.cpu()  # Values and their log are on the CPU.
         is_asking = _participating(rows, oracle)
-        allowed_by_node = queries.allowed(is_asking, count)
-        values = self._values_within_budget(oracle, queries, points, allowed_by_node[oracle.nodes], batch)
-
+        allowed_by_node = queries.allowed(is_asking, count)  # [n]
+        allowed_by_row = allowed_by_node[oracle.nodes]  # [block rows]
+        # Values and their log are on the CPU.
+        values = self._values_within_budget(oracle, queries, points.cpu(), allowed_by_row, batch)
         queries.asked += allowed_by_node
+
         n_asking = oracle.n if is_asking is None else int(np.count_nonzero(is_asking))
-        n_requested_values = count * n_asking
-        if int(allowed_by_node.sum()) < n_requested_values:
+        is_cut_short = int(allowed_by_node.sum()) < count * n_asking
+        if is_cut_short:
             raise Spent("queries", str(self._limit))
-        return values.to(device)
+        return values.to(points.device)
 
     def _values_within_budget(
         self, oracle: BlockOracle, queries: Queries, points: torch.Tensor, allowed_by_row: Ints, batch: Minibatch | None
@@ -176,11 +176,10 @@ class FunctionValues(Feature):
         values = torch.zeros(points.shape[:2], dtype=torch.float64)
         # At the end of the budget, some rows get fewer values. Those with equal numbers are evaluated together.
         for n_allowed in np.unique(allowed_by_row):
-            group = np.flatnonzero(allowed_by_row == n_allowed)
-            if n_allowed and len(group):
-                values[group, :n_allowed] = self._evaluate_and_record(
-                    oracle, queries, points[group, :n_allowed], group, batch
-                )
+            if n_allowed == 0:
+                continue
+            rows = np.flatnonzero(allowed_by_row == n_allowed)
+            values[rows, :n_allowed] = self._evaluate_and_record(oracle, queries, points[rows, :n_allowed], rows, batch)
         return values
 
     def _evaluate_and_record(
@@ -308,12 +307,15 @@ def _dealt_out(n_points: int, takes_part: NDArray[np.bool_]) -> Ints:
 
 def _drop_last_values(log: list[LoggedCall], count: int) -> None:
     """Remove the last `count` values from a node's log. An entry holds those of one call, and may remain in part."""
-    while count:
-        round_number, values, points = log.pop()
-        n_kept = max(len(values) - count, 0)
-        count -= len(values) - n_kept
+    n_to_drop = count
+    while n_to_drop:
+        call = log.pop()
+        n_dropped = min(n_to_drop, len(call.values))
+        n_to_drop -= n_dropped
+        n_kept = len(call.values) - n_dropped
         if n_kept:
-            log.append(LoggedCall(round_number, values[:n_kept], None if points is None else points[:n_kept]))
+            kept_points = None if call.points is None else call.points[:n_kept]
+            log.append(LoggedCall(call.round, call.values[:n_kept], kept_points))
 
 
 def _seed_user_functions(oracle: BlockOracle, nodes: Ints, asked_before: Ints, count: int) -> None:

@@ -91,11 +91,14 @@ class Traffic(Feature):
             # `sizes` has the bytes of each message, or a single number for all of them.
             sent_bytes = np.full(len(edges), repetitions * sizes, float)
             # Messages between nodes without an edge have the index `n_edges`. Their extra bin is dropped.
-            self._bytes_by_edge += np.bincount(edges, weights=sent_bytes, minlength=n_edges + 1)[:-1]
-        # To limit its memory, the cache only keeps what this call has used.
+            self._bytes_by_edge += np.bincount(edges, weights=sent_bytes, minlength=n_edges + 1)[:n_edges]
+        self._shrink_edge_cache()
+        self._pending.clear()
+
+    def _shrink_edge_cache(self) -> None:
+        """Keep only the cached edges of the pending exchanges, to limit the cache's memory."""
         used_keys = [id(exchange.ends) for exchange in self._pending.values()]
         self._edge_cache = {key: self._edge_cache[key] for key in used_keys}
-        self._pending.clear()
 
     def _cached_edges_of(self, ends: Ends) -> Ints:
         """Return the edge between each sender and receiver in `ends`. The search is slow, so its result is cached."""

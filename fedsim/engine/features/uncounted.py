@@ -28,6 +28,15 @@ def _bypasses_oracle(frame: FrameType) -> bool:
     return frame.f_globals.get("__name__") == "fedsim.engine.rounds.coroutines"
 
 
+def _problems_to_watch(problem: Problem) -> list[Problem]:
+    """Return the problem and its subproblems, such as the inner one `functions["inner"]` of bilevel optimisation."""
+    # A problem with a composite term stores its smooth part in the attribute `smooth`, and passes all calls on to it.
+    main_problem = vars(problem).get("smooth", problem)
+    functions = main_problem.functions.values() if isinstance(main_problem.functions, Mapping) else ()
+    subproblems = [function for function in functions if isinstance(function, Problem)]
+    return [main_problem, *subproblems]
+
+
 class UncountedWork(Feature):
     """Watches the methods of the problem while the algorithm runs, and notes calls that the oracle has not made."""
 
@@ -49,16 +58,11 @@ class UncountedWork(Feature):
     def advancing(self) -> Iterator[None]:
         """While the algorithm runs, watch for direct calls of the problem's costly methods, which no oracle counts.
 
-        The engine enters this context whenever it advances the run. Subproblems are watched too, such as the inner
-        problem `functions["inner"]` of bilevel optimisation.
+        The engine enters this context whenever it advances the run.
         """
-        # A problem with a composite term stores its smooth part in the attribute `smooth`, and passes all calls on.
-        problem = vars(self._run.problem).get("smooth", self._run.problem)
-        functions = problem.functions.values() if isinstance(problem.functions, Mapping) else ()
-        subproblems = [function for function in functions if isinstance(function, Problem)]
         with ExitStack() as watches:
-            for watched in (problem, *subproblems):
-                watches.enter_context(self._watching(watched))
+            for problem in _problems_to_watch(self._run.problem):
+                watches.enter_context(self._watching(problem))
             yield
 
     @contextmanager
