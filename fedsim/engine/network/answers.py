@@ -351,8 +351,8 @@ class LocalNetwork:
             return None
         exchange = plan.ghost_exchange
         first_block = values[0]
-
-        if isinstance(requests[0].v, torch.Tensor):  # The rows are not compressed.
+        is_compressed = not isinstance(requests[0].v, torch.Tensor)
+        if not is_compressed:
             return exchange.send(base + row_offsets, like=first_block[0].detach().numpy())
 
         packets = [request.v for request in requests]
@@ -360,8 +360,13 @@ class LocalNetwork:
             return exchange.send_packed(packets, self._blocks)
 
         # Receivers keep a copy of each sender's model, and each packet is a change of that copy.
-        first_row = first_block[0].detach().numpy()
-        return exchange.send_copies(requests[0].name, base + row_offsets, first_row, packets, self._blocks)
+        return exchange.send_copies(
+            name=requests[0].name,
+            own_row_addresses=base + row_offsets,
+            like=first_block[0].detach().numpy(),
+            packets=packets,
+            blocks=self._blocks,
+        )
 
     def forget_remote_copies(self) -> None:
         """Remove the copies of other ranks' rows after the state was replaced. The next exchange sends new ones."""
@@ -385,19 +390,21 @@ class LocalNetwork:
     def _gather(self, requests: list[Any], plan: Plan) -> list[Gathered]:
         """Return the rows of each node's neighbours, by block, and count the messages.
 
-        Row i is at the memory address `base + row_offsets[i]`. Rows that arrive from other ranks follow this rank's.
+        Row i is at the memory address `base + all_offsets[i]`. Rows that arrive from other ranks follow this rank's.
         """
         messages = [dense(request.v).detach().contiguous() for request in requests]
         self._charge_edges(requests, messages, plan)
-        base, row_offsets = self._base_and_row_offsets(messages)
-        incoming = self._start_exchange(requests, messages, base, row_offsets, plan)
-        if incoming is not None:
+        base, own_offsets = self._base_and_row_offsets(messages)
+        incoming = self._start_exchange(requests, messages, base, own_offsets, plan)
+        if incoming is None:  # There are no other ranks.
+            all_offsets = own_offsets
+        else:
             incoming.finish()
-            incoming_offsets = incoming.addresses - base
-            row_offsets = np.concatenate([row_offsets, incoming_offsets])
+            received_offsets = incoming.addresses - base
+            all_offsets = np.concatenate([own_offsets, received_offsets])
 
         def copy_rows_at(indices: NDArray[np.int64]) -> torch.Tensor:
-            return rows_at(base + row_offsets[indices], like=messages[0])
+            return rows_at(base + all_offsets[indices], like=messages[0])
 
         return self._neighbours(plan, rows_of=copy_rows_at)
 
@@ -434,7 +441,8 @@ class LocalNetwork:
     def _sum(self, requests: list[Any], requested_nodes: NDArray[np.bool_] | None) -> list[Any]:
         """Return the weighted sum or mean `[1, dim]` of the participating rows for each block, and count it.
 
-        `requested_nodes` is the algorithm's mask before absent nodes were removed. It only affects the counted costs.
+        A message that is a tuple gets a tuple of such results. `requested_nodes` is the algorithm's mask before absent
+        nodes were removed. It only affects the counted costs.
         """
         first = requests[0]
         weight = None if first.weight is None else _summable(torch.cat([request.weight for request in requests]))
@@ -442,18 +450,18 @@ class LocalNetwork:
         mask_of_all_nodes = first.rows
         mask_of_own_rows = None if mask_of_all_nodes is None else mask_of_all_nodes[self.nodes]
 
-        def aggregate(messages: Sequence[Any]) -> torch.Tensor:
-            total = self._weighted_total([_summable(dense(v)) for v in messages], weight, mask_of_own_rows)
+        def sum_or_mean(part_by_block: Sequence[Any]) -> torch.Tensor:
+            total = self._weighted_total([_summable(dense(v)) for v in part_by_block], weight, mask_of_own_rows)
             if not isinstance(first, Mean):
                 return total
             return _divided(total, self._total_weight(weight, mask_of_own_rows, mask_of_all_nodes), request=first)
 
         message_by_block = [request.v for request in requests]
         if _sends_tuple(first):
-            result = tuple(aggregate(part_by_block) for part_by_block in zip(*message_by_block, strict=True))
+            result = tuple(sum_or_mean(part_by_block) for part_by_block in zip(*message_by_block, strict=True))
             result_bytes = sum(part.nbytes for part in result)
         else:
-            result = aggregate(message_by_block)
+            result = sum_or_mean(message_by_block)
             result_bytes = _bytes_of_result(result, request=first)
         self._charge_sum(requests, weight, mask_of_own_rows, result_bytes, requested_nodes)
         return [result] * len(requests)
@@ -511,16 +519,16 @@ class LocalNetwork:
 
         Every message is counted, except those of the node `first.at`, which hosts the server.
         """
-        has_uploads = first.v is not None
-        # Without uploads, placeholder rows are gathered, because the server still needs to know who takes part.
-        sent = torch.cat([dense(r.v) for r in requests]) if has_uploads else torch.zeros(len(self.nodes), 1)
-        rows_of_all_ranks, clients = self.gather_rows_by_node(sent)
-        if has_uploads:
-            replies, memory = served(first, uploads=rows_of_all_ranks.to(sent.device), clients=clients)
-            bytes_up = lengths(requests)
-        else:
+        if first.v is None:
+            # Nothing is uploaded, but the server must know the participating clients. So placeholders are gathered.
+            _, clients = self.gather_rows_by_node(torch.zeros(len(self.nodes), 1))
             replies, memory = served(first, uploads=None, clients=clients)
             bytes_up = None
+        else:
+            own_uploads = torch.cat([dense(request.v) for request in requests])
+            all_uploads, clients = self.gather_rows_by_node(own_uploads)
+            replies, memory = served(first, uploads=all_uploads.to(own_uploads.device), clients=clients)
+            bytes_up = lengths(requests)
 
         if replies is None:
             answers, bytes_down = [None] * len(requests), None
@@ -682,19 +690,22 @@ class LocalNetwork:
             result_bytes: the size of the result.
             requested_nodes: the algorithm's mask `[n]` (None: all). Late clients in it pay for a later download.
         """
-        sizes = lengths(requests)
-        takes_part = np.ones(len(sizes), bool) if mask is None else mask
+        bytes_by_row = lengths(requests)
+        takes_part = np.ones(len(bytes_by_row), bool) if mask is None else mask
         sends = takes_part if weight is None else takes_part & (weight.cpu().numpy() != 0)
-        sizes_up = sizes[sends]
-        bytes_up = int(sizes_up.sum())
-        n_charged_downloads = int(takes_part.sum()) + self._n_late_among(requested_nodes)
+        bytes_by_upload = bytes_by_row[sends]
+        total_up = int(bytes_by_upload.sum())
+
+        n_downloads = int(takes_part.sum()) + self._n_late_among(requested_nodes)
         # With `forward`, the server passes on the uploaded packets if they are together shorter than their sum.
-        size_down = self._bytes_of_shorter_reply(bytes_up, result_bytes) if requests[0].forward else result_bytes
-        self._counts.charge_sum(len(sizes_up), n_charged_downloads, bytes_up, n_charged_downloads * size_down)
+        reply_bytes = self._bytes_of_shorter_reply(total_up, result_bytes) if requests[0].forward else result_bytes
+        total_down = n_downloads * reply_bytes
+
+        self._counts.charge_sum(len(bytes_by_upload), n_downloads, total_up, total_down)
         for listener in self.hooks.summed:
             receivers_now = self.nodes[takes_part]  # Late clients download nothing in this round.
             gradients_while_waiting = requests[0].behind
-            listener(self.nodes[sends], sizes_up, receivers_now, size_down, gradients_while_waiting)
+            listener(self.nodes[sends], bytes_by_upload, receivers_now, reply_bytes, gradients_while_waiting)
         if self._layout.rank == 0:
             # There is one upload and one download. Counts are summed over ranks, so only one rank counts them.
             self._counts.charge(exchanges=2)

@@ -138,17 +138,17 @@ class Plans:
         Raises:
             Unsupported: the scenario has no such matrix.
         """
-        period = self._matrices_by_name["W"].period if self._is_mixing_matrix(name) else 1
         # The matrix repeats every `period` rounds: 1 means that it is fixed, and None that it has no period.
-        # Only the plans of repeating matrices among all nodes are kept beyond this round.
-        if participants is None and period is not None:
-            cache = self._plans_of_run
-            key = (name, self._round % period)
-        else:
-            cache = self._plans_of_round
-            key = (name, b"" if participants is None else participants.tobytes())
+        period = self._matrices_by_name["W"].period if self._is_mixing_matrix(name) else 1
+        if participants is not None:  # Other nodes may participate in the next round.
+            cache, key = self._plans_of_round, (name, participants.tobytes())
+        elif period is None:
+            cache, key = self._plans_of_round, (name, b"")
+        else:  # The same matrix will occur again.
+            cache, key = self._plans_of_run, (name, self._round % period)
         if key not in cache:
-            cache[key] = Plan(self._layout, by_position(self._matrix(name, participants), self._layout.topology))
+            matrix_over_positions = by_position(self._matrix(name, participants), self._layout.topology)
+            cache[key] = Plan(self._layout, matrix_over_positions)
         return cache[key]
 
     def _is_mixing_matrix(self, name: str) -> bool:

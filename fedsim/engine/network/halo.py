@@ -119,14 +119,15 @@ class Ghosts:
         if layout.size == 1:
             return csr
         offsets, columns, weights = csr
-        begin = offsets[layout.lo]
-        end = offsets[layout.hi]
-        global_columns = columns[begin:end]
-        is_own = (global_columns >= layout.lo) & (global_columns < layout.hi)
-        ghost_positions = self.positions
-        ghost_columns = layout.rows + np.searchsorted(ghost_positions, global_columns)
-        local_columns = np.where(is_own, global_columns - layout.lo, ghost_columns)
-        return offsets[layout.lo : layout.hi + 1] - begin, local_columns, weights[begin:end]
+        own_entries = slice(offsets[layout.lo], offsets[layout.hi])
+        local_offsets = offsets[layout.lo : layout.hi + 1] - own_entries.start
+
+        sender_positions = columns[own_entries]
+        is_own_sender = (sender_positions >= layout.lo) & (sender_positions < layout.hi)
+        column_if_own = sender_positions - layout.lo
+        column_if_ghost = layout.rows + np.searchsorted(self.positions, sender_positions)
+        local_columns = np.where(is_own_sender, column_if_own, column_if_ghost)
+        return local_offsets, local_columns, weights[own_entries]
 
     def inner(self, csr: Csr) -> slice:
         """Return the longest range of rows that need no ghost, which is a node of another rank.
@@ -176,13 +177,15 @@ class Ghosts:
         """
         if self._layout.size == 1:
             return None
-        # Usually, a message is a header that identifies the request, followed by copies of rows. A rank with one node
-        # can send its row without a copy. For a long row, that is faster despite the extra message for the header.
+        row_bytes = like.nbytes
         has_one_node_per_rank = self._layout.size == self._layout.n
-        if like.nbytes >= LONG_ROW_BYTES and has_one_node_per_rank:
+        if row_bytes >= LONG_ROW_BYTES and has_one_node_per_rank:
+            # Sending a long row without a copy is faster, although its header then needs a separate message.
             return self._send_only_row(like)
-        own_header = header(self._layout.transport, like.nbytes)
-        messages = self._filled_messages(own_header, row_addresses, like.nbytes)
+
+        # Each message is a header that identifies the request, followed by copies of rows.
+        own_header = header(self._layout.transport, row_bytes)
+        messages = self._filled_messages(own_header, row_addresses, row_bytes)
         wait = self._layout.transport.start(messages.sends, messages.receives)
 
         def finish() -> None:
@@ -260,10 +263,7 @@ class Ghosts:
         """
         if self._layout.size == 1:
             return None
-        encoded_rows_by_peer = {
-            peer: [_encoded_row(packets, blocks, int(row)) for row in rows]
-            for peer, rows in self._rows_for_peer.items()
-        }
+        encoded_rows_by_peer = self._encoded_rows_by_peer(packets, blocks)
         # Encoded rows may differ in length, so the ranks first tell each other how many bytes to expect.
         incoming_lengths = self._exchange_lengths(encoded_rows_by_peer)
         sends = {peer: np.frombuffer(b"".join(rows), np.uint8) for peer, rows in encoded_rows_by_peer.items()}
@@ -271,9 +271,7 @@ class Ghosts:
         wait = self._layout.transport.start(sends, receives)
 
         # The caller needs the addresses of the decoded rows now, so they are allocated before `finish` fills them.
-        example_rows = packets[0].dense
-        n_received_rows = len(self.positions)
-        received_rows = torch.empty(n_received_rows, *example_rows.shape[1:], dtype=example_rows.dtype).numpy()
+        received_rows = _empty_rows(len(self.positions), like=packets[0].dense)
 
         def finish() -> None:
             """Wait for the packets, and decode them. If they are changes of earlier copies, add these copies."""
@@ -285,6 +283,13 @@ class Ghosts:
                 self.copies[copies_name] = received_rows
 
         return Underway(addresses_of(received_rows), finish)
+
+    def _encoded_rows_by_peer(self, packets: Sequence[Packet], blocks: Sequence[slice]) -> dict[int, list[bytes]]:
+        """Return the encoded bytes of the rows that each peer needs."""
+        return {
+            peer: [_encoded_row(packets, blocks, int(row)) for row in rows]
+            for peer, rows in self._rows_for_peer.items()
+        }
 
     def _decode_into(
         self, rows: NDArray, messages: dict[int, Bytes], lengths: dict[int, Ints], decoder: Packet
@@ -298,21 +303,22 @@ class Ghosts:
     def _exchange_lengths(self, bodies: dict[int, list[bytes]]) -> dict[int, Ints]:
         """Tell each peer the lengths of its packets, so that it can allocate memory. Return those that peers send.
 
-        A message is an array of int64: a header that identifies the request, and then the length of each packet.
+        A message has the bytes of an int64 array: a header that identifies the request, and each packet's length.
         """
         transport = self._layout.transport
-        own_header = header(transport, row_bytes=-1).view(np.int64)  # -1: the packets have no common length
-        sent = {peer: np.array([*own_header, *map(len, packets)], np.int64) for peer, packets in bodies.items()}
-        n_packets_by_peer = {peer: len(indices) for peer, indices in self._ghosts_from_peer.items()}
-        received = {peer: np.empty(N_HEADER_WORDS + count, np.int64) for peer, count in n_packets_by_peer.items()}
-        # The transport works on bytes, so it gets views of these arrays.
-        transport.exchange(
-            {peer: as_bytes(message) for peer, message in sent.items()},
-            {peer: message.view(np.uint8) for peer, message in received.items()},
-        )
-        for peer, message in received.items():
-            refuse_other_request(transport, peer, theirs=as_bytes(message[:N_HEADER_WORDS]), mine=as_bytes(own_header))
-        return {peer: message[N_HEADER_WORDS:] for peer, message in received.items()}
+        own_header = header(transport, row_bytes=-1)  # -1: the packets have no common length
+        header_words = own_header.view(np.int64)
+        sends = {
+            peer: as_bytes(np.array([*header_words, *map(len, packets)], np.int64)) for peer, packets in bodies.items()
+        }
+        receives = {
+            peer: np.empty(N_HEADER_WORDS + len(ghosts), np.int64).view(np.uint8)
+            for peer, ghosts in self._ghosts_from_peer.items()
+        }
+        transport.exchange(sends, receives)
+        for peer, message in receives.items():
+            refuse_other_request(transport, peer, theirs=message[:HEADER_BYTES], mine=own_header)
+        return {peer: message[HEADER_BYTES:].view(np.int64) for peer, message in receives.items()}
 
     def send_copies(
         self, name: str, own_row_addresses: Ints, like: NDArray, packets: Sequence[Packet], blocks: Sequence[slice]
@@ -400,6 +406,11 @@ def _sent_rows_by_rank(sender_positions: Ints, receiver_positions: Ints, layout:
     receiving_ranks = layout.owner(receiver_positions)
     sent_rows = sender_positions - layout.lo
     return {int(rank): np.unique(sent_rows[receiving_ranks == rank]) for rank in np.unique(receiving_ranks)}
+
+
+def _empty_rows(n_rows: int, like: torch.Tensor) -> NDArray:
+    """Return an uninitialised array of `n_rows` rows, with the shape and the type of the rows of `like`."""
+    return torch.empty(n_rows, *like.shape[1:], dtype=like.dtype).numpy()
 
 
 def _split_bytes(message: Bytes, lengths: Ints) -> Iterator[bytes]:
