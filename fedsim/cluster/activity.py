@@ -55,6 +55,7 @@ class Step(NamedTuple):
 NOTHING = np.zeros(0, np.int64)
 NO_MESSAGE = -1  # size for a node that waits for the server, or for which the server waits, without a message
 MAX_STORED_NUMBERS = 1 << 24  # numbers that a process stores
+_HEADER_LENGTH = 3  # numbers in the header that `Activity.take` writes
 
 
 def _encoded_kind(kind: int, is_sum: bool) -> int:
@@ -138,7 +139,7 @@ class Activity:
             return
         self._has_taken_last_uploads = are_uploads_taken
         if are_uploads_taken:
-            up = sizes = NOTHING  # The upload step stays as a placeholder without nodes.
+            up = sizes = NOTHING  # A step without nodes keeps their place, for `_extend_last_uploads`.
         n_gradients_index = self._store(np.array([behind]) if behind else NOTHING)
 
         uploaders_index = self._store(up)
@@ -313,10 +314,16 @@ class Reader:
         return Step(kind, np.concatenate(nodes), np.concatenate(counts), np.concatenate(sizes), is_sum=is_sum)
 
     def _read_report(self, rank: int, report: Ints) -> list[list[int]]:
-        """Keep the new arrays in a result of `Activity.take`, and return its steps, which refer to arrays by index."""
-        header, body = report[:3], report[3:]
-        flat_steps_length, n_new_arrays, starts_afresh = header.tolist()
-        flat_steps, lengths, values = np.split(body, [flat_steps_length, flat_steps_length + n_new_arrays])
+        """Keep the new arrays of a rank's report, and return its steps, which refer to arrays by index.
+
+        A report is `header | steps | lengths of the new arrays | values of the new arrays`, from `Activity.take`.
+        """
+        flat_steps_length, n_new_arrays, starts_afresh = report[:_HEADER_LENGTH].tolist()
+        lengths_start = _HEADER_LENGTH + flat_steps_length
+        values_start = lengths_start + n_new_arrays
+        flat_steps = report[_HEADER_LENGTH:lengths_start]
+        lengths = report[lengths_start:values_start]
+        values = report[values_start:]
         if starts_afresh:
             self._arrays_by_rank[rank].clear()
         if n_new_arrays:

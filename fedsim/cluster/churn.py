@@ -172,11 +172,7 @@ def next_available_times(state, t):  # pragma: no cover - compiled
 def availability(churn: Churn | Spells | None, n: int) -> Reals:
     """Return the fraction of time for which each node is available, `[n]`."""
     if isinstance(churn, Spells):
-        # `times` has the start and the end of each interval of availability, node after node.
-        starts, ends = churn.times[::2], churn.times[1::2]
-        first_interval_of_node = churn.offsets[:-1] // 2
-        available_seconds = np.add.reduceat(ends - starts, first_interval_of_node)  # one sum for each node
-        return available_seconds / churn.period
+        return _availability_in_table(churn)
     if churn is None:
         return np.ones(n)
     assert churn.up
@@ -184,6 +180,15 @@ def availability(churn: Churn | Spells | None, n: int) -> Reals:
     shares = np.full(n, churn.up / (churn.up + churn.down))
     shares[_permanent_nodes(churn, n)] = 1.0
     return shares
+
+
+def _availability_in_table(spells: Spells) -> Reals:
+    """Return the fraction of a table's period for which each node is available, `[n]`."""
+    # `times` has the start and the end of each interval of availability, node after node.
+    starts, ends = spells.times[::2], spells.times[1::2]
+    first_interval_of_node = spells.offsets[:-1] // 2
+    available_seconds = np.add.reduceat(ends - starts, first_interval_of_node)  # one sum for each node
+    return available_seconds / spells.period
 
 
 def read_spells(file: Path, topology: Topology) -> Spells:
@@ -200,14 +205,20 @@ def read_spells(file: Path, topology: Topology) -> Spells:
     missing = [name for name in topology.names if name not in intervals]
     if missing:
         raise InputError(f"{where}: no line for node {missing[0]!r} ({len(missing)} are missing)")
-    times = [_alternating_starts_and_ends(intervals[name]) for name in topology.names]
-    for name, node_times in zip(topology.names, times, strict=True):
-        has_overlap = (np.diff(node_times) < 0).any()
+    times_by_node = [_alternating_starts_and_ends(intervals[name]) for name in topology.names]
+    for name, times in zip(topology.names, times_by_node, strict=True):
+        has_overlap = (np.diff(times) < 0).any()
         if has_overlap:
             raise InputError(f"{where}: the periods of node {name!r} overlap. Merge them")
-    offsets = np.concatenate([[0], np.cumsum([len(node_times) for node_times in times])])
-    last_end = float(max(node_times[-1] for node_times in times))
-    return Spells(offsets, np.concatenate(times), period=last_end)
+    return _as_spells(times_by_node)
+
+
+def _as_spells(times_by_node: list[Reals]) -> Spells:
+    """Concatenate the nodes' starts and ends into one table, which repeats after the last end."""
+    lengths = [len(times) for times in times_by_node]
+    offsets = np.concatenate([[0], np.cumsum(lengths)])
+    last_end = float(max(times[-1] for times in times_by_node))
+    return Spells(offsets, np.concatenate(times_by_node), period=last_end)
 
 
 def _alternating_starts_and_ends(intervals: list[tuple[float, float]]) -> Reals:
@@ -220,17 +231,7 @@ def _alternating_starts_and_ends(intervals: list[tuple[float, float]]) -> Reals:
 
 def _periods_by_node(file: Path, where: str) -> dict[str, list[tuple[float, float]]]:
     """Read the start and the end of each period of availability, by the node's name. Errors begin with `where`."""
-    needed = ("node", "start", "end")
-    rows = table(file, "cluster.churn.trace", needed)
-    columns: set[str] = set()
-    if rows:
-        _, first_row = rows[0]
-        columns = set(first_row)
-    if not set(needed) <= columns:
-        raise InputError(
-            f"{where}: the columns node, start and end are missing. Write one line for each period of availability, "
-            "in seconds"
-        )
+    rows = _read_trace_rows(file, where)
     periods: dict[str, list[tuple[float, float]]] = {}
     labels = whole_names(row["node"] for _, row in rows)  # maps "1.0" to "1" if all names are whole numbers
     for line, row in rows:
@@ -243,3 +244,19 @@ def _periods_by_node(file: Path, where: str) -> dict[str, list[tuple[float, floa
             )
         periods.setdefault(labels[row["node"]], []).append((start, end))
     return periods
+
+
+def _read_trace_rows(file: Path, where: str) -> list[tuple[int, dict[str, str]]]:
+    """Return the line number and the cells of each row. Raise an error if the table is empty or lacks a column."""
+    needed = ("node", "start", "end")
+    rows = table(file, "cluster.churn.trace", needed)
+    columns: set[str] = set()
+    if rows:
+        _line_number, first_row = rows[0]
+        columns = set(first_row)
+    if not set(needed) <= columns:
+        raise InputError(
+            f"{where}: the columns node, start and end are missing. Write one line for each period of availability, "
+            "in seconds"
+        )
+    return rows

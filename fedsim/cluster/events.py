@@ -180,16 +180,24 @@ class ClusterEvents(Events):
             played = events
             first_diverged = self._play_table(self._event_table(events))
         else:
-            # The ranks work in passes, and exchange messages in between. So each one sorts its events by pass.
-            pass_of_event = self._assign_passes(events)
-            local_events = np.flatnonzero(self._rank_of_node[events.node] == self._layout.rank)
-            order = local_events[np.argsort(pass_of_event[local_events], kind="stable")]
-            played = events.part(order)
-            first_diverged = self._play_passes(events, order, pass_of_event)
+            played, first_diverged = self._play_with_other_ranks(events)
         # `first_diverged` is an index into `played`, or -1 if all values are finite.
         events_to_count = played.part(slice(first_diverged + 1)) if first_diverged >= 0 else played
         self._charge(events_to_count)
         self._raise_if_diverged(played, first_diverged)
+
+    def _play_with_other_ranks(self, events: Entries) -> tuple[Entries, int]:
+        """Simulate this rank's share of all nodes' events, in passes between which the ranks exchange messages.
+
+        Returns:
+            This rank's events in the order of simulation, and the index of the first with a non-finite value, or -1.
+        """
+        pass_of_event = self._assign_passes(events)
+        local_indices = np.flatnonzero(self._rank_of_node[events.node] == self._layout.rank)
+        local_indices_by_pass = local_indices[np.argsort(pass_of_event[local_indices], kind="stable")]
+        played = events.part(local_indices_by_pass)
+        first_diverged = self._play_passes(events, local_indices_by_pass, pass_of_event)
+        return played, first_diverged
 
     def _assign_passes(self, events: Entries) -> Ints:
         """Return the number of the pass in which each event can be simulated.
@@ -224,16 +232,23 @@ class ClusterEvents(Events):
         if self._compiled is not None:
             gradient, data = self._compiled_gradient()
             return kernel.with_gradient(play, gradient, *self._kernel_arrays, data, self._underway, table)
-        # Without a compiled gradient, `play_on` stops at each event that needs one, and returns that event's index.
+        return self._play_with_python_gradients(table)
+
+    def _play_with_python_gradients(self, table: MoveTable) -> int:
+        """Simulate a table of events without a compiled gradient, and return the same index as `_play_table`.
+
+        `play_on` stops before an event that needs a gradient, after one with a non-finite value, or at the end.
+        """
         n_events = len(table.time)
-        next_event = 0
-        while next_event < n_events:
-            next_event, is_finite = play_on(*self._kernel_arrays, self._underway, table, next_event)
+        resume_at = 0
+        while resume_at < n_events:
+            stopped_at, is_finite = play_on(*self._kernel_arrays, self._underway, table, resume_at)
             if not is_finite:
-                return next_event
-            needs_gradient = next_event < n_events
+                return stopped_at
+            needs_gradient = stopped_at < n_events
             if needs_gradient:
                 self._compute_pending_gradients()
+            resume_at = stopped_at
         return -1
 
     def _compute_pending_gradients(self) -> None:
@@ -264,7 +279,9 @@ class ClusterEvents(Events):
         event_table = self._event_table(events.part(order))
         sorted_passes = pass_of_event[order]
         first_diverged = -1
-        for pass_number in range(int(pass_of_event.max(initial=0)) + 1):
+        n_passes = int(pass_of_event.max(initial=0)) + 1
+        for pass_number in range(n_passes):
+            # This rank's events of the pass are the rows `begin:end` of the table.
             begin, end = np.searchsorted(sorted_passes, [pass_number, pass_number + 1])
             table_of_pass = MoveTable(*(column[begin:end] for column in event_table))  # pyright: ignore
             diverged_in_pass = self._play_table(table_of_pass)
@@ -334,11 +351,13 @@ class ClusterEvents(Events):
 
     def _unpack(self, body: NDArray[np.uint8], messages: _Messages) -> None:
         """Copy the bytes of a transfer into the buffers of its messages. This reverses `_packed`."""
+        unread = body
         for buffer, rows in self._pieces_of(messages):
             bytes_per_row = buffer[:1].nbytes
             n_bytes = len(rows) * bytes_per_row
-            piece, body = body[:n_bytes], body[n_bytes:]
-            buffer[rows] = piece.view(buffer.dtype).reshape(len(rows), *buffer.shape[1:])
+            piece, unread = unread[:n_bytes], unread[n_bytes:]
+            row_shape = buffer.shape[1:]  # `[dim]` for vectors, and empty for depths
+            buffer[rows] = piece.view(buffer.dtype).reshape(len(rows), *row_shape)
 
     def _charge(self, events: Entries) -> None:
         """Count the exchanges and the applied gradients among these events, and the gradients' training samples.
@@ -393,8 +412,9 @@ class ClusterEvents(Events):
         clocks = {name.removeprefix("clock."): array for name, array in saved.items() if name.startswith("clock.")}
         self._gossip.load(clocks)
         for name in BUFFERS_BY_ROW:
-            array = saved[f"underway.{name}"].reshape(-1)
-            getattr(self._underway, name)[: len(array)] = array
+            own_part = saved[f"underway.{name}"].reshape(-1)
+            buffer = getattr(self._underway, name)
+            buffer[: len(own_part)] = own_part
         self._resend_offers()
 
     def _resend_offers(self) -> None:
@@ -402,9 +422,10 @@ class ClusterEvents(Events):
 
         A checkpoint has an offer only in the buffer of the sender's rank, so this restores the other ranks' copies.
         """
-        # Each edge gives a column of its starting node and the rank that answers, `[2, m]`. Keep the distinct columns.
-        pairs = np.stack([self._starter_of_edge, self._rank_of_node[self._answerer_of_edge]])
-        nodes, receiving_ranks = np.unique(pairs, axis=1)
+        answering_rank_of_edge = self._rank_of_node[self._answerer_of_edge]
+        # Several edges may give the same pair of a starting node and an answering rank, which needs only one message.
+        pair_of_edge = np.stack([self._starter_of_edge, answering_rank_of_edge])  # `[2, m]`
+        nodes, receiving_ranks = np.unique(pair_of_edge, axis=1)
         sending_ranks = self._rank_of_node[nodes]
         is_answer = np.zeros(len(nodes), np.bool_)
         offers = _Messages(starter=nodes, is_answer=is_answer, sender=sending_ranks, receiver=receiving_ranks)
@@ -486,7 +507,7 @@ class GossipTime:
         trial = self.trial_gossip.progress
         n_requested = trial.ticks
         n_completed = trial.done
-        # The ones prevent a division by 0, and keep both fractions above 0.
+        # At least 1 in each denominator prevents a division by 0, and at least 1 in each numerator a rate of 0.
         fraction_of_all_edges = max(int(n_completed.sum()), 1) / max(int(n_requested.sum()), 1)
         fraction_of_edge = (n_completed + 1) / np.maximum(n_requested, 1)
         # The fraction of a rarely used edge means little, so it gets that of all edges together.

@@ -61,15 +61,22 @@ def sites_of(cluster: Cluster, topology: Topology, base: Path, model_bytes: int)
     network = read(section, base, "cluster.network")
     site_of_node = _sites_of_nodes(section, network, topology)
     has_unlimited_uploads = links.upload is None and cluster.devices is None
-    nodes_share_a_site = len(np.unique(site_of_node)) < len(site_of_node)
-    if has_unlimited_uploads and nodes_share_a_site:
-        note = "cluster.network: messages between nodes at one site take no time. Limit them with cluster.links.upload"
-        network = replace(network, notes=(*network.notes, note))
+    if has_unlimited_uploads:
+        network = _with_note_on_shared_sites(network, site_of_node)
     server = None
     if section.server is not None:
         server = int(network.numbers([section.server], "cluster.network.server")[0])
     # `sum` says how sums are computed: by a server, on a ring or on a tree.
     return Sites(network, site_of_node, model_bytes, sum=section.sum, server=server)
+
+
+def _with_note_on_shared_sites(network: Network, site_of_node: Ints) -> Network:
+    """Return the network with a note for the user if nodes share a site, where only their own links limit messages."""
+    nodes_share_a_site = len(np.unique(site_of_node)) < len(site_of_node)
+    if not nodes_share_a_site:
+        return network
+    note = "cluster.network: messages between nodes at one site take no time. Limit them with cluster.links.upload"
+    return replace(network, notes=(*network.notes, note))
 
 
 def _refuse_other_keys(cluster: Cluster, section: SiteNetwork, links: Links) -> None:
@@ -131,21 +138,18 @@ def _sites_from_edges(links: Links, topology: Topology, model_bytes: int) -> Sit
     """
     if links.edges is None:
         return None
-    has_speed_for_each_edge = links.edges == "graph"
+    site_of_node = np.arange(topology.n)
+    if links.edges == "graph":
+        network = Network.of_edges(topology, _speeds_of_edges(topology), _latencies(topology))
+        # A large graph has too many routes to compute. Its slowest edge then limits the messages of a sum.
+        return Sites(network, site_of_node, model_bytes, routes_sums=topology.n <= MOST_SITES)
     # With a server, one speed for all edges needs no network: it just limits each client's own connection.
-    if topology.is_server and not has_speed_for_each_edge:
+    if topology.is_server:
         return None
-    if has_speed_for_each_edge:
-        speed = _speeds_of_edges(topology)
-        latency = _latencies(topology)
-    else:
-        speed = np.full(topology.m, float(links.edges)) * MEGABIT
-        latency = np.zeros(topology.m)
-    # Sums are routed over the edges only if their speeds can differ, and the graph is small enough to compute routes.
-    # Otherwise, the slowest edge limits the messages of a sum.
-    routes_sums = has_speed_for_each_edge and topology.n <= MOST_SITES
-    network = Network.of_edges(topology, speed, latency)
-    return Sites(network, np.arange(topology.n), model_bytes, routes_sums=routes_sums)
+    speed = np.full(topology.m, float(links.edges)) * MEGABIT
+    latency = np.zeros(topology.m)
+    # If all edges have the same speed, it limits the messages of a sum, which are not routed.
+    return Sites(Network.of_edges(topology, speed, latency), site_of_node, model_bytes, routes_sums=False)
 
 
 def _speeds_of_edges(topology: Topology) -> Reals:
