@@ -129,14 +129,13 @@ def as_data(value: Any, mark: Callable[[Any], str] = lambda value: str(id(value)
         return {key: as_data(inner, mark) for key, inner in value.items()}
     if isinstance(value, list | tuple):
         return [as_data(inner, mark) for inner in value]
-    if isinstance(value, type) or not is_dataclass(value):
-        if callable(value):  # a function, a class or another callable object
-            return registry.register_script_object(value, mark(value))
-        return value
-    # Only dataclass objects remain.
-    if _is_custom_component(value):
-        return {"kind": registry.register_script_object(value, mark(value))}
-    return _as_section(value, mark)
+    if is_dataclass(value) and not isinstance(value, type):
+        if _is_custom_component(value):
+            return {"kind": registry.register_script_object(value, mark(value))}
+        return _as_section(value, mark)
+    if callable(value):  # a function, a class or another callable object
+        return registry.register_script_object(value, mark(value))
+    return value
 
 
 def _is_custom_component(value: Any) -> bool:
@@ -229,11 +228,15 @@ def make(cls: type, values: Mapping[str, Any], base: Path = Path(), at: Key = ()
         component = adapter(cls).validate_json(as_json, context={"base": base})[0]
     except ValidationError as error:
         raise refusal(_mistakes(error, cls, json.loads(as_json), at)) from None
-    # JSON cannot hold functions, so `as_data` has replaced them by names. The component gets the functions back.
+    _restore_functions(component, values)
+    return component
+
+
+def _restore_functions(component: Any, values: Mapping[str, Any]) -> None:
+    """Put the functions among `values` back into a component. JSON cannot hold them, so it has got their names."""
     for key, value in values.items():
         if callable(value) and isinstance(getattr(component, key, None), str):
             object.__setattr__(component, key, value)
-    return component
 
 
 def build_described_fields(owner: Any, at: Key = ()) -> dict[str, Any]:
@@ -333,41 +336,47 @@ def with_keys(component: Any, changes: Mapping[str, Any], base: Path, at: Key) -
     cls = type(component)
     if not is_dataclass(cls):
         raise refusal([(at, f"{cls.__name__} has no keys that a sweep can change. Sweep over a list of objects")])
-    field_of_key = {key: argument.name for key, argument in zip(_scenario_keys(cls), _init_fields(cls), strict=True)}
-    values = {}
-    outer_keys = dict.fromkeys(dotted.partition(".")[0] for dotted in changes)  # in order, without repetitions
+    name_by_key = _field_names_by_key(cls)
+    outer_keys = dict.fromkeys(dotted.partition(".")[0] for dotted in changes)  # "compress.ratio" gives "compress"
+    new_fields = {}
     for key in outer_keys:
-        if key not in field_of_key:
-            message = f"unknown key{did_you_mean(key, field_of_key)}; known: {', '.join(field_of_key)}"
+        if key not in name_by_key:
+            message = f"unknown key{did_you_mean(key, name_by_key)}; known: {', '.join(name_by_key)}"
             raise refusal([((*at, key), message)])
-        name = field_of_key[key]
-        values[name] = _changed_field(component, name, key, changes, base, at)
+        field_name = name_by_key[key]
+        new_fields[field_name] = _changed_field(component, field_name, key, changes, base, at)
     try:
-        return replace(component, **values)
+        return replace(component, **new_fields)
     except ValueError as error:
         raise refusal([(at, str(error))]) from error
+
+
+def _field_names_by_key(cls: type) -> dict[str, str]:
+    """Return the Python name of each constructor field of a dataclass, by its key in scenarios."""
+    return {key: argument.name for key, argument in zip(_scenario_keys(cls), _init_fields(cls), strict=True)}
 
 
 def _changed_field(component: Any, name: str, key: str, changes: Mapping[str, Any], base: Path, at: Key) -> Any:
     """Return the new value of one field, which is called `name` in Python and `key` in scenarios.
 
-    A change such as `compress` replaces the whole field. Changes such as `compress.ratio` are applied after that. If
-    the field is None or they include `compress.kind`, they describe a new component instead.
+    A change such as `compress` replaces the whole field. Inner changes such as `compress.ratio` are applied after that.
     """
     # A class with only this field lets `make` check and build its value.
-    holder = make_dataclass("Keys", [(name, _annotations(type(component))[name])], frozen=True)
+    annotation = _annotations(type(component))[name]
+    holder_class = make_dataclass("Keys", [(name, annotation)], frozen=True)
 
-    def built(description: Any) -> Any:
-        return getattr(make(holder, {key: description}, base, at), name)
+    def build_value(description: Any) -> Any:
+        holder = make(holder_class, {key: description}, base, at)
+        return getattr(holder, name)
 
-    value = built(changes[key]) if key in changes else getattr(component, name)
+    value = build_value(changes[key]) if key in changes else getattr(component, name)
     prefix = f"{key}."
     inner_changes = {dotted.removeprefix(prefix): new for dotted, new in changes.items() if dotted.startswith(prefix)}
     if not inner_changes:
         return value
-    needs_new_component = value is None or "kind" in inner_changes
-    if needs_new_component:
-        return built(inner_changes)
+    # If there is no component yet, or if the changes name a kind, they describe a whole new component.
+    if value is None or "kind" in inner_changes:
+        return build_value(inner_changes)
     return with_keys(value, inner_changes, base, (*at, key))
 
 
@@ -467,14 +476,17 @@ def _errors_of_closest_types(items: list[dict[str, Any]], given: Any) -> list[di
     For a union such as `float | Schedule`, pydantic tries every member type and reports errors for each. Only the
     errors of the types that fit the input `given` best are kept. Errors outside of unions are all kept.
     """
-    attempts = [_attempt_of(item, given) for item in items]
+    attempts = [_attempt_of(item, given) for item in items]  # None for an error outside of unions
     distances_by_union = _distances_by_union(attempts)
-
-    def is_closest(attempt: _Attempt) -> bool:
-        distance_of_type = distances_by_union[attempt.union]
-        return distance_of_type[attempt.member] == min(distance_of_type.values())
-
-    return [item for item, attempt in zip(items, attempts, strict=True) if attempt is None or is_closest(attempt)]
+    kept_items = []
+    for item, attempt in zip(items, attempts, strict=True):
+        if attempt is None:
+            kept_items.append(item)
+            continue
+        distance_by_member = distances_by_union[attempt.union]
+        if distance_by_member[attempt.member] == min(distance_by_member.values()):
+            kept_items.append(item)
+    return kept_items
 
 
 class _Distance(NamedTuple):
@@ -525,12 +537,12 @@ def _attempt_of(item: dict[str, Any], given: Any) -> _Attempt | None:
     error_type = item["type"]
     # The location of a missing key ends in that key. The input lacks it, so it would be taken for a union's member.
     loc = item["loc"][:-1] if error_type == "missing" else item["loc"]
-    n_input_keys, value = _follow(given, loc)
-    if n_input_keys == len(loc):
+    depth_in_input, value = _follow(given, loc)
+    union, beyond_input = loc[:depth_in_input], loc[depth_in_input:]
+    if not beyond_input:
         return None
-    union, member = loc[:n_input_keys], loc[n_input_keys]
-    is_about_whole_value = len(loc) == n_input_keys + 1  # Otherwise, the error concerns a key inside the member.
-    has_other_type = is_about_whole_value and error_type.endswith(("_type", "literal_error"))
+    member, *keys_inside_member = beyond_input
+    has_other_type = not keys_inside_member and error_type.endswith(("_type", "literal_error"))
     mismatch = _type_mismatch(error_type, value) if has_other_type else _SAME_TYPE
     is_wrong_key = error_type in ("missing", "unexpected_keyword_argument")
     return _Attempt(union, member, mismatch, is_wrong_key)
@@ -697,10 +709,15 @@ def dataclasses_in(hint: Any) -> Iterator[type]:
 @lru_cache(maxsize=1024)
 def kinds_of(cls: type) -> tuple[str, ...]:
     """Return the kinds that a dataclass accepts, such as `("sgd",)` for the field `kind: Literal["sgd"]`."""
-    arguments = get_args(get_type_hints(cls).get("kind"))
-    # A field that also accepts a custom function has a union, as in `Literal["a"] | str`. Its texts are a level deeper.
-    flattened = [inner for argument in arguments for inner in get_args(argument) or [argument]]
-    return tuple(kind for kind in flattened if isinstance(kind, str))
+    annotation = get_type_hints(cls).get("kind")
+    kinds: list[str] = []
+    for argument in get_args(annotation):
+        if isinstance(argument, str):
+            kinds.append(argument)
+        else:
+            # A field that also accepts a custom function has a union, as in `Literal["a"] | str`.
+            kinds += [inner for inner in get_args(argument) if isinstance(inner, str)]
+    return tuple(kinds)
 
 
 @dataclass(frozen=True)

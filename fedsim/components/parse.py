@@ -144,6 +144,8 @@ def _refuse_long(text: str, name: str, max_entries_by_section: Mapping[str, int]
 def _values_in(text: str) -> Iterator[tuple[Any, str, float]]:
     """Walk through a YAML text, and count the entries of each top-level section.
 
+    The section `sweep: {a: [1, 2], b: 3}` has the name `sweep`, a mapping as its body, and the two entries a and b.
+
     Yields:
         For every key and value: its parser event, the name of its section, and that section's entries so far.
     """
@@ -242,12 +244,13 @@ def _line_of_error(error: yaml.YAMLError, text: str) -> int:
 def _error_message(error: yaml.YAMLError) -> str:
     """Return the error message of PyYAML on one line."""
     if isinstance(error, yaml.reader.ReaderError):
-        if not isinstance(error.character, str):
-            return error.reason
-        return f"the character {error.character!r} is not allowed"
+        if isinstance(error.character, str):
+            return f"the character {error.character!r} is not allowed"
+        return error.reason
     message = str(error)
-    if isinstance(error, yaml.MarkedYAMLError):
-        message = ", ".join(filter(None, (error.context, error.problem))) or message
+    if isinstance(error, yaml.MarkedYAMLError) and (error.context or error.problem):
+        # These two parts leave out the position and the quoted line.
+        message = ", ".join(part for part in (error.context, error.problem) if part)
     if " escape " in message:  # In double quotes, a backslash starts an escape sequence.
         return f"{message}. Put Windows paths into single quotes"
     if r"'\t'" in message:
@@ -258,30 +261,45 @@ def _error_message(error: yaml.YAMLError) -> str:
 def _record_lines(
     node: yaml.Node, path: tuple[str, ...], lines: KeyLines, file_name: str, enclosing_ids: tuple[int, ...]
 ) -> None:
-    """Enter the line of every key below a YAML node in `lines`. `path` has the keys that lead to the node.
+    """Enter the line of every key below a YAML node in `lines`, and count the values.
 
-    `enclosing_ids` are the ids of the nodes around it. They reveal an alias that contains itself, which raises an
-    InputError. So do too many values. Aliases count with all their values, so that exponential growth is detected.
+    `path` has the keys that lead to the node, and `enclosing_ids` the ids of the nodes around it.
+
+    Raises:
+        InputError: an alias contains itself, or the file has too many values.
     """
     if id(node) in enclosing_ids:
         raise InputError(
             f"{file_name}:{node.start_mark.line + 1}: {'.'.join(path)} contains itself. Remove the alias *{path[-1]}"
         )
-    lines.n_values += 1
-    if lines.n_values > MAX_VALUES_PER_FILE:
-        line = lines.nearest(path[:1]) or 1
-        raise InputError(
-            f"{file_name}:{line}: {path[0]}: more than {MAX_VALUES_PER_FILE:,} values in this file. "
-            "Check for nested anchors"
-        )
+    _count_value(path, lines, file_name)
     if isinstance(node, yaml.MappingNode):
         for key, value in node.value:
             key_path = (*path, str(key.value))
-            if key_path in lines.line_by_path:
-                lines.repeated_keys.append((key_path, key.start_mark.line + 1))
-            else:
-                lines.line_by_path[key_path] = key.start_mark.line + 1
+            _record_key(key_path, key.start_mark.line + 1, lines)
             _record_lines(value, key_path, lines, file_name, (*enclosing_ids, id(node)))
     elif isinstance(node, yaml.SequenceNode):
         for index, value in enumerate(node.value):
             _record_lines(value, (*path, str(index)), lines, file_name, (*enclosing_ids, id(node)))
+
+
+def _count_value(path: tuple[str, ...], lines: KeyLines, file_name: str) -> None:
+    """Count the value at `path` in `lines`, and raise an InputError if the file has too many.
+
+    The values of an alias count at every use, so that exponential growth is detected.
+    """
+    lines.n_values += 1
+    if lines.n_values > MAX_VALUES_PER_FILE:
+        line_of_section = lines.nearest(path[:1]) or 1
+        raise InputError(
+            f"{file_name}:{line_of_section}: {path[0]}: more than {MAX_VALUES_PER_FILE:,} values in this file. "
+            "Check for nested anchors"
+        )
+
+
+def _record_key(path: tuple[str, ...], line: int, lines: KeyLines) -> None:
+    """Enter the line of a key in `lines`. If the key has occurred before, enter it as a repeated key."""
+    if path in lines.line_by_path:
+        lines.repeated_keys.append((path, line))
+    else:
+        lines.line_by_path[path] = line

@@ -165,10 +165,9 @@ def _add_to_search_path(base: Path) -> None:
     if _Finder not in sys.meta_path:
         sys.meta_path.insert(sys.meta_path.index(PathFinder), _Finder)  # pyright: ignore[reportArgumentType]
     folder = str(base.resolve())
-    is_new = folder not in _added_scenario_folders
-    if is_new and folder in sys.path:
-        return  # Python or the user has put the folder on the path, so it keeps its place.
-    if is_new:
+    if folder not in _added_scenario_folders:
+        if folder in sys.path:
+            return  # Python or the user has put the folder on the path, so it keeps its place.
         _added_scenario_folders.append(folder)
     sys.path[:] = _search_path(base)
 
@@ -186,11 +185,16 @@ def _search_path(base: Path) -> list[str]:
 def _forget_outdated(module: str, base: Path) -> None:
     """Remove outdated modules from `sys.modules`, so that importing `module` runs their current files."""
     needed_files = files_of(module, base)
-    outdated = (_outdated_among_loaded(base) | _outdated_of_script(needed_files)) - {"__main__"}
+    outdated = _outdated_among_loaded(base) | _outdated_of_script(needed_files)
+    outdated.discard("__main__")
     if not outdated:
         return
     # A module that imports an outdated one, even indirectly, would keep using the old code.
-    importers = {name for name in needed_files if outdated.intersection(_reachable_files([name], base))}
+    importers = set()
+    for name in needed_files:
+        imported_modules = _reachable_files([name], base).keys()
+        if outdated.intersection(imported_modules):
+            importers.add(name)
     for name in outdated | importers:
         _forget_module(name)
 
@@ -201,15 +205,20 @@ def _outdated_among_loaded(base: Path) -> set[str]:
     A module is outdated if its file has changed, or if importing its name from the scenario folder `base` would now
     find a different file.
     """
-    specs: dict[str, ModuleSpec | None] = {}
+    spec_cache: dict[str, ModuleSpec | None] = {}
     outdated = set()
     for name, (file, file_hash) in list(_loaded_by_fedsim.items()):
-        was_loaded_by_path = name.startswith(FILE_MODULE_PREFIX)  # A module given as `file.py` has a generated name.
-        spec = None if was_loaded_by_path else _spec_of_user_module(name, base, specs)
-        is_elsewhere = spec is not None and spec.origin is not None and Path(spec.origin).resolve() != file
-        if is_elsewhere or not _has_hash(file, file_hash):
+        if _finds_other_file(name, file, base, spec_cache) or not _has_hash(file, file_hash):
             outdated.add(name)
     return outdated
+
+
+def _finds_other_file(name: str, loaded_file: Path, base: Path, spec_cache: dict[str, ModuleSpec | None]) -> bool:
+    """Return whether importing `name` from the scenario folder `base` would find another file than `loaded_file`."""
+    if name.startswith(FILE_MODULE_PREFIX):  # A module given as `file.py` is loaded by its path, and not by its name.
+        return False
+    spec = _spec_of_user_module(name, base, spec_cache)
+    return spec is not None and spec.origin is not None and Path(spec.origin).resolve() != loaded_file
 
 
 def _outdated_of_script(files: Mapping[str, Path]) -> set[str]:
@@ -254,10 +263,10 @@ def files_of(module: str, base: Path) -> dict[str, Path]:
     if not exists(file):
         return {}
     _statically_known_files.add(file.resolve())
-    # A path such as `file.py` is no module name, so it has no entry in the result.
-    own_entry = {} if module.endswith(".py") else {module: file.resolve()}
-    imported_names = _imports(source_of(file), package="")
-    return _reachable_files(imported_names, base) | own_entry
+    imported_files = _reachable_files(_imports(source_of(file), package=""), base)
+    if module.endswith(".py"):  # A path is no module name, so it has no entry in the result.
+        return imported_files
+    return imported_files | {module: file.resolve()}
 
 
 def hashes_of(modules: Iterable[str], base: Path) -> dict[str, str]:
@@ -274,13 +283,14 @@ def dynamic_import_hashes(base: Path, known_hashes: Collection[str] = ()) -> dic
         known_hashes: hashes of the files that the run's scenario and import statements name.
     """
     base = base.resolve()
-    has_dynamic_imports = any(file_hash in _hashes_with_dynamic_imports for file_hash in known_hashes)
+    run_imports_dynamically = any(file_hash in _hashes_with_dynamic_imports for file_hash in known_hashes)
     hashes = {}
     for file, file_hash in sorted(_loaded_by_fedsim.values()):
-        # If no scenario and no import statement names a loaded file, a dynamic import has loaded it.
+        # If no scenario of this process and no import statement names a loaded file, a dynamic import has loaded it.
         was_loaded_dynamically = file not in _statically_known_files
-        # A dynamic import may also get a module that an earlier run has loaded, which leaves no trace.
-        may_be_reused_from_other_run = has_dynamic_imports and file_hash not in known_hashes
+        # Importing a module that an earlier run has loaded leaves no trace. So if this run imports dynamically, it may
+        # use any loaded file, and not only those that it names.
+        may_be_reused_from_other_run = run_imports_dynamically and file_hash not in known_hashes
         if was_loaded_dynamically or may_be_reused_from_other_run:
             path = file.relative_to(base) if file.is_relative_to(base) else file
             hashes[str(path)] = file_hash
@@ -303,19 +313,28 @@ def _reachable_files(names: Iterable[str], base: Path) -> dict[str, Path]:
     waiting = list(names)
     while waiting:
         name = waiting.pop()
-        spec = _spec_of_user_module(name, base, spec_cache)
         package = name.rpartition(".")[0]
-        if package:
+        if package:  # Importing `a.b` also imports `a`.
             waiting.append(package)
-        if name in files or spec is None or not spec.origin or not exists(Path(spec.origin)):
+        if name in files:
             continue
-        file = Path(spec.origin).resolve()
+        file = _file_of_user_module(name, base, spec_cache)
+        if file is None:
+            continue
         files[name] = file
         _statically_known_files.add(file)
         if file.suffix == ".py":
             package_of_relative_imports = name if file.stem == "__init__" else package
             waiting += _imports(source_of(file), package_of_relative_imports)
     return files
+
+
+def _file_of_user_module(name: str, base: Path, spec_cache: dict[str, ModuleSpec | None]) -> Path | None:
+    """Return the file of a module, or None if the module is not the user's or has no file."""
+    spec = _spec_of_user_module(name, base, spec_cache)
+    if spec is None or not spec.origin or not exists(Path(spec.origin)):
+        return None
+    return Path(spec.origin).resolve()
 
 
 def _spec_of_user_module(name: str, base: Path, spec_cache: dict[str, ModuleSpec | None]) -> ModuleSpec | None:
