@@ -63,12 +63,15 @@ def largest_places(v: torch.Tensor, kept: Sequence[tuple[int, int]]) -> torch.Te
     """
     parts = []
     begin = 0
+    # Consecutive blocks with the same size and k are treated together.
     for (size, k), equal_blocks in groupby(kept):
         n_blocks = len(list(equal_blocks))
-        blocks = v[:, begin : begin + size * n_blocks].reshape(len(v), n_blocks, size)
+        end = begin + size * n_blocks
+        blocks = v[:, begin:end].reshape(len(v), n_blocks, size)
         block_starts = begin + size * torch.arange(n_blocks, device=v.device)
-        parts.append((_largest_in_blocks(blocks, k) + block_starts[:, None]).flatten(1))
-        begin += size * n_blocks
+        places = _largest_in_blocks(blocks, k) + block_starts[:, None]  # [rows, n_blocks, k]
+        parts.append(places.flatten(start_dim=1))
+        begin = end
     return torch.cat(parts, dim=1)
 
 
@@ -77,11 +80,13 @@ def _largest_in_blocks(blocks: torch.Tensor, k: int) -> torch.Tensor:
     size = blocks.shape[2]
     magnitude = blocks.abs().nan_to_num_(nan=torch.inf, posinf=torch.inf)
     kth_largest = magnitude.topk(k, dim=2, sorted=False).values.amin(dim=2, keepdim=True)
-    # `topk` breaks ties arbitrarily, so it is applied to priorities instead. Entries above the k-th largest get
-    # `size + 1`, and entries below it get 0. Those equal to it get `size - index`, so that the first ones win.
+    # `topk` breaks ties arbitrarily, so it is applied to priorities instead:
+    #     above the k-th largest magnitude: size + 1
+    #     equal to it:                      size - index, so that the first ones win
+    #     below it:                         0
     index_type = torch.int32 if size < 1 << 30 else torch.int64
-    priority_of_ties = torch.arange(size, 0, -1, dtype=index_type, device=blocks.device)
-    priority = torch.where(magnitude > kth_largest, size + 1, priority_of_ties * (magnitude == kth_largest))
+    size_minus_index = torch.arange(size, 0, -1, dtype=index_type, device=blocks.device)
+    priority = torch.where(magnitude > kth_largest, size + 1, size_minus_index * (magnitude == kth_largest))
     return priority.topk(k, dim=2, sorted=False).indices.sort(dim=2).values
 
 
@@ -137,12 +142,10 @@ def few_bits_packet(v: torch.Tensor, kept: tuple[tuple[int, int], ...], s: int) 
     """
     places = largest_places(v, kept)
     chosen = v.gather(1, places).double()
-    counts = [n_kept for _block_size, n_kept in kept]
-    # Consecutive blocks that keep equally many entries are handled as one group, `[rows, blocks, kept entries]`.
-    maxima_by_group = [group.abs().amax(dim=2) for group in _equal_size_groups(chosen, counts)]
-    norms = _joined_float32_ceiling(maxima_by_group)  # rounded up, so that no level exceeds s
-    levels = _in_level_units(chosen, norms, counts, s).round_().int()
-    decoded = _decoded_levels(levels, norms, counts, s, factor=1.0).to(v.dtype)
+    k_by_block = [k for _, k in kept]  # A row of `chosen` has its blocks side by side.
+    norms = _block_norms(chosen.abs(), k_by_block, by_largest=True)  # rounded up, so that no level exceeds s
+    levels = _in_level_units(chosen, norms, k_by_block, s).round_().int()
+    decoded = _decoded_levels(levels, norms, k_by_block, s, factor=1.0).to(v.dtype)
     dense = torch.zeros_like(v).scatter_(1, places, decoded)
     make_packet = partial(BlockPacket, s=s, kept=kept)
     return _device_packet(make_packet, dense, places=places, levels=levels, norms=norms)
@@ -151,24 +154,22 @@ def few_bits_packet(v: torch.Tensor, kept: tuple[tuple[int, int], ...], s: int) 
 def powers_packet(v: torch.Tensor, drawn: torch.Tensor) -> Body:
     """Round `v` to powers of two, and return them as a packet of signs and exponent codes.
 
-    `2^e (1 + m)` is rounded up if its uniform random number in `drawn` is below m. The code of `2^e` is `e + 127`. The
-    code 0 stands for zero, which gets no sign, and 255 for nan.
+    `drawn` has uniform random numbers, which decide whether each entry is rounded up or down.
     """
     codes = _exponent_codes(v, drawn)
     all_codes = np.arange(256, dtype=np.uint8)
-    # This is a table of the magnitude that each of the 256 codes stands for.
-    power_of_code = torch.from_numpy(of_powers(all_codes, negative=np.zeros(256, bool))).to(v)
-    powers = power_of_code[codes]
+    magnitude_by_code = torch.from_numpy(of_powers(all_codes, negative=np.zeros(256, bool))).to(v)
+    magnitudes = magnitude_by_code[codes]
     negative = v < 0
-    dense = torch.where(negative & (codes > 0), -powers, powers)
+    # The code 0 stands for zero, which gets no sign.
+    dense = torch.where(negative & (codes > 0), -magnitudes, magnitudes)
     return _device_packet(PowersPacket, dense, codes=codes.to(torch.uint8), negative=negative)
 
 
 def _exponent_codes(v: torch.Tensor, drawn: torch.Tensor) -> torch.Tensor:
     """Round each magnitude at random to a neighbouring power of two, without bias. Return the exponents plus 127.
 
-    `drawn` has uniform random numbers. Tiny numbers become 0 (code 0) or the smallest power (code 1). Numbers that are
-    not finite get `NO_NUMBER`.
+    `drawn` has uniform random numbers. Zero gets the code 0, and numbers that are not finite get `NO_NUMBER`.
     """
     magnitude = v.double().abs()
     largest_exponent = 127
@@ -177,6 +178,7 @@ def _exponent_codes(v: torch.Tensor, drawn: torch.Tensor) -> torch.Tensor:
     mantissa, upper_exponent = torch.frexp(magnitude)
     rounds_up = drawn < 2.0 * mantissa - 1.0  # The probability grows from 0 at the lower power to 1 at the upper.
     codes = torch.where(rounds_up, upper_exponent, upper_exponent - 1).clamp_(max=largest_exponent) + code_offset
+    # A magnitude below the smallest power is rounded up to it (code 1), or down to zero (code 0).
     smallest_power = 2.0**LEAST_EXPONENT
     tiny_rounds_up = drawn * smallest_power < magnitude
     codes = torch.where(magnitude < smallest_power, tiny_rounds_up.to(codes.dtype), codes)

@@ -168,21 +168,22 @@ def _change_random_share(
         subset: the records of one node, or the test records.
         base: folder of the files of custom functions.
         key: the scenario key that error messages name.
-        is_test_set: a custom function that gets a whole test set may return another number of records.
+        is_test_set: whether `subset` is a test set. A custom function that gets all of it may change its size.
     """
     share = _changed_share(change)
     count = max(1, round(share * len(subset)))
     chosen = np.sort(rng.permutation(len(subset))[:count])
     old_records = subset.features[chosen], subset.labels[chosen]
     is_custom_function = ":" in change.kind  # as in `file.py:function`
-    may_resize = is_custom_function and is_test_set and share == 1
     if is_custom_function:
-        new_records = _apply_custom_change(registry.find(key, change.kind, base), old_records, rng, key, may_resize)
+        function = registry.find(key, change.kind, base)
+        is_whole_test_set = is_test_set and share == 1
+        new_records = _apply_custom_change(function, old_records, rng, key, may_resize=is_whole_test_set)
         _check_classes_are_known(data, old_records, new_records, key)
+        if is_whole_test_set:  # All records were replaced, so there are no unchanged ones to merge them with.
+            return new_records
     else:
         new_records = _apply_built_in_change(data, old_records, change, key)
-    if may_resize:  # All records were replaced, so there are no unchanged ones to merge them with.
-        return new_records
     features = subset.features.copy()
     labels = subset.labels.copy()
     features[chosen], labels[chosen] = new_records
@@ -211,16 +212,27 @@ def _apply_built_in_change(data: Data, records: Records, change: RecordChange, k
     if data.task == "regression" or labels.ndim > 1:
         raise InputError(f"{key}: {change.kind} needs one class for each record. Use a function, as file.py:function")
     if change.kind == "flip_labels":
-        counted_classes = _counted_classes(data)
-        new_class_by_old = np.arange(len(data.classes))
-        new_class_by_old[counted_classes] = counted_classes[::-1]
-        return inputs, new_class_by_old[labels]
+        return inputs, _flipped_labels(data, labels)
+    return _with_backdoor(data, records, change, key)
+
+
+def _flipped_labels(data: Data, labels: NDArray[Any]) -> NDArray[np.int64]:
+    """Return the labels with the classes in reverse order: of C classes, c becomes C - 1 - c. Ignored labels stay."""
+    counted_classes = _counted_classes(data)
+    new_class_by_old = np.arange(len(data.classes))
+    new_class_by_old[counted_classes] = counted_classes[::-1]
+    return new_class_by_old[labels]
+
+
+def _with_backdoor(data: Data, records: Records, backdoor: RecordChange, key: str) -> Records:
+    """Return the records with the trigger in their inputs, and with the target class as their label."""
+    inputs, labels = records
     last_class = len(data.classes) - 1
-    if change.target > last_class:
-        raise InputError(f"{key}.target: got {change.target}. Use a class from 0 to {last_class}")
-    trigger_value = data.features.max() if change.value is None else change.value
-    is_trigger = _trigger_mask(change, inputs.shape[1:], key)
-    return np.where(is_trigger, trigger_value, inputs), np.full_like(labels, change.target)
+    if backdoor.target > last_class:
+        raise InputError(f"{key}.target: got {backdoor.target}. Use a class from 0 to {last_class}")
+    trigger_value = data.features.max() if backdoor.value is None else backdoor.value
+    is_trigger = _trigger_mask(backdoor, inputs.shape[1:], key)
+    return np.where(is_trigger, trigger_value, inputs), np.full_like(labels, backdoor.target)
 
 
 def _counted_classes(data: Data) -> NDArray[np.int64]:
@@ -237,13 +249,14 @@ def _trigger_mask(change: RecordChange, shape: tuple[int, ...], key: str) -> NDA
     """Return which numbers of a record belong to the trigger."""
     mask = np.zeros(shape, bool)
     if change.features is None:
-        # By default, the trigger is the last `size` entries of the last two axes, which is a corner of an image.
-        corner = [slice(-change.size, None)] * min(2, len(shape))
+        # By default, the trigger is the lower right corner of an image, or the last features of a vector.
+        n_corner_axes = min(2, len(shape))
+        corner = [slice(-change.size, None)] * n_corner_axes
         mask[(..., *corner)] = True
-    elif max(change.features) < mask.size:
-        mask.flat[change.features] = True
-    else:
+        return mask
+    if max(change.features) >= mask.size:
         raise InputError(f"{key}.features: got {max(change.features)}. Use numbers from 0 to {mask.size - 1}")
+    mask.flat[change.features] = True
     return mask
 
 

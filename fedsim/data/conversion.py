@@ -95,11 +95,11 @@ def stacked(inputs: Sequence[Inputs], record_numbers: Sequence[int], first: Inpu
     untyped_inputs: Any = inputs  # The type checker cannot know that all inputs have the type of `first`.
     if isinstance(first, torch.Tensor):
         return torch.stack(untyped_inputs)
-    named: Any = {
-        name: stacked([record[name] for record in untyped_inputs], record_numbers, first[name], repr(name))
-        for name in first
-    }
-    return named
+    batch_by_name: Any = {}
+    for name in first:
+        tensors = [record[name] for record in untyped_inputs]
+        batch_by_name[name] = stacked(tensors, record_numbers, first[name], what=repr(name))
+    return batch_by_name
 
 
 def _describe_form(inputs: Inputs) -> str:
@@ -123,12 +123,21 @@ def as_labels(given: Any) -> Labels:
     if isinstance(labels, np.ndarray):
         holds_text_or_objects = labels.dtype.kind not in "fiub"  # no floats, integers or booleans
         if holds_text_or_objects:
-            values = list(labels)
-            if all(isinstance(value, str) for value in values):
-                return np.array(values, np.str_)
-            _check_labels_are_numbers(values)
-            labels = np.array(values)
-        labels = _tensor_without_copy(np.ascontiguousarray(labels))
+            return _labels_from_objects(list(labels))
+        return _as_numeric_labels(_tensor_without_copy(np.ascontiguousarray(labels)))
+    return _as_numeric_labels(labels)
+
+
+def _labels_from_objects(values: list[Any]) -> Labels:
+    """Return labels that are all text as an array of text, and labels that are all real numbers as a tensor."""
+    if all(isinstance(value, str) for value in values):
+        return np.array(values, np.str_)
+    _check_labels_are_numbers(values)
+    return _as_numeric_labels(_tensor_without_copy(np.ascontiguousarray(np.array(values))))
+
+
+def _as_numeric_labels(labels: torch.Tensor) -> torch.Tensor:
+    """Return the labels on the CPU: floats as float64, and integers and booleans as int64."""
     if labels.is_complex():
         raise InputError("data: the labels are complex numbers. Use step")
     labels = labels.detach().cpu()

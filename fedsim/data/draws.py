@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import pairwise
 
 import numpy as np
 from numpy.typing import NDArray
@@ -45,17 +46,17 @@ def generators(seed: int, purpose: str, nodes: Iterable[int]) -> Iterator[np.ran
 def fill_with_normals(seed: int, purpose: str, arrays: Sequence[NDArray[np.float64]]) -> None:
     """Fill arrays `[n, ...]` with standard normal numbers. Node i samples its rows of all arrays from its stream."""
     n = len(arrays[0])
-    flat = [array.reshape(n, -1) for array in arrays]
+    matrices = [array.reshape(n, -1) for array in arrays]  # Writing to these views fills the arrays.
     # A row of the buffer has one node's numbers for all arrays, side by side. One call for each node is faster than one
     # for each of its arrays.
-    column_offsets = np.cumsum([0, *(array.shape[1] for array in flat)])
+    column_bounds = np.cumsum([0, *(matrix.shape[1] for matrix in matrices)])
     streams = generators(seed, purpose, range(n))
-    buffer = np.empty((min(NODES_PER_BLOCK, n), column_offsets[-1]))
-    for begin in range(0, n, NODES_PER_BLOCK):
-        n_in_block = min(NODES_PER_BLOCK, n - begin)
-        block = buffer[:n_in_block]
-        # `zip` takes one stream for each row. The next block continues with the stream of the next node.
-        for row, rng in zip(block, streams, strict=False):
-            rng.standard_normal(out=row)
-        for array, first, end in zip(flat, column_offsets[:-1], column_offsets[1:], strict=True):
-            array[begin : begin + len(block)] = block[:, first:end]
+    buffer = np.empty((min(NODES_PER_BLOCK, n), column_bounds[-1]))
+    for first_node in range(0, n, NODES_PER_BLOCK):
+        end_node = min(first_node + NODES_PER_BLOCK, n)
+        block = buffer[: end_node - first_node]
+        for row in block:
+            rng_of_node = next(streams)
+            rng_of_node.standard_normal(out=row)
+        for matrix, (first_column, end_column) in zip(matrices, pairwise(column_bounds), strict=True):
+            matrix[first_node:end_node] = block[:, first_column:end_column]

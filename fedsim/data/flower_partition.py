@@ -55,16 +55,19 @@ class FlowerPartition(Partition):
         is_in_order = np.array_equal(records, np.arange(len(records)))
         if not is_in_order or not data.classes:
             return data
-        # Compare how often neighbouring records have different labels with the number expected in a random order.
-        n_changes = np.count_nonzero(np.diff(data.labels))
-        class_shares = np.bincount(data.labels) / len(data)
-        chance_of_equal_labels = (class_shares**2).sum()
-        expected_changes = len(data) * (1 - chance_of_equal_labels)
-        looks_shuffled = n_changes >= expected_changes / 2
-        if looks_shuffled:
+        if _labels_look_shuffled(data):
             return data
         note = (
             f"{type(self.partitioner).__name__} cuts the records in their order, and they are sorted by class. "
             "Shuffle them first, as Flower's FederatedDataset does"
         )
         return replace(data, notes=(*data.notes, note))
+
+
+def _labels_look_shuffled(data: Data) -> bool:
+    """Return whether the label changes between neighbouring records at least half as often as in a random order."""
+    n_changes = np.count_nonzero(np.diff(data.labels))
+    class_shares = np.bincount(data.labels) / len(data)
+    chance_of_equal_labels = (class_shares**2).sum()
+    expected_changes = len(data) * (1 - chance_of_equal_labels)
+    return bool(n_changes >= expected_changes / 2)

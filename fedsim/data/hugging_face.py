@@ -156,26 +156,34 @@ def _without_unlabelled_records(
 
 
 def _renumbered(parts: Mapping[Key, Any], column: str) -> tuple[dict[Key, Any], list[str]]:
-    """Give the categories of a column one numbering. Return the changed data sets, and the names by number.
-
-    The data set with the most categories decides the order. In a tie, the first one decides.
-    """
+    """Give the categories of a column one numbering. Return the changed data sets, and the names by number."""
     names_by_part = {
         key: classes.names for key, part in parts.items() if (classes := _label_column_and_names(part, column))
     }
-    longest_first = sorted(names_by_part.values(), key=len, reverse=True)
-    names = list(dict.fromkeys(name for part_names in longest_first for name in part_names))
-    number_by_name = {name: number for number, name in enumerate(names)}
+    common_names = _merged_names(names_by_part.values())
     changed = {}
-    for key, part_names in names_by_part.items():
-        has_common_numbering = list(part_names) == names[: len(part_names)]
-        if has_common_numbering:
-            continue
-        # A missing label is -1. As an index, it selects the appended last entry, and so stays missing.
-        new_by_old_number = np.array([*(number_by_name[name] for name in part_names), NO_LABEL])
-        new_labels = new_by_old_number[_category_numbers(parts[key], column)]
-        changed[key] = _with_labels(parts[key], column, new_labels, names)
-    return changed, names
+    for key, old_names in names_by_part.items():
+        has_common_numbering = list(old_names) == common_names[: len(old_names)]
+        if not has_common_numbering:
+            new_labels = _translated_labels(_category_numbers(parts[key], column), old_names, common_names)
+            changed[key] = _with_labels(parts[key], column, new_labels, common_names)
+    return changed, common_names
+
+
+def _merged_names(name_lists: Collection[tuple[str, ...]]) -> list[str]:
+    """Return the names of all lists, each once. The longest list decides the order, or in a tie the first one."""
+    longest_first = sorted(name_lists, key=len, reverse=True)
+    return list(dict.fromkeys(name for names in longest_first for name in names))
+
+
+def _translated_labels(
+    labels: NDArray[np.int64], old_names: tuple[str, ...], new_names: list[str]
+) -> NDArray[np.int64]:
+    """Convert labels from positions in `old_names` to the positions of the same names in `new_names`."""
+    new_number_by_name = {name: number for number, name in enumerate(new_names)}
+    new_by_old_number = [new_number_by_name[name] for name in old_names]
+    # A missing label is -1. As an index, it selects the appended last entry, and so stays missing.
+    return np.array([*new_by_old_number, NO_LABEL])[labels]
 
 
 def _category_numbers(data: Any, column: str) -> NDArray[np.int64]:
@@ -229,10 +237,12 @@ def is_table(data: Any, label: str | None, accepted: Accepted | None, drop: Coll
     visible_columns = set(_visible_columns(data))
     if not visible_columns.issubset(_scalar_columns(data)):
         return False
-    labels = LABELS if label is None else (label,)
-    features = visible_columns - {*drop, *labels}
-    arguments = accepted.names if accepted else ()
-    return len(features) > 1 and "text" not in features and not features.issubset(arguments)
+    label_columns = LABELS if label is None else (label,)
+    features = visible_columns - {*drop, *label_columns}
+    if len(features) <= 1 or "text" in features:
+        return False
+    arguments_of_forward = accepted.names if accepted else ()
+    return not features.issubset(arguments_of_forward)
 
 
 def frame(table: Any, drop: Collection[str]) -> Any:
