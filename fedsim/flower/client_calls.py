@@ -163,9 +163,10 @@ class FirstCalls:
         rehearsals = []
         for kind, first_position in call.first_position_by_kind.items():
             client_and_kind = call.client, kind
-            was_missed = first_position < call.n_earlier_messages and client_and_kind not in self._made_client_kinds
+            was_received_before = first_position < call.n_earlier_messages
+            needs_rehearsal = was_received_before and client_and_kind not in self._made_client_kinds
             can_be_rehearsed = client_and_kind not in unanswered and kind in template_by_kind
-            if was_missed and can_be_rehearsed:
+            if needs_rehearsal and can_be_rehearsed:
                 rehearsals.append(_rehearsal(template_by_kind[kind], call, first_position))
             self._made_client_kinds.add(client_and_kind)
         return rehearsals
@@ -256,7 +257,7 @@ class ClientCalls(Caller):
         message = internals.decoded(call.message)
         context = self._context_of(call)
         self._reset_for(call)
-        state = call.state
+        state = call.state  # A client that fails keeps this state.
         error = failure_traceback = ""
         # Flower must know which node creates the reply.
         internals.act_as(FIRST_NODE_ID + call.client)

@@ -96,21 +96,25 @@ class AppClock:
         order = np.argsort(clients)
         sorted_clients = clients[order]
         download_bytes = np.array(exchange.sizes, np.int64)[order]
-        steps = np.array([reply.steps for reply in replies], np.int64)[order]
-        samples = np.array([reply.samples for reply in replies], np.int64)[order]
         upload_bytes = np.array([reply.size for reply in replies], np.int64)[order]
-
-        # The cluster charges time either for the reported examples or for the steps of optimisers.
-        has_work = samples > 0 if self._charges_per_sample else steps > 0
-        if exchange.trains and not has_work.any():
+        computation = self._computation(sorted_clients, [replies[index] for index in order.tolist()])
+        if exchange.trains and computation is None:
             self.has_trained_in_no_time = True  # A note tells the user that the training took no simulated time.
 
         self._clocks.play(_end_of_round())
         self._clocks.play(_transfer(DOWN, sorted_clients, download_bytes))
-        if has_work.any():
-            n_gradients = np.maximum(steps, 1)  # A client may report samples without any step of an optimiser.
-            self._clocks.play(
-                Step(COMPUTE, nodes=sorted_clients[has_work], count=n_gradients[has_work], size=samples[has_work])
-            )
+        if computation is not None:
+            self._clocks.play(computation)
         self._clocks.play(_transfer(UP, sorted_clients, upload_bytes))
         return self._clocks.now[clients]
+
+    def _computation(self, clients: NDArray[np.int64], replies: Sequence[Reply]) -> Step | None:
+        """Return the step in which the clients compute their `replies`, or None if none has work that takes time."""
+        optimiser_steps = np.array([reply.steps for reply in replies], np.int64)
+        samples = np.array([reply.samples for reply in replies], np.int64)
+        # The cluster charges time either for the reported examples or for the steps of optimisers.
+        has_work = samples > 0 if self._charges_per_sample else optimiser_steps > 0
+        if not has_work.any():
+            return None
+        n_gradients = np.maximum(optimiser_steps, 1)  # A client may report samples without any step of an optimiser.
+        return Step(COMPUTE, nodes=clients[has_work], count=n_gradients[has_work], size=samples[has_work])

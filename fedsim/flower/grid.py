@@ -225,7 +225,8 @@ class SimulatedGrid(internals.Grid):
         if not messages:
             return []
         self._n_node_queries = 0  # An app that sends messages is not waiting for more clients.
-        self._start_round_if_new(messages[0])
+        has_new_strategy = self._update_strategy_count()
+        self._start_round_if_new(messages[0], has_new_strategy)
         replies = {}
         for number, wave in enumerate(_waves(messages)):
             replies |= self._send_wave(wave, timeout, is_sent_with_previous=number > 0, is_polled=is_polled)
@@ -350,16 +351,18 @@ class SimulatedGrid(internals.Grid):
         if internals.SECURE_AGGREGATION_RECORD not in request.content.config_records:
             self.result_hash.update(entry)
 
-    def _start_round_if_new(self, message: Any) -> None:
-        """Start a new round if the message is the first of one.
-
-        Strategies label their messages with the number of the round. Without a label, every training starts a round.
-        A strategy that is started again counts from 1 again.
-        """
+    def _update_strategy_count(self) -> bool:
+        """Store how many strategies the app has started. Return whether it has started one since its last message."""
         n_strategies_at_last_message = self._n_started_strategies
         self._n_started_strategies = len(self._strategy_results)  # Every start of a strategy creates one result.
-        has_new_strategy = self._n_started_strategies > n_strategies_at_last_message
+        return self._n_started_strategies > n_strategies_at_last_message
 
+    def _start_round_if_new(self, message: Any, has_new_strategy: bool) -> None:
+        """Start a new round if the message is the first of one.
+
+        Strategies label their messages with the number of the round. A new strategy counts from 1 again, so its first
+        message starts a round even if the label is unchanged. Without a label, every training starts a round.
+        """
         label = _round_label(message)
         if label:
             starts_round = label != self._app_round_label or has_new_strategy

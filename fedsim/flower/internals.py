@@ -106,12 +106,18 @@ def averaged_metrics(replies: Sequence[Any]) -> dict[str, float]:
     for reply, weight in zip(replies, client_weights, strict=True):
         if weight == 0:  # The metrics of a client without examples may be nan.
             continue
-        for metrics in reply.content.metric_records.values():
-            for name, value in metrics.items():
-                if name not in EXAMPLES and isinstance(value, int | float):
-                    weighted_sums[name] = weighted_sums.get(name, 0.0) + weight * value
-                    total_weights[name] = total_weights.get(name, 0.0) + weight
+        for name, value in _scalar_metrics(reply):
+            weighted_sums[name] = weighted_sums.get(name, 0.0) + weight * value
+            total_weights[name] = total_weights.get(name, 0.0) + weight
     return {name: total / total_weights[name] for name, total in weighted_sums.items()}
+
+
+def _scalar_metrics(reply: Any) -> Iterator[tuple[str, float]]:
+    """Yield the name and the value of each metric of a reply that is one number, except the number of examples."""
+    for metrics in reply.content.metric_records.values():
+        for name, value in metrics.items():
+            if name not in EXAMPLES and isinstance(value, int | float):
+                yield name, value
 
 
 def act_as(node: int) -> None:

@@ -24,6 +24,13 @@ class _CallsAnnouncement(NamedTuple):
     new_warm_up_calls: list[Call] | None
 
 
+def _raise_if_error(outcome: list[TracedReply] | FedsimError) -> list[TracedReply]:
+    """Return the replies of a rank, or raise the error that it has sent instead."""
+    if isinstance(outcome, FedsimError):
+        raise outcome
+    return outcome
+
+
 class Ranks(Caller):
     """The processes of a job. A client always belongs to the same rank.
 
@@ -40,7 +47,7 @@ class Ranks(Caller):
     def replies(self, calls: Sequence[Call], first_calls_of_run: Sequence[Call]) -> list[TracedReply]:
         """Share the calls out among the ranks, and return their replies in order. Only rank 0 calls this.
 
-        The other ranks must be in `serve_until_broadcast`.
+        The other ranks must be in `serve_until_broadcast`. They get `first_calls_of_run` as their warm-up calls.
         """
         n_ranks = self._transport.size
         if n_ranks == 1:
@@ -48,14 +55,9 @@ class Ranks(Caller):
         calls_by_rank = [[call for call in calls if call.client % n_ranks == rank] for rank in range(n_ranks)]
         self._send_calls(calls_by_rank, first_calls_of_run)
         own_outcome = self._replies_or_error(calls_by_rank[0], first_calls_of_run)
-        outcome_by_rank = [own_outcome, *self._receive_answers()]
-        # Each rank has either failed, or replied to its calls in their order.
-        unread_replies_by_rank = []
-        for outcome in outcome_by_rank:
-            if isinstance(outcome, FedsimError):
-                raise outcome
-            unread_replies_by_rank.append(iter(outcome))
+        replies_by_rank = [_raise_if_error(outcome) for outcome in [own_outcome, *self._receive_answers()]]
         # Merge the replies into the order of `calls`: each call takes the next reply of its rank.
+        unread_replies_by_rank = [iter(replies) for replies in replies_by_rank]
         return [next(unread_replies_by_rank[call.client % n_ranks]) for call in calls]
 
     def _send_calls(self, calls_by_rank: Sequence[Sequence[Call]], warm_up_calls: Sequence[Call]) -> None:

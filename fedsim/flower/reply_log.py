@@ -44,20 +44,20 @@ class ReplyLog:
         old_log = self._path.read_bytes() if is_resumed and self._path.exists() else b""
         self._logged_entries, n_valid_bytes = _entries(old_log)
         # A log begins with a header: an entry without replies, whose hash is the fingerprint of the app's code.
-        if self._logged_entries:
-            self._take_header(app_fingerprint)
+        has_header = len(self._logged_entries) > 0
+        if has_header:
+            header = self._logged_entries.pop(0)
+            self._refuse_changed_code(header.request_hash, app_fingerprint)
 
         self._file = self._path.open("r+b" if old_log else "wb")
         # The process may have been killed while it wrote the last entry.
         self._file.truncate(n_valid_bytes)
         self._file.seek(n_valid_bytes)
-        lacks_header = n_valid_bytes == 0
-        if lacks_header:
+        if not has_header:
             self.append(request_hash=app_fingerprint, replies=[])
 
-    def _take_header(self, app_fingerprint: str) -> None:
-        """Remove the first entry, which has the hash of the app's code. Raise an InputError if the code has changed."""
-        logged_fingerprint, _ = self._logged_entries.pop(0)
+    def _refuse_changed_code(self, logged_fingerprint: str, app_fingerprint: str) -> None:
+        """Raise an InputError if the app's code is not the one with which the logged run has started."""
         if logged_fingerprint != app_fingerprint:
             folder = self._path.parent
             raise InputError(
@@ -118,14 +118,15 @@ def _entries(data: bytes) -> tuple[list[_Entry], int]:
     """Return the complete entries of a log, and their total length in bytes. An incomplete last entry is ignored."""
     entries = []
     n_bytes_read = 0
-    while (entry := _read_entry(data, begin=n_bytes_read)) is not None:
-        request_hash, replies, n_bytes_read = entry
-        entries.append(_Entry(request_hash, replies))
+    while (entry_and_end := _read_entry(data, begin=n_bytes_read)) is not None:
+        entry, end = entry_and_end
+        entries.append(entry)
+        n_bytes_read = end
     return entries, n_bytes_read
 
 
-def _read_entry(data: bytes, begin: int) -> tuple[str, list[Reply], int] | None:
-    """Return the hash, the replies and the end of the entry at the offset `begin`, or None if it is incomplete.
+def _read_entry(data: bytes, begin: int) -> tuple[_Entry, int] | None:
+    """Return the entry at the offset `begin` and the offset of its end, or None if it is incomplete.
 
     An entry has the size of its head in `HEAD_SIZE_BYTES` bytes, the head as JSON, and then each reply's message and
     state.
@@ -144,4 +145,4 @@ def _read_entry(data: bytes, begin: int) -> tuple[str, list[Reply], int] | None:
         position = state_end
     if position > len(data):
         return None
-    return request_hash, replies, position
+    return _Entry(request_hash, replies), position

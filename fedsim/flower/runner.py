@@ -336,7 +336,11 @@ class AppRunner(Runner):
         return outcome
 
     def _answer_messages(self) -> None:
-        """Answer the server's messages until it sends some of a later round, or until the app returns."""
+        """Answer the server's messages of the current round.
+
+        The round ends with the first exchange of a later round, which is postponed. If the app returns instead,
+        `self.reason` is set, which stops the run.
+        """
         while (exchange := self._next_exchange()) is not None:
             if exchange.round > self._round:
                 self._postponed_exchange = exchange
@@ -424,12 +428,12 @@ class AppRunner(Runner):
         new kind, it is not yet known which client will answer, so all its `calls` are candidates.
         """
         candidates = list(self._first_call_by_kind.values())
-        first_messages: dict[str, bytes] = {}
-        for call in calls:
-            if call.kind not in self._first_call_by_kind:
-                # These copies of the calls share one message, so that it is sent to other processes only once.
-                message = first_messages.setdefault(call.kind, call.message)
-                candidates.append(call._replace(message=message))
+        calls_of_new_kinds = [call for call in calls if call.kind not in self._first_call_by_kind]
+        # The candidates of a kind share the first one's message, so that it is sent to other processes only once.
+        shared_message_by_kind: dict[str, bytes] = {}
+        for call in calls_of_new_kinds:
+            shared_message = shared_message_by_kind.setdefault(call.kind, call.message)
+            candidates.append(call._replace(message=shared_message))
         return candidates
 
     def _record_metrics(self) -> dict[str, float | None]:
@@ -472,11 +476,13 @@ class AppRunner(Runner):
         A round only ends when the app sends the messages of the next one. By then, the app may have started another
         strategy, which must not count yet.
         """
-        n_strategies_in_round = self._n_strategies_at_last_exchange
-        has_stopped = bool(self.reason)
-        if self._round == 0 or has_stopped or n_strategies_in_round == 0:
+        if self.reason:  # The run has stopped, so there is no later round.
             return self._strategy_results
-        return self._strategy_results[:n_strategies_in_round]
+        if self._round == 0:  # A strategy files the metrics of round 0 before it sends its first training message.
+            return self._strategy_results
+        if self._n_strategies_at_last_exchange == 0:  # No strategy has sent a message yet.
+            return self._strategy_results
+        return self._strategy_results[: self._n_strategies_at_last_exchange]
 
     def _take_client_averages(self) -> dict[str, float]:
         """Return and forget the averaged metrics of the clients, for an app without a strategy."""

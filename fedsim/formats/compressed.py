@@ -166,18 +166,24 @@ def _only_file_of_zip(data: bytes, packed_size: int, where: str) -> tuple[str, b
     """
     try:
         with zipfile.ZipFile(io.BytesIO(data)) as archive:
-            refuse_large(sum(member.file_size for member in archive.infolist()), packed_size, where)
-            names = [name for name in archive.namelist() if not name.endswith("/") and "__MACOSX" not in name]
-            is_spreadsheet = bool(SPREADSHEET_MEMBERS.intersection(names))
-            is_numpy_archive = all(name.endswith(".npy") for name in names)
-            if is_spreadsheet or is_numpy_archive:
-                return None
-            if len(names) == 1:
-                return PurePath(names[0]).name, _read_within_limit(lambda: archive.open(names[0]), packed_size, where)
+            return _only_member(archive, packed_size, where)
     except InputError:
         raise  # An InputError is a ValueError, which the next clause would report as a damaged file.
     except (zipfile.BadZipFile, RuntimeError, NotImplementedError, *DAMAGED) as error:
         raise InputError(f"{where}: the zip file cannot be read ({error}). Unpack it") from None
-    raise InputError(
-        f"{where}: this is an archive of {len(names)} files ({few(names, 4)}). Unpack it, and name one of them"
-    )
+
+
+def _only_member(archive: zipfile.ZipFile, packed_size: int, where: str) -> tuple[str, bytes] | None:
+    """Return the name and the content of an open archive's only file, or None for spreadsheets and NumPy archives."""
+    refuse_large(sum(member.file_size for member in archive.infolist()), packed_size, where)
+    # Folders do not count, and neither do the metadata that macOS adds.
+    names = [name for name in archive.namelist() if not name.endswith("/") and "__MACOSX" not in name]
+    is_spreadsheet = bool(SPREADSHEET_MEMBERS.intersection(names))
+    is_numpy_archive = all(name.endswith(".npy") for name in names)
+    if is_spreadsheet or is_numpy_archive:
+        return None
+    if len(names) != 1:
+        raise InputError(
+            f"{where}: this is an archive of {len(names)} files ({few(names, 4)}). Unpack it, and name one of them"
+        )
+    return PurePath(names[0]).name, _read_within_limit(lambda: archive.open(names[0]), packed_size, where)

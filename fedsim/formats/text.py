@@ -217,19 +217,23 @@ def decimal_point(file: str, cells: Iterable[str], delimiter: str | None) -> str
     proven_marks, ambiguous_number_by_mark = _evidence_of_decimal_marks(cells)
     if proven_marks:
         return "," if proven_marks == {","} else "."
-    # Countries with decimal commas separate their cells by semicolons.
-    suggests_comma = delimiter == ";"
-    if suggests_comma and "," in ambiguous_number_by_mark:
+    if delimiter != ";":
+        _refuse_ambiguous(file, ambiguous_number_by_mark.get(","))
+        return "."
+    # Countries with decimal commas separate their cells by semicolons. A point may then separate thousands.
+    if "," in ambiguous_number_by_mark:
         return ","
-    # A number with the other mark could have a thousands separator, or an unexpected decimal mark.
-    unexpected_mark = "." if suggests_comma else ","
-    ambiguous = ambiguous_number_by_mark.get(unexpected_mark)
+    _refuse_ambiguous(file, ambiguous_number_by_mark.get("."))
+    return "."
+
+
+def _refuse_ambiguous(file: str, ambiguous: str | None) -> None:
+    """Raise an InputError for an ambiguous number such as 1,250. None means that the table has no such number."""
     if ambiguous is not None:
         raise InputError(
             f"{file}: {ambiguous!r} may be {re.sub('[.,]', '', ambiguous)} or {ambiguous.replace(',', '.')}. Write"
             " numbers without thousands separators"
         )
-    return "."
 
 
 def _evidence_of_decimal_marks(cells: Iterable[str]) -> tuple[set[str], dict[str, str]]:
@@ -243,11 +247,11 @@ def _evidence_of_decimal_marks(cells: Iterable[str]) -> tuple[set[str], dict[str
     for cell in cells:
         if ("," in cell or "." in cell) and NUMBER.fullmatch(cell):
             last_mark = "," if cell.rfind(",") > cell.rfind(".") else "."
-            if AMBIGUOUS_NUMBER.fullmatch(cell):
+            if AMBIGUOUS_NUMBER.fullmatch(cell):  # as in 1,234
                 ambiguous_number_by_mark[last_mark] = cell
-            elif cell.count(last_mark) == 1:
+            elif cell.count(last_mark) == 1:  # as in 1,5 or 1.234,5
                 proven_marks.add(last_mark)
-            elif last_mark == ",":
+            elif last_mark == ",":  # as in 1,234,567
                 # Several commas separate thousands, so the decimal mark is the point. Several points are not taken as
                 # evidence: a cell such as 192.168.100.200 need not be a number.
                 proven_marks.add(".")
@@ -258,12 +262,7 @@ def _plain_number(cell: str, decimal_mark: str) -> str:
     """Return a number in Python's format: with the decimal mark ",", "1.234,5" becomes "1234.5". Other cells stay."""
     if not NUMBER.fullmatch(cell):
         return cell
-    thousands_marks = "[.' ]" if decimal_mark == "," else "[,' ]"
-    grouped_digits = r"[1-9]\d{0,2}(?:" + thousands_marks + r"\d{3})+"
-    integer_pattern = rf"([-+]?(?:{grouped_digits}|\d+))"
-    decimals_pattern = rf"(?:[{decimal_mark}](\d*))?"
-    exponent_pattern = "([eE].*)?"
-    parts = re.fullmatch(integer_pattern + decimals_pattern + exponent_pattern, cell)
+    parts = re.fullmatch(_number_pattern(decimal_mark), cell)
     if parts is None:
         return cell
     integer, decimals, exponent = parts.groups()
@@ -271,6 +270,19 @@ def _plain_number(cell: str, decimal_mark: str) -> str:
     if decimals is not None:
         number += f".{decimals}"
     return number + (exponent or "")
+
+
+def _number_pattern(decimal_mark: str) -> str:
+    """Return the pattern of a number, with three groups: the integer part, the decimals and the exponent.
+
+    With the decimal mark ",", the groups of "-1.234,5e3" are "-1.234", "5" and "e3". The last two are optional.
+    """
+    thousands_marks = "[.' ]" if decimal_mark == "," else "[,' ]"
+    grouped_digits = r"[1-9]\d{0,2}(?:" + thousands_marks + r"\d{3})+"
+    integer_pattern = rf"([-+]?(?:{grouped_digits}|\d+))"
+    decimals_pattern = rf"(?:[{decimal_mark}](\d*))?"
+    exponent_pattern = "([eE].*)?"
+    return integer_pattern + decimals_pattern + exponent_pattern
 
 
 def whole_names(names: Iterable[str]) -> dict[str, str]:
