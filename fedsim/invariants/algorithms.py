@@ -143,14 +143,15 @@ class _Trials:
         A start is usable if the algorithm accepts it and does not diverge. The last start is the fallback. None
         stands for the scenario's own start.
         """
-        for start in starts[:-1]:
+        *preferred_starts, fallback = starts
+        for start in preferred_starts:
             self.start_kind = start
-            with suppress(InputError):
+            with suppress(InputError):  # The algorithm may reject this start.
                 states = self.run(length)
-                has_diverged = len(states) <= length  # A complete run has `length + 1` states.
-                if not has_diverged:
+                is_complete = len(states) > length  # A run that does not diverge has `length + 1` states.
+                if is_complete:
                     return states
-        self.start_kind = starts[-1]
+        self.start_kind = fallback
         return self.run(length)
 
 
@@ -205,8 +206,10 @@ def check_algorithm(load: Load, length: int, starts: Sequence[str | None]) -> Re
         reference = trials.choose_start_and_run(starts, length)
     report = Report(f"algorithm {algorithm.called} on {prepared.problem.kind}", notes=list(trials.notes))
     unit = "rounds" if prepared.kind.in_rounds else "units of time"
-    completed_length = _completed_length(reference, length, unit, report)
+    completed_length = len(reference) - 1  # The first state is the start.
+    _report_if_diverged(report, completed_length, length, unit)
     report.subject += f", {completed_length} {unit}"
+
     _check_ways_to_compute(prepared, trials, reference, report, completed_length, extra_start_kind=starts[-1])
     _check_global_generators(trials, reference, report, completed_length)
     _check_observing_and_resuming(trials, reference[-1], report, completed_length)
@@ -252,15 +255,14 @@ def _report_unchanged_inputs(report: Report) -> None:
     report.held.append("rounds do not change the state that they receive")
 
 
-def _completed_length(states: list[State], length: int, unit: str, report: Report) -> int:
-    """Return the number of steps that a run has completed. Add a note to the report if it has diverged.
+def _report_if_diverged(report: Report, completed: int, length: int, unit: str) -> None:
+    """Add a note to the report if a run has diverged after `completed` of its `length` steps.
 
-    `states` has the start and one state for each step. A run that diverges has fewer than `length` steps.
+    `completed` is -1 if the run has diverged at its start.
 
     Raises:
         Diverged: not even one step can be checked.
     """
-    completed = len(states) - 1
     if completed < length:
         report.notes.append(
             f"the run diverges after {max(completed, 0)} {unit}. Reduce the step size, or look for a wrong"
@@ -268,7 +270,6 @@ def _completed_length(states: list[State], length: int, unit: str, report: Repor
         )
     if completed < 1:
         raise Diverged(f"testing.check: {report.notes[-1]}")
-    return completed
 
 
 def _check_event_functions(algorithm: EventAlgorithm, problem: Problem, first_seed: int, report: Report) -> None:
@@ -404,13 +405,14 @@ def _random_arguments(
     }
 
 
-def _check_function(algorithm: EventAlgorithm, name: str, arguments: tuple[Argument, ...], rows: int) -> None:
+def _check_function(algorithm: EventAlgorithm, name: str, arguments: tuple[Argument, ...], n_rows: int) -> None:
     """Check that the function of this name gives the same bits for small blocks as for all rows together."""
     results_of_all_rows = _call_on_rows(algorithm, name, arguments, rows=slice(None))
     for block_size in BLOCKS:
-        for begin in range(0, rows, block_size):
+        for begin in range(0, n_rows, block_size):
             block = slice(begin, begin + block_size)
-            for result_name, value in _call_on_rows(algorithm, name, arguments, rows=block).items():
+            results_of_block = _call_on_rows(algorithm, name, arguments, rows=block)
+            for result_name, value in results_of_block.items():
                 expected = results_of_all_rows[result_name][block]
                 if value.tobytes() != expected.tobytes():
                     raise AssertionError(
@@ -426,21 +428,30 @@ def _call_on_rows(
     Return its results as arrays by their names. A single result has the name of the method.
     """
     inputs = [_copy_of_rows(argument, rows) for argument in arguments]
-    input_tensors: list[torch.Tensor] = []
-    for argument in inputs:
-        input_tensors += argument.values() if isinstance(argument, dict) else [argument]
+    input_tensors = _tensors_in(inputs)
     before = [_bits(tensor) for tensor in input_tensors]
 
     with no_own_generators():
-        result = getattr(algorithm, name)(*inputs)
-    results = result if isinstance(result, dict) else {name: result}
-    arrays = {key: tensor.detach().contiguous().numpy().copy() for key, tensor in results.items()}
+        returned = getattr(algorithm, name)(*inputs)
+    tensor_by_name = returned if isinstance(returned, dict) else {name: returned}
+    arrays = {key: tensor.detach().contiguous().numpy().copy() for key, tensor in tensor_by_name.items()}
 
     if [_bits(tensor) for tensor in input_tensors] != before:
         raise AssertionError(
             f"{name} modified what it was given; state, sent values and answers are read-only, return new ones"
         )
     return arrays
+
+
+def _tensors_in(arguments: list[Argument]) -> list[torch.Tensor]:
+    """Return all tensors among the arguments, including those in dictionaries."""
+    tensors: list[torch.Tensor] = []
+    for argument in arguments:
+        if isinstance(argument, dict):
+            tensors.extend(argument.values())
+        else:
+            tensors.append(argument)
+    return tensors
 
 
 def _copy_of_rows(argument: Argument, rows: slice) -> Argument:

@@ -101,32 +101,33 @@ def _gradient_seconds(problem: Problem) -> float:
     The gradient is computed twice. The first call is a warm-up, and only the second one counts.
     """
     x = torch.zeros(1, problem.dim, dtype=problem.dtype)
-    took = 0.0
-    for _ in range(2):
+    try:
+        problem.gradient(x, np.zeros(1, np.int64))
         begin = time.perf_counter()
-        try:
-            problem.gradient(x, np.zeros(1, np.int64))
-        except Exception:
-            return math.inf
-        took = time.perf_counter() - begin
-    return took
+        problem.gradient(x, np.zeros(1, np.int64))
+    except Exception:
+        return math.inf
+    return time.perf_counter() - begin
 
 
 def _finding_in_algorithm(algorithm: Algorithm, problem: Problem, device: str) -> str | None:
     """Return a message if a custom algorithm's results depend on the number of rows in a call, or else None.
 
-    The trials use the run's problem only if it is cheap and on the CPU.
+    The trials use the run's problem only if it is cheap and on the CPU, and otherwise a small default problem.
+    Synchronous algorithms are tried on the default problem in either case.
     """
     if comes_with_fedsim(algorithm):
         return None
     from fedsim.invariants.problems import default_problem
 
     # Trials run on the CPU, and would take the run's problem off its device.
-    uses_problem = device == "cpu" and _is_cheap(problem)
+    can_use_run_problem = device == "cpu" and _is_cheap(problem)
     if isinstance(algorithm, EventAlgorithm):
-        return _finding_in_functions(algorithm, problem if uses_problem else default_problem(ROWS))
+        trial_problem = problem if can_use_run_problem else default_problem(ROWS)
+        return _finding_in_functions(algorithm, trial_problem)
     if isinstance(algorithm, SyncAlgorithm):
-        return _finding_in_rounds(algorithm, [problem, default_problem()] if uses_problem else [default_problem()])
+        trial_problems = [problem, default_problem()] if can_use_run_problem else [default_problem()]
+        return _finding_in_rounds(algorithm, trial_problems)
     return None
 
 
@@ -183,7 +184,8 @@ def _finding_in_late_rounds(prepared: Prepared) -> str | None:
     trial_lengths = sorted({min(horizon, length) for length in LATE_ROUNDS})
     seconds_per_round = 0.0  # as measured in the previous trial
     for rounds in trial_lengths:
-        if rounds * seconds_per_round > LATE_SECONDS:
+        predicted_seconds = rounds * seconds_per_round
+        if predicted_seconds > LATE_SECONDS:
             break
         begun = time.perf_counter()
         # The default problem has 11 nodes, so blocks of 7 rows give two blocks of different sizes.

@@ -12,7 +12,7 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim.api.algorithm import Sampling
-from fedsim.api.problem import Minibatch, Problem, goal_of, private_dim, refuse_undeclared
+from fedsim.api.problem import CompiledObjective, Minibatch, Problem, goal_of, private_dim, refuse_undeclared
 from fedsim.columns import Counts
 from fedsim.engine.features.order import STANDALONE
 from fedsim.engine.oracle import BlockOracle
@@ -27,6 +27,7 @@ ROUNDING_TOLERANCE = 1e-9  # relative tolerance between two ways to compute the 
 ROUNDING_UNITS = 1000  # smallest tolerance, in multiples of the machine precision of the problem
 POWER_STEPS = 30
 _PROX_STEP = 0.3  # step size with which the checks call `prox`
+_DIFFERENCE_TOLERANCE = 1e-5  # relative tolerance between a derivative and its central difference
 NODES = 11  # by default
 DEFAULT_PROBLEM = {
     "kind": "ridge",
@@ -198,14 +199,15 @@ class _Subject:
         for size in BLOCKS:
             yield from (self.all_nodes[begin : begin + size] for begin in range(0, len(self.all_nodes), size))
         n_shuffles = 3
-        n_cuts = 3
         for _ in range(n_shuffles):
-            order = self._rng.permutation(self.all_nodes)
-            if len(order) > 1:
-                cuts = np.sort(self._rng.integers(1, len(order), n_cuts))
-            else:
-                cuts = []
-            yield from (part for part in np.split(order, cuts) if len(part))
+            yield from self._random_blocks()
+
+    def _random_blocks(self) -> list[NDArray[np.int64]]:
+        """Shuffle the nodes, cut them at a few random places, and return the parts that are not empty."""
+        shuffled = self._rng.permutation(self.all_nodes)
+        n_cuts = 3
+        cuts = np.sort(self._rng.integers(1, len(shuffled), n_cuts)) if len(shuffled) > 1 else []
+        return [part for part in np.split(shuffled, cuts) if len(part)]
 
     def _dual_exists(self) -> bool:
         if not self.problem.has_gradient:
@@ -226,13 +228,17 @@ def _refuse_writes(subject: _Subject) -> None:
         batch = deepcopy(subject.minibatch)
         call(x, nodes, batch)
 
-        after_and_before = {"the point": (x.numpy(), subject.x.numpy()), "the node numbers": (nodes, subject.all_nodes)}
+        _assert_unchanged(name, "the point", after=x.numpy(), before=subject.x.numpy())
+        _assert_unchanged(name, "the node numbers", after=nodes, before=subject.all_nodes)
         if batch is not None and subject.minibatch is not None:
-            after_and_before["the minibatch"] = (batch.weights, subject.minibatch.weights)
-            after_and_before["the minibatch's records"] = (batch.indices, subject.minibatch.indices)
-        for what, (after, before) in after_and_before.items():
-            if not np.array_equal(after, before):
-                raise AssertionError(f"{name} modified {what} it was given; others may still need it")
+            _assert_unchanged(name, "the minibatch", after=batch.weights, before=subject.minibatch.weights)
+            _assert_unchanged(name, "the minibatch's records", after=batch.indices, before=subject.minibatch.indices)
+
+
+def _assert_unchanged(name: str, what: str, after: NDArray, before: NDArray) -> None:
+    """Raise AssertionError if the problem's method `name` has modified the argument that `what` describes."""
+    if not np.array_equal(after, before):
+        raise AssertionError(f"{name} modified {what} it was given; others may still need it")
 
 
 def _supported_calls(subject: _Subject) -> dict[str, Call]:
@@ -324,7 +330,7 @@ def _check_derivative(subject: _Subject) -> str | None:
     expected_slope = (subject.gradients_at_x * direction).sum(dim=1)
     # The tolerance is relative to the gradient's norm. The second term avoids a tolerance of 0 for a zero gradient.
     scale = subject.gradients_at_x.norm(dim=1) + loss_change.abs()
-    _assert_close("the gradient is not that of the loss", measured_slope, expected_slope, tolerance=1e-5, scale=scale)
+    _assert_close("the gradient is not that of the loss", measured_slope, expected_slope, _DIFFERENCE_TOLERANCE, scale)
     return "the gradient is that of the loss (central differences)"
 
 
@@ -335,18 +341,23 @@ def _check_hessian(subject: _Subject) -> str | None:
     """
     if subject.problem.dtype != torch.float64 or not subject.problem.has_hessian:
         return None
-    direction = subject.random_vectors
+    measured_product = _central_difference_of_gradient(subject, direction=subject.random_vectors)
+    # The rounding error of the difference grows with the gradients, so these widen the tolerance.
+    scale = _row_magnitudes(measured_product) + 1e-3 * _row_magnitudes(subject.gradients_at_x)
+    product = subject.hessian_product(subject.all_nodes)  # also along `subject.random_vectors`
+    failure_text = "hessian_product is not the derivative of the gradient"
+    _assert_close(failure_text, product, measured_product, _DIFFERENCE_TOLERANCE, scale)
+    return "the Hessian product is the derivative of the gradient (central differences)"
+
+
+def _central_difference_of_gradient(subject: _Subject, direction: torch.Tensor) -> torch.Tensor:
+    """Return an estimate of the Hessian at `subject.x` times `direction`, for each node, `[n, dim]`."""
+    # `step * direction` has the length `1e-6 * (1 + |x|)`.
     step = 1e-6 * (1 + subject.x.norm(dim=1, keepdim=True)) / direction.norm(dim=1, keepdim=True)
-    measured_product = (
+    return (
         subject.gradient(subject.all_nodes, subject.x + step * direction)
         - subject.gradient(subject.all_nodes, subject.x - step * direction)
     ) / (2 * step)
-
-    # The rounding error of the difference grows with the gradients, so these widen the tolerance.
-    scale = _row_magnitudes(measured_product) + 1e-3 * _row_magnitudes(subject.gradients_at_x)
-    what = "hessian_product is not the derivative of the gradient"
-    _assert_close(what, subject.hessian_product(subject.all_nodes), measured_product, tolerance=1e-5, scale=scale)
-    return "the Hessian product is the derivative of the gradient (central differences)"
 
 
 def _check_minibatches(subject: _Subject) -> str | None:
@@ -363,15 +374,18 @@ def _check_minibatches(subject: _Subject) -> str | None:
         "a batch of all records is not the exact gradient", got, exact, subject.tolerance(), _row_magnitudes(exact)
     )
 
+    if subject.problem.records.max() > 1:  # Otherwise, the first record is all that a node has.
+        _refuse_ignored_batch(subject)
+    return "a batch of all records gives the exact gradient, one record another"
+
+
+def _refuse_ignored_batch(subject: _Subject) -> None:
+    """Raise AssertionError if the gradient on the first record alone is the exact gradient on every node."""
     n_nodes = len(subject.all_nodes)
     first_record_batch = Minibatch(indices=np.zeros((n_nodes, 1), np.int64), weights=np.ones((n_nodes, 1)))
-    if subject.problem.records.max() > 1:  # Otherwise, the first record is all that a node has.
-        on_first_record = subject.problem.gradient(subject.x, subject.all_nodes, first_record_batch)
-        if torch.equal(on_first_record, exact):
-            raise AssertionError(
-                "the gradient on one record is the exact one on every node: `batch` seems to be ignored"
-            )
-    return "a batch of all records gives the exact gradient, one record another"
+    on_first_record = subject.problem.gradient(subject.x, subject.all_nodes, first_record_batch)
+    if torch.equal(on_first_record, subject.gradients_at_x):
+        raise AssertionError("the gradient on one record is the exact one on every node: `batch` seems to be ignored")
 
 
 def _batch_of_all_records(n_records: NDArray[np.int64]) -> Minibatch:
@@ -395,25 +409,25 @@ def _check_compiled_gradient(subject: _Subject) -> str | None:
     objective = subject.problem.compiled(nodes)
     if objective is None:
         return None
+    got = _compiled_gradients(subject, objective, nodes)
+    expected = subject.gradients_at_x[torch.from_numpy(nodes)]
+    _assert_close("the compiled gradient is another one", got, expected, subject.tolerance(), _row_magnitudes(expected))
+    return "the compiled gradient equals the gradient"
+
+
+def _compiled_gradients(subject: _Subject, objective: CompiledObjective, nodes: NDArray[np.int64]) -> torch.Tensor:
+    """Return the exact gradients at `subject.x`, `[nodes, dim]`, from the `objective` compiled for these nodes."""
     scratch = np.empty(max(1, objective.scratch))
-    got = np.empty((len(nodes), subject.problem.dim))
+    gradients = np.empty((len(nodes), subject.problem.dim))
     # Empty indices and weights stand for all records.
     no_indices = np.empty(0, np.int64)
     no_weights = np.empty(0)
     for slot, node in enumerate(nodes):
         x = subject.x[int(node)].numpy()
-        out = got[slot]
+        out = gradients[slot]
         # `reals` and `ints` are the problem's data. The gradient is written to `out`.
         objective.gradient(slot, x, no_indices, no_weights, objective.reals, objective.ints, scratch, out)
-    expected = subject.gradients_at_x[torch.from_numpy(nodes)]
-    _assert_close(
-        "the compiled gradient is another one",
-        torch.from_numpy(got),
-        expected,
-        subject.tolerance(),
-        _row_magnitudes(expected),
-    )
-    return "the compiled gradient equals the gradient"
+    return torch.from_numpy(gradients)
 
 
 def _check_constants(subject: _Subject) -> str | None:
@@ -425,11 +439,18 @@ def _check_constants(subject: _Subject) -> str | None:
         return None
     L = torch.from_numpy(np.asarray(subject.problem.L, dtype=np.float64))
     mu = None if subject.problem.mu is None else torch.from_numpy(np.asarray(subject.problem.mu, dtype=np.float64))
-    # `change` is the change of the gradient along `step`, which is about the Hessian times `step`.
-    _check_along_power_iteration(subject, L, mu, next_direction=lambda step, change: change)
+
+    def towards_steepest(step: torch.Tensor, gradient_change: torch.Tensor) -> torch.Tensor:
+        """Return about `Hessian @ step`. The steepest direction has the largest eigenvalue of the Hessian."""
+        return gradient_change
+
+    def towards_flattest(step: torch.Tensor, gradient_change: torch.Tensor) -> torch.Tensor:
+        """Return about `(L - Hessian) @ step`. The flattest direction has the largest eigenvalue of this matrix."""
+        return L[:, None] * step - gradient_change
+
+    _check_along_power_iteration(subject, L, mu, next_direction=towards_steepest)
     if mu is not None:
-        # The largest eigenvalue of `L - Hessian` belongs to the flattest direction.
-        _check_along_power_iteration(subject, L, mu, next_direction=lambda step, change: L[:, None] * step - change)
+        _check_along_power_iteration(subject, L, mu, next_direction=towards_flattest)
     return "L and mu bound the change of the gradient, along the steepest and flattest directions found"
 
 
@@ -439,16 +460,17 @@ def _check_along_power_iteration(
     """Check that L and mu bound the change of the gradient along each step of a power iteration.
 
     All steps start at `subject.x` and have the same length. The first one leads to another random point.
-    `next_direction(step, change)` gives the direction of the next step.
+    `next_direction(step, gradient_change)` gives the direction of the next step.
     """
     step = subject.x - subject.random_vectors
-    length = step.norm(dim=1, keepdim=True)
+    step_length = step.norm(dim=1, keepdim=True)
     for _ in range(POWER_STEPS):
-        change = subject.gradients_at_x - subject.gradient(subject.all_nodes, subject.x - step)
-        _assert_curvature_within_bounds(step, change, L, mu, subject.tolerance())
-        direction = next_direction(step, change).to(step.dtype)
-        norm = direction.norm(dim=1, keepdim=True)
-        step = torch.where(norm > 0, direction * (length / norm), step)
+        gradient_change = subject.gradients_at_x - subject.gradient(subject.all_nodes, subject.x - step)
+        _assert_curvature_within_bounds(step, gradient_change, L, mu, subject.tolerance())
+        direction = next_direction(step, gradient_change).to(step.dtype)
+        direction_length = direction.norm(dim=1, keepdim=True)
+        # A node whose direction is 0 keeps its step.
+        step = torch.where(direction_length > 0, direction * (step_length / direction_length), step)
 
 
 def _assert_curvature_within_bounds(
@@ -483,13 +505,7 @@ def _check_optimum(subject: _Subject) -> str | None:
         step = 1.0
     else:
         step = 1.0 / float(np.mean(subject.problem.L))
-
-    # The nodes share the first coordinates, which follow the mean gradient. An equilibrium may also have private
-    # coordinates at the end, which follow each node's own gradient.
-    n_common = subject.problem.dim - private_dim(subject.problem)
-    mean_common_gradient = gradients[:, :n_common].mean(dim=0).expand(len(x), -1)
-    private_gradients = gradients[:, n_common:]
-    direction = torch.cat([mean_common_gradient, private_gradients], dim=1)
+    direction = _averaged_in_common_coordinates(gradients, subject.problem)
     moved = subject.problem.prox(x - step * direction, step)
 
     # The error is measured relative to the sizes of the gradient step and of the optimum.
@@ -497,6 +513,17 @@ def _check_optimum(subject: _Subject) -> str | None:
     failure_text = "the optimum is not one: a proximal gradient step moves it"
     _assert_close(failure_text, got=moved, expected=x, tolerance=subject.tolerance(for_float64=1e-8), scale=scale)
     return "the optimum is a fixed point of the proximal gradient step"
+
+
+def _averaged_in_common_coordinates(gradients: torch.Tensor, problem: Problem) -> torch.Tensor:
+    """Return the nodes' gradients `[n, dim]`, with the mean over all nodes in the coordinates that they share.
+
+    These are the first coordinates. An equilibrium may also have private ones at the end, which stay as they are.
+    """
+    n_common = problem.dim - private_dim(problem)
+    mean_common_gradient = gradients[:, :n_common].mean(dim=0).expand(problem.n, -1)
+    private_gradients = gradients[:, n_common:]
+    return torch.cat([mean_common_gradient, private_gradients], dim=1)
 
 
 def _check_dual_gradient(subject: _Subject) -> str | None:

@@ -97,13 +97,13 @@ class Gossip:
         """
         self._now = now
         quiet_peers = set()
-        next_tick = 0
+        next_tick = 0  # an index into `ticks`
         is_quiet = False
         while not self.is_cancelled:
             # Start the exchanges that are due. Ticks that become due meanwhile are left for the next pass, so that
             # other ranks get their answers first.
-            t = now()
-            while next_tick < len(ticks.time) and ticks.time[next_tick] <= t < until:
+            pass_start = now()
+            while next_tick < len(ticks.time) and ticks.time[next_tick] <= pass_start and pass_start < until:
                 self._tick(int(ticks.edge[next_tick]))
                 next_tick += 1
 
@@ -112,7 +112,7 @@ class Gossip:
             is_time_up = t >= until
             if is_time_up and not is_quiet:
                 is_quiet = self._try_to_become_quiet()
-            if is_quiet and quiet_peers >= set(self._mesh.peers):
+            if is_quiet and quiet_peers.issuperset(self._mesh.peers):
                 return
 
             # Wait for messages, at most until the next tick, and handle them.
