@@ -59,15 +59,10 @@ class Bundled(KnownSource):
         """Return a data set from the files of scikit-learn, without importing this library."""
         table = self._read_table()
         values = np.ascontiguousarray(table[:, :-1])
-        labels = table[:, -1].copy()
-        feature_names = self.features
+        labels, task = self._labels_and_task(table[:, -1].copy())
         are_pixels = self.constant == "keep"  # This identifies `Digits`, the only bundled set of images.
         # A partition can split the records by one of the `columns`. These are the features, unless they are pixels.
-        columns = {} if are_pixels else dict(zip(feature_names, values.T, strict=True))
-        task: Task = "regression"
-        if self.classes:
-            task = "binary" if len(self.classes) == 2 else "multiclass"
-            labels = labels.astype(np.int64)
+        columns = {} if are_pixels else dict(zip(self.features, values.T, strict=True))
         data = Data(
             features=values,
             labels=labels,
@@ -75,9 +70,15 @@ class Bundled(KnownSource):
             name=self.kind,
             task=task,
             classes=self.classes,
-            feature_names=feature_names,
+            feature_names=self.features,
         )
         return checked(data, self.constant)
+
+    def _labels_and_task(self, last_column: NDArray[np.float64]) -> tuple[NDArray[Any], Task]:
+        """Return the last column of the table as regression targets or as class numbers, and the task."""
+        if not self.classes:
+            return last_column, "regression"
+        return last_column.astype(np.int64), "binary" if len(self.classes) == 2 else "multiclass"
 
     def _read_table(self) -> NDArray[np.float64]:
         """Return the numbers of the files in the folder of scikit-learn, side by side."""

@@ -82,11 +82,12 @@ def complete_records(
             raise InputError(
                 f"data {name!r}: column {key!r} has infinite values. Correct them, or drop the column (drop: [{key}])."
             )
-    is_removed = missing_cells(columns[label])
-    reason = f"have no {label!r}"
     if how == "drop":
         is_removed = _has_missing_cell(columns, name)
         reason = "have missing cells"
+    else:
+        is_removed = missing_cells(columns[label])
+        reason = f"have no {label!r}"
     notes = list[str]()
     if is_removed.any():
         notes.append(f"data: {int(is_removed.sum())} of {len(is_removed)} records {reason} and are left out")

@@ -97,8 +97,9 @@ def table_of(given: Any, split_name: str, name: str, label: Label) -> Data:
             return dataset.__getitems__(places)
         return [dataset[place] for place in places]
 
+    # Arrays of numbers can return a whole batch at once, without reading single records.
     read_stacked_batch = dataset.stacked if isinstance(dataset, Rows) and dataset.are_numbers else None
-    # These data sets compute a record only when it is read.
+    # Unlike lists and `Rows`, a Dataset may compute a record only when it is read.
     lazy_datasets = tuple(source for source in hugging_face.sources(dataset) if not isinstance(source, list | Rows))
     records: Any = Originals(
         read, places=np.arange(len(dataset)), label=label, stacked=read_stacked_batch, datasets=lazy_datasets
@@ -154,11 +155,16 @@ def _with_classes_or_targets(data: Data, labels: NDArray[Any]) -> Data:
     """Return data with these labels: regression targets if any has a fractional part, and classes otherwise."""
     if labels.dtype.kind == "f" and (labels != labels.round()).any():
         return replace(data, labels=labels)
-    class_values, class_indices = np.unique(labels, return_inverse=True)
-    # Small whole numbers are class numbers already, even if some classes do not occur.
-    are_class_indices = labels.dtype.kind == "i" and class_values[0] >= 0 and class_values[-1] < len(data)
-    if are_class_indices:
-        class_values = np.arange(class_values[-1] + 1)
-        class_indices = labels
+    class_values, class_numbers = _numbered_classes(labels)
     classes = tuple(map(str, class_values.tolist()))
-    return replace(data, labels=class_indices, task="binary" if len(classes) == 2 else "multiclass", classes=classes)
+    return replace(data, labels=class_numbers, task="binary" if len(classes) == 2 else "multiclass", classes=classes)
+
+
+def _numbered_classes(labels: NDArray[Any]) -> tuple[NDArray[Any], NDArray[Any]]:
+    """Return the label that each class stands for, and the class number of each record."""
+    distinct, ranks = np.unique(labels, return_inverse=True)
+    # Small whole numbers are class numbers already, even if some classes do not occur.
+    are_class_numbers = labels.dtype.kind == "i" and distinct[0] >= 0 and distinct[-1] < len(labels)
+    if are_class_numbers:
+        return np.arange(distinct[-1] + 1), labels
+    return distinct, ranks

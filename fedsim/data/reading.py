@@ -105,17 +105,21 @@ def refuse_other_than_dataset(given: Any, split_name: str) -> None:
     has_records = hasattr(given, "__getitem__") and isinstance(given, Sized)
     if has_records and not (is_stream or isinstance(given, Mapping | str)):
         return
-    hint = ""
-    if isinstance(given, Mapping):
-        hint = f"; it contains {', '.join(map(repr, given))}. Pass one of them as train, and another one as test"
-    elif hasattr(given, "dataset"):
-        hint = "; a loader has one as its .dataset"
-    elif is_stream:
-        hint = "; for a stream, list(...) reads all records"
     raise InputError(
         f"{split_name}: got {type(given).__name__}. Give (inputs, labels), a pandas frame, or a Dataset "
-        f"with a length{hint}"
+        f"with a length{_hint_on_finding_dataset(given)}"
     )
+
+
+def _hint_on_finding_dataset(given: Any) -> str:
+    """Return the end of a message that says how to get a Dataset from a dictionary, a loader or a stream."""
+    if isinstance(given, Mapping):
+        return f"; it contains {', '.join(map(repr, given))}. Pass one of them as train, and another one as test"
+    if hasattr(given, "dataset"):
+        return "; a loader has one as its .dataset"
+    if isinstance(given, torch.utils.data.IterableDataset):
+        return "; for a stream, list(...) reads all records"
+    return ""
 
 
 def _of_arrays(inputs: Any, labels: Any) -> Pairs:
@@ -216,21 +220,20 @@ def _of_dataset(dataset: Any, split_name: str, keys: Keys) -> Pairs:
     count = len(dataset)
     reader = _RecordReader(dataset, split_name, keys)
     is_constant = all(map(_is_constant, hugging_face.sources(dataset)))
+    # The detector notes the state of the Dataset now, before any record is read.
     detector = None if is_constant else _ChangeDetector(dataset)
     raw_first_input, _ = reader.record(0)
     first = as_inputs(raw_first_input)
     notes = _notes_on_bytes(raw_first_input)
     read = partial(reader.batch, first=first)
 
-    # Three checks of rising cost look for a reason to read in batches, which is a text for messages.
-    # First check: has reading one record shown signs of change?
+    # The first record may already show that the inputs must be read in batches. The reason is a text for messages.
     reason_for_batches = None if detector is None else detector.why_records_may_change()
-    # Second check: do all records fit into the memory?
     is_large = _is_too_large(first, count)
     if reason_for_batches is None and is_large:
         reason_for_batches = TOO_LARGE
 
-    # Third check: read all records, and keep them unless that shows changes.
+    # Otherwise, all records are read. They stay in memory, unless this shows that they change.
     if reason_for_batches is None:
         inputs, labels = read(list(range(count)))
         if detector is not None:
@@ -240,8 +243,12 @@ def _of_dataset(dataset: Any, split_name: str, keys: Keys) -> Pairs:
 
     # The inputs will be read in batches. The labels of all records are still needed now, for the partition.
     notes += _notes_on_unseeded_randomness(split_name, reason_for_batches, detector)
-    labels, label_notes = _labels_of_large(reader, is_constant) if is_large else (reader.all_labels(), ())
-    return Pairs(_lazy_batches(read, count, first, reason_for_batches), labels, notes + label_notes)
+    if is_large:
+        labels, label_notes = _labels_of_large(reader, is_constant)
+        notes += label_notes
+    else:
+        labels = reader.all_labels()
+    return Pairs(_lazy_batches(read, count, first, why=reason_for_batches), labels, notes)
 
 
 def _labels_of_large(reader: _RecordReader, is_constant: bool) -> tuple[Labels, tuple[str, ...]]:

@@ -138,11 +138,13 @@ def _refuse_misread_numbers(key: str, levels: Sequence[str], codes: NDArray[np.i
         return
     numbers = [level for level, number in zip(levels, is_number, strict=True) if number]
     most_formatted = _most_formatted(numbers)
-    are_all_plain_integers = most_formatted.isdecimal()  # Even the number with the most formatting has only digits.
     word_records = np.flatnonzero((codes >= 0) & ~is_number[codes])  # the records whose cell is filled, but no number
-    has_few_words = 0 < len(word_records) <= len(codes) / 10
-    # Plain integers may be true categories: among many words, as in 1, 2, 3 and G, or without any, as long ids are.
-    if are_all_plain_integers and not has_few_words:
+
+    # Plain integers may be true categories: without any words, as long ids are, or among many, as in 1, 2, 3 and G.
+    are_all_plain_integers = most_formatted.isdecimal()  # Even the number with the most formatting has only digits.
+    has_no_words = len(word_records) == 0
+    has_many_words = len(word_records) > len(codes) / 10
+    if are_all_plain_integers and (has_no_words or has_many_words):
         return
 
     # The error shows the first word, or else the number with the most formatting.

@@ -72,22 +72,22 @@ def in_one_pass(
     Raises:
         ArrowInvalid: a column has missing cells and whole numbers that are too large for floating point.
     """
-    # Text and whole numbers are collected as one chunk per batch.
+    # All columns except for the features of floats are collected as Arrow arrays, one chunk per batch.
     chunks_by_column: list[list[Any]] = [[] for _ in names]
     matrix_columns: dict[int, int] = {}  # for each numeric feature's index in the table, its column in the matrix
     matrix = np.empty((0, 0))
     n_read = 0
     for batch_number, batch in enumerate(batches):
-        if batch_number == 0:
+        if batch_number == 0:  # The first batch shows which columns are numeric.
             matrix_columns = _matrix_columns_of_features(batch.schema, names, non_features)
             spare_rows = expected_records // 8 + 1000  # The number of records is only an estimate.
             matrix = np.empty((expected_records + spare_rows, len(matrix_columns)))
-        begin = n_read
-        n_read += len(batch)
-        if n_read > len(matrix):
-            # The estimate was too small. Adding as many rows as were read at least doubles the matrix.
-            matrix = np.concatenate([matrix, np.empty((n_read, matrix.shape[1]))])
-        _store_batch(batch, matrix[begin:n_read], matrix_columns, chunks_by_column)
+        end = n_read + len(batch)
+        if end > len(matrix):
+            # The estimate was too small. Adding `end` rows at least doubles the matrix.
+            matrix = np.concatenate([matrix, np.empty((end, matrix.shape[1]))])
+        _store_batch(batch, matrix[n_read:end], matrix_columns, chunks_by_column)
+        n_read = end
     matrix = matrix[:n_read]
     matrix_names = tuple(names[index].strip() for index in matrix_columns)
     return _joined_columns(chunks_by_column, matrix, matrix_columns), Matrix(matrix_names, matrix)

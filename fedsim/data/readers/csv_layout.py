@@ -241,26 +241,28 @@ def _names_and_first_record(
     below = [row for row in rows[top + 1 :] if len(row) == len(first_row) and any(row)]
     kind_by_cells = _kind_of_first_row(first_row, below)
 
-    # The names may be in a shorter row above the first full row, which is then a record.
-    row_above = next((row for row in reversed(rows[:top]) if any(row)), [])
-    has_short_header = len(row_above) < len(first_row) and sum(map(bool, row_above)) > 1
+    # If the first full row may be a record, the names may be in a shorter row above it.
     may_have_header = header is not False
-    may_be_record = kind_by_cells is not _RowKind.HEADER
-    if may_have_header and has_short_header and may_be_record:
-        return _padded_names(file, row_above, [first_row, *below]), top
+    if may_have_header and kind_by_cells is not _RowKind.HEADER:
+        short_header = _short_header(rows[:top], full_width=len(first_row))
+        if short_header is not None:
+            return _padded_names(file, short_header, [first_row, *below]), top
 
     # Otherwise, the first full row has the names, or the table has no header and its columns are numbered.
-    must_detect = header is None
-    if must_detect:
-        has_no_header = _is_record_by_label(file, first_row, below, label, kind_by_cells)
-    else:
-        has_no_header = not header
-    if has_no_header:
+    is_header = _is_header(file, first_row, below, label, kind_by_cells) if header is None else header
+    if not is_header:
         return tuple(map(str, range(len(first_row)))), top
-    if must_detect:
+    if header is None:
         _refuse_second_header(file, first_row, below)
     # `numpy.savetxt` writes the header as a comment.
     return tuple(name.removeprefix("# ") for name in first_row), top + 1
+
+
+def _short_header(rows_above: Sequence[Sequence[str]], full_width: int) -> Sequence[str] | None:
+    """Return the last row that is not empty, if it has several filled cells but is shorter than a full row."""
+    last_row = next((row for row in reversed(rows_above) if any(row)), [])
+    n_filled = sum(map(bool, last_row))
+    return last_row if len(last_row) < full_width and n_filled > 1 else None
 
 
 def _refuse_second_header(file: str, header_row: Sequence[str], below: Sequence[Sequence[str]]) -> None:
@@ -273,20 +275,20 @@ def _refuse_second_header(file: str, header_row: Sequence[str], below: Sequence[
 
 
 def _padded_names(file: str, names: Sequence[str], records: Sequence[Sequence[str]]) -> tuple[str, ...]:
-    """Pad a header that has fewer cells than the records with empty names.
-
-    Add them at the end if the last cells of all records are empty, as in lines that end in a separator. Add one at the
-    start if the first column has unique row labels, as R writes them. Otherwise, raise an InputError.
-    """
+    """Pad a header that has fewer cells than the records with empty names, or raise an InputError."""
     width = len(records[0])
     n_unnamed = width - len(names)
+
+    # If the lines of the records end in separators, their last cells are empty. These are the unnamed ones.
     are_last_cells_empty = not any(any(row[-n_unnamed:]) for row in records)
     if are_last_cells_empty:
         return (*names, *[""] * n_unnamed)
-    labels = [row[0] for row in records]
-    is_first_name_empty = not names[0]  # The header then has a cell for row labels already.
-    has_row_labels = len(set(labels)) == len(labels)
-    if n_unnamed == 1 and not is_first_name_empty and has_row_labels:
+
+    # R writes a unique label at the start of each row, and no name for this column.
+    first_cells = [row[0] for row in records]
+    has_row_labels = len(set(first_cells)) == len(first_cells)
+    has_header_cell_for_row_labels = not names[0]
+    if n_unnamed == 1 and has_row_labels and not has_header_cell_for_row_labels:
         return ("", *names)
     raise InputError(
         f"{file}: row 1 has {width} cells under {len(names)} names. Put double quotes around cells that contain a"
@@ -294,32 +296,34 @@ def _padded_names(file: str, names: Sequence[str], records: Sequence[Sequence[st
     )
 
 
-def _is_record_by_label(
+def _is_header(
     file: str, first: Sequence[str], below: Sequence[Sequence[str]], label: str, kind_by_cells: _RowKind
 ) -> bool:
-    """Return whether the first row is a record rather than a header.
+    """Return whether the first row is a header rather than a record.
 
-    There are two clues. `kind_by_cells` says what the row's cells look like. `label` is the column to predict: a name
-    that occurs in the row suggests a header, and a column number that does not occur in it suggests a record.
+    There are two clues. `kind_by_cells` says what the row's cells look like. `label` is the name or the number of the
+    column to predict.
 
     Raises:
         InputError: the row could be either.
     """
-    label_is_number = label.isdecimal()
-    suggests_header = label in first and not label_is_number
-    suggests_record = label_is_number and label not in first
+    has_name_of_label = label in first and not label.isdecimal()
     # A name that only the first row has overrules the cells, because names can look like values (such as wavelengths).
-    if suggests_header and not any(label in row for row in below):
-        return False
+    if has_name_of_label and not any(label in row for row in below):
+        return True
     if kind_by_cells is not _RowKind.AMBIGUOUS:
-        return kind_by_cells is _RowKind.RECORD
+        return kind_by_cells is _RowKind.HEADER
+
     # The cells are ambiguous, so the label has to decide.
-    if not (suggests_header or suggests_record):
-        raise InputError(
-            f"data.header: the first line of {file.removeprefix('data.file: ')}, {few(map(repr, first), 5)}, may"
-            " hold names of columns or a record. Set header: true if these are names, or header: false."
-        )
-    return suggests_record
+    if has_name_of_label:
+        return True
+    label_is_column_number = label.isdecimal() and label not in first
+    if label_is_column_number:  # Columns are only numbered if they have no names.
+        return False
+    raise InputError(
+        f"data.header: the first line of {file.removeprefix('data.file: ')}, {few(map(repr, first), 5)}, may"
+        " hold names of columns or a record. Set header: true if these are names, or header: false."
+    )
 
 
 def _pattern_of_column(cells: Sequence[str]) -> re.Pattern[str] | None:
@@ -336,8 +340,17 @@ def _kind_of_first_row(first: Sequence[str], below: Sequence[Sequence[str]]) -> 
     """Tell a header from a record, by comparing the cells of the first row with the columns below."""
     if not below:
         return _RowKind.HEADER
-    cells_with_pattern, text_cell_recurs = _compare_with_columns(first, below)
-    if not cells_with_pattern:
+    # The pattern of a column is `NUMBER` or `DATE`, or None for text.
+    columns = list(zip(*below, strict=True))
+    patterns = [_pattern_of_column(column) for column in columns]
+    cells_with_pattern = _cells_above_numbers_or_dates(first, patterns)
+    # For each filled cell above a column of text, this says whether the cell occurs again in that column.
+    text_cell_recurs = [
+        cell in column for cell, column, pattern in zip(first, columns, patterns, strict=False) if cell and not pattern
+    ]
+
+    has_only_text = not cells_with_pattern
+    if has_only_text:
         is_record = _is_word_row_a_record(text_cell_recurs, n_rows_below=len(below))
         return _RowKind.RECORD if is_record else _RowKind.HEADER
     # A word above a column of numbers or dates is a name.
@@ -352,24 +365,11 @@ def _kind_of_first_row(first: Sequence[str], below: Sequence[Sequence[str]]) -> 
     return _kind_of_numeric_row([cell for cell, _ in cells_with_pattern])
 
 
-def _compare_with_columns(
-    first: Sequence[str], below: Sequence[Sequence[str]]
-) -> tuple[list[tuple[str, re.Pattern[str]]], list[bool]]:
-    """Describe the filled cells of the first row in two lists, according to the columns below them.
-
-    Returns:
-        For each cell above numbers or dates: the cell, and the pattern of its column, `NUMBER` or `DATE`.
-        For each cell above text: whether it occurs again in its column.
-    """
-    cells_with_pattern = []
-    text_cell_recurs = []
-    for cell, column in zip(first, zip(*below, strict=True), strict=False):
-        pattern = _pattern_of_column(column)
-        if pattern and cell not in MISSING:
-            cells_with_pattern.append((cell, pattern))
-        elif not pattern and cell:
-            text_cell_recurs.append(cell in column)
-    return cells_with_pattern, text_cell_recurs
+def _cells_above_numbers_or_dates(
+    row: Sequence[str], patterns: Sequence[re.Pattern[str] | None]
+) -> list[tuple[str, re.Pattern[str]]]:
+    """Return `(cell, pattern of its column)` for the cells that are not missing, and whose column has a pattern."""
+    return [(cell, pattern) for cell, pattern in zip(row, patterns, strict=False) if pattern and cell not in MISSING]
 
 
 def _is_word_row_a_record(recurs: Sequence[bool], n_rows_below: int) -> bool:
@@ -388,15 +388,15 @@ def _kind_of_numeric_row(numbers: Sequence[str]) -> _RowKind:
     """
     if not all(re.fullmatch(r"\d+(\.0)?", cell) for cell in numbers):
         return _RowKind.RECORD
-    steps = {int(float(right)) - int(float(left)) for left, right in pairwise(numbers)}
-    if any(step < 0 for step in steps):
+    distinct_steps = {int(float(right)) - int(float(left)) for left, right in pairwise(numbers)}
+    if any(step < 0 for step in distinct_steps):
         return _RowKind.RECORD
-    is_single_or_repeats = not steps or 0 in steps
-    if is_single_or_repeats:
+    has_repeated_number = 0 in distinct_steps
+    if len(numbers) < 2 or has_repeated_number:
         return _RowKind.AMBIGUOUS
     # pandas names columns 0, 1, 2 by default, and many tables use years as column names.
     are_years = all(1800 <= float(number) <= 2100 for number in numbers)
-    are_evenly_spaced = len(steps) == 1
+    are_evenly_spaced = len(distinct_steps) == 1
     # Any two numbers are evenly spaced, so two only count as indices if they start at 0.
     are_indices = are_evenly_spaced and (len(numbers) > 2 or float(numbers[0]) == 0)
     if are_years or are_indices:
@@ -407,9 +407,7 @@ def _kind_of_numeric_row(numbers: Sequence[str]) -> _RowKind:
 def _is_second_header(row: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
     """Return whether a row is a second header: all of its cells above numbers and dates are text."""
     patterns = [_pattern_of_column(cells) for cells in zip(*below, strict=True)]
-    cells_with_pattern = [
-        (cell, pattern) for cell, pattern in zip(row, patterns, strict=False) if pattern and cell not in MISSING
-    ]
+    cells_with_pattern = _cells_above_numbers_or_dates(row, patterns)
     return len(cells_with_pattern) > 1 and not any(pattern.fullmatch(cell) for cell, pattern in cells_with_pattern)
 
 

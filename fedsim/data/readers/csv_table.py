@@ -101,7 +101,8 @@ def _detect_layout_and_read(
 ) -> dict[str, NDArray[Any]]:
     """Return the columns of a text table, whose layout is found from the beginning of the file."""
     start = file.read(LAYOUT_SAMPLE_BYTES)
-    if start.startswith(UTF16):
+    is_utf16 = start.startswith(UTF16)
+    if is_utf16:  # Continue with a copy of the whole file in UTF-8.
         file = io.BytesIO(utf8(start + file.read()))
         start = file.read(LAYOUT_SAMPLE_BYTES)
     start = _extended_to_twenty_lines(start, file)
@@ -189,11 +190,14 @@ def _read_by_arrow(file: BinaryIO, form: Layout, non_features: Collection[str]) 
     start = file.read(BYTES_FOR_TYPES)
     longest_line = max(map(len, start.split(b"\n")))
     block_size = max(CACHED_BLOCK_BYTES, 4 * longest_line)  # Each line must fit into one block.
-    reader = _ArrowReader(form, _may_have_quotes(file, form.quote.encode()), block_size=block_size)
+    reader = _ArrowReader(form, has_quoted_cells=_may_have_quotes(file, form.quote.encode()), block_size=block_size)
+
     is_large = len(start) == BYTES_FOR_TYPES  # The file has filled the whole sample.
-    streamed_columns = _try_streaming(file, start, reader, non_features) if is_large else None
-    if streamed_columns is not None:
-        return streamed_columns
+    if is_large:
+        streamed_columns = _try_streaming(file, start, reader, non_features)
+        if streamed_columns is not None:
+            return streamed_columns
+
     # The file is small, or streaming has failed, so read it in one piece.
     file.seek(0)
     whole_table = reader.table(_fastest_source(file), types={})
@@ -369,14 +373,22 @@ def _without_empty_rows(arrays: dict[str, NDArray[Any]], matrix: Matrix | None) 
     """
     if not arrays:
         return arrays
-    is_empty_row: Any = True  # becomes a mask `[N]` of the rows that are missing in all columns so far
+    is_empty_row = _empty_rows(arrays)
+    if is_empty_row.any():
+        return {name: values[~is_empty_row] for name, values in arrays.items()}
+    return arrays if matrix is None else Columns(arrays, matrix)
+
+
+def _empty_rows(arrays: dict[str, NDArray[Any]]) -> NDArray[np.bool_]:
+    """Return in which rows the cells of all columns are missing, `[N]`. There must be at least one column."""
+    n_rows = len(next(iter(arrays.values())))
+    is_empty = np.ones(n_rows, bool)
     for values in arrays.values():
         # `missing_cells` would also count infinite numbers.
-        is_missing = np.isnan(values) if values.dtype.kind == "f" else missing_cells(values)
-        is_empty_row = is_empty_row & is_missing
-        if not is_empty_row.any():  # Usually, the first column already shows that no row is empty.
-            return arrays if matrix is None else Columns(arrays, matrix)
-    return {name: values[~is_empty_row] for name, values in arrays.items()}
+        is_empty &= np.isnan(values) if values.dtype.kind == "f" else missing_cells(values)
+        if not is_empty.any():  # Usually, the first column already shows that no row is empty.
+            break
+    return is_empty
 
 
 def _text_or_numbers(column: pyarrow.ChunkedArray, decimal_mark: str) -> NDArray[Any]:
@@ -384,18 +396,23 @@ def _text_or_numbers(column: pyarrow.ChunkedArray, decimal_mark: str) -> NDArray
 
     The numbers are integers if all are whole and none is missing, and otherwise floats.
     """
-    # Only the distinct texts are converted. `codes` has each cell's index among them, or -1 if the cell is missing. The
-    # index -1 selects the None or NaN that is appended below.
+    # Only the distinct texts are converted. `codes` has each cell's index among them, or -1 if the cell is missing.
     levels, codes = levels_of_text(column)
     texts = [_trimmed(text) for text in levels]
     numbers = _as_numbers(texts, decimal_mark)
     if numbers is None:
-        cells = [None if text in MISSING else text for text in texts]
-        return np.array([*cells, None], dtype=object)[codes]
-    values = np.append(numbers, np.nan)[codes]
+        texts_or_none = [None if text in MISSING else text for text in texts]
+        return np.array([*texts_or_none, None], dtype=object)[codes]  # The code -1 selects the appended None.
+    values = np.append(numbers, np.nan)[codes]  # The code -1 selects the appended NaN.
+    if _are_exact_integers(texts) and not np.isnan(values).any():
+        return values.astype(np.int64)
+    return values
+
+
+def _are_exact_integers(texts: list[str]) -> bool:
+    """Return whether all texts that are not missing are whole numbers with at most `EXACT_DIGITS` digits."""
     exact_integer = rf"[-+−]?\d{{1,{EXACT_DIGITS}}}"
-    are_whole = all(re.fullmatch(exact_integer, text) for text in texts if text not in MISSING)
-    return values.astype(np.int64) if are_whole and not np.isnan(values).any() else values
+    return all(re.fullmatch(exact_integer, text) for text in texts if text not in MISSING)
 
 
 def _as_numbers(texts: list[str], decimal_mark: str) -> NDArray[np.float64] | None:

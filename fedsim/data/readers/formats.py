@@ -74,8 +74,7 @@ def table_columns(path: Path, *, header: bool | None = None, label: str = "", dr
     Raises:
         InputError: the table cannot be read. If a command can convert it, the message contains this command.
     """
-    # The format is the last suffix that is not one of compression, as `.csv` in `table.csv.gz`.
-    ending = next((end.lower() for end in reversed(path.suffixes) if end.lower() not in COMPRESSION_SUFFIXES), "")
+    ending = _format_suffix(path)
     where = f"data.file: {path}"
     _refuse_other_formats(path, ending, where)
     if ending in (".json", ".jsonl", ".ndjson"):
@@ -94,6 +93,12 @@ def table_columns(path: Path, *, header: bool | None = None, label: str = "", dr
     if ending in FRAMES:
         return _of_statistics_file(path, where, ending)
     return csv_columns(path, header=header, label=label, drop=drop)
+
+
+def _format_suffix(path: Path) -> str:
+    """Return the last suffix that is not one of compression, in lower case: `.csv` for `table.CSV.gz`."""
+    suffixes = [suffix.lower() for suffix in path.suffixes]
+    return next((suffix for suffix in reversed(suffixes) if suffix not in COMPRESSION_SUFFIXES), "")
 
 
 def _refuse_other_formats(path: Path, ending: str, where: str) -> None:
@@ -254,10 +259,8 @@ def _of_arff(path: Path, where: str) -> Columns:
     """Return the columns of an ARFF file, the format of Weka and OpenML. Nominal attributes become text."""
     with opened(path, where) as file:
         text = file.read().decode("utf-8-sig", "replace")
-    # The head declares the columns in lines such as `@attribute colour {red, blue}`. The records follow the line
-    # `@data`, and `%` starts a comment line.
-    head, *after_head = re.split(r"(?im)^\s*@data.*$", text, maxsplit=1)
-    body = "".join(after_head)  # empty if there is no line `@data`
+    head, body = _arff_head_and_body(text)
+    # An attribute is a line such as `@attribute colour {red, blue}`: a name and a type. `%` starts a comment line.
     attributes = [match.groups() for line in head.splitlines() if (match := ATTRIBUTE.match(line.strip()))]
     rows = [line for line in body.splitlines() if line.strip() and not line.lstrip().startswith("%")]
     if not attributes or not rows:
@@ -270,6 +273,12 @@ def _of_arff(path: Path, where: str) -> Columns:
         is_nominal = declared_type.startswith("{")
         columns[name] = _as_declared_categories(values, declared_type) if is_nominal else values
     return columns
+
+
+def _arff_head_and_body(text: str) -> tuple[str, str]:
+    """Return the text above the line `@data`, and the records below it. Without this line, the body is empty."""
+    head, *after_head = re.split(r"(?im)^\s*@data.*$", text, maxsplit=1)
+    return head, "".join(after_head)
 
 
 def _arff_arrays(rows: list[str], n_attributes: int, where: str, quote: str) -> list[NDArray[Any]]:
