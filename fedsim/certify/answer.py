@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from fractions import Fraction
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -276,6 +276,4 @@ def _speed_with_lazy_mixing(case: RoundCase) -> Fraction | None:
     low, high = case.assumptions.spectrum.get("W", (0, 0))  # bounds of W's eigenvalues; a method may not use W
     if low >= 0:
         return None
-    spectrum = {**case.assumptions.spectrum, "W": ((1 + low) / 2, (1 + high) / 2)}
-    lazy_case = replace(case, assumptions=replace(case.assumptions, spectrum=spectrum))
-    return lazy_case.speed()
+    return case.with_eigenvalues((1 + low) / 2, (1 + high) / 2).speed()

@@ -15,7 +15,7 @@ from fedsim.api.algorithm import DynamicsAlgorithm, SyncAlgorithm
 from fedsim.api.frozen import field_values
 from fedsim.certify import events
 from fedsim.certify.certificate import DIGITS, SLOWEST, Inequalities, fastest
-from fedsim.certify.decomposition import ExactRecursion, rests_at_optimum, split
+from fedsim.certify.decomposition import ExactRecursion, Interval, rests_at_optimum, split
 from fedsim.certify.exact import as_simple_fraction, intended_fraction
 from fedsim.certify.recursion import Recursion, extract
 from fedsim.certify.rounds import Assumptions, RoundInequalities
@@ -141,7 +141,13 @@ class RoundCase(Case):
         Raises:
             Unsupported: the method has no certificate.
         """
-        first_rounds, later_round, spectrum = _recursions_and_spectrum(p)
+        return cls._from_recursions(p, *_recursions_and_spectrum(p), changing=changing)
+
+    @classmethod
+    def _from_recursions(
+        cls, p: Prepared, first_rounds: Recursion, later_round: Recursion, spectrum: dict[str, Interval], changing: bool
+    ) -> RoundCase:
+        """Return the case of a run's recursions, for all networks whose eigenvalues lie within `spectrum`."""
         mean, disagreement = split(first_rounds, later_round, spectrum)
         if changing:
             # A tied pair of states satisfies `v = W u`, which only holds as long as W stays the same.
@@ -235,10 +241,17 @@ class RoundCase(Case):
         return f"Laplacian with {span}{regularity}{changes}"
 
     def with_run(self, p: Prepared) -> RoundCase:
-        other = RoundCase.of(p, self.assumptions.changing)
         # Keep the eigenvalues of this case. They can differ from those of the run's graph, as after `with_gap`.
-        assumptions = replace(other.assumptions, spectrum=self.assumptions.spectrum)
-        return replace(other, assumptions=assumptions)
+        return self._with(p, self.assumptions.spectrum)
+
+    def with_eigenvalues(self, low: Fraction, high: Fraction) -> RoundCase:
+        """Return the case for mixing matrices whose eigenvalues, apart from that of the mean, lie in `[low, high]`."""
+        return self._with(self.prepared, {**self.assumptions.spectrum, "W": (low, high)})
+
+    def _with(self, p: Prepared, spectrum: dict[str, Interval]) -> RoundCase:
+        # The case is built anew, since a single eigenvalue becomes a coefficient of the recursion of the disagreement.
+        first_rounds, later_round, _ = _recursions_and_spectrum(p)
+        return self._from_recursions(p, first_rounds, later_round, spectrum, self.assumptions.changing)
 
 
 @dataclass(frozen=True, eq=False)

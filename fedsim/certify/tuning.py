@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from fractions import Fraction
 
 from fedsim.certify.case import Case, RoundCase
@@ -77,5 +76,4 @@ def with_gap(case: RoundCase, gap: float) -> RoundCase:
     low, high = case.assumptions.spectrum["W"]
     new_high = 1 - Fraction(gap).limit_denominator(10**6)
     new_low = -new_high if low == -high else min(low, new_high)
-    spectrum = {**case.assumptions.spectrum, "W": (new_low, new_high)}
-    return replace(case, assumptions=replace(case.assumptions, spectrum=spectrum))
+    return case.with_eigenvalues(new_low, new_high)

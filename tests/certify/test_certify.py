@@ -13,7 +13,7 @@ from fedsim.certify.answer import certify, write
 from fedsim.certify.case import read
 from fedsim.certify.certificate import proves
 from fedsim.certify.scenarios import Constants, cases, from_numbers
-from fedsim.certify.tuning import tuned
+from fedsim.certify.tuning import tuned, with_gap
 from fedsim.errors import InputError
 from fedsim.runtime.build import prepare
 from fedsim.scenario.load import load_study
@@ -149,6 +149,17 @@ def test_compressed_messages():
     answer = certify(case("beer", span=(0, 0.5), eta=0.005, gamma=0.5, compress={"kind": "natural"}))
     assert (1 - answer.speed) == pytest.approx(0.995, abs=1e-5)
     assert "messages that keep delta = 0.875" in answer.text()
+
+
+def test_another_gap_replaces_a_single_eigenvalue():
+    """A case that starts from the complete graph gets the rate of the new gap, also after its step has changed."""
+    complete = case("gradient_tracking", span=(0, 0), eta=0.002)
+    sparse = with_gap(complete, 0.2)
+    expected = case("gradient_tracking", span=(-0.8, 0.8), eta=0.002)
+    assert float(sparse.speed()) == pytest.approx(float(expected.speed()), rel=1e-3)
+    # This step diverges on a network with the new gap, but not on the complete graph.
+    assert complete.with_parameter("eta", 0.03).speed() is not None
+    assert sparse.with_parameter("eta", 0.03).speed() is None
 
 
 def test_a_run_diverges_as_foretold(tmp_path):
