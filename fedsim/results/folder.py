@@ -23,6 +23,7 @@ from fedsim.system.memory import without_garbage_collection
 
 if TYPE_CHECKING:
     import numpy as np
+    import pyarrow as pa
 
     from fedsim.scenario.scenario import Scenario
 
@@ -125,9 +126,9 @@ class RunFolder:
     def remove_checkpoints(self) -> None:
         """Remove all checkpoints, the manifest first."""
         root = self.path / CHECKPOINT
+        # The manifest may not exist. If it does, it is listed twice.
         for file in (root / MANIFEST, *root.glob("*")):
-            # The manifest is listed twice, or may not exist. `patiently` retries if another program has the file open.
-            patiently(lambda old=file: old.unlink(missing_ok=True))
+            _remove_if_present(file)
         if root.exists():
             root.rmdir()
 
@@ -148,9 +149,7 @@ class RunFolder:
             state_file = self.path / CHECKPOINT / facts["file"]
             _refuse_other_inputs(state_file, facts, inputs)
             try:
-                # The checkpoint has noted the number of rows of metrics that were recorded before it, and their hash.
-                hash_of_earlier_rows = rows_hash_of(metrics.slice(0, facts["rows"]).to_pylist())
-                if hash_of_earlier_rows != facts["metrics"]:
+                if not _are_earlier_metrics_intact(metrics, facts):
                     damages.append(f"{self.path}: its metrics are damaged (within the first {facts['rows']} rows)")
                     continue
                 arrays = _read_arrays(state_file, facts)
@@ -187,6 +186,11 @@ class RunFolder:
         raise InputError(f"{manifest} is damaged. Remove {manifest.parent} to start the run again")
 
 
+def _remove_if_present(file: Path) -> None:
+    """Remove a file if it exists. Retry if another program has it open."""
+    patiently(lambda: file.unlink(missing_ok=True))
+
+
 def _manifest_entries(newest: dict[str, Any], previous: Mapping[str, Any] | None) -> list[dict[str, Any]]:
     """Return the descriptions of the checkpoints that a manifest lists, the newest first."""
     if previous is None:
@@ -205,22 +209,32 @@ def _unused_number(root: Path, checkpoints: Sequence[Mapping[str, Any]]) -> int:
 
 
 def _write_arrays(
-    root: Path, number: int, arrays: dict[str, np.ndarray], grown_before: growing_arrays.Facts
+    root: Path, number: int, arrays: dict[str, np.ndarray], appendable_files: growing_arrays.Facts
 ) -> dict[str, Any]:
-    """Write the arrays of a checkpoint, and return the names and hashes of their files for the manifest."""
+    """Write the arrays of checkpoint `number`, and return the names and hashes of their files for the manifest.
+
+    Arrays that only grow are appended to their own files, which `appendable_files` describes. All others go into one
+    new state file.
+    """
     import numpy as np
 
-    # Arrays that only grow are appended to their own files. All others go into the state file.
     growing = {name: array for name, array in arrays.items() if name in growing_arrays.NAMES}
     others = {name: array for name, array in arrays.items() if name not in growing}
-    grown = growing_arrays.save(root, number, growing, grown_before)
+    files_of_growing = growing_arrays.save(root, number, growing, appendable_files)
     state_file = root / f"state-{number:08d}.npz"
     with whole(state_file) as file:
         np.savez(file, **others)  # type: ignore[arg-type]
         file.flush()
         os.fsync(file.fileno())
         sha256 = sha256_of(Path(file.name))
-    return {"file": state_file.name, "sha256": sha256, "grown": grown}
+    return {"file": state_file.name, "sha256": sha256, "grown": files_of_growing}
+
+
+def _are_earlier_metrics_intact(metrics: pa.Table, facts: Mapping[str, Any]) -> bool:
+    """Return whether the rows of metrics before a checkpoint still have the hash that its `facts` have noted."""
+    n_earlier_rows = facts["rows"]
+    noted_hash = facts["metrics"]
+    return rows_hash_of(metrics.slice(0, n_earlier_rows).to_pylist()) == noted_hash
 
 
 def _read_arrays(state_file: Path, facts: Mapping[str, Any]) -> dict[str, np.ndarray]:
@@ -336,9 +350,12 @@ def _non_finite_from_text(key: str, value: Any) -> Any:
 
 def write_facts(file: Path, facts: Mapping[str, Any]) -> None:
     """Write `run.json` or `study.json`, with the folder's inode to recognise a copy, and a hash to recognise damage."""
-    # fedsim trusts a folder whose inode equals the recorded one. So it records none while it works on an untrusted
-    # copy: that copy, and the folders made from its scenarios, must not become trusted.
-    inode = None if is_distrusting() else file.parent.stat().st_ino
+    # A folder is trusted to run code if its inode equals the recorded one.
+    if is_distrusting():
+        # fedsim is working on an untrusted copy. Neither it nor the folders made from its scenarios may become trusted.
+        inode = None
+    else:
+        inode = file.parent.stat().st_ino
     without_old_hash = {name: fact for name, fact in facts.items() if name != "sha256"}
     write_whole(file, _with_own_hash(to_json(without_old_hash | {"inode": inode})))
 

@@ -32,23 +32,32 @@ def save(root: Path, number: int, arrays: Mapping[str, np.ndarray], before: Fact
         arrays: the arrays, whose names are in `NAMES`.
         before: the facts that this function returned for the previous checkpoint.
     """
-    import numpy as np
-
     facts: Facts = {}
     for name, array in arrays.items():
-        content = np.ascontiguousarray(array).reshape(-1).view(np.uint8).data  # the array's raw bytes
+        content = _raw_bytes(array)
         old_entry = before.get(name)
         sha256, begins_with_old_array = _hash_and_compare(content, old_entry)
         if old_entry is not None and begins_with_old_array:
             file = root / old_entry["file"]
-            bytes_in_file = _n_bytes(old_entry) if file.exists() else 0
+            n_kept_bytes = _n_bytes(old_entry) if file.exists() else 0
         else:
-            _, _, short_name = name.rpartition(".")  # "values" for "cluster.record.values"
-            file = root / f"grown-{number:08d}-{short_name}.bin"
-            bytes_in_file = 0
-        _write_rest(file, content, bytes_in_file)
+            file = root / _new_file_name(number, name)
+            n_kept_bytes = 0
+        _write_rest(file, content, n_kept_bytes)
         facts[name] = {"file": file.name, "type": array.dtype.str, "shape": array.shape, "sha256": sha256}
     return facts
+
+
+def _raw_bytes(array: np.ndarray) -> memoryview:
+    import numpy as np
+
+    return np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
+
+
+def _new_file_name(checkpoint_number: int, array_name: str) -> str:
+    """Return a name such as `grown-00000007-values.bin` for the array `cluster.record.values`."""
+    _, _, short_name = array_name.rpartition(".")
+    return f"grown-{checkpoint_number:08d}-{short_name}.bin"
 
 
 def _hash_and_compare(content: memoryview, old: Mapping[str, Any] | None) -> tuple[str, bool]:
@@ -57,18 +66,18 @@ def _hash_and_compare(content: memoryview, old: Mapping[str, Any] | None) -> tup
     `old` has the type, shape and hash of that array, or is None if there was none. One pass gives both results: it
     hashes as many bytes as the old array had, compares the hashes, and then continues with the rest.
     """
-    old_bytes = _n_bytes(old) if old else 0
-    sha256 = hashlib.sha256(content[:old_bytes])
-    extends_old = old is not None and len(content) >= old_bytes and sha256.hexdigest() == old["sha256"]
-    sha256.update(content[old_bytes:])
+    n_old_bytes = _n_bytes(old) if old else 0
+    sha256 = hashlib.sha256(content[:n_old_bytes])
+    extends_old = old is not None and len(content) >= n_old_bytes and sha256.hexdigest() == old["sha256"]
+    sha256.update(content[n_old_bytes:])
     return sha256.hexdigest(), extends_old
 
 
-def _write_rest(file: Path, content: memoryview, kept_bytes: int) -> None:
-    """Write `content` to the disk, except for its first `kept_bytes`, which the file already has."""
-    with file.open("r+b" if kept_bytes else "wb") as opened:
-        opened.seek(kept_bytes)
-        opened.write(content[kept_bytes:])
+def _write_rest(file: Path, content: memoryview, n_kept_bytes: int) -> None:
+    """Write `content` to the disk, except for its first `n_kept_bytes`, which the file already has."""
+    with file.open("r+b" if n_kept_bytes else "wb") as opened:
+        opened.seek(n_kept_bytes)
+        opened.write(content[n_kept_bytes:])
         opened.flush()
         os.fsync(opened.fileno())
 

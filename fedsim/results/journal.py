@@ -54,13 +54,16 @@ class Journal:
         self._folder_lock = _lock_folder(root)
         is_new_run = not again
         if is_new_run:
-            # Write the first files at once, so that the run can be read and resumed even if this process is killed.
-            try:
-                with self._reporting_write_errors():
-                    self._files.write_pending(scenario)
-            except BaseException:
-                self._folder_lock.close()
-                raise
+            self._write_first_files(scenario)
+
+    def _write_first_files(self, scenario: Scenario) -> None:
+        """Write the files that let a run be read and resumed even if it is killed. On failure, unlock the folder."""
+        try:
+            with self._reporting_write_errors():
+                self._files.write_pending(scenario)
+        except BaseException:
+            self._folder_lock.close()
+            raise
 
     def read_checkpoint(self) -> dict[str, NDArray] | None:
         """Return the arrays of the last intact checkpoint, with `journal.rows` and `journal.wall_seconds`, or None."""

@@ -88,17 +88,19 @@ def reason_unsafe(folder: str | Path, plays: bool = False, allowed: Iterable[Cod
     if is_own(results):
         return ""
     links = list(_outward_links(results.folder))
-    if plays:
-        code_in_folder = set(_code_in_scenarios(results))
-        allowed_names = {name for name, _base_folder in allowed}
-        unapproved_code = sorted(code_in_folder - allowed_names)
-    else:
-        unapproved_code = []
+    unapproved_code = _unapproved_code(results, allowed) if plays else []
     if links:
         return distrust_message(folder, f"its link {links[0]} points outside of it")
-    if not unapproved_code:
-        return ""
-    return distrust_message(folder, f"its scenario would run this code: {', '.join(unapproved_code)}")
+    if unapproved_code:
+        return distrust_message(folder, f"its scenario would run this code: {', '.join(unapproved_code)}")
+    return ""
+
+
+def _unapproved_code(result: Result | StudyResult, allowed: Iterable[Code]) -> list[str]:
+    """Return the sorted references to code in a folder's scenarios, apart from those that the user has allowed."""
+    code_in_folder = set(_code_in_scenarios(result))
+    allowed_names = {name for name, _base_folder in allowed}
+    return sorted(code_in_folder - allowed_names)
 
 
 def saved_scenario(run: Result) -> Scenario:
@@ -184,12 +186,12 @@ def _complaint_about_objects(
     """
     needed = list(dict.fromkeys(section for sections in sections_by_variant.values() for section in sections))
     passed = {*for_all, *(section for objects in by_variant.values() for section in objects)}
-    if not has_missing:
-        if unneeded := passed - set(needed):
-            return f"{' and '.join(sorted(unneeded))} was not an object. Remove it"
-        are_all_variants_known = by_variant.keys() <= set(map(str, sections_by_variant))
-        if are_all_variants_known:
-            return ""
+    unneeded = passed - set(needed)
+    has_unknown_variant = not by_variant.keys() <= set(map(str, sections_by_variant))
+    if not (has_missing or unneeded or has_unknown_variant):
+        return ""
+    if unneeded and not has_missing:
+        return f"{' and '.join(sorted(unneeded))} was not an object. Remove it"
     # An object is missing, or the user has named an unknown variant. Both get a description of the original run.
     if not needed:
         return "no section was an object"
@@ -209,15 +211,17 @@ def resume_call_text(folder: str, objects: Mapping[str | None, Sequence[str]]) -
     if objects.get(None):
         arguments = [f"{section}=..." for section in objects[None]]
         return f"fedsim.resume({', '.join([folder, *arguments])})"
-    variant_entries = []
-    for variant, sections in objects.items():
-        if sections:
-            section_entries = ", ".join(f"{section!r}: ..." for section in sections)
-            variant_entries.append(repr(variant) + ": {" + section_entries + "}")
+    variant_entries = [_variant_entry_text(variant, sections) for variant, sections in objects.items() if sections]
     if not variant_entries:
         return f"fedsim.resume({folder})"
     dictionary = "{" + ", ".join(variant_entries) + "}"
     return f"fedsim.resume({folder}, variants={dictionary})"
+
+
+def _variant_entry_text(variant: str | None, sections: Sequence[str]) -> str:
+    """Return an entry of a dictionary as Python code, such as `'a': {'problem': ..., 'topology': ...}`."""
+    section_entries = ", ".join(f"{section!r}: ..." for section in sections)
+    return repr(variant) + ": {" + section_entries + "}"
 
 
 def _were_objects_phrase(names: Sequence[str]) -> str:

@@ -164,10 +164,11 @@ class Result(_Folder):
         has_lost_process = is_on_this_host and is_abandoned(self.folder)
         if not has_lost_process:
             return "running"
-        # The process may also have ended normally after `facts` was cached. This object then lacks the final results,
-        # so it keeps reporting "running".
-        has_ended_since_caching = RunFolder(self.folder).read_run()["status"] != "running"
-        return "running" if has_ended_since_caching else "interrupted"
+        status_on_disk = RunFolder(self.folder).read_run()["status"]
+        if status_on_disk == "running":
+            return "interrupted"
+        # The run has ended after `facts` was cached. This object lacks the final results, so it keeps the old status.
+        return "running"
 
     @property
     def outcome(self) -> str:
@@ -411,14 +412,14 @@ def with_runs(
     """
     if isinstance(result, Result):
         return choose(result)
-
-    def with_cached_runs(study: StudyResult, tuning: StudyResult | None = None) -> Subset:
-        # A `Subset` is a study with a fixed list of runs. Here, none is left out.
-        return Subset(study.folder, chosen=tuple(map(choose, study.runs)), whole=study, tuned_by=tuning)
-
     tuning = result.tuning
-    cached_tuning = with_cached_runs(tuning) if tuning else None
-    return with_cached_runs(result, cached_tuning)
+    cached_tuning = _with_fixed_runs(tuning, choose, tuned_by=None) if tuning else None
+    return _with_fixed_runs(result, choose, tuned_by=cached_tuning)
+
+
+def _with_fixed_runs(study: StudyResult, choose: Callable[[Result], Result], tuned_by: StudyResult | None) -> Subset:
+    """Return a study with a fixed list of all its runs, each replaced by `choose(run)`."""
+    return Subset(study.folder, chosen=tuple(map(choose, study.runs)), whole=study, tuned_by=tuned_by)
 
 
 Folder = str | os.PathLike[str]

@@ -14,7 +14,7 @@ from fedsim.engine.row_blocks import RowBlocks
 
 
 def digest(state: Mapping[str, NDArray], hashes: Mapping[str, NDArray[np.uint8]], counts: Mapping[str, int]) -> str:
-    """Return the SHA-256 over names, types, shapes, per-row hashes in node order, shared values and counts.
+    """Return the SHA-256 of the state and the counts. Each array contributes its name, type, row shape and values.
 
     Counts that are 0 are left out, so that digests stay the same if a later version adds new counts.
 
@@ -26,8 +26,10 @@ def digest(state: Mapping[str, NDArray], hashes: Mapping[str, NDArray[np.uint8]]
     sha256 = hashlib.sha256()
     for name in sorted(state):
         array = np.ascontiguousarray(state[name])
-        sha256.update(f"{name}|{array.dtype.str}|{array.shape[1:]}|".encode())
-        sha256.update(hashes[name].tobytes() if name in hashes else array.data)
+        row_shape = array.shape[1:]
+        sha256.update(f"{name}|{array.dtype.str}|{row_shape}|".encode())
+        has_row_per_node = name in hashes
+        sha256.update(hashes[name].tobytes() if has_row_per_node else array.data)
     nonzero_counts = {name: count for name, count in sorted(counts.items()) if count}
     sha256.update(json.dumps(nonzero_counts).encode())
     return sha256.hexdigest()

@@ -29,9 +29,11 @@ def _is_lead_with_changed_defaults(scenario: Sections, facts: Sections) -> bool:
     keys_left_to_default = {"gamma", "alpha", "compress"} - algorithm.keys()
     if algorithm["kind"] != "lead" or not keys_left_to_default:
         return False
-    # Today's default compressor works in blocks. Nothing has changed for a model that uses it and fits into one block.
+    if "compress" in algorithm:  # The run relies on the default of gamma or alpha.
+        return True
+    # Today's default compressor works in blocks. Nothing has changed for a model that fits into one block.
     default_block_size = 64
-    return "compress" in algorithm or facts["problem"]["dim"] > default_block_size
+    return facts["problem"]["dim"] > default_block_size
 
 
 def _is_gossip_method_with_coarse_compressor(scenario: Sections, facts: Sections) -> bool:

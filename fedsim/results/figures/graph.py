@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -80,20 +81,14 @@ def _write_picture(
     graphs: dict[str, _Recording], at: Sequence[float] | None, width: Width | None, file: Path
 ) -> Drawing:
     """Write a still picture of the graphs at these rounds or times, by default at the end of the runs."""
-
-    def write(figure: Any, _show: Callable[..., None]) -> Drawing:
+    with _figure_of_graphs(graphs, at or [_END_OF_RUN], width) as (figure, _show):
         return save(figure, file, FORMATS)
-
-    return _draw_and_write(graphs, at or [_END_OF_RUN], width, write)
 
 
 def _write_film(graphs: dict[str, _Recording], width: Width | None, file: Path) -> Drawing:
     """Write an animation of the graphs. The figure is laid out for the end of the runs, and redrawn for each frame."""
-
-    def write(figure: Any, show: Callable[..., None]) -> Drawing:
+    with _figure_of_graphs(graphs, [_END_OF_RUN], width) as (figure, show):
         return _animate(figure, show, graphs, file)
-
-    return _draw_and_write(graphs, [_END_OF_RUN], width, write)
 
 
 def _recordings(results: Sequence[Any], variants: Sequence[str] | None) -> dict[str, _Recording]:
@@ -131,16 +126,16 @@ def _with_frames(names: Iterable[str], run_by_name: dict[str, Result]) -> Iterat
             yield name, _Recording(frames, "round" if run.has("round") else "time")
 
 
-def _draw_and_write(
-    graphs: dict[str, _Recording], times: Sequence[float], width: Width | None, write: Callable[..., Drawing]
-) -> Drawing:
-    """Draw a panel for each variant and time, and return `write(figure, show)`.
+@contextmanager
+def _figure_of_graphs(
+    graphs: dict[str, _Recording], times: Sequence[float], width: Width | None
+) -> Iterator[tuple[Any, Callable[..., None]]]:
+    """Draw a panel for each variant and time. Yield the figure, and a function `show` that redraws it at other times.
 
     Args:
         graphs: the frames of each variant, and its unit of time, "round" or "time".
         times: the times to show, in this unit, or `_END_OF_RUN`.
         width: the width for a paper, or None for the screen.
-        write: writes the figure. It can call `show` to redraw the panels at other times.
     """
     # Each variant has a row of panels. For a single time, the variants are side by side instead.
     is_one_row = len(times) == 1
@@ -166,7 +161,7 @@ def _draw_and_write(
 
         show(times)
         _add_colour_bar(figure, axes, scale, all_frames)
-        return write(figure, show)
+        yield figure, show
 
 
 def _sizes(rows: int, columns: int, width: Width | None) -> tuple[tuple[float, float], float]:
@@ -222,25 +217,13 @@ def _draw_updatable_panel(
 
     `unit` is "round" or "time", for the title. `scale` maps errors to colours. `inches` is the width of the panel.
     """
-    from matplotlib.collections import LineCollection
     from matplotlib.ticker import EngFormatter
 
     positions = frames.layout()
     node_diameter = _node_diameter(len(positions), inches)
-    edge_lines = LineCollection(list(positions[frames.edges]), colors="#566274", alpha=0.6, capstyle="round")
-    axis.add_collection(edge_lines)
-    style = {"edgecolors": "#2b3440", "linewidths": node_diameter / 20, "zorder": 2}
-    placeholder_errors = np.ones(len(positions))  # `show` sets the real ones.
-    dots = axis.scatter(*positions.T, s=node_diameter**2, c=placeholder_errors, cmap=COLOUR_MAP, norm=scale, **style)
-    # A black cross marks each Byzantine node.
-    axis.scatter(
-        *positions[frames.byzantine].T,
-        s=(1.5 * node_diameter) ** 2,
-        marker="X",
-        c="black",
-        edgecolors="white",
-        zorder=3,
-    )
+    edge_lines = _draw_edges(axis, positions, frames.edges)
+    dots = _draw_nodes(axis, positions, node_diameter, scale)
+    _draw_crosses(axis, positions[frames.byzantine], node_diameter)
     axis.set_aspect("equal", adjustable="datalim")
     axis.axis("off")
 
@@ -256,6 +239,27 @@ def _draw_updatable_panel(
         axis.set_title(f"{as_label(name)}\n{unit} {frames.clock[frame]:g}, {total_bytes_text} on edges")
 
     return show
+
+
+def _draw_edges(axis: Axes, positions: np.ndarray, edges: np.ndarray) -> Any:
+    """Draw the `edges [m, 2]` between the nodes at `positions [n, 2]`, and return the lines."""
+    from matplotlib.collections import LineCollection
+
+    lines = LineCollection(list(positions[edges]), colors="#566274", alpha=0.6, capstyle="round")
+    axis.add_collection(lines)
+    return lines
+
+
+def _draw_nodes(axis: Axes, positions: np.ndarray, diameter: float, scale: Any) -> Any:
+    """Draw a dot at each of the `positions [n, 2]`, and return the dots. The caller colours them by their errors."""
+    style = {"edgecolors": "#2b3440", "linewidths": diameter / 20, "zorder": 2}
+    placeholder_errors = np.ones(len(positions))
+    return axis.scatter(*positions.T, s=diameter**2, c=placeholder_errors, cmap=COLOUR_MAP, norm=scale, **style)
+
+
+def _draw_crosses(axis: Axes, positions: np.ndarray, node_diameter: float) -> None:
+    """Cover the nodes at `positions [k, 2]` with black crosses."""
+    axis.scatter(*positions.T, s=(1.5 * node_diameter) ** 2, marker="X", c="black", edgecolors="white", zorder=3)
 
 
 def _node_diameter(n_nodes: int, panel_inches: float) -> float:

@@ -120,20 +120,26 @@ class Panel:
         for name, runs in self.runs_by_variant.items():
             if runs_with_observations := observed(runs):
                 observed_by_variant[name] = runs_with_observations
-        references = []
-        if self.theory:
-            for name, runs in observed_by_variant.items():
-                bound = guarantee_line(runs, self.metric, self.cost, self.looks[name].colour)
-                if bound is not None:
-                    references.append(bound)
-        # The panel has only one floor, which is that of its first run.
-        first_run = next((runs[0] for runs in observed_by_variant.values()), None)
+        bounds = self._bound_lines(observed_by_variant) if self.theory else []
+        return [*bounds, *self._floor_lines(observed_by_variant)]
+
+    def _bound_lines(self, runs_by_variant: RunsByVariant) -> list[Reference]:
+        """Return a line for each variant that has a theoretical bound on the metric."""
+        lines = [
+            guarantee_line(runs, self.metric, self.cost, self.looks[name].colour)
+            for name, runs in runs_by_variant.items()
+        ]
+        return [line for line in lines if line is not None]
+
+    def _floor_lines(self, runs_by_variant: RunsByVariant) -> list[Reference]:
+        """Return at most one line for the whole panel: the floor of the first run, if it has recorded one."""
+        first_run = next((runs[0] for runs in runs_by_variant.values()), None)
         floor_column = f"{self.metric}_floor"
-        if first_run and first_run.has(floor_column):
-            costs = first_run.column(self.cost)
-            floor = first_run.column(floor_column)
-            references.append(Reference(label="floor", style=":", colour="grey", costs=costs, values=floor))
-        return references
+        if first_run is None or not first_run.has(floor_column):
+            return []
+        costs = first_run.column(self.cost)
+        floor = first_run.column(floor_column)
+        return [Reference(label="floor", style=":", colour="grey", costs=costs, values=floor)]
 
 
 def default_limits(runs: Sequence[Result], metric: str) -> tuple[float | None, float | None]:
@@ -185,12 +191,12 @@ def draw_line(axis: Axes, runs: Sequence[Result], metric: str, cost: str, label:
         return
     costs, lower, median, upper = median_band
     n_visible_points = _n_above_rounding_errors(median, runs, metric) if logarithmic else len(costs)
-    marks = _marked_points(n_visible_points, look)
-    style = "steps-post" if has_steps else "default"
-    axis.plot(costs, median, markevery=marks, label=label, drawstyle=style, **look.line)
+    marker_start_and_spacing = _marked_points(n_visible_points, look)
+    line_style = "steps-post" if has_steps else "default"
+    axis.plot(costs, median, markevery=marker_start_and_spacing, label=label, drawstyle=line_style, **look.line)
     if len(healthy_runs) > 1:
-        step: Any = "post" if has_steps else None
-        axis.fill_between(costs, lower, upper, color=look.colour, alpha=0.18, linewidth=0, step=step)
+        band_style: Any = "post" if has_steps else None
+        axis.fill_between(costs, lower, upper, color=look.colour, alpha=0.18, linewidth=0, step=band_style)
 
 
 def _is_count_or_privacy_loss(column: str) -> bool:
@@ -236,8 +242,9 @@ def guarantee_line(runs: Sequence[Result], metric: str, cost: str, colour: str) 
     result is None if some run has no bound on this metric.
     """
     guarantees = [run.facts.get("guarantee") for run in runs]
-    bounds = [bound for bound in guarantees if bound and bound["metric"] == metric]
-    if len(bounds) < len(runs):
+    bounds = [guarantee for guarantee in guarantees if guarantee and guarantee["metric"] == metric]
+    some_run_lacks_bound = len(bounds) < len(runs)
+    if some_run_lacks_bound:
         return None
     time_column = next(filter(runs[0].has, CLOCKS))  # "round" or "time"
     time = runs[0].column(time_column)

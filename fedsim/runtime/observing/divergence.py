@@ -10,7 +10,7 @@ import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -94,19 +94,22 @@ class DivergenceTracker:
 
     def explanation(self) -> str:
         """Return sentences for the message of `Diverged`: when the metric began to grow, where, and what to try."""
-        clock = self._prepared.kind.time_column
+        history = self._history_sentence()
+        advice = _step_size_advice(self._prepared) + _hint_for_authors(self._prepared)
+        return " ".join(sentence for sentence in (history, self._growth_sentence, advice) if sentence)
+
+    def _history_sentence(self) -> str:
+        """Say when the watched metric began to grow, or that it did not. Without observations, the text is empty."""
+        unit = self._prepared.kind.time_column  # "round" or "time"
         is_past_lowest_value = self._clock_of_lowest < self._last_clock
-        has_grown = bool(self._growth_sentence) or is_past_lowest_value
-        history = ""
-        if has_grown:
-            history = (
-                f"The growth began after {clock} {self._clock_of_lowest:g},"
+        if self._growth_sentence or is_past_lowest_value:
+            return (
+                f"The growth began after {unit} {self._clock_of_lowest:g},"
                 f" when {self._metric} was {self._lowest_value:.3g}."
             )
-        elif math.isfinite(self._lowest_value):  # The metric has been observed.
-            history = f"Up to {clock} {self._last_clock:g}, {self._metric} did not grow (see record.every)."
-        advice = _step_size_advice(self._prepared) + _hint_for_authors(self._prepared)
-        return " ".join(filter(None, (history, self._growth_sentence, advice)))
+        if math.isfinite(self._lowest_value):
+            return f"Up to {unit} {self._last_clock:g}, {self._metric} did not grow (see record.every)."
+        return ""
 
 
 def _largest_parameter(p: Prepared, x: Models) -> tuple[int, int]:
@@ -126,14 +129,16 @@ def _largest_parameter_of_rank(p: Prepared, x: Models) -> tuple[float, int, int]
     nodes = p.layout.nodes
 
     def largest_magnitudes(rows: Any) -> Any:
+        # A row has `dim` parameters, followed by buffers.
         return rows[:, :dim].abs().amax(dim=1).double().numpy(force=True)
 
-    magnitudes = in_blocks(x).of_each_row(largest_magnitudes)
+    magnitudes = in_blocks(x).of_each_row(largest_magnitudes)  # `[nodes of this rank]`
     magnitudes[np.isnan(magnitudes)] = math.inf
     tied_rows = np.flatnonzero(magnitudes == magnitudes.max())
     tied_nodes = nodes[tied_rows]
     row = int(tied_rows[tied_nodes.argmin()])  # The lowest node wins a tie.
-    index = int(x[row][:dim].abs().argmax())
+    parameters = x[row][:dim]
+    index = int(parameters.abs().argmax())
     return float(magnitudes[row]), int(nodes[row]), index
 
 
@@ -181,15 +186,21 @@ def _smaller_automatic_step(p: Prepared, as_given: Any, key: str) -> float | Non
 
     `as_given` is the algorithm with the user's settings. `p.algorithm` is the same one with all values resolved.
     """
-    defaults = {field.name: field.default for field in fields(as_given)} if is_dataclass(as_given) else {}
-    has_replaced_auto = defaults.get(key) == "auto" and vars(as_given)[key] != "auto"
-    if not has_replaced_auto:
+    if not _has_replaced_auto(as_given, key):
         return None
     horizon = math.ceil(p.scenario.schedule["horizon"])
     with suppress(InputError):  # Theory may need a constant that is unknown for this problem.
-        with_auto = cast(Any, as_given).derived(**{key: "auto"})
+        with_auto = as_given.derived(**{key: "auto"})
         resolved = with_auto.scheduled(horizon, p.setting)
         automatic_step = vars(resolved)[key]
         if isinstance(automatic_step, float) and automatic_step < vars(p.algorithm)[key]:
             return automatic_step
     return None
+
+
+def _has_replaced_auto(algorithm: Any, key: str) -> bool:
+    """Return whether the option `key` of an algorithm has the default "auto", but the user has set another value."""
+    if not is_dataclass(algorithm):
+        return False
+    defaults = {field.name: field.default for field in fields(algorithm)}
+    return defaults.get(key) == "auto" and vars(algorithm)[key] != "auto"

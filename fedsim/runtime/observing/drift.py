@@ -14,6 +14,8 @@ from fedsim.parallel.collectives import reduce_counts
 from fedsim.runtime.start import start_rows
 
 if TYPE_CHECKING:
+    import torch
+
     from fedsim.engine.row_blocks import Models
     from fedsim.engine.runner import Runner
     from fedsim.runtime.build import Prepared
@@ -57,12 +59,7 @@ def _note_on_spread(p: Prepared, x: Models, observer: Observer) -> list[str]:
     start_spread = observer.mean_square(start, observer.mean_of(start))
     if spread <= start_spread:
         return []
-    final_loss = observer.own_loss(x)
-    # The start has only parameters, so buffers such as the statistics of batch norm come from x.
-    initial_loss = observer.own_loss(x, parameters=start)
-    # This is `FAILED_LOSS_FACTOR * initial_loss`, in a form that is also above a negative initial loss.
-    tolerated_loss = initial_loss + (FAILED_LOSS_FACTOR - 1) * abs(initial_loss)
-    if math.isfinite(final_loss) and final_loss <= tolerated_loss:
+    if not _is_clearly_worse(observer, x, start):
         return []
     note = (
         "the nodes' models have drifted apart: their mean squared distance from the mean model grew from"
@@ -72,6 +69,17 @@ def _note_on_spread(p: Prepared, x: Models, observer: Observer) -> list[str]:
     if compressor := _describe_compressor(p):
         note += f" The likely cause is a compressor that is too coarse for gamma and alpha: {compressor}"
     return [note]
+
+
+def _is_clearly_worse(observer: Observer, x: Models, start: torch.Tensor) -> bool:
+    """Return whether the nodes' own loss at the final models x is not finite, or far above that at the `start`."""
+    final_loss = observer.own_loss(x)
+    # The start has only parameters, so buffers such as the statistics of batch norm come from x.
+    initial_loss = observer.own_loss(x, parameters=start)
+    # This is `FAILED_LOSS_FACTOR * initial_loss`, in a form that is also above a negative initial loss.
+    tolerated_loss = initial_loss + (FAILED_LOSS_FACTOR - 1) * abs(initial_loss)
+    is_tolerated = math.isfinite(final_loss) and final_loss <= tolerated_loss
+    return not is_tolerated
 
 
 def _describe_compressor(p: Prepared) -> str:

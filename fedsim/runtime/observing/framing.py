@@ -70,6 +70,10 @@ class Frame(NamedTuple):
     traffic: NDArray[np.float32]
 
 
+# The round or time of a frame, the logarithms of the nodes' errors, and the traffic of the edges.
+_StoredFrame = tuple[float, "NDArray[Any]", "NDArray[Any]"]
+
+
 class Framer:
     """Keeps every `stride`-th observation and the last one. All ranks call it, and rank 0 writes.
 
@@ -101,11 +105,10 @@ class Framer:
         self._last_clock = (n_observed - 1) * every  # the round or time of the latest observation
         self._stride = 1  # observations between two frames that are taken now
         self._written_at = time.monotonic()
-        # By the number of the observation: its round or time, the logarithms of the errors, and the traffic.
-        self._frame_by_observation: dict[int, tuple[float, NDArray[Any], NDArray[Any]]] = {}
+        self._frame_by_observation: dict[int, _StoredFrame] = {}  # by the number of the observation
         self._traffic_offset = np.zeros(1)  # added to the bytes of every edge; a resumed run has one value per edge
         self._last_stored_stride = 0  # the stride of the last stored frame, which may lag behind `_stride`
-        self._n_planned = _planned_observations(p, every)
+        self._n_planned_observations = _planned_observations(p, every)
         if self._max_frames and traffic is not None:
             self._resume(n_observed, traffic)
 
@@ -138,7 +141,7 @@ class Framer:
         if self._max_frames == 0:
             return None
         # Double the stride until all frames fit: those up to now, or up to the horizon if the run has planned for it.
-        last_observation = max(observation, self._n_planned)
+        last_observation = max(observation, self._n_planned_observations)
         # Besides one frame per full stride, there is one for the start, and a spare one for the end of the run.
         n_extra_frames = 2
         while last_observation // self._stride + n_extra_frames > self._max_frames:
@@ -164,7 +167,8 @@ class Framer:
     def add_final_frame(self) -> None:
         """Add the frame of the last observation, if it is missing."""
         last_observation = self._n_observed - 1
-        if self._max_frames > 0 and last_observation % self._stride != 0:
+        has_frame_already = last_observation % self._stride == 0
+        if self._max_frames > 0 and not has_frame_already:
             self.keep(self._frame_of(self._runner.models()))
 
     def write_and_get_state(self) -> dict[str, NDArray[Any]]:
@@ -208,16 +212,22 @@ class Framer:
         Frames are optional, so a failure is ignored. A full disk is reported when the results are written.
         """
         self._written_at = time.monotonic()
-        topology = self._prepared.topology
-        attack = self._prepared.setting.adversary
         if not self._frame_by_observation:
             return
+        frames = self._file_content()
+        with suppress(OSError, RunError):
+            frames.write(self._folder)
+
+    def _file_content(self) -> Frames:
+        """Return the stored frames as arrays, together with the graph that they belong to."""
+        topology = self._prepared.topology
+        attack = self._prepared.setting.adversary
         clocks, log_errors, traffic = zip(*self._frame_by_observation.values(), strict=True)
         observation_numbers = list(self._frame_by_observation)
         node_coordinates = [] if topology.layout is None else topology.layout
         node_names = [str(name) for name in topology.labels or ()]
         is_byzantine = attack.bad(topology.n) if attack else []
-        frames = Frames(
+        return Frames(
             rows=np.array(observation_numbers),
             clock=np.array(clocks).astype(float),
             log_error=np.array(log_errors),
@@ -228,5 +238,3 @@ class Framer:
             byzantine=np.flatnonzero(is_byzantine),
             metric="consensus" if self._observer.optimum is None else "distance",
         )
-        with suppress(OSError, RunError):
-            frames.write(self._folder)

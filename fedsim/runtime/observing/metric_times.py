@@ -47,7 +47,7 @@ class MetricTimes:
                 raise InputError(f"record.intervals: got {interval:g} for {key}. Use at least record.every, {every:g}")
         self._intervals = {metric: intervals[key] for metric, key in interval_key_of.items() if key in intervals}
         self._every = every
-        self._is_first = True
+        self._is_first_observation = True
         self.seconds = dict.fromkeys(names, 0.0)  # the real time that each metric has taken so far
 
     def skipped_at(self, now: float) -> list[str]:
@@ -70,22 +70,25 @@ class MetricTimes:
         return value
 
     def advise(self, optimisation_seconds: float) -> None:
-        """Print advice if the metrics have taken longer than the optimisation.
+        """Print advice if the metrics have taken at least `NOTICEABLE_SECONDS`, and longer than the optimisation.
 
-        The advice is a tenfold interval for each slow metric. A process prints it only once, even for many runs.
+        A process prints it only once, even for many runs.
         """
         metric_seconds = sum(self.seconds.values())
         # The first observation comes before the first round, so it says nothing about the share of the metrics.
-        if self._is_first:
-            self._is_first = False
+        if self._is_first_observation:
+            self._is_first_observation = False
             return
         if metric_seconds < max(optimisation_seconds, NOTICEABLE_SECONDS) or MetricTimes.has_advised:
             return
         MetricTimes.has_advised = True
+        self._print_advice(share=metric_seconds / (metric_seconds + optimisation_seconds))
+
+    def _print_advice(self, share: float) -> None:
+        """Print the `share` of the time that metrics take, and suggest a tenfold interval for each slow metric."""
         longer_intervals = ", ".join(
             f"{name}: {10 * self._intervals.get(name, self._every):g}" for name in self._slow_metrics()
         )
-        share = metric_seconds / (metric_seconds + optimisation_seconds)
         print(
             f"fedsim: metrics take {share:.0%} of the time of this run. To compute the"
             f" slow ones less often, set record.intervals: {{{longer_intervals}}}, or list fewer in record.metrics",
