@@ -31,7 +31,7 @@ class Exchange:
         app_round: the app's own number of this round, for its metrics.
         calls: the messages.
         sizes: length of each message's content in bytes.
-        trains: whether the messages ask for training.
+        trains: whether any of the messages asks for training.
         timeout: seconds that the app waits, or None.
         request_hash: hash of these and all earlier messages.
         n_started_strategies: number of times that the app has started a strategy so far.
@@ -244,13 +244,12 @@ class SimulatedGrid(internals.Grid):
             is_polled: whether the app fetches the replies later instead of waiting for them.
         """
         calls, sizes = self._address_and_hash(messages)
-        message_type = messages[0].metadata.message_type
         exchange = Exchange(
             round=self._round,
             app_round=self._round_as_the_app_counts(),
             calls=calls,
             sizes=sizes,
-            trains=message_type.startswith("train"),
+            trains=any(call.kind.startswith("train") for call in calls),
             timeout=timeout,
             request_hash=self._full_hash.hexdigest(),
             n_started_strategies=self._n_started_strategies,
@@ -259,7 +258,7 @@ class SimulatedGrid(internals.Grid):
         )
         self._n_exchanges += 1
         replies = self._accept_replies(messages, calls, self._answer(exchange))
-        self._update_averages(message_type, replies.values())
+        self._update_averages(messages, replies)
         return replies
 
     def _round_as_the_app_counts(self) -> int:
@@ -328,11 +327,16 @@ class SimulatedGrid(internals.Grid):
         content = internals.packed(decoded_reply.content) if decoded_reply.has_content() else b""
         self._add_to_hashes(reply.error, request, content)
 
-    def _update_averages(self, message_type: str, replies: Iterable[Any]) -> None:
-        """Average the metrics in the replies to a training or an evaluation."""
-        kind = message_type.partition(".")[0]
-        if kind in ("train", "evaluate"):
-            averages = internals.averaged_metrics([reply for reply in replies if reply.has_content()])
+    def _update_averages(self, requests: list[Any], reply_by_request_id: dict[str, Any]) -> None:
+        """Average the metrics in the replies to trainings, and separately those in the replies to evaluations."""
+        replies_by_kind: dict[str, list[Any]] = {}
+        for request in requests:
+            kind = request.metadata.message_type.partition(".")[0]  # "train.finetune" counts as "train"
+            reply = reply_by_request_id.get(request.metadata.message_id)
+            if kind in ("train", "evaluate") and reply is not None and reply.has_content():
+                replies_by_kind.setdefault(kind, []).append(reply)
+        for kind, replies in replies_by_kind.items():
+            averages = internals.averaged_metrics(replies)
             self.averages |= {f"{kind}.{name}": value for name, value in averages.items()}
 
     def _recipient_of(self, message: Any) -> int:

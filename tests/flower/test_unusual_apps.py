@@ -25,6 +25,7 @@ from flwr.serverapp.strategy import FedAvg
 client, server = ClientApp(), ServerApp()
 
 
+@client.evaluate()
 @client.query()
 @client.train()
 def train(message, context):
@@ -188,6 +189,14 @@ def test_clients_work_at_the_same_time_on_their_own_messages(run, client, server
 def test_waiting_that_differs_from_a_deployment_has_a_note(run, client, server, note):
     """fedsim delivers all replies together, and an app's timeout does not refer to real time."""
     assert any(note in text for text in run(client, server, cluster=CLUSTER).facts["notes"])
+
+
+@needs_flwr
+def test_trainings_and_evaluations_in_one_list_have_separate_averages(run):
+    """Each reply counts for the kind of its own message."""
+    server = "grid.send_and_receive([to_all('train')[0], to_all('evaluate')[1]])"
+    last = run("metrics['loss'] = 5.0 if message.metadata.message_type == 'train' else 2.0", server).metrics.iloc[-1]
+    assert (last["train.loss"], last["evaluate.loss"]) == (5.0, 2.0)
 
 
 @needs_flwr
