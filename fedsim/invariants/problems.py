@@ -287,18 +287,24 @@ def _assert_same_bits(name: str, got: torch.Tensor, expected: torch.Tensor, node
 
 
 def _assert_close(
-    failure_text: str, got: torch.Tensor, expected: torch.Tensor, tolerance: float, scale: torch.Tensor | float
+    failure_text: str,
+    got: torch.Tensor,
+    expected: torch.Tensor,
+    tolerance: float,
+    scale: torch.Tensor | float,
+    nodes: NDArray[np.int64] | None = None,
 ) -> None:
     """Raise AssertionError if an entry of `got` differs from `expected` by more than `tolerance * scale`, or is nan.
 
-    Both have one row for each node. `scale` is one number, or one for each row.
+    Both have one row for each of the `nodes` (default: all, in order). `scale` is one number, or one for each row.
     """
     # The tiny term avoids a division by 0. It needs float64, because it would be rounded to 0 in float32.
     divisor = torch.as_tensor(scale, dtype=torch.float64) + 1e-300
     largest_difference_by_node = (got - expected).double().abs().reshape(len(got), -1).amax(dim=1)
     relative_errors = largest_difference_by_node / divisor
-    worst_node = int(relative_errors.argmax())
-    worst_error = float(relative_errors[worst_node])
+    worst_row = int(relative_errors.argmax())
+    worst_node = worst_row if nodes is None else int(nodes[worst_row])
+    worst_error = float(relative_errors[worst_row])
     if math.isnan(worst_error) or worst_error > tolerance:
         raise AssertionError(f"{failure_text}: node {worst_node} is off by {worst_error:.2g} relative to its size")
 
@@ -411,7 +417,8 @@ def _check_compiled_gradient(subject: _Subject) -> str | None:
         return None
     got = _compiled_gradients(subject, objective, nodes)
     expected = subject.gradients_at_x[torch.from_numpy(nodes)]
-    _assert_close("the compiled gradient is another one", got, expected, subject.tolerance(), _row_magnitudes(expected))
+    scale = _row_magnitudes(expected)
+    _assert_close("the compiled gradient is another one", got, expected, subject.tolerance(), scale, nodes)
     return "the compiled gradient equals the gradient"
 
 

@@ -532,3 +532,12 @@ def test_the_tolerances_of_a_check_follow_the_precision_of_the_problem() -> None
     testing.check(SinglePrecision(L=0.7))
     with pytest.raises(AssertionError, match=r"L of node . is too small"):
         testing.check(SinglePrecision(L=0.693))
+
+
+def test_a_wrong_compiled_gradient_is_reported_with_its_node(monkeypatch):
+    """The check reverses the nodes, so the number of a node differs from its position."""
+    problem = build(PROBLEMS["logistic"], 8, 1, Path())
+    compiled = type(problem).compiled
+    monkeypatch.setattr(type(problem), "compiled", lambda self, nodes: compiled(self, np.where(nodes == 6, 0, nodes)))
+    with pytest.raises(AssertionError, match="the compiled gradient is another one: node 6 "):
+        testing.check(problem)

@@ -129,6 +129,14 @@ def test_an_archive_with_a_test_set_follows_its_keys_or_has_a_note(tmp_path, lab
     assert [note in one for one in data.notes] == [True] * bool(note)
 
 
+@pytest.mark.parametrize("missing", ["drop", "mean"])
+def test_an_archive_with_a_test_set_says_that_it_cannot_treat_missing_cells(tmp_path, missing):
+    """The error names the key, also if only the test set has a missing cell."""
+    np.savez(tmp_path / "a.npz", X=X[:3], y=[0, 1, 2], other_X=np.full_like(X[:1], np.nan), other_y=[0])
+    with pytest.raises(InputError, match=f"data.missing: {missing} does not work with test"):
+        Npz(file="a.npz", test=["other_X", "other_y"], missing=missing).load(LoadContext(tmp_path))
+
+
 def test_linear_problems_reject_several_labels(tmp_path):
     """The error names the problem that supports them."""
     np.savez(tmp_path / "a.npz", X=X, y=X[:, :2])
