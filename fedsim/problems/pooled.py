@@ -160,10 +160,10 @@ class Pooled(Problem):
         total = torch.zeros_like(x)
         nodes_at_once = max(1, GRADIENT_BYTES // (x.numel() * x.element_size()))
         for begin in range(0, len(nodes), nodes_at_once):
-            chunk = np.arange(begin, min(begin + nodes_at_once, len(nodes)))
-            batch: Any = None if node_batches is None else node_batches.of(chunk)
-            points = x.expand(len(chunk), -1).contiguous()
-            total += (self._problem.gradient(points, nodes[chunk], batch) * factors[chunk]).sum(dim=0, keepdim=True)
+            places = np.arange(begin, min(begin + nodes_at_once, len(nodes)))  # positions in `nodes`
+            batch: Any = None if node_batches is None else node_batches.of(places)
+            points = x.expand(len(places), -1).contiguous()
+            total += (self._problem.gradient(points, nodes[places], batch) * factors[places]).sum(dim=0, keepdim=True)
         return total
 
     def _split_by_node(self, indices: Any, weights: Any) -> tuple[Nodes, Any, Minibatch]:
@@ -173,16 +173,19 @@ class Pooled(Problem):
             These nodes, the total weight of each node's records, and a minibatch with one row for each node. Its
             indices count from the node's first record, and the weights of a row add up to 1.
         """
-        pooled_indices, weights = self._sorted_without_padding(indices, weights)
+        pooled_indices, record_weights = self._sorted_without_padding(indices, weights)
         node_of_record = np.searchsorted(self._ends, pooled_indices, side="right")
         # The batch is sorted, so the records of each node form one stretch of it.
-        nodes, stretch_starts, counts = np.unique(node_of_record, return_index=True, return_counts=True)
-        node_weights = np.add.reduceat(weights, stretch_starts) if len(nodes) else np.zeros(0)  # sums of the stretches
-        first_pooled_index = self._ends[nodes] - self._problem.records[nodes]
-        indices_in_node = pooled_indices - np.repeat(first_pooled_index, counts)
+        nodes, stretch_starts, stretch_lengths = np.unique(node_of_record, return_index=True, return_counts=True)
+
+        node_starts = self._ends[nodes] - self._problem.records[nodes]  # the pooled index of each node's first record
+        indices_in_node = pooled_indices - np.repeat(node_starts, stretch_lengths)
+
+        # `reduceat` adds up each stretch.
+        node_weights = np.add.reduceat(record_weights, stretch_starts) if len(nodes) else np.zeros(0)
         # A node adds its whole penalty to any minibatch. With weights that add up to 1, the penalty counts only once.
-        weights_in_node = weights / np.repeat(node_weights, counts)
-        return nodes, node_weights, _padded_minibatch(indices_in_node, weights_in_node, counts)
+        weights_in_node = record_weights / np.repeat(node_weights, stretch_lengths)
+        return nodes, node_weights, _padded_minibatch(indices_in_node, weights_in_node, counts=stretch_lengths)
 
     def _sorted_without_padding(self, indices: Any, weights: Any) -> tuple[Any, Any]:
         """Return the records of a batch in ascending order and their weights, without those of weight 0.
@@ -190,6 +193,7 @@ class Pooled(Problem):
         Each weight in the batch is multiplied by the record's relative weight in the objective.
         """
         weights = weights * self._relative_weights[indices]
-        used = np.flatnonzero(weights)
-        order = used[np.argsort(indices[used], kind="stable")]
-        return indices[order], weights[order]
+        # A place is a position in the batch, whereas an index identifies a record.
+        used_places = np.flatnonzero(weights)
+        sorted_places = used_places[np.argsort(indices[used_places], kind="stable")]
+        return indices[sorted_places], weights[sorted_places]

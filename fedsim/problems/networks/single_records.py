@@ -57,11 +57,11 @@ def _stack_leaves(batches: list[Any]) -> tuple[list[torch.Tensor | None], Any]:
     stays None. The second result is the structure that all batches must share, for `tree_unflatten`.
     """
     flattened = [tree_flatten(batch) for batch in batches]
-    leaves_by_batch, structures = zip(*flattened, strict=True)
+    leaves_by_batch, structures = zip(*flattened, strict=True)  # In the example, a batch's leaves are [inputs, labels].
     are_tensors = all(isinstance(leaf, torch.Tensor | None) for leaves in leaves_by_batch for leaf in leaves)
     if not are_tensors or any(structure != structures[0] for structure in structures):
         raise ValueError("the records have different forms")
-    leaves_by_position = zip(*leaves_by_batch, strict=True)
+    leaves_by_position = zip(*leaves_by_batch, strict=True)  # first the inputs of all batches, then their labels
     stacks = [None if to_stack[0] is None else torch.stack(to_stack) for to_stack in leaves_by_position]
     return stacks, structures[0]
 
@@ -121,22 +121,27 @@ def is_mean_of_records(loop: Loop, record_numbers: torch.Tensor) -> bool:
     """
     x = _fixed_point_near_initial_model(loop)
     weights = loop.step.labelled_shares(loop.feed.labels[record_numbers])
-    # The test is `total weight * gradient of the batch == sum of weight * gradient of the record`.
-    scaled_batch_gradient = torch.empty_like(x)
+    # The test is `sum of weight * gradient of the record == total weight * gradient of the batch`.
     with seeded(0):
         weighted_sum = sum(
             float(weight) * loop.gradient_of_record(x, record)
             for weight, record in zip(weights, record_numbers, strict=True)
         )
         # `gradient_of_record` has loaded x into the model.
-        with loop.in_initial_state():
-            # Equal weights multiply the batch's loss by their sum, which is the total weight.
-            mean_weight = float(weights.sum()) / len(record_numbers)
-            equal_weights = x.new_full(record_numbers.shape, mean_weight)
-            loop.write_gradient(record_numbers, weights=equal_weights, out=scaled_batch_gradient)
+        scaled_batch_gradient = _scaled_gradient_of_batch(loop, x, record_numbers, factor=float(weights.sum()))
     # The results must share 40% of the digits of the model's least precise type, but never more than four digits.
     tolerance = max(1e-4, loop.effects.epsilon**0.4)
     return close(scaled_batch_gradient, torch.as_tensor(weighted_sum), tolerance)
+
+
+def _scaled_gradient_of_batch(loop: Loop, x: torch.Tensor, record_numbers: torch.Tensor, factor: float) -> torch.Tensor:
+    """Return `factor` times the gradient of the loss of a batch at x, which must already be loaded into the model."""
+    gradient = torch.empty_like(x)
+    with loop.in_initial_state():
+        # Equal weights multiply the batch's loss by their sum.
+        equal_weights = x.new_full(record_numbers.shape, factor / len(record_numbers))
+        loop.write_gradient(record_numbers, weights=equal_weights, out=gradient)
+    return gradient
 
 
 def _fixed_point_near_initial_model(loop: Loop) -> torch.Tensor:
@@ -159,10 +164,7 @@ def first_that_agrees(
     tolerance = rounding_error**0.5
     for shortcut in shortcuts:
         try:
-            with warnings.catch_warnings(action="ignore"):  # torch warns that recurrent layers are slow with vmap
-                if isinstance(shortcut, MappedRecords):
-                    _raise_if_vmap_fails(shortcut, plain.table.of(0)[trial_records], expected[0].x)
-                actual = [_result_at(shortcut, trial_records, reference.x) for reference in expected]
+            actual = _results_of_shortcut(shortcut, plain, trial_records, points=[result.x for result in expected])
         except FAILURES:
             continue
         if all(one.agrees_with(other, tolerance) for one, other in zip(expected, actual, strict=True)):
@@ -170,12 +172,16 @@ def first_that_agrees(
     return plain
 
 
-def _raise_if_vmap_fails(shortcut: MappedRecords, record_numbers: torch.Tensor, x: torch.Tensor) -> None:
-    """Compute some gradients by vmap alone, so that a failure shows as an error.
-
-    In normal use, the shortcut would hide the failure: it would try vmap in every call, and then use the slow loop.
-    """
-    shortcut.vmapped_gradients(record_numbers, x)
+def _results_of_shortcut(
+    shortcut: RecordGradients, plain: PlainRecords, records: NDArray[np.int64], points: list[torch.Tensor]
+) -> list[_TrialResult]:
+    """Return a shortcut's results for these records of node 0 at each point. Its errors are not caught."""
+    with warnings.catch_warnings(action="ignore"):  # torch warns that recurrent layers are slow with vmap
+        if isinstance(shortcut, MappedRecords):
+            # This class hides a failure of vmap by using the slow loop. A direct call lets the error through.
+            record_numbers = plain.table.of(0)[records]
+            shortcut.vmapped_gradients(record_numbers, points[0])
+        return [_result_at(shortcut, records, x) for x in points]
 
 
 class _TrialResult(NamedTuple):

@@ -197,14 +197,14 @@ class DefaultStep(Step):
 
     def _loss_of_result(self, result: Any, labels: Any) -> tuple[torch.Tensor, Any]:
         """Return the loss of a model's result, with its `aux_loss` if this counts, and its scores."""
-        loss = self.loss
+        loss_function = self.loss
         scores = scores_in(result)
-        gets_whole_result = loss.gets_whole_result and not isinstance(result, torch.Tensor)
-        value = loss(result if gets_whole_result else scores, labels)
-        auxiliary_term = field_of(result, "aux_loss") if loss.aux_loss_factor else None
+        gets_whole_result = loss_function.gets_whole_result and not isinstance(result, torch.Tensor)
+        loss = loss_function(result if gets_whole_result else scores, labels)
+        auxiliary_term = field_of(result, "aux_loss") if loss_function.aux_loss_factor else None
         if auxiliary_term is not None:
-            value = value + loss.aux_loss_factor * auxiliary_term
-        return value, scores
+            loss = loss + loss_function.aux_loss_factor * auxiliary_term
+        return loss, scores
 
     def outputs(self, inputs: Any, tensors: Tensors | None = None) -> Any:
         return self.reader(inputs, tensors)
