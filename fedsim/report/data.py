@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
@@ -131,7 +131,7 @@ class _Content:
         is_detailed = place < MAX_DETAILED_VARIANTS or has_own_colour
         metrics = self.metrics if is_detailed else self.metrics[:1]
         costs = self.costs if is_detailed else self.costs[:1]
-        numbers = _table_cells(self.answer, view, runs, metrics, costs)
+        numbers = _table_row(self.answer, view, runs, metrics, costs)
         curves = {metric: self._curves_by_cost(runs, metric, costs) for metric in metrics}
         return {"name": name, "look": colour_number, **numbers, "method": method, "curves": curves}
 
@@ -140,7 +140,7 @@ class _Content:
         n_variants = sum(len(view.lines) for view in self.answer.views)
         max_points = max(_MIN_CURVE_POINTS, min(MAX_CURVE_POINTS, ALL_POINTS // n_variants))
         is_log = self.columns[metric]["log"]
-        return dict(_curves(runs, metric, costs, is_log, max_points, self.pool))
+        return {cost: _store_curves(runs, metric, cost, is_log, max_points, self.pool) for cost in costs}
 
     def _take_graph(self, runs: Sequence[Result], place: int) -> dict[str, Any] | None:
         """Return the animated graph of a variant, and count it in `graphs_left`.
@@ -261,48 +261,51 @@ def _axis_facts(runs: Sequence[Result], name: str) -> dict[str, Any]:
     return {**facts, "log": is_log, "limits": limits}
 
 
-def _table_cells(
+def _table_row(
     answer: Answer, view: View, runs: Sequence[Result], metrics: list[str], costs: list[str]
 ) -> dict[str, Any]:
     """Return the cells of a variant's row in the table, for every choice in the menus.
 
-    "final" has the values at the end of the runs. "toLevel" has the costs until the main metric reaches the view's
-    target. "atBudget" has the metrics when the question's budget is spent.
+    "final" has the values at the end of the runs. "toLevel" has the costs until the main metric reaches the target
+    `view.level`. "atBudget" has the metrics when the question's budget is spent.
     """
-
-    def cell(spread: Spread) -> list[Any]:
-        """Return a table cell for the page's script. A missing or non-finite median is None."""
-        median = spread.median if isinstance(spread, Quartiles) and math.isfinite(spread.median) else None
-        median_text, quartiles_text = texts(spread)
-        return [median, median_text, quartiles_text]
-
     question = answer.question
-    cells = {"final": {name: cell(final_quartiles(runs, name)) for name in (*metrics, *costs)}, "toLevel": {}}
+    final_values = {name: _table_cell(final_quartiles(runs, name)) for name in (*metrics, *costs)}
+    cells = {"final": final_values, "toLevel": {}}
     if view.level is not None:
         for cost in costs:
-            cost_to_target = replace(question, cost=cost, target=view.level)
-            cells["toLevel"][cost] = cell(cost_to_target.spread(runs))
+            question_on_cost = replace(question, cost=cost, target=view.level)
+            cells["toLevel"][cost] = _table_cell(question_on_cost.spread(runs))
     if question.budget is not None:
-        cells["atBudget"] = {name: cell(replace(question, metric=name).spread(runs)) for name in metrics}
+        cells["atBudget"] = {}
+        for metric in metrics:
+            question_on_metric = replace(question, metric=metric)
+            cells["atBudget"][metric] = _table_cell(question_on_metric.spread(runs))
     return cells
 
 
-def _curves(
-    runs: Sequence[Result], metric: str, costs: Sequence[str], is_log: bool, max_points: int, pool: _ArrayPool
-) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield each cost with the curves of a metric against it. A curve is a list of indices of arrays in `pool`.
+def _table_cell(spread: Spread) -> list[Any]:
+    """Return the median, its text and the text of the quartiles. A missing or non-finite median is None."""
+    median = spread.median if isinstance(spread, Quartiles) and math.isfinite(spread.median) else None
+    median_text, quartiles_text = texts(spread)
+    return [median, median_text, quartiles_text]
+
+
+def _store_curves(
+    runs: Sequence[Result], metric: str, cost: str, is_log: bool, max_points: int, pool: _ArrayPool
+) -> dict[str, Any]:
+    """Store the curves of a metric against a cost in `pool`. Return each curve as the indices of its arrays there.
 
     - "line" has the costs, lower ends, medians and upper ends of the band over the runs, or None if it has no values.
     - "broken" has a separate curve for each run that diverged, failed or was killed. The band leaves these runs out.
     """
-    for cost in costs:
-        recorded_runs = [run for run in runs if run.has(metric) and run.has(cost)]
-        band_arrays = band([run for run in recorded_runs if not broke_off(run)], metric, cost, is_log)
-        broken = [
-            _store_thinned(visible_part(run, metric, cost), max_points, pool) for run in recorded_runs if broke_off(run)
-        ]
-        line = None if band_arrays is None else _store_thinned(band_arrays, max_points, pool)
-        yield cost, {"line": line, "broken": broken}
+    recorded_runs = [run for run in runs if run.has(metric) and run.has(cost)]
+    intact_runs = [run for run in recorded_runs if not broke_off(run)]
+    broken_runs = [run for run in recorded_runs if broke_off(run)]
+    band_arrays = band(intact_runs, metric, cost, is_log)
+    broken_curves = [_store_thinned(visible_part(run, metric, cost), max_points, pool) for run in broken_runs]
+    line = None if band_arrays is None else _store_thinned(band_arrays, max_points, pool)
+    return {"line": line, "broken": broken_curves}
 
 
 def _store_thinned(arrays: Sequence[NDArray[np.float64]], max_points: int, pool: _ArrayPool) -> list[int]:
@@ -333,15 +336,12 @@ def _graph_of_run(run: Result, frames: Frames, cost: str) -> dict[str, Any]:
     `frames` are snapshots of the nodes' errors and the edges' traffic. Each is labelled with a time and a count, such
     as the bytes sent so far. The count is the page's main `cost`, or the communications if that cost is no count.
     """
-    coordinates = frames.layout()
-    arrays = {"places": coordinates, "edges": frames.edges, "errors": frames.log_error, "bytes": frames.bytes}
-    packed = {name: base64.b64encode(array.astype("<f4").tobytes()).decode() for name, array in arrays.items()}
-
+    encoded_arrays = _encoded_arrays(frames)
     # Each frame belongs to a row of the table of metrics. If the table lacks this row, its last one is used.
     metric_rows = np.minimum(frames.rows, run.observations - 1)
     times, time_unit = _frame_times(run, frames, cost, metric_rows)
     counted_cost = _counted_cost(cost)
-    return packed | {
+    return encoded_arrays | {
         "clock": times.tolist(),
         "unit": time_unit,
         "cost": column_of(counted_cost).label,  # the name of the count
@@ -352,6 +352,12 @@ def _graph_of_run(run: Result, frames: Frames, cost: str) -> dict[str, Any]:
         "label": frames.label,
         "seed": run.seed,
     }
+
+
+def _encoded_arrays(frames: Frames) -> dict[str, str]:
+    """Return the nodes' coordinates and errors, the edges and their traffic as little-endian float32 in Base64."""
+    arrays = {"places": frames.layout(), "edges": frames.edges, "errors": frames.log_error, "bytes": frames.bytes}
+    return {name: base64.b64encode(array.astype("<f4").tobytes()).decode() for name, array in arrays.items()}
 
 
 def _frame_times(run: Result, frames: Frames, cost: str, metric_rows: np.ndarray) -> tuple[np.ndarray, str]:
@@ -377,15 +383,16 @@ def _client_data(runs: Sequence[Result], pool: _ArrayPool) -> dict[str, Any] | N
     if run is None:
         return None
     stride = math.ceil(len(run.clients) / MOST_CLIENTS)  # The page shows at most `MOST_CLIENTS`, evenly spaced.
-    frame = run.clients.iloc[::stride]
+    shown_clients = run.clients.iloc[::stride]  # a table with one row for each client
 
     metrics = {}
-    for column in map(column_of, frame.columns.drop(["records", "tests"])):
-        pool_index = pool.add(frame[column.name].to_numpy(float))
+    metric_names = shown_clients.columns.drop(["records", "tests"])  # These two columns only count records.
+    for column in map(column_of, metric_names):
+        pool_index = pool.add(shown_clients[column.name].to_numpy(float))
         metrics[column.name] = {"label": column.label, "higher": is_maximised(runs, column.name), "values": pool_index}
     return {
-        "names": [str(name) for name in frame.index],
-        "records": frame["records"].tolist(),
+        "names": [str(name) for name in shown_clients.index],
+        "records": shown_clients["records"].tolist(),
         "metrics": metrics,
         "seed": run.seed,
         "count": len(run.clients),
@@ -401,20 +408,30 @@ def _tuning_data(
     median of the criterion in `select`. Without one, the criterion is the final value of the page's metric.
     """
     criterion = Question.stored(select) if select else page_question.about_final_value()
-    chosen = _chosen_parameters(select)
+    entries = _entries_of_ended_cells(swept, criterion, _chosen_parameters(select), colour_numbers)
+    higher_is_better = criterion.sign < 0
+    facts = {"label": label_of(criterion), "higher": higher_is_better, "isSearch": bool(select.get("trials"))}
+    return {**facts, "cells": entries} if entries else None
+
+
+def _entries_of_ended_cells(
+    swept: StudyResult, criterion: Question, chosen: list[tuple[str, dict[str, Any]]], colour_numbers: dict[str, int]
+) -> list[dict[str, Any]]:
+    """Describe each combination of swept values (cell) whose runs have all ended.
+
+    `chosen` has the pairs (variant, swept values) that the tuning has selected.
+    """
     entries = []
     for variant_number, (variant, runs_by_cell) in enumerate(cell_runs(swept).items()):
-        for trial, runs in enumerate(runs_by_cell, start=1):
+        for cell_number, runs in enumerate(runs_by_cell, start=1):
             swept_values = runs[0].facts.get("cell")
             if not swept_values or not all(run.status in ENDED_STATUSES for run in runs):
                 continue
             # A method without a curve on the page has no colour yet, and gets the number of its variant.
             colour_number = colour_numbers.get(method_of(runs[0]), variant_number)
-            entry = _cell_entry(variant, runs, criterion, colour_number=colour_number, trial=trial)
+            entry = _cell_entry(variant, runs, criterion, colour_number=colour_number, trial=cell_number)
             entries.append(entry | {"selected": (variant, swept_values) in chosen})
-    higher_is_better = criterion.sign < 0
-    facts = {"label": label_of(criterion), "higher": higher_is_better, "isSearch": bool(select.get("trials"))}
-    return {**facts, "cells": entries} if entries else None
+    return entries
 
 
 def _chosen_parameters(select: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
+from collections.abc import Sequence
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
@@ -133,15 +134,16 @@ def no_data(folder: Path) -> dict[str, Any]:
 def live_data(study_answer: Answer, details: str) -> dict[str, Any]:
     """Return the parts of the page that change while a study runs: its numbers, and sections of HTML.
 
-    `study_answer` compares the study's final runs, and the HTML describes it. `details` is the HTML of the sections
-    that the page shows on request, below everything else.
+    Args:
+        study_answer: the comparison of the study's final runs.
+        details: the HTML of the sections that the page shows on request, below everything else.
     """
     result = study_answer.result
     tuning = result.tuning
     all_runs = [*(tuning.runs if tuning else []), *result.runs]
     has_ended = bool(result.runs) and all(run.status in ENDED_STATUSES for run in all_runs)
 
-    # The curves show `study_answer` too. Only during a tuning do they compare the best parameters so far instead.
+    # During a tuning, the curves show the best parameters so far. The HTML always describes `study_answer`.
     drawn_answer, notes = _drawn_answer(study_answer)
     sweep = _study_with_cells(result)
     numbers = page_data(drawn_answer, sweep, result.facts.get("select") or {})
@@ -160,18 +162,31 @@ def _middle_sections(study_answer: Answer, notes: list[str], has_sweep: bool) ->
     result = study_answer.result
     stopped_runs = [run for run in result.runs if run.status not in ("waiting", "running")]
     failures_table = runs.not_finished(stopped_runs)
-    sections = {"overview": ""}
-    if len(study_answer.views) > 1:
-        sentences = map(_with_unicode_signs, study_answer.sentences)
-        sections["overview"] = macros.overview(_overview(study_answer), sentences)
-    sections["notes"] = macros.notes([*notes, *notes_of(result), *overlap_notes(result)])
+    overview = _overview_section(study_answer)
+    notes_section = macros.notes([*notes, *notes_of(result), *overlap_notes(result)])
     privacy_lines, privacy_tables = sources.privacy(result)
-    sections["warnings"] = macros.warnings(failures_table, privacy_lines, privacy_tables)
-    sections["choices"] = ""
-    if has_sweep and isinstance(result, StudyResult):  # Only a study has a sweep. The test is for the type checker.
-        choices_table, choices_lines = sweeps.choices(result)
-        sections["choices"] = macros.choices(choices_table, choices_lines)
-    return sections
+    return {
+        "overview": overview,
+        "notes": notes_section,
+        "warnings": macros.warnings(failures_table, privacy_lines, privacy_tables),
+        "choices": _choices_section(result) if has_sweep else "",
+    }
+
+
+def _overview_section(study_answer: Answer) -> str:
+    """Return the HTML that summarises all panels. It is empty unless there are several."""
+    if len(study_answer.views) <= 1:
+        return ""
+    sentences = map(_with_unicode_signs, study_answer.sentences)
+    return _macros().overview(_overview(study_answer), sentences)
+
+
+def _choices_section(result: Result | StudyResult) -> str:
+    """Return the HTML of the parameters that a tuning has selected. It is empty for a single run."""
+    if not isinstance(result, StudyResult):
+        return ""
+    table, lines = sweeps.choices(result)
+    return _macros().choices(table, lines)
 
 
 def _name_of(result: Result | StudyResult) -> str:
@@ -225,23 +240,27 @@ def _overview(study_answer: Answer) -> Table:
 def _single_answer(study_answer: Answer, runs_by_variant: RunsByVariant) -> str:
     """Return the headline of a panel without a comparison: the result of its first variant.
 
-    The result is the answer to the study's question. If the question is about final values, the headline adds the cost,
-    or says why there is no value.
+    The result is the answer to the study's question.
     """
     name, its_runs = next(iter(runs_by_variant.items()))
     prefix = f"{name}: " if len(runs_by_variant) > 1 else ""  # A lone variant needs no name.
     question = study_answer.question
-    if not question.is_final:
+    if not question.is_final:  # The question is about a target or a budget.
         question_text = _with_unicode_signs(str(question))
         return f"{prefix}{question_text}: {_median_text(question.spread(its_runs))}"
-    quartiles_or_reason = final_quartiles(its_runs, study_answer.metric)
-    if isinstance(quartiles_or_reason, str):
-        return f"{name}: {quartiles_or_reason}"
-    median_value = _median_text(quartiles_or_reason)
-    median_cost = _median_text(final_quartiles(its_runs, study_answer.cost))
+    final_values = final_quartiles(its_runs, study_answer.metric)
+    if isinstance(final_values, str):  # This text says why there are no final values. It always gets the name.
+        return f"{name}: {final_values}"
+    return prefix + _final_value_sentence(study_answer, its_runs, final_values)
+
+
+def _final_value_sentence(study_answer: Answer, variant_runs: Sequence[Result], final_values: Spread) -> str:
+    """Return a text such as "Final loss: 0.1, after 500 rounds", with the medians over a variant's runs."""
+    median_value = _median_text(final_values)
+    median_cost = _median_text(final_quartiles(variant_runs, study_answer.cost))
     metric_label = column_of(study_answer.metric).label
     cost_label = column_of(study_answer.cost).label
-    return f"{prefix}Final {metric_label}: {median_value}, after {median_cost} {cost_label}"
+    return f"Final {metric_label}: {median_value}, after {median_cost} {cost_label}"
 
 
 def _median_text(quartiles_or_reason: Spread) -> str:
@@ -269,12 +288,13 @@ def _headlines(study_answer: Answer, has_ended: bool, status_sentence: str) -> l
 def _verdict_sentences(verdict: Verdict, cost_column: str) -> tuple[str, str]:
     """Return the headline of a comparison, and a second sentence with the rest, which may be empty.
 
-    The headline is usually the answer to the question. If the verdict also compares the effort to reach a common
-    value, that comes first if the final values are equal, or if the effort is measured in seconds.
+    A verdict has the answer to the question, and may also compare the effort to reach a common value. One of the two
+    becomes the headline, and the other one starts the second sentence.
     """
     answer_text = _with_unicode_signs(verdict.answer)
     effort_text = _with_unicode_signs(verdict.costs)
-    if effort_text and (verdict.is_tie or "seconds" in cost_column):
+    effort_comes_first = verdict.is_tie or "seconds" in cost_column
+    if effort_text and effort_comes_first:
         headline, detail = effort_text, answer_text
     else:
         headline, detail = answer_text, effort_text

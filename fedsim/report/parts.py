@@ -60,11 +60,16 @@ class Table:
             return [transposed]
         # Split the orientation with fewer columns, which usually gives fewer parts.
         to_split = transposed if len(transposed.columns) < len(self.columns) else self
-        column_groups = split_columns(to_split._widths, PAGE_CHARACTERS)
-        first, *others = (to_split._continuation(columns) for columns in column_groups)
+        return to_split._split_between_columns()
+
+    def _split_between_columns(self) -> list[Table]:
+        """Return the table in parts for the width of the page. Every part repeats the first column."""
+        column_groups = split_columns(self._widths, PAGE_CHARACTERS)
+        first, *others = (self._continuation(columns) for columns in column_groups)
         return [replace(first, caption=self.caption), *others]  # The first caption does not say "continued".
 
     def _transposed(self) -> Table:
+        """Return the table with its columns as rows. The first column becomes the headings."""
         heads, *body = zip(self.columns, *self.rows, strict=True)
         return replace(self, columns=list(heads), rows=[list(row) for row in body])
 

@@ -20,6 +20,7 @@ from fedsim.results.folder import FRAMES
 from fedsim.results.result import Result, StudyResult, Subset
 
 MAX_DRAWN_NODES = 400  # largest graph that is drawn: in larger ones, nothing can be recognised
+_MAX_DRAWN_GRAPHS = 4
 # Metadata contain the date. Without them, equal results give equal pages.
 METADATA = re.compile(r"<metadata>.*?</metadata>", re.S)
 
@@ -52,12 +53,14 @@ def expert_figures(result: Result | StudyResult) -> list[Picture]:
     study_of_these_runs = Subset(result.folder, tuple(runs), result)
     shown = best_of(study_of_these_runs)
     drawable = [family for family in recorded if experts.can_draw(shown, family)]
-    pictures = []
-    for name in drawable:
-        alt = f"{name} of every expert over the rounds, one panel per variant."
-        caption = f"{name} over rounds"
-        pictures.append(embedded(lambda file, name=name: shown.plot(metric=name, out=file), alt, caption, wide=True))
-    return pictures
+    return [_expert_figure(shown, family) for family in drawable]
+
+
+def _expert_figure(result: Result | StudyResult, family: str) -> Picture:
+    """Return the figure of one metric that has a column for every expert."""
+    alt = f"{family} of every expert over the rounds, one panel per variant."
+    caption = f"{family} over rounds"
+    return embedded(lambda file: result.plot(metric=family, out=file), alt, caption, wide=True)
 
 
 def partitions(runs: dict[str, Result]) -> list[dict[str, Any]]:
@@ -99,25 +102,26 @@ def _partition_caption(records: np.ndarray, n_classes: int) -> str:
 
 
 def topologies(run_by_variant: dict[str, Result]) -> tuple[list[Picture], list[str]]:
-    """Return figures of up to four different graphs, and notes on the graphs without a figure.
+    """Return figures of the first different graphs, and notes on the graphs without a figure.
 
     A note says why a graph cannot be drawn. If the page animates a graph from recorded snapshots (frames), it needs no
     figure, and a note gives its size.
     """
     figures: list[Picture] = []
     notes = []
-    seen = set[str]()
-    for name, run in run_by_variant.items():
+    seen_graph_keys = set[str]()
+    for variant, run in run_by_variant.items():
         rates = _drawn_rates(run)
         is_animated = (run.folder / FRAMES).exists()
         if is_animated:
-            notes.append("{name}: {n} nodes, {edges} edges.".format_map(run.facts["topology"]))
+            graph = run.facts["topology"]
+            notes.append(f"{graph['name']}: {graph['n']} nodes, {graph['edges']} edges.")
             continue
         graph_key = repr((run.settings.get("topology"), rates))
-        if len(figures) >= 4 or graph_key in seen:
+        if len(figures) >= _MAX_DRAWN_GRAPHS or graph_key in seen_graph_keys:
             continue
-        seen.add(graph_key)
-        match _figure_or_note(name, run, rates):
+        seen_graph_keys.add(graph_key)
+        match _figure_or_note(variant, run, rates):
             case str(note):
                 notes.append(note)
             case figure:

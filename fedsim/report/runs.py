@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
@@ -46,15 +47,16 @@ def _unfinished_sentence(runs: list[Result]) -> str:
 
 def subject(runs: list[Result]) -> str:
     """Return a line that names the methods, the problems and the graphs of the runs that have started."""
-    facts = [run.facts for run in runs if {"algorithm", "problem", "topology"} <= run.facts.keys()]
-    if not facts:
+    facts_by_run = [run.facts for run in runs if {"algorithm", "problem", "topology"} <= run.facts.keys()]
+    if not facts_by_run:
         return ""
-    methods = dict.fromkeys(of_run["algorithm"] for of_run in facts)
-    problems = dict.fromkeys(_problem_name(of_run["problem"]) for of_run in facts)
-    graphs = dict.fromkeys(_graph_name(**of_run["topology"]) for of_run in facts)
-    parts = {"Method": methods, "Problem": problems, "Graph": graphs}
+    distinct_names_by_title = {
+        "Method": dict.fromkeys(facts["algorithm"] for facts in facts_by_run),
+        "Problem": dict.fromkeys(_problem_name(facts["problem"]) for facts in facts_by_run),
+        "Graph": dict.fromkeys(_graph_name(**facts["topology"]) for facts in facts_by_run),
+    }
     sentences = []
-    for title, names in parts.items():
+    for title, names in distinct_names_by_title.items():
         plural = "s" if len(names) > 1 else ""
         sentences.append(f"{title}{plural}: {few(names)}.")
     return " ".join(sentences)
@@ -118,8 +120,7 @@ def costs(result: Result | StudyResult) -> Table | None:
     totals_by_variant = {}
     for variant, runs in variants(result).items():
         totals_by_variant[variant] = [totals for totals in map(_total_costs, runs) if totals]
-    all_totals = chain.from_iterable(totals_by_variant.values())
-    nonzero_costs = list(dict.fromkeys(cost for totals in all_totals for cost, amount in totals.items() if amount))
+    nonzero_costs = _names_of_nonzero_costs(chain.from_iterable(totals_by_variant.values()))
     if not nonzero_costs:
         return None
     rows = [_cost_row(variant, totals_by_run, nonzero_costs) for variant, totals_by_run in totals_by_variant.items()]
@@ -131,6 +132,12 @@ def costs(result: Result | StudyResult) -> Table | None:
     if any(run.status != "finished" for run in result.runs):
         notes.append("For runs that did not finish, the table shows their costs so far.")
     return Table("Totals of each variant", ["variant", "runs", *nonzero_costs], rows, notes)
+
+
+def _names_of_nonzero_costs(totals_by_run: Iterable[dict[str, float]]) -> list[str]:
+    """Return each cost whose total is not 0 in some run, once."""
+    names = [cost for totals in totals_by_run for cost, amount in totals.items() if amount]
+    return list(dict.fromkeys(names))
 
 
 def _cost_row(variant: str, totals_by_run: list[dict[str, float]], cost_names: list[str]) -> list[str]:
@@ -145,10 +152,11 @@ def _cost_row(variant: str, totals_by_run: list[dict[str, float]], cost_names: l
 def _total_costs(run: Result) -> dict[str, float]:
     """Return the total costs of a run by name."""
     totals = {name: float(amount) for name, amount in run.facts.get("totals", {}).items()}
-    from_last_observation = ["wall_seconds"]
-    if "totals" not in run.facts:  # A run has no totals while it is active, or if it was killed.
-        from_last_observation += COUNTS
-    totals |= {name: run.last(name) for name in from_last_observation if run.observations and run.has(name)}
+    # The last observation has the wall seconds. It also has the counts, which replace the missing totals of a run that
+    # is active or was killed.
+    observed_costs = ["wall_seconds"] if "totals" in run.facts else ["wall_seconds", *COUNTS]
+    if run.observations:
+        totals |= {name: run.last(name) for name in observed_costs if run.has(name)}
     if run.facts.get("wire_bytes"):
         totals["wire_bytes"] = float(run.facts["wire_bytes"])
     return totals
@@ -170,7 +178,7 @@ def constants(result: Result | StudyResult) -> list[Table]:
 
 def _columns_of_constants(run_by_variant: dict[str, Result]) -> list[tuple[str, list[dict[str, Any]]]]:
     """Return a pair (title, constants) for each group of variants with equal constants."""
-    variants_by_constants = dict[str, list[str]]()
+    variants_by_constants = dict[str, list[str]]()  # Lists cannot be hashed, so their texts serve as keys.
     for name, run in run_by_variant.items():
         if run.constants:
             variants_by_constants.setdefault(repr(run.constants), []).append(name)
@@ -179,7 +187,8 @@ def _columns_of_constants(run_by_variant: dict[str, Result]) -> list[tuple[str, 
     columns = []
     for names in variants_by_constants.values():
         title = title_for_all if len(names) == n_variants else few(names, most=4)
-        columns.append((title, run_by_variant[names[0]].constants))
+        common_constants = run_by_variant[names[0]].constants
+        columns.append((title, common_constants))
     return columns
 
 

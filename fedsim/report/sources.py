@@ -121,21 +121,29 @@ def _merged_lines(lines_by_variant: dict[str, list[str]]) -> list[str]:
 
 def privacy(result: Result | StudyResult) -> tuple[list[str], list[Table]]:
     """Return lines and tables about privacy. They are empty if no run is private."""
-    private = {name: run for name, run in first_run_by_variant(result).items() if run.facts.get("privacy")}
-    if not private:
+    private_runs = {name: run for name, run in first_run_by_variant(result).items() if run.facts.get("privacy")}
+    if not private_runs:
         return [], []
     lines = _total_privacy_lines(result.facts.get("privacy") or {})
-    unprotected = [name for name in first_run_by_variant(result) if name not in private]
+    unprotected = [name for name in first_run_by_variant(result) if name not in private_runs]
     if unprotected:
         lines.append(f"These variants are not private: {few(unprotected)}.")
-    columns = [c for run in private.values() for c in run.facts.get("non_private", {}).get("columns", [])]
-    if columns:
-        lines.append(
-            "The guarantee does not cover the following values, which were computed from the data without noise:"
-            f" {', '.join(dict.fromkeys(columns))}, and the table of the partition. It does not cover the choice of"
-            " hyper-parameters either."
-        )
-    return lines, [_privacy_table(private)]
+    lines += _lines_on_values_without_noise(private_runs)
+    return lines, [_privacy_table(private_runs)]
+
+
+def _lines_on_values_without_noise(run_by_variant: dict[str, Result]) -> list[str]:
+    """Return a line that names the columns outside the privacy guarantee of these runs, or no line if there is none."""
+    columns = []
+    for run in run_by_variant.values():
+        columns += run.facts.get("non_private", {}).get("columns", [])
+    if not columns:
+        return []
+    return [
+        "The guarantee does not cover the following values, which were computed from the data without noise:"
+        f" {', '.join(dict.fromkeys(columns))}, and the table of the partition. It does not cover the choice of"
+        " hyper-parameters either."
+    ]
 
 
 def _total_privacy_lines(total: dict[str, Any]) -> list[str]:

@@ -174,8 +174,7 @@ class Watch:
 
         frame_id = f"fedsim-{secrets.token_hex(8)}"
         data = self.data()
-        frame = f'<iframe id="{frame_id}" sandbox="allow-scripts" style="width: 100%; height: 1150px; border: 0"'
-        display({"text/html": f'{frame} srcdoc="{escape(page_of(data, "notebook"))}"></iframe>'}, raw=True)
+        display({"text/html": _iframe(frame_id, page_of(data, live="notebook"))}, raw=True)
         script_output = display(Javascript(""), display_id=True)
         threading.Thread(target=self._send_updates, args=(script_output, frame_id, data), daemon=True).start()
 
@@ -201,6 +200,12 @@ class Watch:
                 script_output.update(Javascript(_sending_script(frame_id, latest)))
 
 
+def _iframe(frame_id: str, page_html: str) -> str:
+    """Return the HTML of an iframe that contains a whole page."""
+    attributes = f'id="{frame_id}" sandbox="allow-scripts" style="width: 100%; height: 1150px; border: 0"'
+    return f'<iframe {attributes} srcdoc="{escape(page_html)}"></iframe>'
+
+
 def _sending_script(frame_id: str, data: dict[str, Any]) -> str:
     """Return JavaScript that passes new data to the page in an iframe."""
     frame = f'document.getElementById("{frame_id}")'
@@ -220,7 +225,8 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         """Send the page or its data. Any other request gets the error 404."""
         secret, slash, name = self.path.removeprefix("/").partition("/")
-        if not self._is_allowed(secret) or not slash or name not in ("", "data"):
+        is_known_path = bool(slash) and name in ("", "data")  # `/TOKEN/` or `/TOKEN/data`
+        if not self._is_allowed(secret) or not is_known_path:
             self.send_error(404)
         elif name == "data":
             self._send(json.dumps(self._page.data()), "application/json")
