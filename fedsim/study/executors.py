@@ -132,16 +132,20 @@ class Workers:
                 time.sleep(PAUSE_SECONDS)
                 remove_ended_from_waiting()
                 continue
-            work_before = _checkpointed_seconds(waiting)
-            free = _untried_first(free)
-            _clear_earlier_errors(free)
-            futures = self._submit(free, until, shipment)
-            errors = _wait_for(futures, remove_ended_from_waiting)
-            # A run that has ended is no longer in `waiting`, so it counts as progress, like a new checkpoint.
-            has_progressed = _checkpointed_seconds(waiting) != work_before
+            seconds_by_run_before = _checkpointed_seconds(waiting)
+            futures = self._submit_attempt(free, until, shipment)
+            task_errors = _wait_for(futures, remove_ended_from_waiting)
+            # An ended run removes a key from this dictionary, and a new checkpoint changes a value. Both are progress.
+            has_progressed = _checkpointed_seconds(waiting) != seconds_by_run_before
             fruitless_attempts = 0 if has_progressed else fruitless_attempts + 1
             if fruitless_attempts == _MOST_FRUITLESS_ATTEMPTS:
-                raise _mark_killed_and_describe(waiting, errors)
+                raise _mark_killed_and_describe(waiting, task_errors)
+
+    def _submit_attempt(self, folders: Sequence[Path], until: Until | None, shipment: Shipment) -> list[Any]:
+        """Clear the earlier errors of these runs, and submit them, the untried ones first. Return the futures."""
+        ordered = _untried_first(folders)
+        _clear_earlier_errors(ordered)
+        return self._submit(ordered, until, shipment)
 
     def _submit(self, folders: Sequence[Path], until: Until | None, shipment: Shipment) -> list[Any]:
         """Submit the runs of these folders as tasks, one for each job of the executor, and return their futures.
@@ -219,28 +223,31 @@ def _objects_of(run: Scenario) -> dict[str, Any]:
     return {name: vars(run.provided)[name] for name in run.objects}
 
 
-def _wait_for(futures: Sequence[Any], collect: Callable[[], bool]) -> list[str]:
+def _wait_for(futures: Sequence[Any], report_ended_runs: Callable[[], bool]) -> list[str]:
     """Wait until all tasks have returned or all runs have ended, and return the errors of the tasks.
 
-    `collect` is called from time to time. It reports the runs that have ended, and returns whether all have. Tasks that
-    still run after the wait are cancelled.
+    `report_ended_runs` is called from time to time, and returns whether all runs have ended. Tasks that still run after
+    the wait are cancelled.
     """
     errors: list[str] = []
     # `future.result()` blocks, so a thread waits for it, while this one watches the folders.
     waiter = threading.Thread(target=_gather_errors, args=(futures, errors), daemon=True)
     waiter.start()
     try:
-        _collect_while_alive(waiter, collect)
+        _report_while_alive(waiter, report_ended_runs)
     finally:
         # Tasks that have just finished their last run need a moment to return.
         waiter.join(PAUSE_SECONDS)
-        some_tasks_still_run = waiter.is_alive()
-        if some_tasks_still_run:
-            for future in futures:
-                with suppress(Exception):
-                    future.cancel()
-    collect()
+        if waiter.is_alive():
+            _cancel_all(futures)
+    report_ended_runs()
     return list(errors)  # This is a copy, since the thread may still append errors.
+
+
+def _cancel_all(futures: Sequence[Any]) -> None:
+    for future in futures:
+        with suppress(Exception):
+            future.cancel()
 
 
 def _gather_errors(futures: Sequence[Any], errors: list[str]) -> None:
@@ -253,16 +260,18 @@ def _gather_errors(futures: Sequence[Any], errors: list[str]) -> None:
             errors.append(f"{type(error).__name__}: {str(error).strip()}")
 
 
-def _collect_while_alive(waiter: threading.Thread, collect: Callable[[], bool]) -> None:
-    """Call `collect` from time to time, until it says that all runs have ended, or the thread has ended."""
-    collect_seconds = 0.0
+def _report_while_alive(waiter: threading.Thread, report_ended_runs: Callable[[], bool]) -> None:
+    """Call `report_ended_runs` from time to time, until all runs have ended, or the thread `waiter` has."""
+    reading_seconds = 0.0
     while waiter.is_alive():
         # The disk may be shared with a whole cluster, so at most about a tenth of the time is spent on reading it.
-        waiter.join(max(PAUSE_SECONDS, 10 * collect_seconds))
+        pause_seconds = max(PAUSE_SECONDS, 10 * reading_seconds)
+        waiter.join(pause_seconds)
         start_time = time.perf_counter()
-        if collect():
+        have_all_ended = report_ended_runs()
+        if have_all_ended:
             return
-        collect_seconds = time.perf_counter() - start_time
+        reading_seconds = time.perf_counter() - start_time
 
 
 def _is_settled_and_unlocked(folder: Path, until: Until | None) -> bool:
@@ -293,11 +302,13 @@ def _update_if_unlocked(folder: Path, if_status_in: Sequence[str], **facts: Any)
     """
     with claim(folder) as state:
         files = RunFolder(folder)
-        if state is State.ACQUIRED:
-            before = files.read_run()
-            if before["status"] in if_status_in:
-                files.write_run({**before, **facts})
-        return state is State.ACQUIRED
+        is_free = state is State.ACQUIRED
+        if not is_free:
+            return False
+        old_facts = files.read_run()
+        if old_facts["status"] in if_status_in:
+            files.write_run({**old_facts, **facts})
+        return True
 
 
 def _checkpointed_seconds(folders: Sequence[Path]) -> dict[Path, float]:
@@ -397,12 +408,19 @@ def slurm_executor(settings: Sequence[str], logs: Path) -> Executor:
         executor = submitit.SlurmExecutor(logs)
     except RuntimeError:
         raise InputError("--on slurm: srun was not found. Start the command on a login node of the cluster") from None
-    options = _parse_sbatch_options(settings)
-    # submitit has its own parameters for these options. The others stay in `options`, which it passes to sbatch.
-    defaults = {"job-name": "fedsim", "time": 60, "signal-delay-s": 90}
-    submitit_parameters = {key.replace("-", "_"): options.pop(key, default) for key, default in defaults.items()}
-    # fedsim limits the number of jobs itself. By default, submitit would run at most 256 of them at once.
-    executor.update_parameters(**submitit_parameters, array_parallelism=MOST_AT_ONCE, additional_parameters=options)
+    sbatch_options = _parse_sbatch_options(settings)
+    # submitit has its own parameters for three options. It passes the remaining ones to sbatch.
+    job_name = sbatch_options.pop("job-name", "fedsim")
+    time_limit = sbatch_options.pop("time", 60)
+    signal_delay = sbatch_options.pop("signal-delay-s", 90)
+    executor.update_parameters(
+        job_name=job_name,
+        time=time_limit,
+        signal_delay_s=signal_delay,
+        # fedsim limits the number of jobs itself. By default, submitit would run at most 256 of them at once.
+        array_parallelism=MOST_AT_ONCE,
+        additional_parameters=sbatch_options,
+    )
     return executor
 
 

@@ -191,9 +191,10 @@ def _copy_as_interrupted(scenario: Scenario, folder: Path, copy: Path) -> None:
     else:
         shutil.rmtree(copy / CHECKPOINT, ignore_errors=True)
         print(f"fedsim: {folder} has no suitable checkpoint, so the run is repeated from its start", file=sys.stderr)
-    inherited = {name: run.facts[name] for name in ("topology", "problem", "versions")}
-    started_with = version_of(run.facts) if usable_checkpoints else __version__
-    files.write_pending(scenario, **inherited, started_with=started_with)
+    inherited_facts = {name: run.facts[name] for name in ("topology", "problem", "versions")}
+    # A run that is repeated from its start is started by this version of fedsim.
+    starting_version = version_of(run.facts) if usable_checkpoints else __version__
+    files.write_pending(scenario, **inherited_facts, started_with=starting_version)
 
 
 def _assign_checkpoints_to(scenario: Scenario, checkpoints: list[dict[str, Any]], files: RunFolder) -> None:
@@ -249,16 +250,17 @@ def finish_swaps(folder: Path) -> None:
 
 
 def _finish_swap(old_run: Path) -> None:
-    """Given the path `X.shorter`, rename `X.longer` to X unless X exists, and delete `X.shorter`.
+    """Do the remaining steps of a swap, given the path `X.shorter` of the old run.
 
     Nothing changes unless both the old run and its extended version exist.
     """
-    destination = old_run.with_suffix("")
-    is_renamed = destination.exists()
-    extended_run = destination if is_renamed else old_run.with_suffix(LONGER_SUFFIX)
-    if not (old_run / RUN).exists() or not _is_extended_run(extended_run):
+    destination = old_run.with_suffix("")  # X
+    is_already_in_place = destination.exists()
+    extended_run = destination if is_already_in_place else old_run.with_suffix(LONGER_SUFFIX)  # X or X.longer
+    both_runs_exist = (old_run / RUN).exists() and _is_extended_run(extended_run)
+    if not both_runs_exist:
         return
-    if not is_renamed:
+    if not is_already_in_place:
         extended_run.rename(destination)
     shutil.rmtree(old_run)
 

@@ -45,21 +45,27 @@ class Fork:
 
     def __init__(self, main: Callable[[], None]) -> None:
         """Fork a child process that calls `main`. The parent talks to it through `stdin` and `stdout`."""
+        # Each pipe is a pair of descriptors: the end to read from, and the end to write to.
         child_input, to_child = os.pipe()
         from_child, child_output = os.pipe()
         self.stdin = os.fdopen(to_child, "wb")
         self.stdout = os.fdopen(from_child, "rb")
         self.returncode: int | None = None
         self._wait_lock = threading.Lock()
-        # A worker ends when its input is closed in all processes. A child inherits the parent's pipes to all workers,
-        # so they are listed here for the child to close.
-        Fork._parent_ends = [pipe for pipe in (*Fork._parent_ends, self.stdin, self.stdout) if not pipe.closed]
+        self._register_parent_ends()
         self.pid = os.fork()
         is_child = self.pid == 0
         if is_child:
             self._run_child_and_exit(main, child_input, child_output)
         os.close(child_input)
         os.close(child_output)
+
+    def _register_parent_ends(self) -> None:
+        """Add the parent's ends of the two new pipes to those that every forked child must close.
+
+        A worker ends when its input is closed in all processes, and a child inherits the parent's pipes to all workers.
+        """
+        Fork._parent_ends = [pipe for pipe in (*Fork._parent_ends, self.stdin, self.stdout) if not pipe.closed]
 
     def _run_child_and_exit(self, main: Callable[[], None], input_descriptor: int, output_descriptor: int) -> None:
         """Run `main` in the forked child, and exit without returning to the code of the parent process.

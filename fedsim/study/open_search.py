@@ -185,18 +185,24 @@ def _scores(
 def _choice_fields(
     select: Select, name: str, tuning: _VariantSearch, folder: Path, has_converged: bool
 ) -> dict[str, Any]:
-    """Return the fields of a variant's `Choice`: its best values, or the first ones if all trials have failed."""
-    runs = [(dict(run.cell), Result(folder / run.folder)) for run in tuning.runs]
-    try:
-        (choice,) = choose(select, {name: runs}, {name: tuning.axes})
-    except RunError:  # No cell has a result.
-        choice = _first_cell_as_choice(select, name, runs, n_cells=len(tuning.history))
+    """Return a variant's `Choice` as plain data, with a caveat if its search has run out of trials too early."""
+    choice = _best_cell_as_choice(select, name, tuning, folder)
     if not has_converged and _needs_more_trials(tuning):
         # `edges` lists the reasons why better values may exist, such as a best value at the edge of its range.
         choice = replace(choice, edges=[*choice.edges, UNSETTLED_CAVEAT])
     # Near the optimum, many trials have the same cost, so neither `ties` nor their tie-breaker `decided` is reported.
     without_ties = replace(choice, ties=[], decided="")
     return asdict(without_ties)
+
+
+def _best_cell_as_choice(select: Select, name: str, tuning: _VariantSearch, folder: Path) -> Choice:
+    """Return the best cell of the variant `name`, or its first one if all trials have failed."""
+    runs = [(dict(run.cell), Result(folder / run.folder)) for run in tuning.runs]
+    try:
+        (choice,) = choose(select, {name: runs}, {name: tuning.axes})
+    except RunError:  # No cell has a result.
+        return _first_cell_as_choice(select, name, runs, n_cells=len(tuning.history))
+    return choice
 
 
 def _first_cell_as_choice(select: Select, name: str, runs: Sequence[tuple[Cell, Result]], n_cells: int) -> Choice:
@@ -218,11 +224,16 @@ def _first_cell_as_choice(select: Select, name: str, runs: Sequence[tuple[Cell, 
 
 def _needs_more_trials(tuning: _VariantSearch) -> bool:
     """Return whether a search has not yet changed every key, or has clearly improved in its last trials."""
+    return _has_unvaried_key(tuning) or _still_gains([score for _, score in tuning.history])
+
+
+def _has_unvaried_key(tuning: _VariantSearch) -> bool:
+    """Return whether a key with several possible values has had the same one in all trials."""
     for key, axis in tuning.axes.items():
         tried_values = {repr(cell[key]) for cell, _ in tuning.history}
         if count_values(axis) > 1 and len(tried_values) <= 1:
             return True
-    return _still_gains([score for _, score in tuning.history])
+    return False
 
 
 def _still_gains(scores: Sequence[list[float]]) -> bool:
@@ -237,14 +248,22 @@ def _still_gains(scores: Sequence[list[float]]) -> bool:
     earlier_best = min(scores[:-n_recent_trials])
     best = min(scores)
     has_target = len(best) > 1
-    if not has_target:
-        return _is_clear_gain(earlier_best[-1], best[-1])
-    earlier_misses, earlier_cost, earlier_metric = earlier_best
-    misses, cost_to_target, metric = best
+    if has_target:
+        return _is_clear_gain_towards_target(earlier_best, best)
+    return _is_clear_gain(earlier_best[-1], best[-1])
+
+
+def _is_clear_gain_towards_target(earlier_score: list[float], score: list[float]) -> bool:
+    """Return whether fewer seeds miss the target, or the cost to reach it has clearly fallen.
+
+    While this cost is infinite, the metric is compared instead.
+    """
+    earlier_misses, earlier_cost, earlier_metric = earlier_score
+    misses, cost, metric = score
     if misses < earlier_misses:
         return True
-    if math.isfinite(cost_to_target):
-        return _is_clear_gain(earlier_cost, cost_to_target)
+    if math.isfinite(cost):
+        return _is_clear_gain(earlier_cost, cost)
     return _is_clear_gain(earlier_metric, metric)
 
 

@@ -20,20 +20,20 @@ GPU_ERROR_PHRASES = ("CUDA error", "CUDA driver", "CUBLAS_STATUS", "CUDNN_STATUS
 
 
 def is_machine_fault(error: BaseException) -> bool:
-    """Return whether the machine is to blame for an error, so that the run might succeed elsewhere or later.
-
-    Some causes are known by their type (`MACHINE_ERRORS`, such as `OSError`). NumPy and torch raise general errors,
-    which are known by words about memory (`TOO_LARGE_PHRASES`) or the GPU (`GPU_ERROR_PHRASES`) in their messages.
-    """
+    """Return whether the machine is to blame for an error, so that the run might succeed elsewhere or later."""
     if isinstance(error, Diverged):
         return False
-    for cause in _causes(error):
-        if isinstance(cause, MACHINE_ERRORS) or type(cause).__name__ == "OutOfMemoryError":
-            return True
-        is_of_library = isinstance(cause, RuntimeError | ValueError) and not isinstance(cause, FedsimError)
-        if is_of_library and any(words in str(cause) for words in (*TOO_LARGE_PHRASES, *GPU_ERROR_PHRASES)):
-            return True
-    return False
+    return any(_is_machine_error(cause) or _has_message_of_machine_error(cause) for cause in _causes(error))
+
+
+def _is_machine_error(error: BaseException) -> bool:
+    return isinstance(error, MACHINE_ERRORS) or type(error).__name__ == "OutOfMemoryError"
+
+
+def _has_message_of_machine_error(error: BaseException) -> bool:
+    """Return whether a general error, as NumPy and torch raise them, has words about memory or the GPU."""
+    is_of_library = isinstance(error, RuntimeError | ValueError) and not isinstance(error, FedsimError)
+    return is_of_library and any(words in str(error) for words in (*TOO_LARGE_PHRASES, *GPU_ERROR_PHRASES))
 
 
 def _causes(error: BaseException | None) -> Iterator[BaseException]:

@@ -30,11 +30,16 @@ def reset_outdated_runs(runs: Sequence[Scenario], root: Path) -> None:
     runs = [run for run in runs if run.named_files or run.modules or run.needs_script]
     if not runs or not (root / STUDY).exists():
         return
-    earlier_facts = _facts_of_replaced_runs(runs, root)
-    changed_files_by_run = []
+    facts_of_replaced_runs = _facts_of_replaced_runs(runs, root)
+    changed_files_by_run: list[Sequence[str]] = []
     for run in runs:
-        facts_of_replaced_run = earlier_facts.get((run.variant, run.seed), {})
-        changed_files_by_run.append(_reset_if_outdated(run, root / run.folder, facts_of_replaced_run))
+        folder = root / run.folder
+        has_new_folder = not (folder / RUN).exists()
+        if has_new_folder:
+            earlier_facts = facts_of_replaced_runs.get((run.variant, run.seed), {})
+            changed_files_by_run.append(_changed_since(earlier_facts, run))
+        else:
+            changed_files_by_run.append(_reset_if_outdated(run, folder))
     n_repeated = sum(1 for files in changed_files_by_run if files)
     if n_repeated > 0:
         names = few(dict.fromkeys(name for files in changed_files_by_run for name in files))
@@ -48,15 +53,8 @@ def _facts_of_replaced_runs(runs: Sequence[Scenario], root: Path) -> dict[tuple[
     return {(facts["variant"], facts["seed"]): facts for facts in replaced}
 
 
-def _reset_if_outdated(run: Scenario, folder: Path, earlier_facts: Mapping[str, Any]) -> Sequence[str]:
-    """Return the names of the files that have changed for a run, and remove its results if they are outdated.
-
-    If the run's folder is new, it has no results yet. `earlier_facts` is then the `run.json` of the run that it
-    replaces, or empty if there is none.
-    """
-    has_new_folder = not (folder / RUN).exists()
-    if has_new_folder:
-        return _changed_since(earlier_facts, run)
+def _reset_if_outdated(run: Scenario, folder: Path) -> Sequence[str]:
+    """Remove the results in a run's existing folder if some of its files have changed, and return their names."""
     # The folder's name has a hash of the named files, so only files that the user's code loads itself can differ.
     hashes_of_loaded_files = RunFolder(folder).read_run().get("loaded", {})
     changed_files = user_code.changed(hashes_of_loaded_files, run.base)

@@ -69,20 +69,19 @@ class Waiting(Generic[T]):
     def take(self, preferred: Iterable[T] = (), avoided: Container[T] = ()) -> T:
         """Remove and return the next run. Afterwards, tell `requeue_if_held` whether another command has locked it.
 
-        The first choice is a `preferred` run, the second one a run that is not `avoided`, and the last one any run.
-        After a locked run, the queue is simply taken in order. If all runs were locked, this call first sleeps briefly.
+        If all runs were locked, this call first sleeps briefly.
         """
         self._pause_if_all_are_locked()
         last_run_was_locked = self._n_locked_in_a_row > 0
-        candidates: Iterable[T]
-        if last_run_was_locked:
-            candidates = self._runs  # in strict order, so that every run is tried before the next pause
-        else:
-            not_avoided = (run for run in self._runs if run not in avoided)
-            candidates = chain(preferred, not_avoided, self._runs)
-        run = next(run for run in candidates if run in self._runs)
+        # After a locked run, the queue is taken in strict order, so that every run is tried before the next pause.
+        run = next(iter(self._runs)) if last_run_was_locked else self._first_by_preference(preferred, avoided)
         del self._runs[run]
         return run
+
+    def _first_by_preference(self, preferred: Iterable[T], avoided: Container[T]) -> T:
+        """Return a waiting run: a `preferred` one if possible, or else one that is not `avoided`, or else any."""
+        not_avoided = (run for run in self._runs if run not in avoided)
+        return next(run for run in chain(preferred, not_avoided, self._runs) if run in self._runs)
 
     def _pause_if_all_are_locked(self) -> None:
         """Sleep briefly if every waiting run has just been tried, and was locked by another command."""
@@ -212,10 +211,11 @@ def _accept_earlier_version_or_raise(scenario: Scenario, folder: Path, facts: Ma
     without_new_defaults = _with_sections_as_written(scenario, folder)
     old_style_digest = without_new_defaults.digest()
     files = _files_to_compare(scenario, facts)
-    if old_style_digest == facts.get("scenario_digest"):
+    is_explained_by_new_defaults = old_style_digest == facts.get("scenario_digest")
+    if is_explained_by_new_defaults:
         _check_unchanged_since_start(without_new_defaults, files, folder, facts)
         return replace(scenario, original_digest=old_style_digest)
-    # New defaults do not explain the mismatch. It is then only harmless if it concerns facts that were not recorded.
+    # Any other mismatch is only harmless if it concerns facts that were not recorded.
     _check_unchanged_since_start(scenario, files, folder, facts)
     return scenario
 

@@ -36,6 +36,7 @@ COMPUTATION_COSTS = ("gradients", "samples", "dual_gradients", "hessian_products
 TRAFFIC = ("communications", "messages", "bytes", "bytes_up", "bytes_down", "exchanges")
 MOST_LISTED_VARIANTS = 40  # variants that the plan shows
 _MOST_LISTED_VALUES = 6  # values of an axis that the plan shows
+_ASSUMED_CONDITION_NUMBER = 10_000  # L / mu for the search spaces of a problem without a positive mu
 
 
 def fitted_to_problem(study: Study) -> Study:
@@ -91,17 +92,15 @@ def _first_runs(study: Study) -> dict[str | None, Scenario]:
 
 
 def _problem_scales(run: Scenario, object_cache: dict[str, Any]) -> Scales:
-    """Return the constants of a run's problem and graph, around which the search spaces are placed.
-
-    An unknown L gets a default. Without a positive mu, a condition number of 10,000 is assumed.
-    """
+    """Return the constants of a run's problem and graph, around which the search spaces are placed."""
     if len(object_cache) > MOST_CACHED_OBJECTS:  # This limits its memory.
         object_cache.clear()
     topology, _, problem = prepare_problem(run, object_cache)
     setting = RunSetting(problem, topology)
-    L = setting.L or Scales.L
+    default_L = Scales.L
+    L = setting.L or default_L
     eigenvalue_range = _laplacian_range(setting)
-    mu = setting.mu or L / 10_000
+    mu = setting.mu or L / _ASSUMED_CONDITION_NUMBER
     return Scales(_rounded(L), _rounded(mu), eigenvalue_range)
 
 
@@ -139,12 +138,18 @@ def _reason_not_applicable(study: Study, run: Scenario, object_cache: dict[str, 
     # Only `baselines: all` leaves out methods for other purposes. A method that the user has listed is tried.
     if other_purpose and study.baselines["asked"] == "all":
         return other_purpose
+    return _reason_found_by_trying(study, run, kind, question, object_cache)
+
+
+def _reason_found_by_trying(
+    study: Study, run: Scenario, kind: str, question: Question, object_cache: dict[str, Any]
+) -> str:
+    """Start a run of the baseline `kind`. Return why it fails, or why the cost ignores its work, or an empty text."""
     try:
         prepared = _prepare_and_try_start(study, run, object_cache)
     except (InputError, Unsupported) as error:
-        # An error's text starts with the key that it is about.
-        is_fault_of_scenario = str(error).startswith("select")
-        if is_fault_of_scenario:
+        # An error's text starts with its key. An error in the section `select` is not the fault of the baseline.
+        if str(error).startswith("select"):
             raise
         return reason_without_location(str(error), run.origin.file)
     return _reason_cost_ignores_work(prepared, kind, _column_of_cost(question))
@@ -226,14 +231,18 @@ def step_keys_to_reduce(study: Study) -> dict[str | None, str]:
     for variant, run in _first_runs(study).items():
         if not _has_varying_data(study, variant):
             continue
-        algorithm = run.provided.algorithm or run.components["algorithm"]  # a script's object, or one from a section
-        spellings_of_step = (LR, f"algorithm.{step_key(type(algorithm))}")  # such as algorithm.lr, algorithm.gamma
-        for key in spellings_of_step:
+        for key in _step_size_keys(run):
             axis = study.axes[variant].get(key)
             is_searched_without_lower_limit = isinstance(axis, Around) and not axis.low
             if is_searched_without_lower_limit:
                 keys[variant] = key
     return keys
+
+
+def _step_size_keys(run: Scenario) -> tuple[str, str]:
+    """Return the two keys that can set a run's step size: `algorithm.lr`, and the method's name for it."""
+    algorithm = run.provided.algorithm or run.components["algorithm"]  # a script's object, or one from a section
+    return LR, f"algorithm.{step_key(type(algorithm))}"
 
 
 def _has_varying_data(study: Study, variant: str | None) -> bool:

@@ -100,8 +100,11 @@ def _check_same_files(root_hashes: dict[str, str], other_hashes: dict[str, str],
 
 def _check_same_settings(of_root: dict[str, Any], of_other: dict[str, Any], place: str) -> None:
     """Raise an error for the first setting that differs between rank 0 and the rank that `place` names."""
-    for key, on_root_rank, on_other in _differences(of_root, of_other):
-        raise RunError(f"ranks disagree: {key} is {on_root_rank!r} on rank 0 and {on_other!r} on {place}")
+    difference = next(_differences(of_root, of_other), None)
+    if difference is None:
+        return
+    key, root_value, other_value = difference
+    raise RunError(f"ranks disagree: {key} is {root_value!r} on rank 0 and {other_value!r} on {place}")
 
 
 def _differences(a: Any, b: Any, path: str = "") -> Iterator[tuple[str, Any, Any]]:

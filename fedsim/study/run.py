@@ -163,10 +163,15 @@ def _n_usable_threads() -> int:
     is_worker = is_child_process or is_side_thread
     if is_worker or connected().size > 1 or "FEDSIM_THREADS" in os.environ:
         return 1
+    openmp_limit = _openmp_thread_limit()
+    return max(1, min(free_cores(), MOST_THREADS, openmp_limit))
+
+
+def _openmp_thread_limit() -> int:
+    """Return the number of threads that `OMP_NUM_THREADS` allows, or `MOST_THREADS` if it gives no number."""
     # The variable may list a number for each level of nesting, such as "4,2". The first is the outermost.
     limit = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0]
-    allowed = int(limit) if limit.isdigit() else MOST_THREADS
-    return max(1, min(free_cores(), MOST_THREADS, allowed))
+    return int(limit) if limit.isdigit() else MOST_THREADS
 
 
 def _refuse_missing_ranks(study: Study, size: int) -> None:

@@ -54,10 +54,7 @@ def shipped(folder: Path, objects: Objects) -> Iterator[Shipment]:
     Raises:
         InputError: the objects cannot be written.
     """
-    with user_code.pinning() as sources:
-        pickled_objects = _pickled(objects) if any(objects.values()) else b""
-        # `sources` has the files read since the outermost `pinning` started. The pickling may have added some.
-        code = dict(sources)
+    code, pickled_objects = _code_and_pickled_objects(objects)
     if not code and not pickled_objects:
         yield Shipment()
         return
@@ -71,6 +68,14 @@ def shipped(folder: Path, objects: Objects) -> Iterator[Shipment]:
         yield shipment
     finally:
         file.unlink(missing_ok=True)
+
+
+def _code_and_pickled_objects(objects: Objects) -> tuple[user_code.Sources, bytes]:
+    """Return the texts of the user's files that this command has read, and the pickled objects (empty if none)."""
+    with user_code.pinning() as sources:
+        pickled_objects = _pickled(objects) if any(objects.values()) else b""
+        # The texts are copied after the pickling, which may read further files.
+        return dict(sources), pickled_objects
 
 
 def _pickled(objects: Objects) -> bytes:

@@ -29,14 +29,17 @@ def families(runs_with_folders: Iterable[tuple[Scenario, Path]], workers: int) -
     largest_size = min(MOST_STACKED_CELLS, math.ceil(n_runs / workers))
     family_of = {}
     for folders in groups:
-        # Similar runs are split into as few families as possible, of about equal size.
-        n_families = math.ceil(len(folders) / largest_size)
-        size = math.ceil(len(folders) / n_families)
-        for begin in range(0, len(folders), size):
-            family = folders[begin : begin + size]
+        for family in _split_evenly(folders, largest_size):
             for folder in family:
                 family_of[folder] = family
     return family_of
+
+
+def _split_evenly(folders: list[Path], largest_size: int) -> list[list[Path]]:
+    """Split folders into as few parts as possible, of about equal size. With at most 4 each, 5 are split as 3 + 2."""
+    n_parts = math.ceil(len(folders) / largest_size)
+    size = math.ceil(len(folders) / n_parts)
+    return [folders[begin : begin + size] for begin in range(0, len(folders), size)]
 
 
 def _similar_runs(runs_with_folders: Iterable[tuple[Scenario, Path]]) -> list[list[Path]]:

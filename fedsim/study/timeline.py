@@ -71,12 +71,17 @@ def timeline(
         raise InputError(
             f"timeline: got the period from {begin:g} s to {plot_end:g} s. The end must be later than the start"
         )
-    shown = [
-        span._replace(start=max(span.start, begin), stop=min(span.stop, plot_end))
-        for span in spans
-        if span.stop > begin and span.start < plot_end
-    ]
+    shown = _clipped_to_period(spans, begin, plot_end)
     return _draw(shown, begin, plot_end, out or run.folder / "plots" / "timeline", width)
+
+
+def _clipped_to_period(spans: list[Span], begin: float, end: float) -> list[Span]:
+    """Return the parts of the spans between `begin` and `end`."""
+    return [
+        span._replace(start=max(span.start, begin), stop=min(span.stop, end))
+        for span in spans
+        if span.stop > begin and span.start < end
+    ]
 
 
 def _spans_of_rounds(run: Result, scenario: Scenario, end: float | None) -> tuple[list[Span], float]:
@@ -87,9 +92,17 @@ def _spans_of_rounds(run: Result, scenario: Scenario, end: float | None) -> tupl
         raise InputError(
             f"{run.folder}: there is no {ACTIVITY}. Only finished runs on a cluster have it, unless they are very large"
         )
+    return _spans_of_replay(run, scenario, end)
+
+
+def _spans_of_replay(run: Result, scenario: Scenario, end: float | None) -> tuple[list[Span], float]:
+    """Replay the recorded rounds until they cover the plot. Return their activities, and the end of the plot.
+
+    By default, the plot covers `DEFAULT_ROUNDS` rounds.
+    """
     spans, append_to_spans = _span_recorder()
     elapsed_seconds = 0.0
-    # The replay fills `spans`. It stops as soon as it has covered the plot.
+    # The replay fills `spans`. It first yields the clocks after the initialisation, which is round 0.
     for n_rounds, clocks in enumerate(replayed_rounds(run, scenario, watch=append_to_spans)):
         elapsed_seconds = clocks.latest
         if end is None:

@@ -42,10 +42,7 @@ def map_variants(study: Study, make: Callable[[Prepared], T], shared: dict[str, 
     """
     errors = ValidationErrors()
     results = []
-    first_runs = {}
-    for run in study.runs:
-        first_runs.setdefault(run.variant, run)
-    for first_run in first_runs.values():
+    for first_run in _first_run_of_each_variant(study):
         with errors.collecting():
             prepared = prepare(first_run, shared)
             # The observer and the runner are only built because this checks their settings.
@@ -54,6 +51,13 @@ def map_variants(study: Study, make: Callable[[Prepared], T], shared: dict[str, 
             results.append(make(prepared))
     errors.raise_if_any()
     return results
+
+
+def _first_run_of_each_variant(study: Study) -> list[Scenario]:
+    first_runs: dict[str | None, Scenario] = {}
+    for run in study.runs:
+        first_runs.setdefault(run.variant, run)
+    return list(first_runs.values())
 
 
 def check_variants_can_run(study: Study, shared: dict[str, Any], with_notes: bool = False) -> list[str]:
@@ -238,10 +242,18 @@ def _warnings_on_private_scaling(p: Prepared) -> list[str]:
 
 def _note_on_node_numbers(p: Prepared) -> list[str]:
     """Return a note that says which number each named node has, if the scenario sets values by node number."""
-    scenario = p.scenario
     names = p.topology.labels
-    if names is None:
+    if names is None or not _sets_values_by_node(p.scenario, n_nodes=len(names)):
         return []
+    most_shown = 4
+    examples = ", ".join(f"{number} is {name}" for number, name in enumerate(names[:most_shown]))
+    if len(names) > most_shown:
+        examples += ", ..."
+    return [f"values per node are assigned by number: {examples} (run.json names all)"]
+
+
+def _sets_values_by_node(scenario: Scenario, n_nodes: int) -> bool:
+    """Return whether a scenario has settings that refer to nodes by their numbers."""
     sections = (
         scenario.problem,
         scenario.start,
@@ -251,13 +263,7 @@ def _note_on_node_numbers(p: Prepared) -> list[str]:
         scenario.adversary,
     )
     has_mixing_file = bool((scenario.mixing or {}).get("file"))  # The rows of its matrix follow the node numbers.
-    if not has_mixing_file and not any(_is_by_node(section, len(names)) for section in sections):
-        return []
-    most_shown = 4
-    examples = ", ".join(f"{number} is {name}" for number, name in enumerate(names[:most_shown]))
-    if len(names) > most_shown:
-        examples += ", ..."
-    return [f"values per node are assigned by number: {examples} (run.json names all)"]
+    return has_mixing_file or any(_is_by_node(section, n_nodes) for section in sections)
 
 
 def _is_by_node(value: Any, n: int) -> bool:

@@ -92,10 +92,15 @@ def play_all(
         pool.close()
         pool.idle.clear()
     lost_again = _play_in_parallel(lost, ended, until, families={}, is_last_attempt=True)
-    killed = [folder for folder in lost_again if RunFolder(folder).read_run()["status"] == "killed"]
+    _raise_if_killed(lost_again, n_runs=len(folders))
+
+
+def _raise_if_killed(lost_twice: Sequence[Path], n_runs: int) -> None:
+    """Raise a `RunError` if the workers of some of these runs were killed in the last attempt."""
+    killed = [folder for folder in lost_twice if RunFolder(folder).read_run()["status"] == "killed"]
     if killed:
         raise RunError(
-            f"{len(killed)} of {len(folders)} runs were killed twice, the second time while no other run was active"
+            f"{len(killed)} of {n_runs} runs were killed twice, the second time while no other run was active"
             f" ({killed[0].name}: {RunFolder(killed[0]).read_run()['error']}). The others have ended."
             " `fedsim resume` repeats these"
         )
@@ -135,7 +140,8 @@ def _play_in_parallel(
 ) -> list[Path]:
     """Simulate the runs in worker processes, and return the folders of those that were left without a result.
 
-    The last attempt has one worker, and calls `on_ended` even for such runs.
+    `on_ended` is not called for these, since they get another attempt. With `is_last_attempt`, it is called for all
+    runs, and there is only one worker.
     """
     if not folders:
         return []
@@ -243,8 +249,11 @@ class _Dispatcher:
         has_died = worker.returncode is not None
         if has_died:
             _note_death(folder, worker)
-        idle_worker = self.pool.start_worker(self.gpus) if has_died else worker
-        if state is State.ACQUIRED and not is_settled(folder, self.until):
+            idle_worker = self.pool.start_worker(self.gpus)
+        else:
+            idle_worker = worker
+        was_attempted = state is State.ACQUIRED
+        if was_attempted and not is_settled(folder, self.until):
             self.lost.append(folder)
         self.pool.idle.append(idle_worker)
         self.waiting.requeue_if_held(folder, state)
@@ -394,12 +403,15 @@ def _ask(worker: Worker, request: _Request, answers: SimpleQueue[Answer]) -> Non
     has_died = not line  # Only a closed pipe gives not even a line break.
     if has_died:
         worker.wait()  # This sets its `returncode`, by which the dispatcher notices the death.
-    if line.strip():
-        state, computes_runs_together = map(int, line.split())
-        answers.put(Answer(worker, State(state), bool(computes_runs_together)))
-    else:
-        # Without an answer, the run counts as attempted by this worker.
-        answers.put(Answer(worker, State.ACQUIRED, computes_runs_together=False))
+    answers.put(_parse_answer(worker, line))
+
+
+def _parse_answer(worker: Worker, line: bytes) -> Answer:
+    """Return the answer in a line that `main` has printed. With an empty line, the run counts as attempted."""
+    if not line.strip():
+        return Answer(worker, State.ACQUIRED, computes_runs_together=False)
+    state, computes_runs_together = map(int, line.split())
+    return Answer(worker, State(state), bool(computes_runs_together))
 
 
 if __name__ == "__main__":
