@@ -75,11 +75,12 @@ class Features:
         # The outer loop goes over parts of the features, so that each direction is read from memory once for all rows.
         for begin in range(0, len(self.phases), self._features_per_step):
             part = slice(begin, begin + self._features_per_step)
-            v = self.directions[part]
+            directions = self.directions[part]
             phases = self.phases[part]
-            for total, point, w in zip(sums, scaled, weights, strict=True):
-                # In place: total += sum_j w_j sin(v_j . point + phase_j) v_j.
-                total.addmv_(v.T, torch.addmv(phases, v, point).sin_().mul_(w[part]))
+            for row_sum, point, row_weights in zip(sums, scaled, weights, strict=True):
+                # In place: row_sum += sum_j w_j sin(v_j . point + phase_j) v_j.
+                weighted_sines = torch.addmv(phases, directions, point).sin_().mul_(row_weights[part])
+                row_sum.addmv_(directions.T, weighted_sines)
         return sums.mul_(-self.amplitude / scales[:, None])
 
     def weights(

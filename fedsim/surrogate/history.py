@@ -159,14 +159,15 @@ class History:
         return chosen, (values - low) / divisor, value_range
 
     def _fit_posterior(self, query_indices: torch.Tensor, x: torch.Tensor, value_range: float) -> Posterior:
-        """Return the Gaussian process of the queries at `query_indices`, prepared for gradients at x.
+        """Fit the Gaussian process to the queries at `query_indices`, for gradients at x, and return it.
 
-        `value_range` is the range of their function values, which determines the relative noise. If queries were only
-        added since the last call, the last factorisation is extended.
+        `value_range` is the range of their function values, which determines the relative noise. The fit is stored with
+        its indices and range, so that the next call can extend it if queries were only added.
         """
         n_reused = self._n_reusable_queries(query_indices, value_range)
         if self._posterior is None or n_reused == 0:
             self._posterior = Posterior(self.kernel, self._scaled_noise_for(value_range))
+        # If all queries are used, a slice selects them without a copy.
         uses_all_queries = len(query_indices) == self.count
         queries = self.points[: self.count] if uses_all_queries else self.points[query_indices]
         self._update_posterior(self._posterior, queries, x, n_reused)

@@ -34,9 +34,9 @@ class Posterior:
         self._relative_points = torch.empty(0)  # the data points minus the point x of `condition`
 
     def condition(self, points: torch.Tensor, x: torch.Tensor, n_unchanged: int = 0) -> None:
-        """Use `points [n, dim]` as the data, relative to `x [dim]`.
+        """Store `points [n, dim]` relative to `x [dim]`, and update the Cholesky factor for them.
 
-        The first `n_unchanged` points must be the same as in the last call.
+        The first `n_unchanged` points must be the same as in the last call. Their factor is extended if possible.
         """
         self._relative_points = points - x
         self._squared_norms = (self._relative_points * self._relative_points).sum(dim=1)

@@ -161,9 +161,11 @@ class Attributes:
             # TorchScript keeps these tables outside of Python.
             if isinstance(table, dict):
                 self._attribute_dicts[f"{path}.{name}"] = table
-        for name, part in (*vars(module).items(), *module._buffers.items(), *module._modules.items()):
+        members = (*vars(module).items(), *module._buffers.items(), *module._modules.items())
+        for name, member in members:
+            # `_UNWATCHED` names torch's own bookkeeping, which includes the tables above.
             if name not in _UNWATCHED:
-                self._watch(part, f"{path}.{name}")
+                self._watch(member, f"{path}.{name}")
 
     def changed(self) -> list[str]:
         """Return the paths, such as `model.layer.cache`, of the objects that have changed since their snapshots."""
@@ -218,9 +220,9 @@ class Attributes:
                 attributes[name] = value
 
     def _copy_of_state(self, state: State) -> State:
-        """Return a deep copy of a state, which still refers to the objects that `__init__` has found and watches.
+        """Return a copy of a state, so that later changes of its values do not affect the original.
 
-        Values that cannot be copied are shared, too. A state with only immutable values is returned itself.
+        The watched objects themselves are not copied. A state with only immutable values needs no copy.
         """
         if all(isinstance(value, ATOMS) for value in state.values()):
             return state
@@ -231,8 +233,8 @@ class Attributes:
             for key, value in state.items():
                 try:
                     copies[key] = deepcopy(value, memo)
-                except (TypeError, RuntimeError):  # Files and iterators have no copies.
-                    continue
+                except (TypeError, RuntimeError):
+                    continue  # Files and iterators cannot be copied, so both states share them.
         return copies
 
 

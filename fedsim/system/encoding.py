@@ -6,6 +6,7 @@ import json
 from base64 import b64decode, b64encode
 from collections import Counter, OrderedDict, deque
 from collections.abc import Mapping
+from itertools import chain
 from types import SimpleNamespace
 from typing import Any
 
@@ -119,7 +120,8 @@ def _encoded_container(value: Any, paths: dict[int, str]) -> Any:
     if container_type in SEQUENCES.values():
         return [container_type.__name__, *(encoded(item, paths) for item in value)]
     if container_type in MAPPINGS.values():
-        return [container_type.__name__, *(encoded(part, paths) for item in value.items() for part in item)]
+        keys_and_values = chain.from_iterable(value.items())
+        return [container_type.__name__, *(encoded(item, paths) for item in keys_and_values)]
     raise TypeError(container_type.__name__)
 
 
@@ -145,10 +147,14 @@ def decoded(data: Any, objects: dict[str, Any]) -> Any:
             return SimpleNamespace(**decoded(attributes, objects))
         case ["deque", items, maxlen]:
             return deque(decoded(items, objects), maxlen)
-        case [kind, *encoded_items]:
-            items = [decoded(item, objects) for item in encoded_items]
-            if kind in SEQUENCES:
-                return SEQUENCES[kind](items)
-            keys, values = items[::2], items[1::2]
-            return MAPPINGS[kind](dict(zip(keys, values, strict=True)))
-    return data
+        case [type_name, *encoded_items]:
+            return _container_of(type_name, [decoded(item, objects) for item in encoded_items])
+    return data  # None, booleans, numbers and text are not encoded.
+
+
+def _container_of(type_name: str, items: list[Any]) -> Any:
+    """Return a sequence or a mapping with these items. For a mapping, keys and values alternate in `items`."""
+    if type_name in SEQUENCES:
+        return SEQUENCES[type_name](items)
+    keys, values = items[::2], items[1::2]
+    return MAPPINGS[type_name](dict(zip(keys, values, strict=True)))

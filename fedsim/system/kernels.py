@@ -68,25 +68,28 @@ def njit(target: Any = None, *, cache: bool = False, **options: Any) -> Any:
     if inspect.isfunction(target):
         # The decorator was used without parentheses, as `@njit`.
         return njit(cache=cache, **options)(target)
+    signature = target  # a type signature, or None
     options = {"no_cfunc_wrapper": True, **options}
 
     def compiled(function: Callable[..., Any]) -> Any:
-        """Compile the function with numba. If caching is wanted, swap numba's private cache object for fedsim's."""
-        signature = target  # the first argument of `@njit(...)`: a type signature, or None
         wants_cache = cache and not config.DISABLE_JIT  # pyright: ignore[reportAttributeAccessIssue]
-        # The swap relies on private names, which another version of numba may lack. Nothing is cached then.
-        can_replace_cache = wants_cache and _cache_is_known()
-        if not can_replace_cache:
-            return numba.njit(signature, **options)(function)
-        dispatcher: Any = numba.njit(**options)(function)
-        dispatcher._cache = _Cache(function)
-        # With a signature, numba compiles at once, so the signature is only given after the cache is replaced.
-        if signature is not None:
-            dispatcher.compile(signature)
-            dispatcher.disable_compile()
-        return dispatcher
+        # fedsim's cache relies on private names, which another version of numba may lack. Nothing is cached then.
+        if wants_cache and _cache_is_known():
+            return _njit_with_fedsim_cache(function, signature, options)
+        return numba.njit(signature, **options)(function)
 
     return compiled
+
+
+def _njit_with_fedsim_cache(function: Callable[..., Any], signature: Any, options: dict[str, Any]) -> Any:
+    """Compile a function like `numba.njit`, but store its machine code in a `_Cache`."""
+    dispatcher: Any = numba.njit(**options)(function)
+    dispatcher._cache = _Cache(function)
+    # With a signature, numba compiles at once, so the signature is only given after the cache is replaced.
+    if signature is not None:
+        dispatcher.compile(signature)
+        dispatcher.disable_compile()
+    return dispatcher
 
 
 inner_kernel: Any = partial(njit, no_cpython_wrapper=True)
@@ -99,13 +102,14 @@ addressable_kernel: Any = partial(njit, cache=True, no_cfunc_wrapper=False)
 def _cache_is_known() -> bool:
     """Return whether numba's cache has the private names that `_Cache` relies on. Say so once if it does not."""
     # Any plain function serves to see the attributes of numba's wrapper (its dispatcher). It is never compiled.
-    dispatcher: Any = numba.njit(_hash.__wrapped__)
-    methods = {*vars(caching.Cache), *vars(caching.IndexDataCacheFile)}
+    plain_function = _hash.__wrapped__
+    dispatcher: Any = numba.njit(plain_function)
+    method_names = {*vars(caching.Cache), *vars(caching.IndexDataCacheFile)}
+    has_methods = {"_index_key", "_load_index"} <= method_names
     # The class does not list the attributes of its instances, but they are among the names that `__init__` uses.
-    fields = set(caching.Cache.__init__.__code__.co_names)
-    has_methods = {"_index_key", "_load_index"} <= methods
-    has_fields = {"_cache_file", "_py_func"} <= fields
-    if "_cache" in vars(dispatcher) and has_methods and has_fields:
+    names_in_init = set(caching.Cache.__init__.__code__.co_names)
+    has_attributes = {"_cache_file", "_py_func"} <= names_in_init
+    if "_cache" in vars(dispatcher) and has_methods and has_attributes:
         return True
     print(f"fedsim: numba {numba.__version__} has an unknown cache, so every run compiles its code", file=sys.stderr)
     return False

@@ -31,16 +31,17 @@ def copied(model: torch.nn.Module, loss: Any = None, *, share_frozen: bool = Fal
         share_frozen: whether the original and the copy of a frozen parameter share memory until one is written.
     """
     # For an object whose id is in `memo`, `deepcopy` uses that entry instead of making a copy.
-    memo = _lazy_copies_of_frozen(model, share_frozen)
+    memo = _lazy_copies_of_frozen(model, include_dense=share_frozen)
+    # `deepcopy` drops the hooks of parameters, so they are copied separately and attached at the end.
     hooks = [_hooks_of(parameter) for parameter in model.parameters()]
+
     modules = [model, loss] if isinstance(loss, torch.nn.Module) else [model]
-    tied_to_modules, unrelated = _objects_to_copy_and_share(modules, [loss, hooks])
-    # Objects that do not lead to the modules stand for themselves in `memo`, so the copy shares them.
-    memo |= {id(value): value for value in unrelated}
-    model_copy, loss_copy, copied_hooks = _deepcopy_with_functions((model, loss, hooks), tied_to_modules, memo)
-    # `deepcopy` drops the hooks of parameters, so their copies are attached here.
-    for parameter, its_hooks in zip(model_copy.parameters(), copied_hooks, strict=True):
-        _make_leaf_with_hooks(parameter, *its_hooks)
+    to_copy, to_share = _objects_to_copy_and_share(modules, extra_roots=[loss, hooks])
+    memo |= {id(value): value for value in to_share}
+    model_copy, loss_copy, hooks_copy = _deepcopy_with_functions((model, loss, hooks), to_copy, memo)
+
+    for parameter, (gradient_hooks, accumulation_hooks) in zip(model_copy.parameters(), hooks_copy, strict=True):
+        _make_leaf_with_hooks(parameter, gradient_hooks, accumulation_hooks)
     return model_copy, loss_copy
 
 
@@ -160,18 +161,21 @@ def has_attributes(value: Any) -> bool:
 
 
 def _objects_to_copy_and_share(modules: list[Any], extra_roots: list[Any]) -> tuple[list[Any], list[Any]]:
-    """Split all objects that torch modules and further roots refer to into those to copy and those to share.
+    """Return the objects that a copy of some torch modules must copy, and those that it shares with the original.
 
-    An object must be copied if it is a part of a module, or refers to such a part, directly or indirectly.
+    The search starts at `modules` and `extra_roots`. An object must be copied if it is a part of a module, or refers to
+    such a part, directly or indirectly.
     """
     # The parts of a module are the objects that it reaches without passing through a function.
-    parts, _ = _reachable_objects(modules, through_functions=False)
-    all_objects, referrers = _reachable_objects([*modules, *extra_roots], through_functions=True)
+    parts_by_id, _ = _reachable_objects(modules, through_functions=False)
     # Functions, methods and tuples have no state of their own. They are only copied if they lead to another part.
-    part_ids = [key for key, value in parts.items() if not isinstance(value, FunctionType | MethodType | tuple)]
-    ids_to_copy = _with_all_referrers(part_ids, referrers)
-    to_share = [value for key, value in all_objects.items() if key not in ids_to_copy]
-    to_copy = [all_objects[key] for key in ids_to_copy]
+    stateless_types = FunctionType | MethodType | tuple
+    stateful_part_ids = [part_id for part_id, part in parts_by_id.items() if not isinstance(part, stateless_types)]
+
+    objects_by_id, referrer_ids = _reachable_objects([*modules, *extra_roots], through_functions=True)
+    ids_to_copy = _with_all_referrers(stateful_part_ids, referrer_ids)
+    to_copy = [objects_by_id[object_id] for object_id in ids_to_copy]
+    to_share = [value for object_id, value in objects_by_id.items() if object_id not in ids_to_copy]
     return to_copy, to_share
 
 
@@ -252,9 +256,15 @@ def _unfilled_copy(function: FunctionType, replaced_ids: set[int]) -> FunctionTy
     `replaced_ids` are the ids of the objects that will be replaced by copies. The two functions must not share a
     variable that holds such an object, because filling the copy would then change the original.
     """
+
+    def is_replaced(value: Any) -> bool:
+        return id(value) in replaced_ids
+
     # Each closure variable is stored in a cell. Those that will be replaced get new, empty cells.
-    cells = tuple(CellType() if id(content_of(cell)) in replaced_ids else cell for cell in function.__closure__ or ())
-    has_replaced_global = any(id(value) in replaced_ids for value in globals_of(function).values())
+    original_cells = function.__closure__ or ()
+    cells = tuple(CellType() if is_replaced(content_of(cell)) else cell for cell in original_cells)
+    # All global variables are in one dictionary, so it is copied if any of them will be replaced.
+    has_replaced_global = any(is_replaced(value) for value in globals_of(function).values())
     global_variables = dict(function.__globals__) if has_replaced_global else function.__globals__
     unfilled = FunctionType(function.__code__, global_variables, function.__name__, closure=cells)
     vars(unfilled).update(vars(function))

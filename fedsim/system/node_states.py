@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from copy import copy
 from typing import Any
 
@@ -154,10 +154,11 @@ class NodeStates:
         also names the attributes that its sender could not encode.
         """
         objects_by_path = self.attributes.objects
-        nodes, unencoded_names = json.loads(message.tobytes())
-        self._omitted_names |= dict.fromkeys(unencoded_names)
-        for node, entries in nodes:
-            self._replace_state(node, {(path, name): decoded(value, objects_by_path) for path, name, value in entries})
+        entries_by_node, omitted_names = json.loads(message.tobytes())
+        self._omitted_names |= dict.fromkeys(omitted_names)
+        for node, entries in entries_by_node:
+            state = {(path, name): decoded(value, objects_by_path) for path, name, value in entries}
+            self._replace_state(node, state)
 
     def _message_with(self, nodes: Iterable[int]) -> Bytes:
         """Return a message for `load` with the states of these nodes.
@@ -176,23 +177,32 @@ class NodeStates:
     def _encoded_entries(self, state: State, paths: dict[int, str]) -> list[Any]:
         """Return `[path, name, encoded value]` for each entry of a state that can be sent or saved.
 
-        `paths` has the paths of the initial model's objects, by their ids.
+        The other entries are noted for the user. `paths` has the paths of the initial model's objects, by their ids.
         """
-        # A library may install hooks, and set a flag to remember this. New hooks cannot be encoded, and a receiver that
-        # got only the flag would never install them. So if hooks have changed, all other entries are left out.
-        hooks_have_changed = any(path.endswith(HOOKS) for path, _ in state)
+        if any(path.endswith(HOOKS) for path, _ in state):
+            return self._encoded_hooks_only(state, paths)
         entries = []
-        for key, value in state.items():
-            path, name = key
-            is_hook = path.endswith(HOOKS)
-            if hooks_have_changed and not is_hook:
-                self._note_omission(key)
-                continue
+        for (path, name), value in state.items():
             try:
                 entries.append([path, name, encoded(value, paths)])
             except TypeError:  # The value has no encoding.
-                if not is_hook:  # A hook needs no note, since the library installs it again.
-                    self._note_omission(key)
+                self._note_omission((path, name))
+        return entries
+
+    def _encoded_hooks_only(self, state: State, paths: dict[int, str]) -> list[Any]:
+        """Encode a state whose hooks have changed. All entries other than hooks are left out, and noted for the user.
+
+        A library may install hooks, and set a flag to remember this. New hooks cannot be encoded, and a receiver that
+        got only the flag would never install them.
+        """
+        entries = []
+        for (path, name), value in state.items():
+            if path.endswith(HOOKS):
+                # A hook without an encoding needs no note, since the library installs it again.
+                with suppress(TypeError):
+                    entries.append([path, name, encoded(value, paths)])
+            else:
+                self._note_omission((path, name))
         return entries
 
     def _note_omission(self, key: tuple[str, str]) -> None:

@@ -95,6 +95,9 @@ class Child:
         Raises:
             TimeoutError: there was no answer within `timeout` seconds, and the process has been ended.
         """
+        if timeout is None:
+            self.send(question)
+            return self.receive()
         expired = threading.Event()
 
         def expire() -> None:
@@ -102,17 +105,15 @@ class Child:
             expired.set()
             end(self.process)
 
-        timer = threading.Timer(timeout or 0.0, expire)
+        timer = threading.Timer(timeout, expire)
         timer.daemon = True
-        if timeout is not None:
-            timer.start()
+        timer.start()
         try:
             self.send(question)
             return self.receive()
         finally:
             timer.cancel()
-            if timeout is not None:
-                timer.join()  # `expire` may be running at this moment.
+            timer.join()  # `expire` may be running at this moment.
             # This error replaces the EOFError. It also replaces an answer in the last moment, whose process has ended.
             if expired.is_set():
                 raise TimeoutError

@@ -54,7 +54,8 @@ class SharedState:
         self._iterator_paths = [path for path, value in own.items() if isinstance(value, Iterator)]
         # Only the random generators of data sets matter, so none of their arrays is watched.
         self._datasets = Attributes({"dataset": list(datasets)}, largest_array=0)
-        self._watch_reassignments([*own.values(), *functions, *self._datasets.objects.values()])
+        objects_in_datasets = self._datasets.objects.values()
+        self._watch_reassignments([*own.values(), *functions, *objects_in_datasets])
         self._watch_changes_in_place(ids_in_model=set(map(id, own.values())))
 
     def _watch_reassignments(self, objects: list[Any]) -> None:
@@ -67,7 +68,10 @@ class SharedState:
         """Take snapshots of the contents of the variables whose values are mutable and do not belong to the model."""
         self._mutable_variables: list[tuple[str, Any]] = []
         for variable, value in self._variables_with_initial_values:
-            if id(value) not in ids_in_model and not isinstance(value, (*ATOMS, FunctionType)):
+            if id(value) in ids_in_model:
+                continue
+            is_constant_or_code = isinstance(value, (*ATOMS, FunctionType))
+            if not is_constant_or_code:
                 self._mutable_variables.append((variable.name, value))
         # Each value is named by its index in `_mutable_variables`, so a change is reported by a path such as "3.cache".
         values_by_index = {
@@ -90,19 +94,21 @@ class SharedState:
         the model always count, because nodes cannot have copies of them.
         """
         reassigned = self._reassigned_names()
-        datasets_with_used_generator = ["a Dataset"] if self._has_used_generator_of_dataset() else []
+        has_random_dataset = self._has_used_generator_of_dataset()
         modified, used_generators = self._changed_contents()
+        shared_names = [*self._iterator_paths, *reassigned, *modified]
+        unseeded_names = ["a Dataset", *used_generators] if has_random_dataset else used_generators
         notes = [
             f"all nodes of a process share {name}, and trials and metrics may change it, too. If it affects the loss, "
             "make it a number or tensor among the model's attributes"
-            for name in (*self._iterator_paths, *reassigned, *modified)
+            for name in shared_names
         ]
         notes += [
             f"the random numbers of {name} do not follow the seed, so this run cannot be repeated. Use the global "
             "generators of torch, NumPy or Python"
-            for name in (*datasets_with_used_generator, *used_generators)
+            for name in unseeded_names
         ]
-        return list(dict.fromkeys(notes))
+        return list(dict.fromkeys(notes))  # This removes duplicates.
 
     def _reassigned_names(self) -> list[str]:
         """Return the names of the watched variables that refer to another object than at the start."""
