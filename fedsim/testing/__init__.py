@@ -90,13 +90,11 @@ def check(
     with unseen():
         if role == "problem":
             return check_problem(_problem(all_sections, overrides), seed or 0)
-        if file is not None:
-            # A scenario file determines the initial models, so no others are tried.
-            return _check_variants(file, all_sections, parse_overrides(overrides), short, length, has_start=True)
-        # If the user has not chosen the initial models, the check tries several kinds.
-        has_start = "start" in all_sections
-        completed_sections = _with_default_sections(all_sections, length)
-        return _check_variants(None, completed_sections, parse_overrides(overrides), short, length, has_start)
+        # A scenario file or a section `start` determines the initial models. Otherwise, the check tries several kinds.
+        has_start = file is not None or "start" in all_sections
+        if file is None:
+            all_sections = _with_default_sections(all_sections, length)
+        return _check_variants(file, all_sections, parse_overrides(overrides), short, length, has_start)
 
 
 def _file_and_sections(candidate: Any, role: str, sections: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
@@ -200,18 +198,19 @@ def _check_variants(
     chosen the initial models.
     """
 
-    def load_run(index: int, base_overrides: dict[str, Any], changes: dict[str, Any]) -> Scenario:
-        return study_of(file, sections, base_overrides | changes, short).runs[index]
+    def load_run(index: int, run_overrides: dict[str, Any], trial_overrides: dict[str, Any]) -> Scenario:
+        return study_of(file, sections, run_overrides | trial_overrides, short).runs[index]
 
     starts = _starts_to_try(has_start)
     runs = study_of(file, sections, overrides, short).runs
     reports = []
     for index in _first_index_of_each_variant(runs):
         run = runs[index]
-        # `check_algorithm` loads this run several times, each time with further overrides (`changes`).
-        load_with_changes = partial(load_run, index, overrides | _overrides_for_repetition(run))
+        run_overrides = overrides | _overrides_for_repetition(run)
+        # `check_algorithm` loads this run several times, and passes the `trial_overrides`.
+        load_trial = partial(load_run, index, run_overrides)
         default_length = min(math.ceil(run.schedule["horizon"]), LONGEST)
-        reports.append(check_algorithm(load_with_changes, length or default_length, starts))
+        reports.append(check_algorithm(load_trial, length or default_length, starts))
     first_report = reports[0]
     first_report.others = reports[1:]
     return first_report

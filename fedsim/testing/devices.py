@@ -102,14 +102,15 @@ def _depends_on_real_time(column: str, case: Case) -> bool:
 
 
 def _result(case: Case, device: str, folder: Path) -> Any:
-    """Return the result of a case on a device, or None on the other ranks of a job."""
-    sections = {"schedule": {"horizon": 2}, "record": {"every": 1}, "checkpoint": {"every": 1}, **case}
-    sections["engine"] = {**case.get("engine", {}), "device": device}
+    """Run a case on a device, and return its result. In a job, only rank 0 gets it, and the others get None."""
+    defaults = {"schedule": {"horizon": 2}, "record": {"every": 1}, "checkpoint": {"every": 1}}
+    engine = {**case.get("engine", {}), "device": device}
+    sections: Case = {**defaults, **case, "engine": engine}
     if device == "cpu" or connected().size > 1:
-        return run(**sections | _objects(case), folder=folder)
-    # The run on the GPU is interrupted and resumed, which also tests its checkpoints.
+        return run(**(sections | _objects(case)), folder=folder)
+    # In a single process, the run on the GPU is interrupted and resumed, which also tests its checkpoints.
     with suppress(InterruptedError):
-        run(**sections | _objects(case), folder=folder, progress=_interrupt)
+        run(**(sections | _objects(case)), folder=folder, progress=_interrupt)
     return resume(folder, **_objects(case))
 
 

@@ -92,14 +92,16 @@ def _share_under_load(transport: Transport, layout: Layout, upload: Reals, downl
     `upload` and `download` have the speed of each node without this load. The fraction is the time that these speeds
     predict, divided by the measured time, but at most 1.
     """
-    source, target = _directed_links(layout)
+    sources, targets = _directed_links(layout)
     own_node = layout.topology.order[transport.rank]
-    neighbour_nodes = target[source == own_node]
+    neighbour_nodes = targets[sources == own_node]
     rank_of_node = layout.topology.position  # Each process has one node, so a node's position is its rank.
     peer_ranks = [int(rank_of_node[node]) for node in neighbour_nodes]
-    sends = dict.fromkeys(peer_ranks, np.zeros(size, np.uint8))
+    message = np.zeros(size, np.uint8)
+    sends = dict.fromkeys(peer_ranks, message)
     receives = {peer: np.zeros(size, np.uint8) for peer in peer_ranks}
-    predicted = _predicted_seconds(source, target, upload, download, size)
+
+    predicted = _predicted_seconds(sources, targets, upload, download, size)
     measured = _time_on_slowest_rank(transport, lambda: transport.exchange(sends, receives), times=6, average=np.mean)
     return min(1.0, predicted / measured)
 
@@ -148,7 +150,12 @@ def _pair_exchange(transport: Transport, source: int, target: int) -> Callable[[
     buffer = np.zeros(LARGE_MESSAGE_BYTES, np.uint8)
     sends = {target: buffer} if transport.rank == source else {}
     receives = {source: buffer} if transport.rank == target else {}
-    return lambda: transport.exchange(sends, receives) if sends or receives else None
+
+    def exchange() -> None:
+        if sends or receives:
+            transport.exchange(sends, receives)
+
+    return exchange
 
 
 def _ring_exchange(transport: Transport, message_bytes: int) -> Callable[[], None]:

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fedsim.errors import InputError
+
+if TYPE_CHECKING:
+    from fedsim.live.runner import LiveEvents
+    from fedsim.runtime.prepared import Prepared
 
 
 def replay(folder: Path) -> dict[str, Any]:
@@ -22,32 +26,29 @@ def replay(folder: Path) -> dict[str, Any]:
     from fedsim.results.ownership import saved_scenario
     from fedsim.results.result import load_run
     from fedsim.runtime.build import prepare
-    from fedsim.runtime.play import observer_of
     from fedsim.runtime.run_json import final_digest
 
     prepare_machine()
     if connected().size > 1:
         raise InputError("replay needs a single process. Start it without a launcher")
     recorded = load_run(folder)
-    live = recorded.facts.get("live")
-    if live is None or recorded.digest is None:
+    live_facts = recorded.facts.get("live")
+    if live_facts is None or recorded.digest is None:
         raise InputError(f"{folder}: this is not a finished run in real time (schedule: {{kind: live}})")
+
     prepared = prepare(saved_scenario(recorded))
     runner = prepared.runner()
     assert isinstance(runner, LiveEvents)
     runner.start()
     summary = recorded.summary()
-    n_trace_parts = int(live["parts"])
+    n_trace_parts = int(live_facts["parts"])
     runner.replay(load_trace(recorded.folder, n_trace_parts), now=summary["last"]["time"])
     digest = final_digest(prepared, runner)
 
     # The totals are the replay's counts, but the wall time is that of the recording.
     counts = reduce_counts(runner.counts.as_dict(), prepared.layout)
     totals = {**counts, "wall_seconds": summary["totals"].get("wall_seconds", 0.0)}
-    # The observer computes the metrics of the final models.
-    observer = observer_of(prepared)
-    observer.model_by_name = runner.named_outputs
-    replayed_row = {**observer(runner.outputs()), **runner.state_metrics(), **counts}
+    replayed_row = {**_final_metrics(prepared, runner), **counts}
     # The report has the same columns as the recording. A last value that the replay lacks is taken from there.
     return {
         "folder": str(folder),
@@ -58,3 +59,12 @@ def replay(folder: Path) -> dict[str, Any]:
         "totals": {name: totals[name] for name in summary["totals"] if name in totals},
         "last": {name: replayed_row.get(name, value) for name, value in summary["last"].items()},
     }
+
+
+def _final_metrics(prepared: Prepared, runner: LiveEvents) -> dict[str, Any]:
+    """Return the metrics of the models and of the algorithm's state at the end of a replay."""
+    from fedsim.runtime.play import observer_of
+
+    observer = observer_of(prepared)
+    observer.model_by_name = runner.named_outputs
+    return {**observer(runner.outputs()), **runner.state_metrics()}

@@ -156,12 +156,17 @@ def _run_job(launcher: Launcher, arguments: Sequence[str], folder: Path) -> str 
         process = finished([*command_line, "--folder", str(folder), "--json"])
     if process.returncode == 0:
         return None
+    return f"the job ended with {process.returncode}: {_error_summary(process.stderr)}"
+
+
+def _error_summary(stderr: str) -> str:
+    """Return fedsim's messages in a job's error output as one line. If there are none, use the last three lines."""
     # A message begins with "fedsim: ", possibly after a stray NUL character, and continues on indented lines.
-    messages = re.findall(r"^\0?(fedsim: .*(?:\n  \S.*)*)", process.stderr, re.MULTILINE)
+    messages = re.findall(r"^\0?(fedsim: .*(?:\n  \S.*)*)", stderr, re.MULTILINE)
     if not messages:
-        messages = process.stderr.splitlines()[-3:]
+        messages = stderr.splitlines()[-3:]
     single_lines = [" ".join(message.split()) for message in messages]
-    return f"the job ended with {process.returncode}: {' / '.join(single_lines)}"
+    return " / ".join(single_lines)
 
 
 def _digests(folder: Path) -> dict[str, str]:

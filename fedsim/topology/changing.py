@@ -68,9 +68,9 @@ def one_peer(topology: Topology) -> WeightSequence:
     log2(n) rounds. The edges of other graphs are divided into matchings, which are used in turn.
     """
     nodes = np.arange(topology.n)
-    for pattern in _one_peer_patterns(topology.n):
-        if all(_are_edges(topology, peers, nodes) for peers in pattern):
-            return WeightSequence.in_turn([_averaging_with_peers(peers) for peers in pattern])
+    for peers_by_round in _one_peer_patterns(topology.n):
+        if all(_are_edges(topology, senders=peers, receivers=nodes) for peers in peers_by_round):
+            return WeightSequence.in_turn([_averaging_with_peers(peers) for peers in peers_by_round])
     if topology.one_way:
         raise InputError(
             f"mixing on {topology.name!r}: one_peer on a directed graph needs edges from i + 1, i + "
@@ -94,9 +94,12 @@ def _one_peer_patterns(n: int) -> list[list[Ints]]:
 
 
 def _are_edges(topology: Topology, senders: Ints, receivers: Ints) -> bool:
-    """Return whether each sender has an edge to its receiver. A pair is looked up as `sender * n + receiver`."""
-    edge_codes = topology.directions @ [topology.n, 1]
-    return bool(np.isin(senders * topology.n + receivers, edge_codes).all())
+    """Return whether each sender has an edge to its receiver."""
+    # `isin` compares single numbers, so each pair is coded as `sender * n + receiver`.
+    edge_senders, edge_receivers = topology.directions.T
+    edge_codes = edge_senders * topology.n + edge_receivers
+    pair_codes = senders * topology.n + receivers
+    return bool(np.isin(pair_codes, edge_codes).all())
 
 
 def _averaging_with_peers(peers: Ints) -> Weights:
@@ -165,9 +168,11 @@ def split_into_matchings(topology: Topology) -> list[NDArray[np.bool_]]:
     busy_nodes: list[set[int]] = []  # of each matching
     matching_of = np.empty(topology.m, np.int64)
     for edge, (u, v) in enumerate(topology.edges.tolist()):
-        free = (i for i, busy in enumerate(busy_nodes) if u not in busy and v not in busy)
-        matching = next(free, len(busy_nodes))
-        if matching == len(busy_nodes):
+        free_matchings = (i for i, busy in enumerate(busy_nodes) if u not in busy and v not in busy)
+        matching = next(free_matchings, None)
+        if matching is None:
+            # The edge starts a new matching.
+            matching = len(busy_nodes)
             busy_nodes.append(set())
         busy_nodes[matching] |= {u, v}
         matching_of[edge] = matching
@@ -186,18 +191,18 @@ def matcha(topology: Topology, draws: Draws, agree: Agree, budget: float) -> Wei
     Reference: Wang, Sahu, Yang, Joshi & Kar, *MATCHA: speeding up decentralized SGD via matching decomposition
     sampling*, 2019.
     """
-    parts = split_into_matchings(topology)
+    edge_masks = split_into_matchings(topology)  # one mask [m] for each matching
     # A solver's result may differ between machines, so `agree` gives all processes the same one.
-    solution = agree(lambda: _matching_probabilities(topology, parts, budget))
+    solution = agree(lambda: _matching_probabilities(topology, edge_masks, budget))
     chances = np.array(solution["chances"])
     weight = float(solution["weight"])  # the step a
 
-    def at(k: int) -> Weights:
-        is_active = draws(k).random(len(parts)) < chances
-        is_edge_used = np.any(np.array(parts)[is_active], axis=0)
+    def weights_in_round(k: int) -> Weights:
+        is_matching_used = draws(k).random(len(edge_masks)) < chances
+        is_edge_used = np.any(np.array(edge_masks)[is_matching_used], axis=0)
         return _weights_of_used_edges(topology, is_edge_used, weight)
 
-    return WeightSequence(at, period=None)
+    return WeightSequence(weights_in_round, period=None)
 
 
 def _matching_probabilities(topology: Topology, parts: list[NDArray[np.bool_]], budget: float) -> dict[str, Any]:

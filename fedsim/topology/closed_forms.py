@@ -46,21 +46,27 @@ def chi(topology: Topology) -> tuple[float, float] | None:
     if extremes is None:
         return None
     lambda_2, _ = extremes
+    chi2 = _half_largest_resistance(topology)
+    return None if chi2 is None else (1 / lambda_2, chi2)
+
+
+def _half_largest_resistance(topology: Topology) -> float | None:
+    """Return half the largest effective resistance R of an edge, or None if no closed form is known.
+
+    The graph must be one whose eigenvalues `extreme_eigenvalues` knows.
+    """
     kind, parameters = _recipe(topology)
     if kind in ("star", "path"):  # In a tree, R is 1.
-        return 1 / lambda_2, 0.5
+        return 0.5
     if kind in ("ring", "complete", "hypercube"):
         # By symmetry, all edges have the same R. In every connected graph, the R of all edges add up to n - 1.
-        return 1 / lambda_2, (topology.n - 1) / (2 * topology.m)
+        return (topology.n - 1) / (2 * topology.m)
     # The only other graphs with known eigenvalues are the torus and the grid.
     sides = _sides(parameters)
-    if kind == "torus":
-        edge_resistances = _torus_resistances(sides)
-    else:
-        edge_resistances = _grid_resistances(sides)
-    if edge_resistances is None:
+    resistances_by_axis = _torus_resistances(sides) if kind == "torus" else _grid_resistances(sides)
+    if resistances_by_axis is None:
         return None
-    return 1 / lambda_2, float(0.5 * max(r.max() for r in edge_resistances if r.size))
+    return float(0.5 * max(along_axis.max() for along_axis in resistances_by_axis if along_axis.size))
 
 
 def resistances(topology: Topology) -> Vector | None:
@@ -130,21 +136,27 @@ def _torus_resistances(sides: Sequence[int]) -> list[Vector]:
 
     Here, k has one frequency `k_d = 2 pi j / side` for each axis, and `lambda(k)` is its eigenvalue of the Laplacian.
     """
-    # For each axis, these are `|1 - e^{i k_d}|^2` for j = 0, ..., side - 1.
-    numerators = [4 * np.sin(np.pi * np.arange(side) / side) ** 2 for side in sides]
-    # They are also the eigenvalues of the axis's ring, but a ring of two nodes has one edge instead of two.
-    ring_eigenvalues = [
-        numerator / 2 if side == 2 else numerator for numerator, side in zip(numerators, sides, strict=True)
-    ]
-    # An eigenvalue of the torus is a sum of one eigenvalue of each axis's ring. The array has the shape `sides`.
-    eigenvalues = reduce(np.add.outer, ring_eigenvalues, np.zeros(()))
+    eigenvalues = _torus_eigenvalues(sides)
     eigenvalues[(0,) * len(sides)] = np.inf  # The sum leaves out k = 0.
     resistances = []
-    for axis, numerator in enumerate(numerators):
-        if sides[axis] > 1:
-            terms = _along_axis(axis, numerator, len(sides)) / eigenvalues
+    for axis, side in enumerate(sides):
+        if side > 1:
+            terms = _along_axis(axis, _squared_chords(side), len(sides)) / eigenvalues
             resistances.append(np.array([terms.mean()]))
     return resistances
+
+
+def _torus_eigenvalues(sides: Sequence[int]) -> NDArray[np.float64]:
+    """Return the eigenvalues of a torus's Laplacian by frequency, as an array of the shape `sides`."""
+    # A ring has the eigenvalues `_squared_chords`. A ring of two nodes has one edge instead of two, which halves them.
+    ring_eigenvalues = [_squared_chords(side) / 2 if side == 2 else _squared_chords(side) for side in sides]
+    # An eigenvalue of the torus is a sum of one eigenvalue of each axis's ring.
+    return reduce(np.add.outer, ring_eigenvalues, np.zeros(()))
+
+
+def _squared_chords(side: int) -> Vector:
+    """Return `|1 - e^{i k}|^2` for the frequencies `k = 2 pi j / side`, with j = 0, ..., side - 1."""
+    return 4 * np.sin(np.pi * np.arange(side) / side) ** 2
 
 
 def _along_axis(axis: int, values: Vector, dims: int) -> NDArray[np.float64]:

@@ -97,13 +97,17 @@ class Verdict:
             lines.append(f"measured   mu = {self.mu_measured:.4g}, claimed {self.mu_claimed:.4g}")
         if has_sampled_releases:
             lines.append(f"sampled    shift = {self.shift_measured:.4g}, claimed {self.shift_claimed:.4g}")
+        lines.append(
+            f"reach      {_listed(self.reach)} (change by one canary / sensitivity that the noise covers; at most 1)"
+        )
+        if self.own_reach:
+            lines.append(f"data       {_listed(self.own_reach)} (the same for records of the data)")
         lines += [
-            f"reach      {_listed(self.reach)} (change by one canary / sensitivity that the noise covers; at most 1)",
-            *([f"data       {_listed(self.own_reach)} (the same for records of the data)"] if self.own_reach else []),
             f"noise      {_listed(self.noise)} (measured / claimed; should be 1)",
             f"correlated {_listed(self.correlation)} (correlation of the noise; should be 0)",
+            f"BROKEN     {self.broken}" if self.broken else "nothing contradicts the claim",
         ]
-        return "\n".join([*lines, f"BROKEN     {self.broken}" if self.broken else "nothing contradicts the claim"])
+        return "\n".join(lines)
 
 
 def audit_run(folder: Path, trials: int = 10_000, seed: int = 0) -> Verdict:
@@ -126,15 +130,22 @@ def audit_run(folder: Path, trials: int = 10_000, seed: int = 0) -> Verdict:
     ledger, n_rounds = _read_ledger(folder / FILE)
     attack_verdict = audit(prepared, trials, seed, rounds=n_rounds)
     ledger_error = _ledger_error(prepared, ledger, result.facts["privacy"]["epsilon"])
-    # The attack has repeated the releases. The run's claim, however, is the epsilon of the ledger that it has saved.
-    claimed_epsilon = ledger.epsilon()
-    measured_lower_bound = attack_verdict.certified  # The attack shows that the true epsilon is at least this.
-    failure_reason = attack_verdict.broken or ledger_error
-    if measured_lower_bound > claimed_epsilon and not failure_reason:
-        failure_reason = "certified epsilon above the ledger's"
-    verdict = replace(attack_verdict, claimed=claimed_epsilon, broken=failure_reason)
+    verdict = _with_saved_ledger(attack_verdict, ledger.epsilon(), ledger_error)
     write_whole(folder / "audit.json", to_json(asdict(verdict)) + "\n")
     return verdict
+
+
+def _with_saved_ledger(verdict: Verdict, ledger_epsilon: float, ledger_error: str | None) -> Verdict:
+    """Return an attack's verdict with the epsilon of the run's saved ledger as the claim.
+
+    The attack has only repeated the releases, so its own epsilon is not what the run has claimed. If there are several
+    reasons to reject the claim, the first one is reported.
+    """
+    failure_reason = verdict.broken or ledger_error
+    proven_lower_bound = verdict.certified
+    if proven_lower_bound > ledger_epsilon and not failure_reason:
+        failure_reason = "certified epsilon above the ledger's"
+    return replace(verdict, claimed=ledger_epsilon, broken=failure_reason)
 
 
 def _read_ledger(file: Path) -> tuple[Ledger, int]:
@@ -191,14 +202,13 @@ def audit(prepared: Prepared, trials: int = 10_000, seed: int = 0, rounds: int |
     protects_workers = privacy.unit == "user"
     # The first and the last records of a worker are attacked separately, as code in chunks may treat them differently.
     planted_positions = ("all",) if protects_workers else ("first", "last")
+    trials_per_attack = trials // len(planted_positions)
     attacks = [
-        _attack(prepared, noise_multipliers, position, trials // len(planted_positions), seed, rounds)
+        _attack(prepared, noise_multipliers, position, trials_per_attack, seed, rounds)
         for position in planted_positions
     ]
-    influence_of_real_records = (
-        {} if protects_workers else reach_of_own_records(prepared, noise_multipliers, rounds, seed)
-    )
-    return _verdict(attacks, influence_of_real_records, privacy, seed)
+    own_reach = {} if protects_workers else reach_of_own_records(prepared, noise_multipliers, rounds, seed)
+    return _verdict(attacks, own_reach, privacy, seed)
 
 
 def _verdict(attacks: list[_Attack], own_reach: dict[str, float], privacy: Privacy, seed: int) -> Verdict:
@@ -288,9 +298,7 @@ def _findings_of_simulation(ledger: Ledger, seed: int) -> list[str]:
     The run's own delta is too small to be estimated by sampling. So the same releases are accounted at a larger delta.
     """
     releases = _releases_of_most_exposed(ledger)
-    test_ledger = Ledger(TEST_DELTA, ledger.relation, ledger.exposure.tolist())
-    test_ledger.write(ledger.entries)
-    epsilon = test_ledger.epsilon()
+    epsilon = _epsilon_at(TEST_DELTA, ledger)
     n_samples = int(min(_MAX_LOSS_SAMPLES, MAX_RANDOM_NUMBERS / max(1, len(releases))))
     replaces_record = ledger.relation == "replace_one"
     simulated, error = simulated_delta(releases, epsilon, n_samples, np.random.default_rng(seed), replaces_record)
@@ -299,6 +307,13 @@ def _findings_of_simulation(ledger: Ledger, seed: int) -> list[str]:
         return []
     claim = f"for epsilon {epsilon:.4g} it claims delta {TEST_DELTA:g}"
     return [f"the accountant is wrong: {claim}, but delta is {simulated:.3g}"]
+
+
+def _epsilon_at(delta: float, ledger: Ledger) -> float:
+    """Return the accountant's epsilon for a ledger's releases at another delta."""
+    other_ledger = Ledger(delta, ledger.relation, ledger.exposure.tolist())
+    other_ledger.write(ledger.entries)
+    return other_ledger.epsilon()
 
 
 def _releases_of_most_exposed(ledger: Ledger) -> list[tuple[float, float]]:
@@ -366,10 +381,17 @@ def _distance(attack: _Attack, kind: str) -> _Distance:
     statistic = weighted_sums[occurs_in_a_release] / claimed_shifts
     is_present = attack.is_present[occurs_in_a_release]
     if kind == "plain":
-        # This is the standard error of the difference between the means of two halves, each with variance 1.
-        error = 2 / math.sqrt(len(is_present))
-        return _Distance(claimed=float(claimed_shifts.mean()), measured=separation(statistic, is_present), error=error)
+        return _plain_distance(statistic, claimed_shifts, is_present)
     return _sampled_distance(statistic, claimed_shifts, is_present)
+
+
+def _plain_distance(
+    statistic: NDArray[np.float64], claimed_shifts: NDArray[np.float64], is_present: NDArray[np.bool_]
+) -> _Distance:
+    """Return mu, the shift of the releases without sampling. Each array has one entry per planted record."""
+    # This is the standard error of the difference between the means of two halves, each with variance 1.
+    error = 2 / math.sqrt(len(is_present))
+    return _Distance(claimed=float(claimed_shifts.mean()), measured=separation(statistic, is_present), error=error)
 
 
 def _sampled_distance(
@@ -432,19 +454,28 @@ def _attack(
 
     `group` says what is planted: the `first` or the `last` records of the workers, or whole workers (`all`).
     """
-    runs: list[CanaryRun] = []
+    runs = _enough_canary_runs(prepared, noise_multipliers, group, trials, seed, rounds)
     noises = NoiseStatistics()
-    while sum(len(run.is_present) for run in runs) < trials or not runs:
-        # The offsets are 0, 1000, 2000, ..., or 1, 1001, ... for "last", so that the attacks of an audit share no seed.
-        seed_offset = 1000 * len(runs) + (1 if group == "last" else 0)
-        runs.append(CanaryRun(prepared, noise_multipliers, group, seed + seed_offset, rounds))
-        noises += runs[-1].noises
+    for run in runs:
+        noises += run.noises
     tallies = {kind: Tally.joined(run.tallies[kind] for run in runs) for kind in runs[0].tallies}
     statistic = _standardised_statistic(tallies)
     is_present = np.concatenate([run.is_present for run in runs])  # false for a record that is left out or replaced
     # A run without noise shows exactly how far one record changes each kind of release: its "reach".
     noiseless_run = CanaryRun(prepared, noise_multipliers, group, seed, rounds, silent=True)
     return _Attack(statistic, tallies, is_present, ledger=runs[0].ledger, reach=noiseless_run.reach, noises=noises)
+
+
+def _enough_canary_runs(
+    prepared: Prepared, noise_multipliers: dict[str, float], group: str, trials: int, seed: int, rounds: int
+) -> list[CanaryRun]:
+    """Run the mechanism with new seeds until the runs have `trials` planted records in total, and at least once."""
+    runs: list[CanaryRun] = []
+    while not runs or sum(len(run.is_present) for run in runs) < trials:
+        # The offsets are 0, 1000, 2000, ..., or 1, 1001, ... for "last", so that the attacks of an audit share no seed.
+        seed_offset = 1000 * len(runs) + (1 if group == "last" else 0)
+        runs.append(CanaryRun(prepared, noise_multipliers, group, seed + seed_offset, rounds))
+    return runs
 
 
 def _standardised_statistic(tallies: dict[str, Tally]) -> NDArray[np.float64]:

@@ -98,11 +98,11 @@ class CanaryRecords:
         This also resets the problem's `sign`, which tells the attacker the direction of the latest gradients, to +1.
         """
         is_canary, coordinates = self._coordinates_of(node, records)
-        factors = self._problem.side  # +1 if a canary is present, -1 if it is replaced, and 0 if it is left out
-        canary_gradients = factors * self._problem.unsigned_gradients(x)
-        values = torch.where(is_canary, canary_gradients[coordinates], 0.0)
+        sides = self._problem.side  # +1 if a canary is present, -1 if it is replaced, and 0 if it is left out
+        value_by_coordinate = sides * self._problem.unsigned_gradients(x)
+        value_by_record = torch.where(is_canary, value_by_coordinate[coordinates], 0.0)
         self._problem.sign = torch.ones_like(x)
-        return OneCoordinateEach(values, coordinates, self._problem, x)
+        return OneCoordinateEach(value_by_record, coordinates, self._problem, x)
 
     def _coordinates_of(self, node: int, records: NDArray[np.int64]) -> tuple[torch.Tensor, torch.Tensor]:
         """Return which of a node's `records` are planted (canaries), and a coordinate for each record.

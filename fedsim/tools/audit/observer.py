@@ -129,10 +129,11 @@ class NoiseStatistics:
         n_values = sum(count for _, count in squares_and_counts)
         if not total_square:
             return {}
-        # A group is one coordinate in all releases for "rounds", and all coordinates of a row for "coordinates".
+        # For "rounds", a group is one coordinate in all releases. For "coordinates", it is one row of a release.
+        group_totals = {"rounds": self.round_totals, "coordinates": self.coordinate_totals}
         correlations = {
-            "rounds": _excess_variance(*self.round_totals, total_square, n_values),
-            "coordinates": _excess_variance(*self.coordinate_totals, total_square, n_values),
+            sources: _excess_variance(squared_group_sums, squared_group_sizes, total_square, n_values)
+            for sources, (squared_group_sums, squared_group_sizes) in group_totals.items()
         }
         sum_of_products, n_products = self.worker_totals  # products of the noise of two workers in the same release
         if n_products:
@@ -211,6 +212,7 @@ class CanaryRun:
         privacy = prepared.setting.privacy
         assert privacy is not None
         self._owners = _owners(prepared, privacy)  # the worker that holds each canary
+        self._owner_rows = prepared.topology.position[self._owners]  # the row of each canary's worker
         self._has_local_trust = privacy.trust == "local"
         self._noise_multipliers = noise_multipliers
         self._n_canaries = len(self._owners)
@@ -218,12 +220,14 @@ class CanaryRun:
         probability_of_presence = 1.0 if silent else 0.5
         self.is_present = np.random.default_rng(seed).random(self._n_canaries) < probability_of_presence
         self._problem = self._canary_problem(prepared, privacy, group)
+
+        # The guard adds the noise to each release, and then passes the release to `_record_release`.
         layout = Layout(prepared.topology)
-        self._guard = Guard(privacy, noise_multipliers, self._problem, layout, seed)  # adds the noise to each release
+        self._guard = Guard(privacy, noise_multipliers, self._problem, layout, seed)
         if silent:
             self._guard.noise = ZeroNoise(layout, seed)
         self._guard.audit_callbacks.append(self._record_release)
-        self._owner_rows = prepared.topology.position[self._owners]  # the row of each canary's worker
+
         self._start_statistics(n_workers=prepared.topology.n)
         self._run_rounds(prepared.algorithm, layout, seed, rounds)
         assert self._guard.ledger is not None
@@ -287,11 +291,14 @@ class CanaryRun:
         divisors = np.where(deviations > 0, deviations, 1.0)
         in_noise_units = released / divisors[:, None]
         self._tally_canaries(request, in_noise_units)
-        if deviations.any():
-            # Usually, all rows are released. If only one worker releases, only its row counts: the one with noise.
-            rows = np.flatnonzero(deviations) if _is_of_one_worker(request) else np.arange(len(released))
-            pure_noise = in_noise_units[rows, self._n_canaries :]
-            self._tally_noise(request, rows, pure_noise)
+        if not deviations.any():
+            return
+        if _is_of_one_worker(request):
+            released_rows = np.flatnonzero(deviations)  # Only this worker's row has noise.
+        else:
+            released_rows = np.arange(len(released))
+        pure_noise = in_noise_units[released_rows, self._n_canaries :]
+        self._tally_noise(request, released_rows, pure_noise)
 
     def _tally_canaries(self, request: Release | Perturb, values: NDArray[np.float64]) -> None:
         """Record what one release, a noisy output of the algorithm, reveals about each planted record (canary).

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from copy import copy
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -120,24 +121,15 @@ def reach_of_own_records(
     worker = _worker_with_heaviest_records(prepared.problem, has_local_trust=privacy.trust == "local")
     last_record = int(prepared.problem.records[worker]) - 1
     # In the neighbouring data set, the record has the opposite gradient, or none.
-    altered_factor = -ENORMOUS if privacy.relation == "replace_one" else 0.0
-    n_rounds = min(rounds, ROUNDS)
+    neighbour_factor = -ENORMOUS if privacy.relation == "replace_one" else 0.0
+    run = partial(_run_without_noise, prepared, noise_multipliers, rounds=min(rounds, ROUNDS), seed=seed)
     largest_changes: dict[str, float] = {}
     # Code that works in chunks may treat the first and the last record differently.
     for record in sorted({0, last_record}):
-        original = _run_without_noise(
-            prepared, noise_multipliers, _Magnification(worker, record, ENORMOUS), n_rounds, seed
-        )
+        original = run(_Magnification(worker, record, ENORMOUS))
         # The algorithm gets the original's outputs again, so that only the record differs in each computed output.
-        altered = _run_without_noise(
-            prepared,
-            noise_multipliers,
-            _Magnification(worker, record, altered_factor),
-            n_rounds,
-            seed,
-            replayed_answers=original.answers,
-        )
-        for kind, change in _relative_changes(original.releases, altered.releases, worker):
+        neighbour = run(_Magnification(worker, record, neighbour_factor), replayed_answers=original.answers)
+        for kind, change in _relative_changes(original.releases, neighbour.releases, worker):
             largest_changes[kind] = max(largest_changes.get(kind, 0.0), change)
     return largest_changes
 
@@ -190,11 +182,10 @@ def _run_without_noise(
     guard.noise = ZeroNoiseFullSamples(layout, seed)
     guard.answers_to_replay = replayed_answers
     guard.answers = []
-    releases = _record_releases(guard, noise_multipliers)
+    releases = _record_releases(guard, noise_multipliers)  # The rounds below fill this list.
     algorithm: Any = prepared.algorithm
-    runner = Rounds(
-        algorithm, problem, layout, {}, start_rows(prepared.scenario, problem, layout), seed, features=[guard]
-    )
+    x0 = start_rows(prepared.scenario, problem, layout)
+    runner = Rounds(algorithm, problem, layout, matrices={}, x0=x0, seed=seed, features=[guard])
     runner.start()
     runner.advance(rounds)
     return _RunLog(releases, guard.answers)
