@@ -38,7 +38,7 @@ NON_FINITE_TEXTS = ("inf", "-inf", "nan")
 MODELS = ("model.npz", "nodes.npy", "best.npy", "frozen.npz", "points.npz")
 CLIENTS = "clients.npz"  # final metrics of each client on its own held-out records
 FRAMES = "frames.npz"  # errors of nodes and traffic of edges
-KEYS_OF_NAMES = ("name", "variant", "folder", "claim")
+KEYS_OF_NAMES = ("name", "variant", "folder", "claim", "names", "classes", "header")
 WRITTEN = (  # what runs and studies write into their folder
     *(RUN, SCENARIO, CHECKPOINT, *MODELS, "study.json", "ledger.jsonl", "metrics.arrows", "metrics.parquet"),
     *("queries.parquet", "activity.npz", REPLIES, CLIENTS, FRAMES, "trace", "plots"),
@@ -339,7 +339,7 @@ def _non_finite_as_text(value: Any) -> Any:
 def _non_finite_from_text(key: str, value: Any) -> Any:
     """Turn the texts "inf", "-inf" and "nan" in a JSON value back into numbers.
 
-    They stay texts under keys that hold names, since a variant may be called "nan".
+    They stay texts under keys that hold names, since a variant, a client or a class may be called "nan".
     """
     if isinstance(value, list):
         return [_non_finite_from_text(key, inner) for inner in value]

@@ -87,7 +87,7 @@ def test_a_sweep_shows_its_best_cell_so_far(tmp_path, capsys):
 @pytest.mark.slow
 def test_the_graph_is_drawn_for_chosen_times_and_as_a_film(study, tmp_path):
     """Each panel names its time. The film has a picture for each frame."""
-    drawing = fedsim.plot_graph(study, at=[1, 2.5], variants=["degree"], out=tmp_path / "graph", width="text")
+    drawing = fedsim.plot_graph(study, at=[1, 2.5], variants=["degree"] * 2, out=tmp_path / "graph", width="text")
     assert [file.suffix for file in drawing] == [".png", ".svg", ".pdf", ".gif"]
     assert [axis.get_title().split(",")[0] for axis in drawing.figure.axes[:2]] == ["degree\ntime 1", "degree\ntime 2"]
     with Image.open(drawing[-1]) as film:

@@ -100,7 +100,7 @@ def _recordings(results: Sequence[Any], variants: Sequence[str] | None) -> dict[
                 hint = did_you_mean(name, first_runs)
                 raise InputError(f"plot: there is no variant {name!r}{hint}. Use one of {', '.join(first_runs)}")
         graphs = dict(_with_frames(variants, first_runs))
-        lacks_frames = len(graphs) < len(variants)
+        lacks_frames = any(name not in graphs for name in variants)
     else:
         all_variants = first_runs.keys()
         graphs = dict(islice(_with_frames(all_variants, first_runs), MAX_DEFAULT_VARIANTS))

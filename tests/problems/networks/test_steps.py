@@ -244,6 +244,15 @@ def test_a_scenario_names_step_collate_and_task(tmp_path):
     assert "test_accuracy" in result.metrics
 
 
+def test_clients_and_classes_may_have_the_names_of_numbers(tmp_path):
+    """A client or class called "nan" or "inf" keeps its name in the stored result."""
+    names = np.array(["nan", "inf", "dog"])[Y]
+    clients = {"nan": (X[:24], names[:24]), "ann": (X[24:], names[24:])}
+    result = run(tmp_path / "run", fedsim.Network(mlp(), clients=clients, local=["2"]), rounds=2)
+    assert_same(result.model("nan"), result.model(0))
+    assert result.classes == ["dog", "inf", "nan"]
+
+
 def test_a_model_is_exported_by_the_name_of_its_client_with_its_classes(tmp_path):
     """The names are in the order of the outputs."""
     names = np.array(["owl", "cat", "dog"])[Y]
