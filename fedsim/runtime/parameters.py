@@ -183,17 +183,24 @@ def _restored(present: Any, saved: Any) -> Any:
     if CLASS not in saved:
         return _restored_dict(present, saved)
     # A dataclass was saved, with the name of its class under `CLASS`, but `present` is not a dataclass.
-    empty_instance = _instance_of_saved_class(present=None, name=saved[CLASS])
+    empty_instance = _empty_instance_of(saved[CLASS])
     if empty_instance is None:  # The class is not available.
         return present
     return _restored_dataclass(empty_instance, saved)
 
 
 def _restored_dataclass(present: Any, saved: Mapping[str, Any]) -> Any:
-    """Return a dataclass with the saved class and fields. Fields that were not saved stay unchanged."""
-    instance = _instance_of_saved_class(present, saved.get(CLASS))
-    names = {field.name for field in fields(instance)} & saved.keys()
-    return with_fields(instance, **{name: _restored(getattr(instance, name, None), saved[name]) for name in names})
+    """Return a dataclass with the saved class and fields. Fields that were not saved stay unchanged.
+
+    The saved class differs from that of `present` if an update of fedsim has changed a default. If it is no longer
+    available, the present class is kept.
+    """
+    saved_class = saved.get(CLASS)
+    of_other_class = None if saved_class == _class_name(present) else _empty_instance_of(saved_class)
+    instance = present if of_other_class is None else of_other_class
+    saved_names = {field.name for field in fields(instance)} & saved.keys()
+    values = {name: _restored(getattr(instance, name, None), saved[name]) for name in saved_names}
+    return with_fields(instance, **values)
 
 
 def _restored_dict(present: Any, saved: Mapping[str, Any]) -> dict[Any, Any]:
@@ -209,24 +216,19 @@ def _restored_dict(present: Any, saved: Mapping[str, Any]) -> dict[Any, Any]:
     return restored
 
 
-def _instance_of_saved_class(present: Any, name: str | None) -> Any:
-    """Return an empty instance of the saved dataclass `name` ("module:Class"), for the caller to fill.
-
-    Return `present` instead if it already has this class, or if the class is not available. The classes differ if an
-    update of fedsim has changed a default.
-    """
-    if name is None or name == _class_name(present):
-        return present
-    if not name.startswith("fedsim."):  # The folder of a run must not decide which code is imported.
-        return present
-    module, _, qualified = name.partition(":")
+def _empty_instance_of(class_name: str | None) -> Any:
+    """Return an instance without any fields of the dataclass "module:Class", or None if fedsim has no such class."""
+    # The folder of a run must not decide which code is imported.
+    if class_name is None or not class_name.startswith("fedsim."):
+        return None
+    module, _, qualified = class_name.partition(":")
     try:
         cls = getattr(import_module(module), qualified)
     except (ImportError, AttributeError):
-        return present
+        return None
     if isinstance(cls, type) and is_dataclass(cls):
         return object.__new__(cls)  # `__init__` is not called, so no field is set.
-    return present
+    return None
 
 
 def _with_schedule(algorithm: Any, saved: Mapping[str, Any]) -> Any:

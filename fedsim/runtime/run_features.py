@@ -85,11 +85,10 @@ def privacy_guard_of(p: Prepared) -> Guard | None:
     budget = _epsilon_budget(p)
     seed = _noise_seed(p.scenario)
     guard = Guard(privacy, noise_multipliers, p.problem, p.layout, seed, budget)
-    # The noise is calibrated to `privacy.epsilon`. The budget is lower if `stop.epsilon` is.
-    is_noise_calibrated_to_budget = privacy is not None and budget == privacy.epsilon
-    if guard.ledger is not None and is_noise_calibrated_to_budget:
-        # The planned releases then fit into the budget. The ledger, which checks the budget, is told of them, so that
-        # it need not compute epsilon while the run stays within this plan.
+    # The noise is calibrated so that the planned releases fit into `privacy.epsilon`. `stop.epsilon` may be lower.
+    plan_fits_budget = privacy is not None and budget == privacy.epsilon
+    if guard.ledger is not None and plan_fits_budget:
+        # The ledger checks the budget. It need not compute epsilon while the run stays within the planned releases.
         guard.ledger.promised = promised(noise_multipliers, p.algorithm.plan(p.setting))
     return guard
 

@@ -75,18 +75,16 @@ class GracefulShutdown:
             `SIGNAL` or `CHECKPOINT` if the caller must save a checkpoint for this reason. None if the run has reached
             `until`, or has used up a budget or its `seconds_left`.
         """
-        # As in `wall_seconds`, compilation does not count.
-        start_time = time.perf_counter() - COMPILATION.seconds
+        start_time = _clock_without_compilation()
         is_live = runner.seconds_per_unit is not None
         if self._piece_length == 0:  # The very first piece is short, since the speed is not known yet.
             self._piece_length = 1.0 if whole else (until - runner.now) * FIRST_PIECE_SHARE
         while runner.now < until:
             before = runner.now
-            end_of_piece = before + self._plan_rest_of_piece(runner, in_whole_rounds=whole)
-            runner.advance(min(until, end_of_piece))
-            self._piece_progress += runner.now - before
+            self._simulate_rest_of_piece(runner, until, in_whole_rounds=whole)
             if self._piece_has_ended(layout, is_live, is_at_observation=runner.now >= until):
-                requests = self._end_piece(layout, start_time, in_whole_rounds=whole)
+                is_time_up_here = _clock_without_compilation() - start_time >= self.seconds_left
+                requests = self._end_piece(layout, is_time_up_here, in_whole_rounds=whole)
                 if requests.has_signal:
                     return SIGNAL
                 if requests.is_time_up:
@@ -97,29 +95,25 @@ class GracefulShutdown:
                 break
         return None
 
-    def _end_piece(self, layout: Layout, start_time: float, in_whole_rounds: bool) -> _PauseRequests:
-        """After a short piece of simulation, plan the next one, and return the reasons of all ranks to pause.
-
-        `start_time` is the time from which `seconds_left` counts, on a clock that stands still during compilation.
-        """
-        seconds_used = time.perf_counter() - COMPILATION.seconds - start_time
-        is_time_up_here = seconds_used >= self.seconds_left
+    def _end_piece(self, layout: Layout, is_time_up_here: bool, in_whole_rounds: bool) -> _PauseRequests:
+        """After a short piece of simulation, plan the next one, and return the reasons of all ranks to pause."""
         now = time.perf_counter()
         proposed_length = self._length_of_next_piece(now - self._piece_started_at, in_whole_rounds)
         self._piece_started_at = now
         self._piece_progress = 0.0
         return self._agree_with_other_ranks(layout, proposed_length, is_time_up_here)
 
-    def _plan_rest_of_piece(self, runner: Runner, in_whole_rounds: bool) -> float:
-        """Return how many rounds or units of time to simulate before the next check for signals.
-
-        A piece is the simulation between two such checks. A run that follows real time begins a new piece here.
-        """
-        if runner.seconds_per_unit is not None:  # The run follows real time.
+    def _simulate_rest_of_piece(self, runner: Runner, until: float, in_whole_rounds: bool) -> None:
+        """Simulate up to the planned end of the current piece, but not beyond the round or time `until`."""
+        before = runner.now
+        if runner.seconds_per_unit is not None:  # The run follows real time, and starts a new piece of fixed length.
             self._piece_length = LIVE_PIECE_SECONDS / runner.seconds_per_unit
             self._piece_progress = 0.0
         rest = self._piece_length - self._piece_progress
-        return max(1.0, math.floor(rest)) if in_whole_rounds else rest
+        if in_whole_rounds:
+            rest = max(1.0, math.floor(rest))
+        runner.advance(min(until, before + rest))
+        self._piece_progress += runner.now - before
 
     def _piece_has_ended(self, layout: Layout, is_live: bool, is_at_observation: bool) -> bool:
         """Return whether the ranks must now agree on signals and checkpoints, which ends a piece of simulation.
@@ -129,15 +123,13 @@ class GracefulShutdown:
         """
         if self._piece_progress >= self._piece_length * (1 - 1e-9):  # The factor allows for rounding errors.
             return True
-        # Observations may take much longer than the rounds between them, so a piece may also end at one.
-        # Several ranks always end it there, because their own clocks could lead to different decisions.
-        ends_at_observations = (
-            is_live
-            or layout.size > 1
-            or self.has_signal
-            or time.perf_counter() - self._piece_started_at > PIECE_SECONDS
-        )
-        return ends_at_observations and is_at_observation
+        if not is_at_observation:
+            return False
+        # Several ranks end it at every observation, because their own clocks could lead to different decisions.
+        if is_live or layout.size > 1 or self.has_signal:
+            return True
+        # Observations may take much longer than the rounds between them, so the piece may be overdue.
+        return time.perf_counter() - self._piece_started_at > PIECE_SECONDS
 
     def _length_of_next_piece(self, seconds_of_last_piece: float, in_whole_rounds: bool) -> float:
         """Return the rounds or time to simulate until the next check for signals.
@@ -163,8 +155,14 @@ class GracefulShutdown:
         messages = [part.view(np.float64) for part in layout.transport.all_gather(as_bytes(message))]
         has_signal = any(has_signal_there for has_signal_there, *_ in messages)
         message_of_rank_0 = messages[0].tolist()
-        _, self._piece_length, is_time_up, is_checkpoint_due = message_of_rank_0
+        _, agreed_length, is_time_up, is_checkpoint_due = message_of_rank_0
+        self._piece_length = agreed_length
         return _PauseRequests(has_signal, bool(is_time_up), bool(is_checkpoint_due))
+
+
+def _clock_without_compilation() -> float:
+    """Return the seconds on a clock that stands still during compilation, as the column `wall_seconds` does."""
+    return time.perf_counter() - COMPILATION.seconds
 
 
 @contextmanager

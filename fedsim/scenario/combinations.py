@@ -208,10 +208,13 @@ def _refuse_unsuitable_algorithm(scenario: Scenario, problem: Problem, algorithm
     # Whether a model's local layers are supported also depends on how asynchronous events are timed.
     uses_virtual_time = scenario.schedule.get("kind") not in ("live", "cluster")
     _refuse_unsupported_layers(problem, algorithm, scenario.components.get("privacy"), uses_virtual_time)
-    if isinstance(algorithm, SyncAlgorithm):
-        return
-    sections_that_need_rounds = order.sections()
-    for name in sections_that_need_rounds:
+    if not isinstance(algorithm, SyncAlgorithm):
+        _refuse_sections_that_need_rounds(scenario, algorithm)
+
+
+def _refuse_sections_that_need_rounds(scenario: Scenario, algorithm: Algorithm) -> None:
+    """Raise an error if an asynchronous run has the section of an engine feature, all of which need rounds."""
+    for name in order.sections():
         if scenario.sections.get(name) is not None:
             raise InputError(f"{name}: {algorithm.called} is asynchronous, but this section needs rounds. Remove it")
 

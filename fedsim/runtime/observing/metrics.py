@@ -17,6 +17,7 @@ nodes leave these out, and every node is compared with its own row of the soluti
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
@@ -137,25 +138,25 @@ class Observer:
         self._problem = problem
         self._layout = layout
         self._is_builtin = comes_with_fedsim(problem)
-        self.optimum = _optimum_for(problem, None if names is None else (*names, tuned_on))
+        wanted_metrics = None if names is None else (*names, tuned_on)
+        optimum_of_all_nodes = _optimum_for(problem, wanted_metrics)
         self._goal = goal_of(problem)  # "minimum", "equilibrium" or "bilevel"
         # Private variables are coordinates that each node has for itself. They come last in a model.
         self._private_dim = private_dim(problem)
-        if self.optimum is not None and self._private_dim:
-            self.optimum = self.optimum[layout.nodes]  # Each node has its own row of the solution.
         self._notes: list[str] = []
         self._choose_counted_nodes(attack)
+        self.optimum = self._optimum_of_counted_nodes(optimum_of_all_nodes)
         self._collect_metrics(of_algorithm=own)
         self.names = self._recorded_names(names, tuned_on)
         self._note_unrecorded_scores()
         self._stationarity_step = self._checked_step(step)
         self._optimal_loss: float | None = None  # objective at the optimum
-        self._refuse_unknown()
+        self._check_and_register_names()
         self._refuse_undefined()
         self.times = MetricTimes(self.names, intervals={}, every=1.0)  # A run replaces it with its own intervals.
 
     def _choose_counted_nodes(self, attack: Attack | None) -> None:
-        """Leave the Byzantine nodes and the unseen clients out of the metrics, the objective and its optimum.
+        """Leave the Byzantine nodes and the unseen clients out of the metrics and the objective.
 
         Unseen clients never train, and have the last node numbers.
         """
@@ -170,7 +171,6 @@ class Observer:
         if attack is not None or n_unseen:
             self._mean_weight = float(self._problem.scale[~self._is_uncounted].mean())
             self._is_row_left_out = torch.from_numpy(self._is_uncounted[self._layout.nodes])[:, None]
-            self.optimum = self._optimum_without(self._is_uncounted)
 
     def _collect_metrics(self, of_algorithm: Mapping[str, Callable[[torch.Tensor], float | None]] | None) -> None:
         """Store the functions of the problem's metrics, or those of the algorithm, which replace them all.
@@ -299,31 +299,40 @@ class Observer:
         has_other_definition = metric in (*BUILT_IN, *self._mean_model_metrics)
         if has_other_definition or not self._makes_predictions():
             return []
+        return [tuned_on, *self._test_scores_to_report(tuned_on, name_parts, with_worst)]
+
+    def _test_scores_to_report(self, tuned_on: str, name_parts: re.Match[str], with_worst: bool) -> list[str]:
+        """Return the counterparts on the test records of the score `tuned_on`, whose name has these parts."""
         # With "own_", each client is scored on its own records. With "pooled_", these records are scored together.
         uses_own_records = name_parts["scope"] in ("own_", "pooled_")
         if not self._problem.has_records("test", own=uses_own_records):
-            return [tuned_on]
+            return []
         test_score = on_test_records(tuned_on)
         suffix = name_parts["over"]  # such as "worst"
         is_mean_over_clients = name_parts["scope"] == "own_" and not suffix
         if with_worst and is_mean_over_clients:
-            return [tuned_on, test_score, f"{test_score}.worst"]
-        return [tuned_on, test_score]
+            return [test_score, f"{test_score}.worst"]
+        return [test_score]
 
     def _makes_predictions(self) -> bool:
         """Return whether the problem predicts classes or numbers for its records, which every score needs."""
         return bool(self._problem.answer_kinds())
 
-    def _optimum_without(self, left_out: NDArray[np.bool_]) -> torch.Tensor | None:
-        """Return the optimum of the nodes outside the mask `left_out`, or None if it is unknown.
+    def _optimum_of_counted_nodes(self, optimum_of_all_nodes: torch.Tensor | None) -> torch.Tensor | None:
+        """Return the optimum with which this rank's models are compared, or None if it is unknown.
 
-        It can only be computed for a problem that seeks a minimum, and not for an equilibrium or a bilevel problem.
+        If Byzantine nodes or unseen clients are left out, the optimum of the other nodes is computed.
         """
-        if self.optimum is None or self._goal != "minimum":
+        if optimum_of_all_nodes is None:
+            return None
+        if self._is_row_left_out is None:  # All nodes count.
+            # With private variables, each node has its own row of the solution.
+            return optimum_of_all_nodes[self._layout.nodes] if self._private_dim else optimum_of_all_nodes
+        if self._goal != "minimum":  # `minimiser` cannot solve an equilibrium or a bilevel problem.
             return None
         # The objective is `f / _mean_weight + r`, which has the same minimiser as `f + _mean_weight * r`.
         problem = cast("Problem", _WithScaledTerm(self._problem, self._mean_weight))
-        return minimiser(problem, np.flatnonzero(~left_out))
+        return minimiser(problem, np.flatnonzero(~self._is_uncounted))
 
     @property
     def notes(self) -> list[str]:
@@ -483,7 +492,7 @@ class Observer:
         model = self._cached_model(model_name, models)
         if metric == "test_perplexity":
             return _perplexity(self._test_loss(model))
-        if self._is_score_of_predictions(metric):
+        if self._is_left_to_scores(metric):
             return self._scores(metric, model.rows, model.common, self._is_uncounted, model.predictions)
         # If the algorithm has further models, `model.common` may be the server's. Consensus always refers to the mean.
         if metric == "consensus" and self._model_names:
@@ -496,7 +505,7 @@ class Observer:
             return self._scores("test_loss", model.rows, model.common, self._is_uncounted, model.predictions)
         return self._mean_model_metrics["test_loss"](model.common)
 
-    def _is_score_of_predictions(self, name: str) -> bool:
+    def _is_left_to_scores(self, name: str) -> bool:
         """Return whether a metric, such as `test_f1`, is left to `Scores`, which computes it from predictions.
 
         This includes every name for which the observer has no function, even if it is no valid score.
@@ -532,13 +541,16 @@ class Observer:
         return columns
 
     def _add_own_scores(self, columns: dict[str, torch.Tensor], x: Models, cache: Cache) -> None:
-        """Add to `columns` each node's value `[rows]` of the recorded scores on its own records. Existing ones stay."""
-        models_by_name: dict[str, _Models] = {}
-        for column, model_name, score in self._recorded_own_scores():
-            if column in columns:
-                continue
-            if not models_by_name:  # The common model is only computed if some score needs to be added.
-                models_by_name[USUAL_MODEL] = _Models(x, self.server_or_mean_model(x), cache)
+        """Add to `columns` the recorded scores on the nodes' own records that it lacks, each as `[rows]`.
+
+        A score may be that of a further model, as `server.own_test_f1` is. `cache` has the predictions of x so far.
+        """
+        own_scores = self._recorded_own_scores()
+        missing = {column: (model_name, score) for column, model_name, score in own_scores if column not in columns}
+        if not missing:  # This avoids computing the common model.
+            return
+        models_by_name = {USUAL_MODEL: _Models(x, self.server_or_mean_model(x), cache)}
+        for column, (model_name, score) in missing.items():
             node_models = self._cached_model(model_name, models_by_name)
             columns[column] = self._scores.of_nodes(score, node_models.rows, node_models.predictions)
 
@@ -649,10 +661,12 @@ class Observer:
         if count == 1:
             losses = self._problem.loss(points, nodes)
         else:
-            # Every node has one row for each point.
-            tiled_points = torch.from_numpy(np.tile(points.numpy(), (len(nodes), 1)))
-            losses = self._problem.loss(tiled_points, nodes.repeat(count))
-        losses_by_node = losses.numpy(force=True).reshape(-1, count)
+            # There is one row for each pair of a node and a point: (node 0, point 0), (node 0, point 1), and so on.
+            point_of_pair = torch.from_numpy(np.tile(points.numpy(), (len(nodes), 1)))
+            node_of_pair = nodes.repeat(count)
+            losses = self._problem.loss(point_of_pair, node_of_pair)
+        losses_by_node = losses.numpy(force=True).reshape(-1, count)  # `[nodes, count]`
+        # Each loss includes the weight of its node, so the division gives a weighted mean.
         return self._mean_of_counted_rows(losses_by_node) / self._mean_weight
 
     def own_loss(self, x: Models, parameters: torch.Tensor | None = None) -> float:
@@ -702,11 +716,7 @@ class Observer:
         The gradient is the mean over the nodes, except in private variables, which each node has for itself. If there
         are any, `mean` has a row for each node, and the result is the mean over these rows.
         """
-        points = mean.expand(self._layout.rows, -1).contiguous()
-        gradients = self._problem.gradient(points, self._layout.nodes)
-        if self._mean_weight != 1:  # A division would copy the gradients of all nodes.
-            gradients = gradients / self._mean_weight
-        mean_gradient = self._with_private_variables(self.mean_of(gradients), gradients)
+        mean_gradient = self._mean_gradient_at(mean)
         assert self._stationarity_step is not None
         point = mean[:, : self._problem.dim]  # without the buffers
         step = self._stationarity_step
@@ -715,6 +725,14 @@ class Observer:
             squared_norm_by_node = squares(mapping)
             return self._mean_over_nodes(squared_norm_by_node)
         return float((mapping**2).sum())
+
+    def _mean_gradient_at(self, point: torch.Tensor) -> torch.Tensor:
+        """Return the weighted mean of the nodes' gradients at a point. In private variables, each keeps its own."""
+        point_of_each_node = point.expand(self._layout.rows, -1).contiguous()
+        gradients = self._problem.gradient(point_of_each_node, self._layout.nodes)  # They include the nodes' weights.
+        if self._mean_weight != 1:  # A division would copy the gradients of all nodes.
+            gradients = gradients / self._mean_weight
+        return self._with_private_variables(self.mean_of(gradients), gradients)
 
     def mean_of(self, values: Models) -> torch.Tensor:
         """Return the mean `[1, d]` over the nodes that count: all but the Byzantine ones and the unseen clients.
@@ -782,12 +800,12 @@ class Observer:
         """
         dim = self._problem.dim
         # The columns after the first `dim` are buffers, such as the statistics of batch norm, and do not count.
-        points = point.detach().reshape(-1, point.shape[-1])[:, :dim]
+        centres = point.detach().reshape(-1, point.shape[-1])[:, :dim]  # `[1, dim]` or `[rows, dim]`
         if self._private_dim:
-            return squares(as_tensor(x)[:, :dim] - points).numpy(force=True)
+            return squares(as_tensor(x)[:, :dim] - centres).numpy(force=True)
         blocks = in_blocks(x)
-        point_on_device = points.to(blocks[0].device, torch.float64)
-        return blocks.of_each_row(partial(_squares_from, point_on_device))
+        centre_on_device = centres.to(blocks[0].device, torch.float64)
+        return blocks.of_each_row(partial(_squares_from, centre_on_device))
 
     def _is_node_metric_with_suffix(self, name: str) -> bool:
         """Return whether a name is `METRIC.SUFFIX`, for a metric that is evaluated on each node's model.
@@ -799,16 +817,17 @@ class Observer:
             suffix in OVER_NODES or (suffix.isdigit() and int(suffix) < self._layout.n)
         )
 
-    def _refuse_unknown(self) -> None:
-        """Raise an error for a metric that is unknown, or has no meaning for this problem."""
+    def _check_and_register_names(self) -> None:
+        """Register the recorded scores with `Scores`. Raise an error for a metric that is unknown or meaningless."""
         meaningless = self._meaningless_metrics()
         allowed = [name for name in self._available_metrics() if name not in meaningless]
         for full_name in self.names:
             _, name = self._model_and_metric(full_name)
             # A score of predictions, such as `test_f1`, is not in `allowed`. `Scores` checks it instead.
-            if self._is_score_of_predictions(name) and self._scores.register_if_score(name):
-                continue
-            self._check_metric(name, allowed, meaningless)
+            is_valid_score = self._is_left_to_scores(name) and self._scores.register_if_score(name)
+            if not is_valid_score:
+                self._check_model_exists(name)
+                self._check_metric(name, allowed, meaningless)
 
     def _available_metrics(self) -> list[str]:
         """Return the names of the built-in metrics and of those of the problem."""
@@ -830,15 +849,19 @@ class Observer:
             names += ("stationarity",)
         return names
 
-    def _check_metric(self, name: str, allowed: Sequence[str], meaningless: Collection[str]) -> None:
-        """Raise an error if a metric names an unknown model, has no meaning, or is unknown itself."""
-        # The caller has removed the prefix of a known model. So if `name` is like `teacher.test_f1`, and no metric has
-        # this whole name, then `teacher` is an unknown model.
+    def _check_model_exists(self, name: str) -> None:
+        """Raise an error if a name such as `teacher.test_f1` is the score of an unknown model.
+
+        The caller has already removed the prefix of a known model.
+        """
         model, _, rest = name.partition(".")
         ends_with_score = score_in(rest) is not None
-        if ends_with_score and self._is_score_of_predictions(name):
+        if ends_with_score and self._is_left_to_scores(name):
             models = ", ".join(dict.fromkeys(("server", *self._model_names)))
             raise InputError(f"record.metrics: this method has no model {model!r}, as in {name!r}. Use {models}")
+
+    def _check_metric(self, name: str, allowed: Sequence[str], meaningless: Collection[str]) -> None:
+        """Raise an error if a metric has no meaning for this problem, or is unknown."""
         if name in meaningless:
             raise InputError(
                 f"record.metrics: {name!r} has no meaning for problem {self._problem.kind!r}. Use one of {few(allowed)}"

@@ -55,12 +55,13 @@ class ModelSaver:
         self._best_score = broadcast_scalar(self._best_recorded(n_observed), prepared.layout)
 
     def _best_recorded(self, n_observed: int) -> float:
-        """Return on rank 0 the best value of the metric before the run was resumed, or NaN if there is none.
+        """Return on rank 0 the highest `_sign * value` of the metric before the run was resumed, and otherwise NaN.
 
-        Values are multiplied by `_sign` (1 or -1), so that higher is better. Any value beats NaN, so the first model is
-        saved even if it violates a constraint (infinite loss).
+        NaN stands for "no model so far". Unlike minus infinity, it lets `save_if_best` save a first model with an
+        infinite loss, which violates a constraint.
         """
-        if not (self._metric and n_observed and self._prepared.layout.rank == 0):
+        is_resumed = n_observed > 0
+        if not self._metric or not is_resumed or self._prepared.layout.rank != 0:
             return math.nan
         values = read_metrics(self._folder)[self._metric].to_pylist()[:n_observed]
         return max((self._sign * value for value in values if value is not None), default=math.nan)
@@ -71,7 +72,8 @@ class ModelSaver:
         if value is None:
             return
         score = self._sign * value  # The sign makes higher scores better.
-        if score <= self._best_score:  # The best score starts as NaN, so this is false for the first value.
+        has_earlier_model = not math.isnan(self._best_score)
+        if has_earlier_model and score <= self._best_score:
             return
         self._best_score = score
         mean = self._observer.server_or_mean_model(x)

@@ -122,13 +122,19 @@ def _true_and_predicted_numbers(name: str, p: Predictions) -> list[tuple[torch.T
     A missing label is nan, or an integer -100. If none is missing, there is one pair `[records, columns]`. Otherwise
     each column that has any label gives its own pair of vectors, because their lengths differ.
     """
-    labels, outputs = (v.reshape(len(v), -1).double() for v in (p.labels, _required_outputs(name, p)))
+    raw_outputs = _required_outputs(name, p)
+    labels = p.labels.reshape(len(p.labels), -1).double()  # `[records, columns]`, like the outputs
+    outputs = raw_outputs.reshape(len(raw_outputs), -1).double()
     if not p.labels.is_floating_point():
         labels = labels.masked_fill(labels == IGNORED, math.nan)
     if not labels.isnan().any():
         return [(labels, outputs)]
-    columns = zip(labels.T, outputs.T, ~labels.T.isnan(), strict=True)
-    return [(label[is_known], output[is_known]) for label, output, is_known in columns if is_known.any()]
+    pairs = []
+    for column_labels, column_outputs in zip(labels.T, outputs.T, strict=True):
+        is_known = ~column_labels.isnan()
+        if is_known.any():
+            pairs.append((column_labels[is_known], column_outputs[is_known]))
+    return pairs
 
 
 def _regression_score(name: str, p: Predictions) -> float:
@@ -380,6 +386,10 @@ class Scores:
         self._note_undefined(name, n_undefined=n_undefined, n_clients=len(values))
         if len(ascending) == 0:
             return None
+        return self._summary_of_sorted(name, suffix, ascending)
+
+    def _summary_of_sorted(self, name: str, suffix: str, ascending: NDArray[np.float64]) -> float:
+        """Return the standard deviation ("spread"), the mean of the worst tenth ("worst"), or else the mean."""
         if suffix == "spread":
             with np.errstate(over="ignore"):
                 return float(ascending.std()) if np.isfinite(ascending).all() else math.inf
@@ -423,9 +433,11 @@ class Scores:
         match = SCORED.fullmatch(name)
         assert match is not None
         scope, split, function, suffix = match.groups("")
-        test_set, _, rest = function.partition("_")
-        if split == "test" and rest and test_set in self._problem.test_sets:
-            return _ScoreName(scope, f"test_{test_set}", rest, suffix)
+        # The pattern does not know the further test sets, so it takes all of "noisy_f1" for the function.
+        first_word, _, rest = function.partition("_")
+        names_further_test_set = split == "test" and rest and first_word in self._problem.test_sets
+        if names_further_test_set:
+            return _ScoreName(scope, split=f"test_{first_word}", function=rest, suffix=suffix)
         return _ScoreName(scope, split, function, suffix)
 
     def _predictions(self, scope: str, split: str, x: Models, cache: Cache) -> list[Predictions]:
@@ -523,10 +535,11 @@ class Scores:
             return np.concatenate(parts).view(array.dtype).reshape(-1, *array.shape[1:])
 
         all_owners = from_all_ranks(owners)
-        values = from_all_ranks(rows.numpy())
-        by_node = np.argsort(all_owners, kind="stable")
-        is_counted = counted[all_owners[by_node]]
-        return torch.from_numpy(values[by_node[is_counted]])
+        all_rows = from_all_ranks(rows.numpy())
+        sorted_indices = np.argsort(all_owners, kind="stable")
+        sorted_owners = all_owners[sorted_indices]
+        kept_indices = sorted_indices[counted[sorted_owners]]
+        return torch.from_numpy(all_rows[kept_indices])
 
 
 def _load_custom_score(name: str, entry: Any, base: Path, objects: Mapping[str, Any]) -> CustomScore:

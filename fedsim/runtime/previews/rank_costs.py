@@ -41,12 +41,10 @@ def costs_by_rank(p: Prepared, ranks: int) -> dict[str, Any]:
     edge_nodes = p.topology.position[p.topology.edges]  # the positions of both ends of each edge, `[edges, 2]`
     edge_ranks = layout.owner(edge_nodes)  # the ranks of these ends, `[edges, 2]`
     is_cut = edge_ranks[:, 0] != edge_ranks[:, 1]
-    routes = _routes_between_ranks(edge_nodes[is_cut], edge_ranks[is_cut])  # (sender, receiver) of each sent model
-    distinct_routes = np.unique(routes, axis=0)
+    models_sent, n_receivers = _models_sent_and_receivers(edge_nodes[is_cut], edge_ranks[is_cut], ranks)
     nodes_per_rank = np.diff(layout.ranges)
     in_rounds = p.rates is None  # Only asynchronous gossip has rates.
     if in_rounds:
-        models_sent = np.bincount(routes[:, 0], minlength=ranks)
         traffic, work = models_sent, nodes_per_rank
     else:
         traffic, work = _cut_exchanges_and_all_events(p, edge_ranks, is_cut, nodes_per_rank)
@@ -56,12 +54,24 @@ def costs_by_rank(p: Prepared, ranks: int) -> dict[str, Any]:
     return {
         "ranks": ranks,
         "rows": nodes_per_rank.tolist(),
-        "neighbours": np.bincount(distinct_routes[:, 0], minlength=ranks).tolist(),
+        "neighbours": n_receivers.tolist(),
         "sent": traffic.tolist(),
         "per": "mixing" if in_rounds else "unit of time",
         "share": largest_traffic_per_work,
         "verdict": _verdict(largest_traffic_per_work, model_bytes, in_rounds),
     }
+
+
+def _models_sent_and_receivers(ends: np.ndarray, owners: np.ndarray, n_ranks: int) -> tuple[np.ndarray, np.ndarray]:
+    """Return for each rank how many models it sends in a mixing step, and to how many ranks.
+
+    `ends [m, 2]` are the nodes of the edges between ranks, and `owners [m, 2]` their ranks.
+    """
+    routes = _routes_between_ranks(ends, owners)  # (sender, receiver) of each sent model
+    distinct_routes = np.unique(routes, axis=0)
+    models_sent = np.bincount(routes[:, 0], minlength=n_ranks)
+    n_receivers = np.bincount(distinct_routes[:, 0], minlength=n_ranks)
+    return models_sent, n_receivers
 
 
 def _routes_between_ranks(ends: np.ndarray, owners: np.ndarray) -> np.ndarray:
@@ -71,11 +81,13 @@ def _routes_between_ranks(ends: np.ndarray, owners: np.ndarray) -> np.ndarray:
     """
     if len(ends) == 0:
         return np.empty((0, 2), np.int64)
-    # Each row is (node, sending rank, receiving rank). Duplicates are removed, since a model is sent to a rank once.
-    from_first = np.c_[ends[:, 0], owners]
-    from_second = np.c_[ends[:, 1], owners[:, ::-1]]
+    # Both ends of an edge send their model. Each row of these arrays is (node, sending rank, receiving rank).
+    first_rank, second_rank = owners.T
+    from_first = np.column_stack([ends[:, 0], first_rank, second_rank])
+    from_second = np.column_stack([ends[:, 1], second_rank, first_rank])
+    # A model is sent to a rank only once, even if its node has several neighbours there.
     distinct = np.unique(np.concatenate([from_first, from_second]), axis=0)
-    return distinct[:, 1:]
+    return distinct[:, 1:]  # without the node
 
 
 def _cut_exchanges_and_all_events(
