@@ -78,13 +78,18 @@ def build_mixing(
         return _checked_user_matrices([_sparse(section.matrix, topology)], "this matrix", topology, lazy)
     is_custom_kind = ":" in kind  # a reference to the user's code, such as `file.py:name`
     if kind in changing.KINDS or is_custom_kind:
-        sequence = changing.build(kind, topology, draws, agree, section.budget, folder)
-        return sequence.lazy() if lazy else sequence
+        return _lazy_if(lazy, changing.build(kind, topology, draws, agree, section.budget, folder))
+    # The other kinds use the same weights in every round.
     if topology.one_way:
-        sequence = WeightSequence.in_turn([_directed_weights(topology, kind)])
-        return sequence.lazy() if lazy else sequence
-    matrix = _matrix_of_edge_weights(topology, _edge_weights(topology, kind, agree), lazy)
+        return _lazy_if(lazy, WeightSequence.in_turn([_directed_weights(topology, kind)]))
+    edge_weights = _edge_weights(topology, kind, agree)
+    matrix = _matrix_of_edge_weights(topology, edge_weights, lazy)
     return WeightSequence.in_turn([checked(matrix, topology)])
+
+
+def _lazy_if(lazy: bool, sequence: WeightSequence) -> WeightSequence:
+    """Return the sequence of `(I + W) / 2` if `lazy`, and otherwise the sequence itself."""
+    return sequence.lazy() if lazy else sequence
 
 
 def _directed_weights(topology: Topology, kind: str) -> Weights:
@@ -238,15 +243,18 @@ def _checked_user_matrices(
     user_matrices: Sequence[csr_array], name: str, topology: Topology, lazy: bool
 ) -> WeightSequence:
     """Return the user's matrices as a sequence, after checking that they fit the topology. Errors call them `name`."""
-    sequence = WeightSequence.in_turn([checked(matrix, topology) for matrix in user_matrices])
-    sequence = sequence.lazy() if lazy else sequence
-    # With negative entries, repeated averaging with one matrix can diverge. The gap is then negative: it is 1 minus the
-    # norm of the matrix on vectors with sum 0.
+    sequence = _lazy_if(lazy, WeightSequence.in_turn([checked(matrix, topology) for matrix in user_matrices]))
     W = sequence.at(0).W  # None unless the matrix is doubly stochastic
-    may_diverge = len(user_matrices) == 1 and W is not None and W.data.min() < 0
-    if may_diverge and mixing_gap(W, topology) < -TOLERANCE:
+    if len(user_matrices) == 1 and W is not None:
+        _refuse_divergence(W, name, topology)
+    return sequence
+
+
+def _refuse_divergence(W: csr_array, name: str, topology: Topology) -> None:
+    """Raise an error if repeated averaging with a doubly stochastic matrix diverges, which needs negative entries."""
+    # The gap is 1 minus the norm of the matrix on vectors with sum 0, so a negative gap means divergence.
+    if W.data.min() < 0 and mixing_gap(W, topology) < -TOLERANCE:
         raise InputError(
             f"mixing on {topology.name!r}: {name} has negative entries and an eigenvalue of magnitude "
             f"{1 - mixing_gap(W, topology):.6g}, so that averaging with it diverges. Use eigenvalues between -1 and 1"
         )
-    return sequence

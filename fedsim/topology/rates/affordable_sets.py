@@ -71,16 +71,20 @@ class RateSet:
         from scipy.optimize import linprog
         from scipy.sparse import csr_array, hstack
 
-        column_of_g = csr_array(-self.caps[:, None])  # g is the last unknown.
+        # The unknowns are x followed by g, so each matrix gets a last column for g.
+        only_g = np.concatenate([np.zeros(self.arcs), [1.0]])
+        minus_caps = csr_array(-self.caps[:, None])
+        zero_column = csr_array((len(edge_rates), 1))
         solution = linprog(
-            np.concatenate([np.zeros(self.arcs), [1.0]]),
-            A_ub=hstack([self.arcs_to_loads, column_of_g]),
+            only_g,
+            A_ub=hstack([self.arcs_to_loads, minus_caps]),
             b_ub=np.zeros(len(self.caps)),
-            A_eq=hstack([self.arcs_to_edges, csr_array((len(edge_rates), 1))]),
+            A_eq=hstack([self.arcs_to_edges, zero_column]),
             b_eq=edge_rates,
             method="highs",
         )
-        return np.maximum(solution.x[:-1], 0)
+        arc_rates = solution.x[:-1]
+        return np.maximum(arc_rates, 0)
 
     def normalise(self, rates: Vector) -> Vector:
         """Return the largest multiple of `rates` that is in the set."""

@@ -76,9 +76,10 @@ def _connectivity_slopes(topology: Topology, matrix: Matrix) -> Vector:
     """
     symmetric = 0.5 * (matrix + matrix.T)
     centred = _centre(_centre(symmetric).T)  # The columns and the rows now sum to 0.
-    del symmetric
-    centred = _positive_part(centred)
-    return edge_quadratic_forms(centred, topology) / np.trace(centred)
+    del symmetric  # Each of these matrices is dense, `[n, n]`.
+    semidefinite = _positive_part(centred)
+    del centred
+    return edge_quadratic_forms(semidefinite, topology) / np.trace(semidefinite)
 
 
 def _mean_resistance_and_slopes(

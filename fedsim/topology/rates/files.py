@@ -91,12 +91,12 @@ def _listed_rates(path: Path, topology: Topology) -> Vector:
     """Return the list `rates` of a YAML file, in the order of the topology's edges."""
     content = files.load_yaml(path)
     listed_rates = content.get("rates")
-    if isinstance(listed_rates, list):
-        labels, pairs = files.listed_edges(path, content)
-    else:
-        labels, pairs = [], []
-    if not isinstance(listed_rates, list) or len(listed_rates) != len(pairs):
-        raise InputError(f"{path.name}: 'rates' must list one number per entry of 'edges'")
+    count_mismatch = f"{path.name}: 'rates' must list one number per entry of 'edges'"
+    if not isinstance(listed_rates, list):
+        raise InputError(count_mismatch)
+    labels, pairs = files.listed_edges(path, content)
+    if len(listed_rates) != len(pairs):
+        raise InputError(count_mismatch)
     # Sort the file's edges like those of a topology: the lower node comes first, and the rows are in ascending order.
     ends = np.sort(np.array(pairs).reshape(-1, 2), axis=1)
     edge_order = np.lexsort((ends[:, 1], ends[:, 0]))

@@ -41,6 +41,8 @@ STEPS = 60
 INTERRUPTED_SOLVER = "interior_point, stopped before its end"  # after Ctrl-C, the result is the best rates so far
 LOG = logging.getLogger(__name__)
 _BOUNDARY_SHARE = 0.95  # share of the way to the nearest constraint that a step may go
+_BACKTRACKING_FACTOR = 0.8  # factor by which a primal step shrinks while it is too long
+_SHORTEST_STEP = 1e-12  # length below which a primal step is taken even if it is not safely feasible
 
 
 def solve(topology: Topology, constraints: RateSet, tolerance: float) -> Answer:
@@ -136,22 +138,25 @@ def _feasible_start(topology: Topology, constraints: RateSet) -> _Point:
 
     Strictly feasible means `resistances < threshold < lambda_2` and `loads < cap_multiple * caps`.
     """
-    arc_rates, _ = minimise(topology, constraints, powers=WARM_START_POWERS, steps=30, certify=False)
-    arc_rates = 0.9 * arc_rates + 0.1 * arc_rates.mean()  # This keeps every rate away from 0.
-    edge_rates = constraints.arcs_to_edges @ arc_rates
-    laplacian = weighted_laplacian(edge_rates, topology)
+    rough_rates, _ = minimise(topology, constraints, powers=WARM_START_POWERS, steps=30, certify=False)
+    arc_rates = 0.9 * rough_rates + 0.1 * rough_rates.mean()  # This keeps every rate away from 0.
+    return _strictly_feasible_point(topology, constraints, arc_rates)
+
+
+def _strictly_feasible_point(topology: Topology, constraints: RateSet, arc_rates: Vector) -> _Point:
+    """Return a point with a multiple of these positive rates, whose constraints hold by a margin of 10 %."""
+    margin = 1.1
+    laplacian = weighted_laplacian(constraints.arcs_to_edges @ arc_rates, topology)
     lambda_2 = np.linalg.eigvalsh(laplacian)[1]
-    resistances = edge_quadratic_forms(pseudo_inverse(laplacian), topology)
-    max_resistance = resistances.max()
-    margin = 1.1  # Each strict inequality holds by this factor.
-    threshold = float(np.sqrt(lambda_2 * max_resistance))
+    max_resistance = edge_quadratic_forms(pseudo_inverse(laplacian), topology).max()
+    max_load = ((constraints.arcs_to_loads @ arc_rates) / constraints.caps).max()
+
     # Multiplying the rates by `scale` multiplies lambda_2 and the loads by it, and divides the resistances by it.
-    # This choice gives `lambda_2 = margin * threshold` and `max_resistance = threshold / margin`.
+    # Afterwards, lambda_2 is `margin * threshold`, and the largest resistance is `threshold / margin`.
     scale = margin * np.sqrt(max_resistance / lambda_2)
-    load = ((constraints.arcs_to_loads @ arc_rates) / constraints.caps).max()
-    return _Point(
-        topology, constraints, arc_rates=scale * arc_rates, threshold=threshold, cap_multiple=margin * scale * load
-    )
+    threshold = float(np.sqrt(lambda_2 * max_resistance))
+    cap_multiple = margin * scale * max_load
+    return _Point(topology, constraints, arc_rates=scale * arc_rates, threshold=threshold, cap_multiple=cap_multiple)
 
 
 class _Point:
@@ -250,14 +255,14 @@ class _Point:
             self.threshold = old_threshold + length * change.threshold
             self.cap_multiple = old_multiple + length * change.cap_multiple
             try:
-                self._update_slacks()
+                self._update_slacks()  # This computes the new `self.resistance_slack`.
             except np.linalg.LinAlgError:
                 # A failed factorisation means an infeasible point. A negative slack makes the test below reject it.
                 self.resistance_slack = -old_slack
             is_safely_feasible = (self.resistance_slack > 0.02 * old_slack).all()
-            if is_safely_feasible or length < 1e-12:
+            if is_safely_feasible or length < _SHORTEST_STEP:
                 return length
-            length *= 0.8
+            length *= _BACKTRACKING_FACTOR
 
     def _longest_primal_step(self, change: _Direction) -> float:
         """Return the step length, at most 1, that goes 95 % of the way to the nearest linearised constraint."""
@@ -313,17 +318,25 @@ def _eliminate_arcs(point: _Point, mu: float) -> _EliminatedArcs:
     arcs_to_loads, arcs_to_edges = point.constraints.arcs_to_loads, point.constraints.arcs_to_edges
     arc_scales = point.arc_rates / point.rate_dual  # `[arcs]`
     edge_scales = arcs_to_edges @ arc_scales  # `[edges]`
-    scaled_loads = arcs_to_loads * arc_scales  # sparse `[caps, arcs]`
-    # This is the load `[caps, edges]` of an edge's rate, if it is split among the arcs in proportion to their scales.
-    sparse_loads_per_edge = (scaled_loads @ arcs_to_edges.T) / edge_scales
-    # This is the Schur complement `[caps, caps]` for the limits on the loads.
-    caps_block = (scaled_loads @ arcs_to_loads.T).toarray()
-    caps_block = caps_block - (sparse_loads_per_edge * edge_scales) @ sparse_loads_per_edge.T
-    loads_per_edge = sparse_loads_per_edge.toarray()
+    loads_per_edge, caps_block = _load_terms(point.constraints, arc_scales, edge_scales)
     # A "pull" is the term that the barrier adds to the right side.
     edge_pull = arcs_to_edges @ (arc_scales * (mu / point.arc_rates))
     caps_pull = arcs_to_loads @ (arc_scales * mu / point.arc_rates) - loads_per_edge @ edge_pull
     return _EliminatedArcs(arc_scales, edge_scales, loads_per_edge, caps_block, edge_pull, caps_pull)
+
+
+def _load_terms(constraints: RateSet, arc_scales: Vector, edge_scales: Vector) -> tuple[Matrix, Matrix]:
+    """Return the terms `loads_per_edge [caps, edges]` and `caps_block [caps, caps]` of `_EliminatedArcs`.
+
+    The first is the load of an edge's rate, if it is split among the edge's arcs in proportion to their scales. The
+    second is the Schur complement for the limits on the loads.
+    """
+    scaled_loads = constraints.arcs_to_loads * arc_scales  # sparse `[caps, arcs]`
+    loads_per_edge = (scaled_loads @ constraints.arcs_to_edges.T) / edge_scales  # sparse
+    coupling_by_arcs = (scaled_loads @ constraints.arcs_to_loads.T).toarray()
+    coupling_by_edges = (loads_per_edge * edge_scales) @ loads_per_edge.T
+    caps_block = coupling_by_arcs - coupling_by_edges
+    return loads_per_edge.toarray(), caps_block
 
 
 class _Direction:
@@ -338,21 +351,32 @@ class _Direction:
         self.mu = mu
         transfer_resistances = _edge_pair_forms(point.laplacian_inverse, point)  # `[edges, edges]`
         self.resistance_slopes = transfer_resistances**2  # how fast each resistance falls with each edge's rate
-
-        # The threshold enters Newton's system with a column `[edges]` and a diagonal entry. Each has one part from
-        # `lambda_2 >= threshold` and one from `resistances <= threshold`. A "ratio" is a dual divided by its slack.
-        spectral_ratio = point.inverse_slack @ point.spectral_dual
-        resistance_ratios = point.resistance_dual / point.resistance_slack
-        spectral_column = edge_quadratic_forms(0.5 * (spectral_ratio + spectral_ratio.T), point.topology)
-        self.threshold_diagonal = float(np.trace(spectral_ratio) + resistance_ratios.sum())
-        self.threshold_column = spectral_column - self.resistance_slopes @ resistance_ratios
-
-        # The barriers of the same two constraints give the right side `[edges]`.
-        spectral_pull = edge_quadratic_forms(point.inverse_slack, point.topology)
-        self.right_side = mu * (spectral_pull + self.resistance_slopes @ (1 / point.resistance_slack))
-
+        # `_solve_for_primal_changes` reads these three parts of Newton's system.
+        self.threshold_column, self.threshold_diagonal = self._threshold_coefficients()
+        self.right_side = self._right_side_of_edges()
         self._solve_for_primal_changes(self._newton_matrix(transfer_resistances))
         self._set_slack_and_dual_changes()
+
+    def _threshold_coefficients(self) -> tuple[Vector, float]:
+        """Return the column `[edges]` and the diagonal entry with which the threshold enters Newton's system.
+
+        Each has one part from `lambda_2 >= threshold`, and one from `resistances <= threshold`.
+        """
+        point = self.point
+        # A "ratio" is a dual variable divided by its slack.
+        spectral_ratio = point.inverse_slack @ point.spectral_dual  # `[n, n]`
+        resistance_ratios = point.resistance_dual / point.resistance_slack  # `[edges]`
+        spectral_column = edge_quadratic_forms(0.5 * (spectral_ratio + spectral_ratio.T), point.topology)
+        diagonal = float(np.trace(spectral_ratio) + resistance_ratios.sum())
+        column = spectral_column - self.resistance_slopes @ resistance_ratios
+        return column, diagonal
+
+    def _right_side_of_edges(self) -> Vector:
+        """Return the right side `[edges]` from the barriers of `resistances <= threshold <= lambda_2`."""
+        point = self.point
+        spectral_part = edge_quadratic_forms(point.inverse_slack, point.topology)
+        resistance_part = self.resistance_slopes @ (1 / point.resistance_slack)
+        return self.mu * (spectral_part + resistance_part)
 
     def _newton_matrix(self, transfer_resistances: Matrix) -> Matrix:
         """Return the matrix `[edges, edges]` of Newton's system. The argument is overwritten.
@@ -360,17 +384,14 @@ class _Direction:
         Two of its three terms come from the constraints `resistances <= threshold`, and one from
         `lambda_2 >= threshold`. The sum is built in place to save memory.
         """
-        from scipy.linalg import get_blas_funcs
-
         point = self.point
-        # The first term is `slopes diag(dual / slack) slopes`, for the constraints on the resistances. The routine syrk
-        # computes only the upper triangle, which is all that the Cholesky factorisation reads.
-        (syrk,) = get_blas_funcs(("syrk",), (transfer_resistances,))
+        # The first term is `slopes diag(dual / slack) slopes`, for the constraints on the resistances. Its upper
+        # triangle is all that the Cholesky factorisation reads.
         scales = np.sqrt(point.resistance_dual / point.resistance_slack)
-        matrix = syrk(1.0, (self.resistance_slopes * scales).T, trans=1, lower=0)
+        matrix = _upper_gram_matrix(self.resistance_slopes * scales)
         # The second term has the second derivatives of the resistances, weighted by their dual variables.
         inverse = point.laplacian_inverse
-        curvature_term = transfer_resistances
+        curvature_term = transfer_resistances  # This reuses the argument's memory.
         curvature_term *= 2 * _edge_pair_forms(
             inverse @ weighted_laplacian(point.resistance_dual, point.topology) @ inverse, point
         )
@@ -490,6 +511,14 @@ class _Direction:
         # loads <= cap_multiple * caps
         change_of_loads = now.constraints.arcs_to_loads @ self.arc_rates
         self.cap_slack = self.cap_multiple * now.constraints.caps - change_of_loads
+
+
+def _upper_gram_matrix(factor: Matrix) -> Matrix:
+    """Return `factor @ factor.T`, of which only the upper triangle is computed."""
+    from scipy.linalg import get_blas_funcs
+
+    (syrk,) = get_blas_funcs(("syrk",), (factor,))
+    return syrk(1.0, factor.T, trans=1, lower=0)
 
 
 def _dual_change(dual: Vector, slack: Vector, slack_change: Vector, mu: float) -> Vector:

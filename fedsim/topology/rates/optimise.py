@@ -87,9 +87,9 @@ def _solve_and_compare_with_rules(topology: Topology, constraints: RateSet, solv
         answer = _solve_with(solver, topology, constraints)
     rates_by_rule = {name: constraints.normalise(rule(topology)) for name, rule in SCHEMES.items()}
     cost_by_rule = {name: required_communication(topology, constraints, rates) for name, rates in rates_by_rule.items()}
-    best_rule = min(cost_by_rule, key=cost_by_rule.__getitem__)
+    best_rule = min(cost_by_rule, key=lambda name: cost_by_rule[name])
     solver_cost = required_communication(topology, constraints, answer.rates)
-    solver_is_better = cost_by_rule[best_rule] > solver_cost * (1 + 1e-9)  # by more than rounding errors
+    solver_is_better = solver_cost * (1 + 1e-9) < cost_by_rule[best_rule]  # by more than rounding errors
     if solver_is_better:
         return answer
     return Answer(rates_by_rule[best_rule], answer.bound, f"{answer.solver}, equal to {best_rule}")
@@ -146,11 +146,16 @@ def _solve_with(solver: str, topology: Topology, constraints: RateSet) -> Answer
         return semidefinite.solve(topology, constraints)
     if solver == "interior_point":
         return interior_point.solve(topology, constraints, _tolerance(topology))
-    # The surrogate minimises a smoothed objective. A step costs about n^3, and `SURROGATE_WORK_LIMIT` limits the total.
-    steps = max(20, min(300, int(SURROGATE_WORK_LIMIT / topology.n**3)))
+    return _solve_by_surrogate(topology, constraints)
+
+
+def _solve_by_surrogate(topology: Topology, constraints: RateSet) -> Answer:
+    """Return the rates within `constraints` that minimise a smoothed objective, with 20 to 300 steps per stage."""
+    affordable_steps = int(SURROGATE_WORK_LIMIT / topology.n**3)  # A step costs about n^3.
+    steps = max(20, min(300, affordable_steps))
     arc_rates, lower_bound_of_optimum = surrogate.minimise(topology, constraints, steps=steps)
     edge_rates = constraints.arcs_to_edges @ arc_rates
-    return Answer(constraints.normalise(edge_rates), lower_bound_of_optimum, solver)
+    return Answer(constraints.normalise(edge_rates), lower_bound_of_optimum, "surrogate")
 
 
 def _tolerance(topology: Topology) -> float:
@@ -175,28 +180,40 @@ def prune_and_resolve(topology: Topology, constraints: RateSet, solver: Solver, 
     `[m]` are 0 for removed edges, and the certified lower bound is that for the remaining edges.
     """
     kept_edges = np.arange(topology.m)
-    rates = answer.rates
+    best = answer
+    lowest_communication = required_communication(topology, constraints, best.rates)
     share_to_remove = 0.15
-    communication = required_communication(topology, constraints, rates)
     while share_to_remove * len(kept_edges) >= 1:
-        fewer_edges = _without_smallest_rates(topology, kept_edges, rates[kept_edges], share_to_remove)
-        if len(fewer_edges) == len(kept_edges):
+        trial_edges = _without_smallest_rates(topology, kept_edges, best.rates[kept_edges], share_to_remove)
+        is_nothing_removable = len(trial_edges) == len(kept_edges)
+        if is_nothing_removable:
             share_to_remove /= 2
             continue
-        subgraph = _subgraph(topology, fewer_edges)
-        subgraph_constraints = rate_set(subgraph, constraints.kind, constraints.caps)
-        new_answer = _solve_and_compare_with_rules(subgraph, subgraph_constraints, solver)
-        new_communication = required_communication(subgraph, subgraph_constraints, new_answer.rates)
-        is_no_real_gain = new_communication >= communication * (1 - 1e-6)
+        trial, trial_communication = _solve_on_edges(topology, constraints, solver, trial_edges)
+        is_no_real_gain = trial_communication >= lowest_communication * (1 - 1e-6)
         if is_no_real_gain:
             share_to_remove /= 2
             continue
-        kept_edges = fewer_edges
-        communication = new_communication
-        rates = np.zeros(topology.m)
-        rates[kept_edges] = new_answer.rates
-        answer = Answer(rates, new_answer.bound, new_answer.solver)
-    return answer
+        kept_edges = trial_edges
+        best = trial
+        lowest_communication = trial_communication
+    return best
+
+
+def _solve_on_edges(
+    topology: Topology, constraints: RateSet, solver: Solver, kept: NDArray[np.int64]
+) -> tuple[Answer, float]:
+    """Solve the problem for the subgraph with the edge indices `kept`. Return the answer and its `sqrt(2 chi1 chi2)`.
+
+    The answer has rates `[m]` for the whole graph, which are 0 on all other edges.
+    """
+    subgraph = _subgraph(topology, kept)
+    subgraph_constraints = rate_set(subgraph, constraints.kind, constraints.caps)
+    answer = _solve_and_compare_with_rules(subgraph, subgraph_constraints, solver)
+    communication = required_communication(subgraph, subgraph_constraints, answer.rates)
+    rates = np.zeros(topology.m)
+    rates[kept] = answer.rates
+    return Answer(rates, answer.bound, answer.solver), communication
 
 
 def _subgraph(topology: Topology, kept: NDArray[np.int64]) -> Topology:

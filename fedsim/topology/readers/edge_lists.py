@@ -129,17 +129,15 @@ def of_table(
         is_konect_file: whether the file is from the KONECT collection, whose further columns are no costs.
         bipartite: whether the two columns number two separate sets of nodes.
     """
-    rows = without_empty_ends(all_rows)
-    if not rows:
+    trimmed_rows = without_empty_ends(all_rows)
+    if not trimmed_rows:
         raise InputError(f"topology {file!r}: at least 2 nodes are needed, and the file is empty")
     may_be_matrix = matrix is not False
     if may_be_matrix:
-        adjacency = _detect_matrix(
-            file, [cells for _, cells in all_rows], rows, header_setting=header, matrix_setting=matrix
-        )
+        adjacency = _detect_matrix(file, all_rows, trimmed_rows, header_setting=header, matrix_setting=matrix)
         if adjacency:
             return matrices.of_text(file, adjacency)
-    return _of_list(file, rows, header_setting=header, is_konect_file=is_konect_file, bipartite=bipartite)
+    return _of_list(file, trimmed_rows, header_setting=header, is_konect_file=is_konect_file, bipartite=bipartite)
 
 
 def _of_list(
@@ -246,10 +244,10 @@ def _with_name_above_row_labels(table: list[Row]) -> list[Row]:
     For example, the header `from to` above the rows `1 a b` and `2 b c` becomes `"" from to`.
     """
     first_row, *other_rows = (cells for _, cells in table)
-    labels = [cells[0] for cells in other_rows]
-    is_numbered_from_one = labels == [str(place + 1) for place in range(len(other_rows))]
-    lacks_one_name = {*map(len, other_rows)} == {len(first_row) + 1}
-    if is_numbered_from_one and lacks_one_name and len(first_row) > 1 and not _are_numbers(first_row):
+    first_column = [cells[0] for cells in other_rows]
+    has_row_numbers = first_column == [str(number) for number in range(1, len(other_rows) + 1)]
+    lacks_one_name = {len(cells) for cells in other_rows} == {len(first_row) + 1}
+    if has_row_numbers and lacks_one_name and len(first_row) > 1 and not _are_numbers(first_row):
         line_number = table[0][0]
         return [(line_number, ["", *first_row]), *table[1:]]
     return table
@@ -257,19 +255,20 @@ def _with_name_above_row_labels(table: list[Row]) -> list[Row]:
 
 def _detect_matrix(
     file: str,
-    all_cells: matrices.Cells,
+    all_rows: Sequence[Row],
     trimmed_rows: list[Row],
     header_setting: bool | None,
     matrix_setting: bool | None,
 ) -> matrices.TextMatrix | None:
     """Return the adjacency matrix in a table, or None if the table is a list of edges.
 
-    `all_cells` is the whole table, and `trimmed_rows` lacks its empty rows and last columns. The two settings are the
+    `all_rows` is the whole table, and `trimmed_rows` lacks its empty rows and last columns. The two settings are the
     user's options `header` and `matrix` (None: detect it).
 
     Raises:
         InputError: the table could be either, or the user sets `matrix: true` and the table is not a matrix.
     """
+    all_cells = [cells for _, cells in all_rows]
     if matrix_setting:
         return _demanded_matrix(file, all_cells, trimmed_rows, header_setting)
     candidate = matrices.find(file, all_cells, header_setting, accepts_2x2=False)
@@ -333,9 +332,8 @@ def _is_rather_matrix(file: str, square: matrices.TextMatrix, table: list[Row], 
 
     # The rows would be valid edges, so both readings are possible.
     looks_like_list = is_narrow or _has_fractions_only_after_two_columns(values)
-    if header is False:
-        return False  # The error below offers this setting as the way to choose the list.
-    if looks_like_list and not matrices.is_typical(values):
+    user_has_chosen_list = header is False  # The error below offers this setting as the way to choose the list.
+    if user_has_chosen_list or (looks_like_list and not matrices.is_typical(values)):
         return False
     is_wider_than_any_list = n > matrices.MAX_EDGE_LIST_WIDTH
     if is_wider_than_any_list:
@@ -471,12 +469,18 @@ def _refuse_other_tables(file: str, table: Sequence[Row], head: _Header, is_kone
             raise InputError(
                 f"{file}:{number}: two nodes are needed, got {fields[0]!r} (lists of neighbours end in .adjlist)"
             )
-    # Any number of cells is fine if the columns have names, or if rows end in attributes `{...}` as from networkx.
-    if head.columns:
-        return
-    has_attribute_dictionaries = any(fields[-1].startswith("{") for _, fields in table)
-    if has_attribute_dictionaries:
-        return
+    # Any number of cells is fine if the columns have names, or if rows end in attributes.
+    if not head.columns and not _has_attribute_dictionaries(table):
+        _check_unnamed_columns(file, table, is_konect_file)
+
+
+def _has_attribute_dictionaries(table: Sequence[Row]) -> bool:
+    """Return whether some row ends in attributes `{...}`, as networkx writes them."""
+    return any(fields[-1].startswith("{") for _, fields in table)
+
+
+def _check_unnamed_columns(file: str, table: Sequence[Row], is_konect_file: bool) -> None:
+    """Raise an error if rows without column names are too uneven or too wide to be edges."""
     _, first_fields = table[0]
     width = len(first_fields)
     # Files of the KONECT collection often have more than three unnamed columns.
@@ -588,8 +592,8 @@ def _is_node_table(columns: Sequence[str]) -> bool:
 def _node_columns(file: str, columns: Sequence[str], table: Sequence[Row], header: bool | None) -> tuple[int, int]:
     """Return the indices of the two columns with the nodes of edges.
 
-    Known names such as `source` and `target` decide. Otherwise, these are the first two columns, after a column of edge
-    ids if there is one. This guess is checked against the cells, unless the user has set `header`.
+    Known names such as `source` and `target` decide. Otherwise, the columns are guessed from their position. `header`
+    is the user's setting.
 
     Raises:
         InputError: the first two columns cannot contain nodes, or the choice is ambiguous.
@@ -601,13 +605,24 @@ def _node_columns(file: str, columns: Sequence[str], table: Sequence[Row], heade
         raise InputError(
             f"topology {file!r}: this is a table of nodes ({', '.join(columns)}). Give the file that lists edges"
         )
-    rows = [fields for _, fields in table]
+    return _guessed_node_columns(file, columns, [fields for _, fields in table], is_header_set=header is not None)
+
+
+def _guessed_node_columns(
+    file: str, columns: Sequence[str], rows: Sequence[Sequence[str]], is_header_set: bool
+) -> tuple[int, int]:
+    """Return the indices of the first two columns, or of the next two after a column of edge ids.
+
+    Raises:
+        InputError: the middle of three unnamed columns seems to name relations, or the cells do not look like nodes.
+            The latter is not checked if the user has set the key `header`.
+    """
     width = min(map(len, rows))
     source = 1 if _has_edge_id_column(columns, rows) else 0
     target = source + 1
     all_rows_have_both_columns = width > target
-    if header is None and all_rows_have_both_columns:
-        pairs = [fields[source : target + 1] for fields in rows]
+    if not is_header_set and all_rows_have_both_columns:
+        pairs = [[fields[source], fields[target]] for fields in rows]
         _refuse_doubtful_ends(file, pairs, has_unknown_column_names=bool(columns))
     if not columns and width == 3 and _has_relations_in_middle(rows):
         raise InputError(
@@ -660,15 +675,19 @@ def _attributes(file: str, table: list[Row], columns: Sequence[str], ends: tuple
 
     Missing values are None.
     """
-    has_dictionaries = any(fields[-1].startswith("{") for _, fields in table)
-    if has_dictionaries:
-        dictionaries = [_parse_attributes(f"{file}:{number}", fields[2:]) for number, fields in table]
-        names = dict.fromkeys(chain.from_iterable(dictionaries))
-        return {name: [dictionary.get(name) for dictionary in dictionaries] for name in names}
+    if _has_attribute_dictionaries(table):
+        return _attributes_of_dictionaries(file, table)
     width = max((len(fields) for _, fields in table), default=0)
     padded = [fields + [""] * (width - len(fields)) for _, fields in table]
     other_places = [place for place in range(width) if place not in ends]
     return {_attribute_name(columns, place): [fields[place] or None for fields in padded] for place in other_places}
+
+
+def _attributes_of_dictionaries(file: str, table: list[Row]) -> dict[str, list[Any]]:
+    """Return one value per edge for each key in rows such as `a b {'weight': 2}`. Missing values are None."""
+    dictionaries = [_parse_attributes(f"{file}:{number}", fields[2:]) for number, fields in table]
+    names = dict.fromkeys(chain.from_iterable(dictionaries))
+    return {name: [dictionary.get(name) for dictionary in dictionaries] for name in names}
 
 
 def _attribute_name(columns: Sequence[str], place: int) -> str:
@@ -703,11 +722,12 @@ def _detect_header(file: str, table: list[Row], header_setting: bool | None) -> 
     if count_lines:
         return _Header(n_rows=len(count_lines), n_nodes=int(count_lines[0][0]))
 
+    # A title, such as "Road network", may stand above the column names.
     n_title_rows = len(list(takewhile(_may_be_title, lines)))
     if n_title_rows == 0:
         return _one_line_header(file, lines, header_setting)
 
-    # These rows only count as a title if column names follow them.
+    # Without column names below them, these rows are no title, and the table has no header.
     below_title = _detect_header(file, table[n_title_rows:], header_setting)
     if not below_title.columns:
         return _Header()
@@ -854,6 +874,23 @@ def _of_numbers(file: str, table: NumberTable, header: bool | None, is_konect_fi
         # A first row such as `10 15` states the numbers of nodes and edges.
         n_nodes = int(table.columns[0][0])
         table = _with_first_row_as_header(table)
+    notes = () if header else _header_note(file, table.above)
+    return _of_number_columns(file, table, column_names, n_nodes, is_konect_file=is_konect_file, notes=notes)
+
+
+def _of_number_columns(
+    file: str,
+    table: NumberTable,
+    column_names: Sequence[str],
+    n_nodes: int | None,
+    *,
+    is_konect_file: bool,
+    notes: tuple[str, ...],
+) -> ListedGraph:
+    """Return the graph of two or three columns of whole numbers, in which every row is an edge.
+
+    `column_names` and `n_nodes` come from the header. They are empty and None if it does not state them.
+    """
     columns = table.columns
     named_node_columns = _node_columns_by_name([name.lower() for name in column_names])
     source, target = named_node_columns or (0, 1)
@@ -872,7 +909,7 @@ def _of_numbers(file: str, table: NumberTable, header: bool | None, is_konect_fi
         attributes=attributes,
         usual_cost="weight" if unnamed_weight_is_cost else "cost",
         lines=range(table.line, table.line + len(edges)),
-        notes=() if header else _header_note(file, table.above),
+        notes=notes,
         form=_describe_format(column_names, source, target),
     )
 
@@ -930,7 +967,8 @@ def _header_of_numbers(table: NumberTable, header: bool | None) -> _Header | Non
     if all(map(_is_single_count, lines)):
         return _Header(n_rows=len(lines), n_nodes=int(lines[0][0]))
     names = lines[0]
-    if len(lines) > 1 or len(names) != len(table.columns):
+    is_one_name_per_column = len(lines) == 1 and len(names) == len(table.columns)
+    if not is_one_name_per_column:
         return None
     may_begin_with_edge_ids = names[0].lower() in ID_COLUMN_NAMES
     if may_begin_with_edge_ids or any(map(_is_number, names)):
@@ -948,8 +986,10 @@ def _begins_with_counts(file: str, table: NumberTable, header: bool | None) -> b
         return False
     if header:
         return True
-    first = (int(table.columns[0][0]), int(table.columns[1][0]))
-    return len(table.columns) == 2 and _is_pair_of_counts(file, first, [column[1:] for column in table.columns])
+    if len(table.columns) != 2:
+        return False
+    left, right = table.columns
+    return _is_pair_of_counts(file, first=(int(left[0]), int(right[0])), rest=[left[1:], right[1:]])
 
 
 def _is_number(cell: str) -> bool:
@@ -982,9 +1022,9 @@ def _is_pair_of_counts(file: str, first: tuple[int, int], rest: Sequence[NDArray
 
 def _header_note(file: str, rows: Sequence[Sequence[str]]) -> tuple[str, ...]:
     """Return a note that these rows were read as a header, or nothing if there are none."""
-    text = " ".join(" ".join(cells) for cells in rows)
     if not rows:
         return ()
+    text = " ".join(" ".join(cells) for cells in rows)
     return (f"{file}: its first line ({text}) is read as a header. If it is an edge, set header: false",)
 
 

@@ -67,8 +67,8 @@ def read(options: GraphFile, base: Path, is_order_given: bool = False) -> Topolo
             f"{_hint_on_similar_files(options.file, base)}"
         )
     if path.suffix.lower() in (".yaml", ".yml"):
-        has_other_keys = options != GraphFile(options.file, options.name, options.order)
-        if has_other_keys:
+        only_supported_keys = GraphFile(file=options.file, name=options.name, order=options.order)
+        if options != only_supported_keys:
             raise InputError(f"topology {path.name!r}: graph files in YAML only support the keys file, name and order")
         return _topology_of_yaml(path, options.name, options.order if is_order_given else None)
     file, data = _name_and_content(path)
@@ -97,16 +97,10 @@ def _name_and_content(path: Path) -> tuple[str, bytes]:
 def _read(file: str, data: bytes, options: GraphFile) -> ListedGraph:
     """Read a file with the reader for its first bytes or its ending. Every failure becomes an InputError."""
     ending = PurePath(file).suffix.lower()
-    start = _start_as_utf8(data)
-    detected_reader = next((reader for sign, reader in READER_BY_SIGNATURE if sign.match(start)), None)
-    reader = detected_reader or READERS.get(ending, _table)
-    # `TABLES` are the readers that may read the file as a text table. A null byte shows that it is binary.
-    if reader in TABLES and b"\0" in start:
-        raise InputError(f"topology {file!r}: the file contains bytes that are no text. {_conversion_advice(ending)}")
+    reader, is_known_format = _choose_reader(file, data, ending)
     try:
         return reader(file, data, options)
     except InputError as error:
-        is_known_format = detected_reader is not None or ending in READERS
         if is_known_format:
             raise InputError(str(error)) from None
         known = ", ".join(sorted(READERS))
@@ -118,6 +112,25 @@ def _read(file: str, data: bytes, options: GraphFile) -> ListedGraph:
         ) from None
     except Exception as error:  # readers raise many types of exceptions for damaged files
         raise InputError(f"topology {file!r}: cannot be read as {ending}: {error or repr(error)}") from None
+
+
+def _choose_reader(file: str, data: bytes, ending: str) -> tuple[Reader, bool]:
+    """Return the reader of a file, and whether its format is known from its first bytes or its ending.
+
+    A file of an unknown format is read as a text table.
+
+    Raises:
+        InputError: the file would be read as a text table, but is binary.
+    """
+    start = _start_as_utf8(data)
+    for signature, reader in READER_BY_SIGNATURE:
+        if signature.match(start):
+            return reader, True
+    reader = READERS.get(ending, _table)
+    may_read_text_table = reader in TABLES
+    if may_read_text_table and b"\0" in start:
+        raise InputError(f"topology {file!r}: the file contains bytes that are no text. {_conversion_advice(ending)}")
+    return reader, ending in READERS
 
 
 def _start_as_utf8(data: bytes) -> bytes:
@@ -231,12 +244,13 @@ def _layout(path: Path, content: dict[str, Any], n: int) -> np.ndarray | None:
     """Return the `positions` of a YAML file as `[n, 2]`, or None if it has none."""
     if "positions" not in content:
         return None
+    complaint = f"{path}: positions must be {n} pairs of numbers"
     try:
         layout = np.asarray(content["positions"], dtype=float)
     except (TypeError, ValueError):
-        layout = np.empty(0)
+        raise InputError(complaint) from None
     if layout.shape != (n, 2):
-        raise InputError(f"{path}: positions must be {n} pairs of numbers")
+        raise InputError(complaint)
     return layout
 
 

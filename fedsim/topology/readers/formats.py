@@ -58,9 +58,6 @@ def listed_graph(
         for end in (u, v):
             if end not in node_numbers:
                 raise InputError(f"topology {file!r}: an edge names {end!r}, which is no node")
-    edge_keys = dict.fromkeys(name for *_, data in edges for name in data)
-    # Some formats store an edge's ends, or the container of its attributes, under these keys.
-    attribute_names = [name for name in edge_keys if name not in ("source", "target", "data")]
     return ListedGraph(
         file,
         list(nodes),
@@ -68,11 +65,19 @@ def listed_graph(
         titles=_titles(list(nodes.values())),
         directed=not all(two_way),
         two_way=np.array(two_way, dtype=bool),
-        attributes={str(name): [data.get(name) for *_, data in edges] for name in attribute_names},
+        attributes=_attribute_columns(edges),
         layout=_layout(list(nodes.values())),
         coordinates=_coordinates(list(nodes.values())),
         **more,
     )
+
+
+def _attribute_columns(edges: Sequence[_Edge]) -> dict[str, list[Any]]:
+    """Return the values of each attribute, one per edge. The value is None if the edge lacks the attribute."""
+    keys = dict.fromkeys(key for _, _, data in edges for key in data)
+    # Some formats store an edge's ends, or the container of its attributes, under these keys.
+    names = [key for key in keys if key not in ("source", "target", "data")]
+    return {str(name): [data.get(name) for _, _, data in edges] for name in names}
 
 
 def _titles(nodes: list[dict[str, Any]]) -> list[Any] | None:
@@ -85,10 +90,13 @@ def _titles(nodes: list[dict[str, Any]]) -> list[Any] | None:
 
 
 def _layout(nodes: list[dict[str, Any]]) -> np.ndarray | None:
-    """Return the coordinates of the nodes in a figure or on a map, if all nodes have them."""
-    for x, y in (("Longitude", "Latitude"), ("x", "y")):
-        # The attribute `pos` has both coordinates, and has priority. A missing coordinate becomes NaN.
-        pairs = [data.get("pos") or (data.get(x), data.get(y)) for data in nodes]
+    """Return the coordinates `[n, 2]` of the nodes in a figure or on a map, or None unless all nodes have them.
+
+    A node's attribute `pos` has priority. The other nodes all use `Longitude` and `Latitude`, or else `x` and `y`.
+    """
+    for x_key, y_key in (("Longitude", "Latitude"), ("x", "y")):
+        # A missing coordinate is None here, and NaN in the array.
+        pairs = [data.get("pos") or (data.get(x_key), data.get(y_key)) for data in nodes]
         try:
             positions = np.array(pairs, dtype=np.float64)
         except (TypeError, ValueError):
@@ -171,8 +179,6 @@ def json_graph(file: str, data: bytes) -> ListedGraph:
     Raises:
         InputError: the file has another structure. The message names the missing part.
     """
-    import networkx as nx
-
     try:
         content = json.loads(data)
     except ValueError as error:
@@ -181,9 +187,15 @@ def json_graph(file: str, data: bytes) -> ListedGraph:
         return _of_rows(file, content)  # a matrix, or edges such as `[[0, 1], ...]`
     if not isinstance(content, dict):  # a bare list of links
         return _of_links(file, content, directed=False)
-    if isinstance(content.get("graph"), dict) and "nodes" in content["graph"]:
-        # The file has the JSON Graph Format.
-        content = content["graph"]
+    if isinstance(content.get("graph"), dict) and "nodes" in content["graph"]:  # the JSON Graph Format
+        return _of_json_object(file, content["graph"])
+    return _of_json_object(file, content)
+
+
+def _of_json_object(file: str, content: dict[str, Any]) -> ListedGraph:
+    """Return the graph of a JSON object, whose keys show its format."""
+    import networkx as nx
+
     if "adjacency" in content and "nodes" in content:  # the adjacency format of networkx
         return of_networkx(file, nx.adjacency_graph(content), "JSON")
     if "children" in content:  # a nested tree, as in D3 and networkx
@@ -276,14 +288,14 @@ def _nodes_and_links(file: str, content: Any) -> tuple[list[dict[str, Any]], lis
 
     Each node is a dictionary. A link is a dictionary, or a list of its ends.
     """
-    if isinstance(content, dict):
-        content = content.get("elements", content)  # Cytoscape keeps the graph under this key.
-    if isinstance(content, dict):
-        nodes, links = _node_and_link_lists(file, content)
-    elif isinstance(content, list) and all(isinstance(item, dict) for item in content):
+    # Cytoscape keeps the graph under the key `elements`.
+    graph = content.get("elements", content) if isinstance(content, dict) else content
+    if isinstance(graph, dict):
+        nodes, links = _node_and_link_lists(file, graph)
+    elif isinstance(graph, list) and all(isinstance(item, dict) for item in graph):
         # Nodes and links are mixed in one list.
-        nodes = [item for item in content if not _is_link(item)]
-        links = [item for item in content if _is_link(item)]
+        nodes = [item for item in graph if not _is_link(item)]
+        links = [item for item in graph if _is_link(item)]
     else:
         raise InputError(f"topology {file!r}: not a JSON node-link graph. {JSON_HELP}")
     nodes = [_with_nested_attributes(node) if isinstance(node, dict) else {"id": node} for node in nodes]
@@ -348,11 +360,16 @@ def matrix(file: str, data: bytes) -> ListedGraph:
     The entries are weights. An array of whole numbers with two columns or two rows is read as a list of edges.
     """
     content = array(file, data)
-    are_integers = isinstance(content, np.ndarray) and content.dtype.kind in "iu"
-    is_edge_list = are_integers and content.ndim == 2 and 2 in content.shape and content.shape != (2, 2)
-    if not is_edge_list:
+    if not _is_edge_array(content):
         return of_matrix(file, content)
-    return _of_edge_array(file, content if content.shape[1] == 2 else content.T)
+    has_one_row_per_edge = content.shape[1] == 2
+    return _of_edge_array(file, content if has_one_row_per_edge else content.T)
+
+
+def _is_edge_array(content: Any) -> bool:
+    """Return whether this is a dense array of whole numbers `[edges, 2]` or `[2, edges]`. A 2 x 2 array is a matrix."""
+    are_integers = isinstance(content, np.ndarray) and content.dtype.kind in "iu"
+    return are_integers and content.ndim == 2 and 2 in content.shape and content.shape != (2, 2)
 
 
 def _of_edge_array(file: str, ends: np.ndarray) -> ListedGraph:
@@ -422,10 +439,8 @@ def _of_matlab(file: str, content: dict[str, Any]) -> Any:
     """Return the square matrix among the variables of a MATLAB file. Files of SuiteSparse have it in `Problem.A`."""
     squares = dict[str, Any]()
     for name, value in content.items():
-        # A MATLAB struct is an array with named fields. Entries such as `__header__` are no arrays at all.
-        field_names = getattr(getattr(value, "dtype", None), "names", None) or ()
-        shape = getattr(value, "shape", ())
-        if "A" in field_names:
+        shape = getattr(value, "shape", ())  # Entries such as `__header__` are no arrays.
+        if "A" in _struct_fields(value):
             squares[f"{name}.A"] = value["A"].item()
         elif len(shape) == 2 and shape[0] == shape[1] > 1:
             squares[name] = value
@@ -434,6 +449,12 @@ def _of_matlab(file: str, content: dict[str, Any]) -> Any:
         names = ", ".join(squares or variables)
         raise InputError(f"topology {file!r}: one square matrix is needed, and it holds {names}. Save one variable")
     return next(iter(squares.values()))
+
+
+def _struct_fields(value: Any) -> tuple[str, ...]:
+    """Return the field names of a MATLAB struct, which SciPy reads as a structured array. Other values have none."""
+    dtype = getattr(value, "dtype", None)
+    return getattr(dtype, "names", None) or ()
 
 
 def spreadsheet(file: str, data: bytes) -> list[Row]:

@@ -53,10 +53,10 @@ def _graphml(file: str, root: Element) -> ListedGraph:
     }
     edges = list[Edge]()
     two_way = list[bool]()
-    for graph in root.iter("graph"):
+    for graph in root.iter("graph"):  # This includes the graphs that are nested in nodes.
         for edge in graph.findall("edge"):
-            ends = (_required_attribute(file, edge, "source"), _required_attribute(file, edge, "target"))
-            edges.append((*ends, edge_defaults | _graphml_attributes(edge, names)))
+            source, target = _source_and_target(file, edge)
+            edges.append((source, target, edge_defaults | _graphml_attributes(edge, names)))
             two_way.append(_is_undirected(edge, graph))
     # A group is a node that contains a nested graph.
     groups = {node.get("id") for node in root.iter("node") if node.find("graph") is not None}
@@ -133,15 +133,13 @@ def _gexf(file: str, root: Element) -> ListedGraph:
         _required_attribute(file, node, "id"): _gexf_node(node, names, defaults.get("node", {}))
         for node in graph.iter("node")
     }
+    # A group is a node that contains other nodes.
     groups = {node.get("id") for node in graph.iter("node") if node.find("nodes") is not None}
     edges = list[Edge]()
     two_way = list[bool]()
     for edge in graph.iter("edge"):
-        ends = (_required_attribute(file, edge, "source"), _required_attribute(file, edge, "target"))
-        values = defaults.get("edge", {}) | _gexf_attributes(edge, "edge", names)
-        if edge.get("weight"):
-            values["weight"] = edge.get("weight")
-        edges.append((*ends, values))
+        source, target = _source_and_target(file, edge)
+        edges.append((source, target, _gexf_edge(edge, names, defaults.get("edge", {}))))
         edge_type = edge.get("type", graph.get("defaultedgetype", "undirected"))
         two_way.append(edge_type in ("undirected", "mutual"))
     return _without_groups(file, nodes, edges, two_way, groups, "GEXF")
@@ -176,6 +174,14 @@ def _gexf_node(node: Element, names: dict[str | None, str], defaults: dict[str, 
     values |= _gexf_attributes(node, "node", names)
     if node.get("label"):
         values["label"] = node.get("label")
+    return values
+
+
+def _gexf_edge(edge: Element, names: dict[str | None, str], defaults: dict[str, Any]) -> dict[str, Any]:
+    """Return the attributes of an edge of GEXF by name, including its weight."""
+    values = defaults | _gexf_attributes(edge, "edge", names)
+    if edge.get("weight"):
+        values["weight"] = edge.get("weight")
     return values
 
 
@@ -225,7 +231,7 @@ def _xgmml(file: str, root: Element) -> ListedGraph:
         if is_group:
             groups.add(node.get("id"))
     edges: list[Edge] = [
-        (_required_attribute(file, edge, "source"), _required_attribute(file, edge, "target"), _xgmml_attributes(edge))
+        (*_source_and_target(file, edge), _xgmml_attributes(edge))
         for edge in root.iter("edge")
         if edge.get("source") is not None
     ]
@@ -259,6 +265,11 @@ def _end_of_link(file: str, link: Element, end: str) -> str:
     if element is None:
         raise InputError(f"topology {file!r}: a <link> has no <{end}>")
     return _text(element)
+
+
+def _source_and_target(file: str, edge: Element) -> tuple[str, str]:
+    """Return the ids of the two nodes of an `<edge>`, which it must have as XML attributes."""
+    return _required_attribute(file, edge, "source"), _required_attribute(file, edge, "target")
 
 
 def _required_attribute(file: str, element: Element, name: str) -> str:
