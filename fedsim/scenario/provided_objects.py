@@ -103,15 +103,15 @@ def extract_score_functions(sections: dict[str, Any]) -> dict[str, Any]:
     if not isinstance(scores, Mapping):
         return {}
     functions = {}
-    texts = dict(scores)
+    plain_scores = dict(scores)
     for name, score in scores.items():
         # A score is written as a function, or as `{function: ..., best: ...}`.
         function = score.get("function") if isinstance(score, Mapping) else score
         if isinstance(function, Provided):  # a script's function, rather than the name of one
             functions[name] = function.value
             text = f"{SCRIPT_FUNCTION_PREFIX} {function.fingerprint[:_HASH_DIGITS]}"
-            texts[name] = {**score, "function": text} if isinstance(score, Mapping) else text
-    sections["record"] = {**sections["record"], "scores": texts}
+            plain_scores[name] = {**score, "function": text} if isinstance(score, Mapping) else text
+    sections["record"] = {**sections["record"], "scores": plain_scores}
     return functions
 
 
@@ -195,8 +195,7 @@ def _problem_on_arrays(section: Mapping[str, Any]) -> ProblemSpec:
     data = section["data"]
     # The features and the labels may be followed by a dictionary of options, such as `held_out` and `normalise`.
     has_options = len(data) == 3 and isinstance(data[2], Mapping)
-    n_arrays = 2 if has_options else len(data)
-    if n_arrays != 2:
+    if len(data) != 2 and not has_options:
         raise InputError(f"problem.data: got {len(data)} arrays. Give two: (features [N, d], labels [N])")
     return OnArrays(section)
 

@@ -97,7 +97,7 @@ def _expanded(
     return repeated
 
 
-def _axes(section: Any, parts: Sequence[Variant], base: Path) -> dict[str, dict[str, Any]]:
+def _axes(section: Any, variants: Sequence[Variant], base: Path) -> dict[str, dict[str, Any]]:
     """Read the section `report`, which lists values for which all variants are repeated.
 
     Each value gets a title for figures: `{topology.n: [8, 16]}` gives {"topology.n": {"n = 8": 8, "n = 16": 16}}.
@@ -107,42 +107,51 @@ def _axes(section: Any, parts: Sequence[Variant], base: Path) -> dict[str, dict[
     axes = {}
     for key, given in section.items():
         # Titles omit swept keys: if `topology.n` is swept, the title of {kind: ring, n: 8} does not mention n.
-        remove_swept_keys = partial(_without_swept_keys, str(key), parts, base)
+        remove_swept_keys = partial(_without_swept_keys, str(key), variants, base)
         axes[str(key)] = _values_by_title(str(key), given, remove_swept_keys)
-    count = math.prod(map(len, axes.values())) * len(parts)
+    count = math.prod(map(len, axes.values())) * len(variants)
     if count > MOST_RUNS:
         raise InputError(f"got {count:,} variants times values. Use at most {MOST_RUNS:,}")
     return axes
 
 
 def _for_each_combination(
-    part: Variant, axes: Mapping[str, dict[str, Any]], errors: ValidationErrors, base: Path
+    original: Variant, axes: Mapping[str, dict[str, Any]], errors: ValidationErrors, base: Path
 ) -> Iterator[Variant]:
-    """Yield a variant once for each combination of the values in the section `report`.
+    """Yield a copy of a variant for each combination of the values in the section `report`.
 
     `axes` looks like {"topology.n": {"n = 8": 8, "n = 16": 16}}. The variant `fedavg` then first gives `fedavg, n = 8`.
     """
     # A name leaves out the keys with a single value, unless all keys have only one.
     keys_in_name = [key for key, axis in axes.items() if len(axis) > 1] or list(axes)
-    for titles in itertools.product(*axes.values()):
+    titles_of_each_axis = [list(value_by_title) for value_by_title in axes.values()]
+    for titles in itertools.product(*titles_of_each_axis):
         title_by_key = dict(zip(axes, titles, strict=True))  # such as {"topology.n": "n = 8"}
-        changes = {key: axes[key][title] for key, title in title_by_key.items()}
-        sections = dict(part.sections)
-        origin = apply_in_place(sections, changes, ("report",), errors, base).origin
-        reported_title = ", ".join(title_by_key[key] for key in keys_in_name)
-        name = f"{part.variant}, {reported_title}" if part.variant else reported_title
-        yield replace(
-            part,
-            variant=name,
-            sections=sections,
-            origin=origin,
-            name_in_file=part.variant,
-            reported_title=reported_title,
-            reported=changes,  # such as {"topology.n": 8}
-        )
+        value_by_key = {key: axes[key][title] for key, title in title_by_key.items()}  # such as {"topology.n": 8}
+        title = ", ".join(title_by_key[key] for key in keys_in_name)
+        yield _with_reported_values(original, value_by_key, title, errors, base)
 
 
-def _check_reported_keys(parts: Sequence[Variant], keys: Sequence[str], errors: ValidationErrors, base: Path) -> bool:
+def _with_reported_values(
+    original: Variant, value_by_key: dict[str, Any], title: str, errors: ValidationErrors, base: Path
+) -> Variant:
+    """Return a copy of a variant in which the reported keys have these values. `title` is appended to its name."""
+    sections = dict(original.sections)
+    updated_errors = apply_in_place(sections, value_by_key, ("report",), errors, base)
+    return replace(
+        original,
+        variant=f"{original.variant}, {title}" if original.variant else title,
+        sections=sections,
+        origin=updated_errors.origin,
+        name_in_file=original.variant,
+        reported_title=title,
+        reported=value_by_key,
+    )
+
+
+def _check_reported_keys(
+    variants: Sequence[Variant], keys: Sequence[str], errors: ValidationErrors, base: Path
+) -> bool:
     """Return whether all `keys` of the section `report` are valid, and add an error for each one that is not.
 
     A key must belong to a section of a run, must not replace the methods of baselines, and must not also be overridden
@@ -152,18 +161,13 @@ def _check_reported_keys(parts: Sequence[Variant], keys: Sequence[str], errors: 
     for key in keys:
         if key.partition(".")[0] in NOT_REPORTED:
             errors.add(("report", key), "cannot be reported. Choose a key of a section, such as topology.n")
-        elif key in ("algorithm", "algorithm.kind") and any(part.baseline for part in parts):
+        elif key in ("algorithm", "algorithm.kind") and any(variant.baseline for variant in variants):
             errors.add(("report", key), "would replace the methods of the baselines. List your methods as variants")
         else:
-            for part in parts:
-                _check_key(key, part, errors, base)
+            for variant in variants:
+                _check_not_overridden(key, variant, errors, base)
+                _check_not_swept(key, variant, errors, base)
     return len(errors.hint_by_error) == n_earlier_errors
-
-
-def _check_key(key: str, part: Variant, errors: ValidationErrors, base: Path) -> None:
-    """Add an error for each override and each swept key of a variant that conflicts with a key of `report`."""
-    _check_not_overridden(key, part, errors, base)
-    _check_not_swept(key, part, errors, base)
 
 
 def _check_not_overridden(reported_key: str, variant: Variant, errors: ValidationErrors, base: Path) -> None:
@@ -209,17 +213,20 @@ def _without_swept_keys(key: str, variants: Sequence[Variant], base: Path, value
     Take the key `topology` with the value `{kind: ring, n: 8}`. If `topology.n` is swept, the result is `{kind: ring}`.
     If `topology.kind` is swept, the result is None, because a new kind replaces its whole section.
     """
+    remaining = value
     for variant in variants:
-        # The method decides which parameter a swept `lr` means. If `report` lists methods, `value` is that method.
-        algorithm = value if key == "algorithm" else variant.sections.get("algorithm")
+        # The method decides which parameter a swept `lr` means. If `report` lists methods, the value is that method.
+        algorithm = remaining if key == "algorithm" else variant.sections.get("algorithm")
         for swept_key in _swept_keys(variant, algorithm, base):
             if swept_key == f"{key}.kind":
                 return None
             # Likewise, a swept `problem.data.kind` replaces all of `problem.data`.
             replaced_key = swept_key.removesuffix(".kind")
-            if replaced_key.startswith(f"{key}."):
-                value = _without_key(value, replaced_key.removeprefix(f"{key}."))
-    return value
+            lies_in_value = replaced_key.startswith(f"{key}.")
+            if lies_in_value:
+                inner_key = replaced_key.removeprefix(f"{key}.")
+                remaining = _without_key(remaining, inner_key)
+    return remaining
 
 
 def _swept_keys(part: Variant, algorithm: Any, base: Path) -> list[str]:
@@ -278,7 +285,7 @@ def _titles_and_values(
         has_named_values = "log" not in given
         if has_named_values:
             return [printable(str(name)) for name in given], list(given.values())
-    values = axes_of({key: given})[key]
+    values = axes_of({key: given})[key]  # A list and `log` are read as in the section `sweep`.
     assert isinstance(values, tuple)
     last_part_of_key = key.rpartition(".")[2]
     shown_contents = [without_swept_keys(value) for value in values]
@@ -314,13 +321,17 @@ def _title_of(leaves: Mapping[str, Any], shown: Sequence[str], fallback: str) ->
     Texts appear alone, and other values with their keys. If no shown key has a value, the title is the first text in
     `leaves`, or else `fallback`.
     """
-    present = {key: leaves[key] for key in shown if leaves.get(key) is not None}
-    title = ", ".join(
-        leaf if isinstance(leaf, str) else f"{key} = {value_as_text(leaf)}" for key, leaf in present.items()
-    )
-    if title:
+    phrases = []
+    for key in shown:
+        leaf = leaves.get(key)
+        if isinstance(leaf, str):
+            phrases.append(leaf)
+        elif leaf is not None:
+            phrases.append(f"{key} = {value_as_text(leaf)}")
+    if title := ", ".join(phrases):
         return title
-    return next((leaf for leaf in leaves.values() if isinstance(leaf, str)), fallback)
+    texts = [leaf for leaf in leaves.values() if isinstance(leaf, str)]
+    return texts[0] if texts else fallback
 
 
 def _leaves(name: str, value: Any) -> Iterator[tuple[str, Any]]:

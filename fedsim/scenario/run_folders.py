@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import re
 from collections.abc import Iterable
 from dataclasses import replace
@@ -24,15 +23,16 @@ def _slugs(variants: Iterable[str | None]) -> dict[str | None, str]:
     """Return the part of a folder's name (slug) for each variant. Equal ones are numbered: `fedavg`, `fedavg-2`."""
     slug_by_variant: dict[str | None, str] = {None: ""}
     used_slugs = {""}
-    counter_by_stem: dict[str, itertools.count[int]] = {}  # Each gives the next number to try.
+    last_number_by_stem: dict[str, int] = {}
     for variant in variants:
         if variant in slug_by_variant:
             continue
         stem = _slug(str(variant))
         slug = stem
         while slug in used_slugs:
-            counter = counter_by_stem.setdefault(stem, itertools.count(2))
-            slug = f"{stem}-{next(counter)}"
+            number = last_number_by_stem.get(stem, 1) + 1  # The slug without a number counts as the first.
+            last_number_by_stem[stem] = number
+            slug = f"{stem}-{number}"
         slug_by_variant[variant] = slug
         used_slugs.add(slug)
     return slug_by_variant

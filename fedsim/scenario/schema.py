@@ -39,7 +39,7 @@ def schema() -> dict[str, Any]:
         "type": "object",
         "properties": {name: properties[name] for name in TOP_LEVEL_KEYS},
         "required": ["topology", "problem"],
-        # A Flower app is also the algorithm.
+        # Unless the problem is a Flower app, which is also the algorithm, a schedule and a method are required.
         "if": {"properties": {"problem": {"properties": {"kind": {"const": apps.APP_KIND}}}}},
         "else": {"required": ["schedule"], "anyOf": [{"required": ["algorithm"]}, {"required": ["baselines"]}]},
         "additionalProperties": False,
@@ -250,7 +250,8 @@ def _component_schema(section: str, definitions: dict[str, Any]) -> dict[str, An
     choices = [_registered_choice(section, kind, definitions) for kind in registry.kinds(section)]
     for name in registry.ALIASES.get(section, {}):
         choices.append(_alias_choice(section, name, choices))
-    choices.append({"type": "object", "properties": {"kind": {"type": "string", "pattern": ":"}}, "required": ["kind"]})
+    kind_with_colon = {"type": "string", "pattern": ":"}  # custom code
+    choices.append({"type": "object", "properties": {"kind": kind_with_colon}, "required": ["kind"]})
     if section in registry.LISTS:
         choices.append({"type": "array", "items": {"type": "array"}})
     return {"anyOf": choices}
@@ -283,21 +284,24 @@ def _alias_choice(section: str, name: str, choices: list[dict[str, Any]]) -> dic
 
 def _model_schemas() -> tuple[dict[str, Any], list[dict[str, Any]]]:
     """Return the schema of `problem.model`, and for each model a rule that says which `problem.arguments` it takes."""
-    name_schemas, argument_schemas = [], []
+    name_schemas, argument_rules = [], []
     for kind in registry.kinds("model"):
         model = registry.find("model", kind, Path())
         name_schemas.append({"const": kind, "title": kind, "description": _docstring_summary(model)})
-        if kind in PERCEPTRONS:
-            arguments_schema = {"maxProperties": 0}
-        else:
-            # The first parameters of a model come from the data, and not from the scenario.
-            n_parameters_from_data = 2
-            class_of_arguments = keys_of(model, n_parameters_from_data, typed=True)
-            arguments_schema = _schema_of_class(class_of_arguments, definitions={})
         is_this_model = {"properties": {"model": {"const": kind}}, "required": ["model"]}
-        argument_schemas.append({"if": is_this_model, "then": {"properties": {"arguments": arguments_schema}}})
+        has_valid_arguments = {"properties": {"arguments": _arguments_schema(kind, model)}}
+        argument_rules.append({"if": is_this_model, "then": has_valid_arguments})
     custom_model = {"type": "string", "pattern": ":"}  # such as `file.py:Class`
-    return {"anyOf": [*name_schemas, custom_model]}, argument_schemas
+    return {"anyOf": [*name_schemas, custom_model]}, argument_rules
+
+
+def _arguments_schema(kind: str, model: Any) -> dict[str, Any]:
+    """Return the schema of `problem.arguments` for a registered model."""
+    if kind in PERCEPTRONS:  # These take keys such as `hidden` instead of arguments.
+        return {"maxProperties": 0}
+    # The first two parameters of a model come from the data, and not from the scenario.
+    class_of_arguments = keys_of(model, taken=2, typed=True)
+    return _schema_of_class(class_of_arguments, definitions={})
 
 
 class _KeysOnly(GenerateJsonSchema):
@@ -325,13 +329,13 @@ def _with_references(schema: Any) -> Any:
 
     The factory of components writes such a placeholder for a field that holds a component of a registered kind.
     """
-    if isinstance(schema, dict) and "registered" in schema:
-        return {"$ref": f"#/$defs/{schema['registered']}"}
-    if isinstance(schema, dict):
-        return {key: _with_references(value) for key, value in schema.items()}
-    if not isinstance(schema, list):
+    if isinstance(schema, list):
+        return [_with_references(value) for value in schema]
+    if not isinstance(schema, dict):
         return schema
-    return [_with_references(value) for value in schema]
+    if "registered" in schema:
+        return {"$ref": f"#/$defs/{schema['registered']}"}
+    return {key: _with_references(value) for key, value in schema.items()}
 
 
 def text() -> str:

@@ -107,15 +107,19 @@ class Select:
     def _check_search(self) -> None:
         """Raise an error if the keys of a search do not fit each other."""
         if self.trials is None:
-            for key in SEARCH_ONLY_KEYS:
-                default = vars(Select)[key]
-                if vars(self)[key] != default:
-                    raise refusal([((key,), "is for a search. Add the number of its cells, such as trials: 36")])
+            self._refuse_search_keys()
             return
         if self.compares_seconds:
             text = "a search that compares real seconds cannot be repeated. Use a count, or cluster_seconds"
             raise refusal([(("trials",), text)])
         self._check_halving()
+
+    def _refuse_search_keys(self) -> None:
+        """Raise an error if a key that only a search uses differs from its default."""
+        for key in SEARCH_ONLY_KEYS:
+            default = getattr(Select, key)
+            if getattr(self, key) != default:
+                raise refusal([((key,), "is for a search. Add the number of its cells, such as trials: 36")])
 
     def _check_halving(self) -> None:
         """Check `halving`, the budgets at which a search stops its worse runs, such as `{round: [3, 9]}`.
@@ -126,10 +130,7 @@ class Select:
             return
         if self.to is not None:
             raise refusal([(("halving",), "does not go with to, which needs whole runs. Remove one of them")])
-        cost, amounts = next(iter(self.halving.items()), ("", []))
-        has_one_known_cost = len(self.halving) == 1 and cost in COSTS_OF_SELECTION
-        is_valid = has_one_known_cost and bool(amounts) and amounts == sorted(set(amounts))  # strictly increasing
-        if not is_valid:
+        if not _is_one_cost_with_increasing_amounts(self.halving):
             text = f"got {self.halving}. Give one cost with increasing budgets, such as {{round: [3, 9]}}"
             raise refusal([(("halving",), text)])
 
@@ -178,12 +179,11 @@ class Select:
         name = self.goal.metric
         if name in COSTS_OF_SELECTION:
             raise refusal([(("to",), f"{name} is a cost. Name a metric here, and the cost under cost")])
+        if self.cost is None:
+            raise refusal([(("cost",), f"missing. Choose one of {KNOWN_COSTS}")])
         if self.cost not in COSTS_OF_SELECTION:
-            if self.cost is None:
-                what = "missing"
-            else:
-                what = f"got {self.cost!r}{did_you_mean(self.cost, COSTS_OF_SELECTION)}"
-            raise refusal([(("cost",), f"{what}. Choose one of {KNOWN_COSTS}")])
+            hint = did_you_mean(self.cost, COSTS_OF_SELECTION)
+            raise refusal([(("cost",), f"got {self.cost!r}{hint}. Choose one of {KNOWN_COSTS}")])
 
     @property
     def goal(self) -> Goal | None:
@@ -218,6 +218,13 @@ class Select:
         twin = copy(self)
         vars(twin)["_directions"] = score_directions(record)  # An ordinary assignment fails on a frozen dataclass.
         return twin
+
+
+def _is_one_cost_with_increasing_amounts(halving: Mapping[str, list[float]]) -> bool:
+    if len(halving) != 1:
+        return False
+    ((cost, amounts),) = halving.items()
+    return cost in COSTS_OF_SELECTION and bool(amounts) and amounts == sorted(set(amounts))
 
 
 def score_directions(record: Any) -> dict[str, str | None]:

@@ -160,7 +160,8 @@ class ValidationErrors:
         """Add an error, without a hint. Very long messages are shortened in the middle."""
         text = printable(text)
         if len(text) >= MOST_CHARACTERS:
-            text = f"{text[: MOST_CHARACTERS // 2]} ... {text[-MOST_CHARACTERS // 4 :]}"
+            n_first, n_last = MOST_CHARACTERS // 2, MOST_CHARACTERS // 4
+            text = f"{text[:n_first]} ... {text[-n_last:]}"
         self.hint_by_error.setdefault(text, "")
 
     @contextmanager
@@ -281,12 +282,14 @@ def _build_algorithm(values: Mapping[str, Any], base: Path) -> Any:
         return build("algorithm", values, base)
     except InputError as error:
         cls = algorithm_class(values, base)
-        if cls is None or not any(text == MISSING for _, text in error.mistakes):
+        lacks_a_key = any(text == MISSING for _, text in error.mistakes)
+        if cls is None or not lacks_a_key:
             raise
         mistakes = []
         for path, text in error.mistakes:
-            suggestion = _suggestion(cls, path[1:])  # the path without the leading "algorithm"
-            mistakes.append((path, text + suggestion if text == MISSING else text))
+            path_in_algorithm = path[1:]
+            suggestion = _suggestion(cls, path_in_algorithm)
+            mistakes.append((path, (text + suggestion) if text == MISSING else text))
         raise refusal(mistakes) from None
 
 
@@ -328,12 +331,10 @@ def _example_of_section(path: KeyPath, value: Any) -> str:
 
 def _path_named_by(error: InputError) -> tuple[str, ...]:
     """Return the path of the key that an error is about, or an empty one if it names none."""
-    # A message may begin with a dotted key, as in `problem.data: ...`.
-    head = re.match(r"(\w+(?:\.[\w-]+)*): ", str(error))
     if error.mistakes:
         path, _message = error.mistakes[0]
-    elif head:
-        path = tuple(head[1].split("."))
+    elif leading_key := re.match(r"(\w+(?:\.[\w-]+)*): ", str(error)):  # as in `problem.data: ...`
+        path = tuple(leading_key[1].split("."))
     else:
         return ()
     # Errors about `problem.data` and `problem.partition` may omit the name of their section.

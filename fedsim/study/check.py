@@ -28,6 +28,7 @@ from fedsim.topology.weights import WeightSequence
 
 if TYPE_CHECKING:
     from fedsim.runtime.prepared import Prepared
+    from fedsim.topology.rates.build import Rates
 
 
 ENDLESS_ROUNDS = 1e12  # rounds that take days even at a microsecond each
@@ -77,11 +78,11 @@ def describe(p: Prepared, precision: float, ranks: int | None = None) -> dict[st
 def _rehearse_and_describe(prepared: Prepared, precision: float, ranks: int | None) -> dict[str, Any]:
     """Return the facts of a variant, after a rehearsal of its first round."""
     rehearse(prepared)
-    declared_bound = guarantee_of(prepared)
+    declared_bound = guarantee_of(prepared)  # the convergence bound that the method states, if any
     facts = _basic_facts(prepared) | _communication_facts(prepared)
     is_flower_app = not prepared.kind.has_models  # It hides its models, which the two forecasts need.
     if ranks is not None and not is_flower_app:
-        facts["spread"] = costs_by_rank(prepared, ranks)
+        facts["spread"] = costs_by_rank(prepared, ranks)  # memory and traffic of each process
     if prepared.platform is not None and not is_flower_app:
         facts["cluster"] = forecast_on_cluster(prepared)
     quick_certificate = try_quick_proof(prepared)  # fedsim's own attempt to prove a rate, if that takes little time
@@ -115,29 +116,42 @@ def _communication_facts(p: Prepared) -> dict[str, Any]:
     A run with gossip rates gets the entries "rates" and "schedule", which has the expected costs up to the horizon. A
     run with a mixing matrix gets "mixing". Other runs get an empty dictionary.
     """
-    setting = p.setting
     if p.rates is not None:
-        rates = {
-            "kind": p.rates.kind,
-            "communications": float(p.rates.rates.sum()),
-            "chi1": setting.chi1,
-            "chi2": setting.chi2,
-            "exact": setting.chi.exact,
-            "gap": p.rates.gap,
-        }
-        horizon = float(p.scenario.schedule["horizon"])
-        return {"rates": rates, "schedule": {"horizon": horizon, **_expected_costs(p, horizon)}}
-    if setting.mixing is None:
-        return {}
+        return {"rates": _rate_facts(p, p.rates), "schedule": _schedule_facts(p)}
+    if p.setting.mixing is not None:
+        return {"mixing": _mixing_facts(p)}
+    return {}
+
+
+def _rate_facts(p: Prepared, gossip: Rates) -> dict[str, Any]:
+    """Return the kind, the total and the constants of a run's gossip rates."""
+    return {
+        "kind": gossip.kind,
+        "communications": float(gossip.rates.sum()),
+        "chi1": p.setting.chi1,
+        "chi2": p.setting.chi2,
+        "exact": p.setting.chi.exact,
+        "gap": gossip.gap,
+    }
+
+
+def _schedule_facts(p: Prepared) -> dict[str, float]:
+    """Return the horizon of an asynchronous run, and the expected costs up to it."""
+    horizon = float(p.scenario.schedule["horizon"])
+    return {"horizon": horizon, **_expected_costs(p, horizon)}
+
+
+def _mixing_facts(p: Prepared) -> dict[str, Any]:
+    """Return how fast the mixing matrices of a run average the models."""
+    setting = p.setting
     sequence = setting.mixing if isinstance(setting.mixing, WeightSequence) else None  # time-varying matrices
-    mixing = {
+    return {
         "spectral_gap": setting.mixing_gap,
         # Without a period, the gap is estimated from the first rounds.
         "is_estimate": sequence is not None and sequence.period is None,
         "changes": setting.mixing_changes,
         "exact_after": None if sequence is None else sequence.exact_after,  # rounds that give the exact average
     }
-    return {"mixing": mixing}
 
 
 def _data_facts(p: Prepared) -> dict[str, Any]:
@@ -258,16 +272,19 @@ def _heading_lines(facts: dict[str, Any]) -> list[str]:
     topology = facts["topology"]
     problem = facts["problem"]
     name = f"variant {facts['variant']}" if facts["variant"] else "scenario"
-    citation = facts["paper"]
-    # The implementation follows either the cited paper ("paper"), or another source, such as the authors' code.
-    followed_source = facts["provenance"]
-    distinct_sources = dict.fromkeys((citation, followed_source))
-    sources = [text for text in distinct_sources if text != "paper"]  # Following the paper needs no mention.
     return [
-        f"{name}: {facts['algorithm']} ({'; '.join(sources)})",
+        f"{name}: {facts['algorithm']} ({_sources_text(facts)})",
         f"  topology   {topology['name']}: {topology['summary']}",
         f"  problem    {problem['kind']}, {_model_as_text(problem)}",
     ]
+
+
+def _sources_text(facts: dict[str, Any]) -> str:
+    """Return the citation of a method, and the source that its implementation follows if that is not the paper."""
+    citation = facts["paper"]
+    followed_source = facts["provenance"]  # the word "paper", or another source, such as the authors' code
+    distinct_sources = dict.fromkeys((citation, followed_source))
+    return "; ".join(source for source in distinct_sources if source != "paper")
 
 
 def _mixing_text(mixing: dict[str, Any]) -> str:
