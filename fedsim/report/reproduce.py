@@ -112,7 +112,8 @@ def _commands_for_runs(result: Result | StudyResult, runs: list[Result], command
 
     Each repetition writes to `again/NAME`, where NAME is the name of the original run's folder.
     """
-    if len(runs) > MAX_LISTED_COMMANDS:
+    are_all_runs = len(runs) == len(result.runs)  # The loop cannot leave out a folder, such as that of a live run.
+    if len(runs) > MAX_LISTED_COMMANDS and are_all_runs:
         root = shell_word(result.folder)
         run_folder_name = '$(basename "$(dirname "$s")")'  # The shell variable s is the path of a run's scenario.
         loop = f'for s in {root}/*/{SCENARIO}; do {command} "$s" --folder "again/{run_folder_name}"; done'

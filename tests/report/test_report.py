@@ -328,6 +328,25 @@ def test_study_that_has_not_begun_has_a_page(tmp_path):
     assert "There are no costs yet." in page.text
 
 
+@pytest.mark.parametrize(("n_live", "n_lines"), [(0, 1), (1, 13)])
+def test_commands_that_promise_equal_digests_leave_out_live_runs(tmp_path, n_live, n_lines):
+    """Many runs are repeated by a loop over their folders, unless it would include a live run."""
+    from fedsim.report.reproduce import instructions
+    from fedsim.scenario.load import load_study
+    from fedsim.study.pending import write_pending_run
+
+    scenario = {"topology": {"kind": "ring", "n": 4}, "problem": {"kind": "quadratic"}, "algorithm": {"kind": "dadao"}}
+    variants = {f"simulated{k}": {"schedule": {"horizon": k + 1}} for k in range(13)}
+    variants |= {f"real{k}": {"schedule": {"kind": "live", "horizon": 1}} for k in range(n_live)}
+    study = load_study(scenario | {"variants": variants})
+    for run in study.runs:
+        write_pending_run(run, tmp_path / run.folder)
+    (tmp_path / "study.json").write_text(json.dumps({"name": "mixed", "runs": [run.folder for run in study.runs]}))
+    lines = dict(instructions(load(tmp_path)).commands)["With four MPI processes, which gives the same digests"]
+    assert len(lines) == n_lines
+    assert not any("real0" in line for line in lines)
+
+
 def test_run_alone_has_a_page(steps):
     """A run's folder gives the page of this run."""
     page = page_of(load(steps).runs[0].folder)
