@@ -21,6 +21,7 @@ Ints = NDArray[np.int64]
 Mask = NDArray[np.bool_]
 TOLERANCE = 1e-10  # allowed error of row and column sums
 MAX_DENSE_PRODUCT_NODES = 500  # number of nodes up to which the eigenvalues of products of matrices are computed
+_CONSENSUS_NORM = 1e-12  # A disagreement with a smaller norm counts as consensus.
 Agree = Callable[[Callable[[], dict[str, Any]]], dict[str, Any]]
 NAMES = ("W", "row", "column")
 
@@ -156,21 +157,28 @@ def checked(matrix: Any, topology: Topology) -> Weights:
 
 def _refuse_stray_entries(where: str, matrix: Any, topology: Topology) -> None:
     """Raise an error if the matrix has a weight outside of its diagonal that belongs to no edge."""
+    stray_pair = _first_stray_pair(matrix, topology)
+    if stray_pair is None:
+        return
+    sender, receiver = stray_pair
+    if topology.one_way:
+        raise InputError(
+            f"{where}: node {receiver} has a weight for node {sender}, but there is no edge from {sender} to {receiver}"
+        )
+    raise InputError(f"{where}: the matrix mixes nodes {(sender, receiver)}, which share no edge")
+
+
+def _first_stray_pair(matrix: Any, topology: Topology) -> tuple[int, int] | None:
+    """Return the first pair (sender, receiver) of different nodes that has a weight but no edge, or None."""
     entries = matrix.tocoo()
     n = topology.n
     is_link = (entries.row != entries.col) & (entries.data != 0)
-    # A pair is encoded as `sender * n + receiver`. The columns are the senders.
-    pairs = entries.col[is_link].astype(np.int64) * n + entries.row[is_link]
+    # A pair gets the key `sender * n + receiver`. The columns of the matrix are the senders.
+    keys_in_matrix = entries.col[is_link].astype(np.int64) * n + entries.row[is_link]
     senders, receivers = topology.directions.T
-    stray = np.setdiff1d(pairs, senders * n + receivers)
-    if len(stray):
-        sender, receiver = divmod(int(stray[0]), n)
-        if topology.one_way:
-            raise InputError(
-                f"{where}: node {receiver} has a weight for node {sender}, but there is no edge from {sender} to"
-                f" {receiver}"
-            )
-        raise InputError(f"{where}: the matrix mixes nodes {(sender, receiver)}, which share no edge")
+    keys_in_graph = senders * n + receivers
+    stray_keys = np.setdiff1d(keys_in_matrix, keys_in_graph)
+    return divmod(int(stray_keys[0]), n) if len(stray_keys) else None
 
 
 @dataclass(frozen=True, eq=False)
@@ -209,10 +217,12 @@ class WeightSequence:
         mean. Otherwise, it is an estimate from 100 rounds, which is too small if averaging takes much longer than that.
         """
         n = _available_matrix(self.at(0)).shape[0]
-        if self.period is not None and n <= MAX_DENSE_PRODUCT_NODES:
+        if self.period is None:
+            return self._estimated_contraction(n, period=1)
+        if n <= MAX_DENSE_PRODUCT_NODES:
             return self._exact_contraction(n, self.period)
-        estimate = self._estimated_contraction(n, self.period or 1)
-        if self.period is None or estimate == 0:
+        estimate = self._estimated_contraction(n, self.period)
+        if estimate == 0:
             return estimate
         from fedsim.topology.periodic import refined_contraction
 
@@ -222,12 +232,13 @@ class WeightSequence:
 
     def _exact_contraction(self, n: int, period: int) -> float:
         """Return the contraction per round, from the spectral radius of the product of the matrices of one period."""
-        # Without the mean, this product is `exp(log_norm) * normalised_product`.
+        # Mixing the identity gives this product without the mean, as `exp(log_norm) * normalised_product`.
         normalised_product, log_norm = self._mix_disagreement(np.eye(n), n_warm_up=0, n_counted=period)
         if log_norm == -np.inf:
             return 0.0
-        radius = float(np.abs(np.linalg.eigvals(normalised_product)).max())
-        return float(np.exp(log_norm / period)) * radius ** (1 / period)
+        normalised_radius = float(np.abs(np.linalg.eigvals(normalised_product)).max())
+        # This is the period-th root of the product's spectral radius, `exp(log_norm) * normalised_radius`.
+        return float(np.exp(log_norm / period)) * normalised_radius ** (1 / period)
 
     def _estimated_contraction(self, n: int, period: int) -> float:
         """Estimate the contraction per round by power iteration on four random vectors.
@@ -244,11 +255,13 @@ class WeightSequence:
     def _mix_disagreement(
         self, x: NDArray[np.float64], n_warm_up: int, n_counted: int
     ) -> tuple[NDArray[np.float64], float]:
-        """Apply `n_warm_up + n_counted` rounds of mixing to `x [n, vectors]`, and measure how its disagreement shrinks.
+        """Mix `x [n, vectors]` for `n_warm_up + n_counted` rounds, and measure how its disagreement shrinks.
 
-        The disagreement is x minus its mean over the nodes. Return the final one, scaled to the norm 1, and the
-        logarithm of the factor by which the last `n_counted` rounds have changed its norm. Without a warm-up, the
-        factor includes the initial norm. The logarithm is minus infinity if the nodes reach consensus.
+        The disagreement is x minus its mean over the nodes. It is scaled to the norm 1 after each round.
+
+        Returns:
+            The final disagreement, and the logarithm of the product of its norms before scaling, over the last
+            `n_counted` rounds. The logarithm is minus infinity if the nodes reach consensus.
         """
         log_factor = 0.0
         x = x - x.mean(axis=0)
@@ -256,7 +269,7 @@ class WeightSequence:
             x = _available_matrix(self.at(k)) @ x
             x = x - x.mean(axis=0)
             norm = float(np.linalg.norm(x))
-            if norm < 1e-12:
+            if norm < _CONSENSUS_NORM:
                 return x, -np.inf
             x = x / norm
             if k >= n_warm_up:
@@ -280,7 +293,7 @@ class WeightSequence:
         x = np.eye(n) - 1 / n
         for k in range(2 * self.period):
             x = _available_matrix(self.at(k)) @ x
-            if float(np.linalg.norm(x - x.mean(axis=0))) < 1e-12:
+            if float(np.linalg.norm(x - x.mean(axis=0))) < _CONSENSUS_NORM:
                 return k + 1
         return None
 

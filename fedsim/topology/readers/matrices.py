@@ -112,12 +112,12 @@ def _matrix_with_or_without_names(file: str, cells: Cells, header: bool | None, 
 
     may_lack_header = header is not True
     is_square = len(cells) == width
-    if is_square and may_lack_header:
-        values = _as_numbers(cells)
-        if values is not None:
-            return TextMatrix(values) if accepts_2x2 or not _may_be_two_edges(values) else None
-
-    return _named_on_one_side(cells, header)
+    values_without_names = _as_numbers(cells) if is_square and may_lack_header else None
+    if values_without_names is None:
+        return _named_on_one_side(cells, header)
+    if not accepts_2x2 and _may_be_two_edges(values_without_names):
+        return None
+    return TextMatrix(values_without_names)
 
 
 def _may_be_two_edges(values: NDArray[np.float64]) -> bool:
@@ -194,14 +194,19 @@ def _named_on_both_sides(file: str, cells: Cells, header: bool | None) -> TextMa
     # The table is meant as a matrix, so from here on each fault is an error.
     _refuse_other_names(file, row_names, column_names)
     if values is None:
-        problem = f"with the cell {text_cells[0]!r}" if text_cells else "without a number"
-        raise InputError(f"{file}: an adjacency matrix {problem}. Write numbers, and leave cells without a link empty")
+        raise _no_numbers_error(file, text_cells)
     if header is None and column_names == row_names:
         _refuse_names_like_weights(file, corner=cells[0][0], names=column_names, values=values)
-    column_order = [column_names.index(name) for name in row_names]
-    matrix = TextMatrix(values[:, column_order], tuple(row_names), has_names_on_both_sides=True)
+    columns_in_order_of_rows = [column_names.index(name) for name in row_names]
+    matrix = TextMatrix(values[:, columns_in_order_of_rows], tuple(row_names), has_names_on_both_sides=True)
     _refuse_totals(file, matrix)
     return matrix
+
+
+def _no_numbers_error(file: str, text_cells: list[str]) -> InputError:
+    """Return the error for a matrix that has cells with unknown text, or that has no number at all."""
+    problem = f"with the cell {text_cells[0]!r}" if text_cells else "without a number"
+    return InputError(f"{file}: an adjacency matrix {problem}. Write numbers, and leave cells without a link empty")
 
 
 def _is_meant_as_matrix(row_names: list[str], column_names: list[str], n_text_cells: int) -> bool:
@@ -228,7 +233,7 @@ def _refuse_names_like_weights(file: str, corner: str, names: list[str], values:
 def _names_of_both_sides(cells: Cells) -> tuple[list[str], list[str]] | None:
     """Return the node names in the first column and in the first row of a table, or None if there are none.
 
-    The cells count as names if at least two of them, and at least half of those in the column, occur on both sides.
+    The two sides must share at least two names, and at least half of the row names.
     """
     corner, *column_names = cells[0]
     row_names = [row[0] for row in cells[1:]]

@@ -218,10 +218,10 @@ class _Sources:
                 yield {link: value * unit_factor for link, value in value_by_link.items()}
 
     def _values_of_column(self, graph: ListedGraph, column: str, quantity: Quantity) -> dict[Pair, float]:
-        """Return one value of a column for each pair of sites.
+        """Return one value of a column for each pair of sites, even if the file lists a pair several times.
 
-        Repeated undirected edges are parallel links: their speeds add up, and their latency is the median. Other
-        repeated pairs are measurements of the same link, and give their median.
+        - Edges that the file declares undirected are parallel links. Their speeds add up, and latencies give a median.
+        - Other edges are measurements of one link, and give their median.
         """
         measurements = defaultdict[Pair, list[float]](list)
         parallel_links = defaultdict[Pair, list[float]](list)
@@ -243,19 +243,26 @@ class _Sources:
     def _values_from_matrices(self, quantity: Quantity) -> Iterator[dict[Pair, float]]:
         """Yield the values by link, in bit/s or seconds, of each matrix that the user has given for this quantity.
 
-        `quantity.factor_by_key` converts from the unit of each setting. Sites that only a matrix has get a note.
+        This also adds a note if a matrix has sites that the graph file does not have.
         """
-        for key, matrix in self._matrices.items():
-            if key not in quantity.factor_by_key:
-                continue
-            unknown = [name for name in matrix.names or () if name not in self.sites()]
-            if unknown:
-                self.notes.append(f"the matrix of {key} has sites that the file does not have: {few(unknown)}")
-            values = {}
-            for pair, cell in _measured_pairs(matrix):
-                where = f"{self._section_key}.{key}: the value from {pair[0]} to {pair[1]}"
-                values[pair] = quantity.checked(cell, where) * quantity.factor_by_key[key]
-            yield values
+        for setting, matrix in self._matrices.items():
+            if setting in quantity.factor_by_key:
+                self._note_unknown_sites(setting, matrix)
+                yield self._values_of_matrix(setting, matrix, quantity)
+
+    def _note_unknown_sites(self, setting: str, matrix: matrices.TextMatrix) -> None:
+        unknown = [name for name in matrix.names or () if name not in self.sites()]
+        if unknown:
+            self.notes.append(f"the matrix of {setting} has sites that the file does not have: {few(unknown)}")
+
+    def _values_of_matrix(self, setting: str, matrix: matrices.TextMatrix, quantity: Quantity) -> dict[Pair, float]:
+        """Return the values by link of the matrix that a setting such as `mbit` names, in bit/s or seconds."""
+        unit_factor = quantity.factor_by_key[setting]
+        values = {}
+        for pair, cell in _measured_pairs(matrix):
+            where = f"{self._section_key}.{setting}: the value from {pair[0]} to {pair[1]}"
+            values[pair] = quantity.checked(cell, where) * unit_factor
+        return values
 
     def _default(self, quantity: Quantity, pair: Pair) -> float:
         """Return the speed or latency of a link that has no value in a file, in bit/s or seconds."""
@@ -331,24 +338,14 @@ def _find_or_refuse(name: str, base: Path) -> Path:
 
 
 def _read_named_matrix(path: Path) -> matrices.TextMatrix:
-    """Read a table with the senders in the first column and the receivers in the first row.
-
-    Words such as "x" mark pairs without a measurement. The reader of adjacency matrices would take "x" for 1, so the
-    table is read twice: first for the names of the sites, and then with such words removed.
-    """
-    name_in_errors = path.name
-    file, data = decompressed(path.name, path.read_bytes(), name_in_errors)
-    if file.lower().endswith(".xlsx"):
-        table = formats.spreadsheet(file, data)
-    else:
-        table = rows(file, decoded(data, file), keep_empty=True)
-    cells = [row for _, row in table if any(row)]
+    """Read a table with the senders in the first column and the receivers in the first row."""
+    file, cells = _read_cells(path)
     # With `accepts_2x2`, even a tiny table is never taken for a list of edges.
     matrix = matrices.find(file, cells, header=True, accepts_2x2=True)
     if matrix is not None and matrix.names is not None:
-        site_names = {name.lower() for name in matrix.names}
-        words_to_remove = matrices.WORDS.keys() - site_names
-        cells = [["" if cell.lower() in words_to_remove else cell for cell in row] for row in cells]
+        # Here, a word such as "x" marks a pair without a measurement, but `find` has taken it for 1. Now that the
+        # names of the sites are known, remove such words and search again.
+        cells = _without_words(cells, site_names=matrix.names)
         matrix = matrices.find(file, cells, header=True, accepts_2x2=True)
     if matrix is None or matrix.names is None:
         raise InputError(
@@ -356,6 +353,23 @@ def _read_named_matrix(path: Path) -> matrices.TextMatrix:
             " table of pairs as file"
         )
     return matrix
+
+
+def _read_cells(path: Path) -> tuple[str, matrices.Cells]:
+    """Return the name of a spreadsheet or text table after decompression, and its rows that are not empty."""
+    name_in_errors = path.name
+    file, data = decompressed(path.name, path.read_bytes(), name_in_errors)
+    if file.lower().endswith(".xlsx"):
+        table = formats.spreadsheet(file, data)
+    else:
+        table = rows(file, decoded(data, file), keep_empty=True)
+    return file, [row for _, row in table if any(row)]
+
+
+def _without_words(cells: matrices.Cells, site_names: tuple[str, ...]) -> matrices.Cells:
+    """Return the table with empty cells in place of words such as "x" and "no", unless a site has such a name."""
+    words_to_remove = matrices.WORDS.keys() - {name.lower() for name in site_names}
+    return [["" if cell.lower() in words_to_remove else cell for cell in row] for row in cells]
 
 
 def _measured_pairs(matrix: matrices.TextMatrix) -> Iterator[tuple[Pair, float]]:

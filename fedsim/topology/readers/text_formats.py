@@ -25,20 +25,27 @@ def dimacs(file: str, text: str) -> ListedGraph:
     lines = list[int]()
     n_nodes = 0
     for line_number, line in enumerate(text.split("\n"), start=1):
-        kind, *fields = line.split() or [""]
+        kind, fields = _dimacs_kind_and_fields(line)
         if kind == "p" and len(fields) > 2 and fields[1].isdecimal():
             n_nodes = int(fields[1])
-        if kind.isdecimal() and len(fields) == 1:
-            # In files of the PACE challenges, edges have no letter.
-            fields = [kind, *fields]
-            kind = "e"
-        if kind in ("e", "a"):
+        elif kind in ("e", "a"):
             if len(fields) < 2:
                 raise InputError(f"{file}:{line_number}: two nodes are needed: {line!r}")
             ends.append((fields[0], fields[1]))
             weights.append(fields[2] if len(fields) > 2 else None)
             lines.append(line_number)
     return graph_of_named_edges(file, ends, n_nodes, attributes=_weight_attribute(weights), lines=lines, form="DIMACS")
+
+
+def _dimacs_kind_and_fields(line: str) -> tuple[str, list[str]]:
+    """Return the letter that starts a line, and the fields after it. An empty line has the kind ""."""
+    words = line.split()
+    if not words:
+        return "", []
+    if len(words) == 2 and words[0].isdecimal():
+        # In files of the PACE challenges, edges have no letter.
+        return "e", words
+    return words[0], words[1:]
 
 
 class _MetisHeader(NamedTuple):
@@ -64,7 +71,7 @@ def metis(file: str, text: str) -> ListedGraph | None:
     if head is None:
         return None
     node_lines = lines[1:]
-    neighbours = _metis_neighbours(node_lines, head.nodes, flags=head.flags or 0, n_vertex_weights=head.vertex_weights)
+    neighbours = _metis_neighbours(node_lines, head)
     if neighbours is None:
         return None
     pairs, weights = neighbours
@@ -73,13 +80,13 @@ def metis(file: str, text: str) -> ListedGraph | None:
         return _metis_graph(file, head.nodes, pairs, weights)
 
     # The text is either a faulty METIS file, or a plain list whose first edge only looks like a header.
-    header_may_be_edge = head.flags is None
+    header_has_flags = head.flags is not None
     lines_look_like_metis = len(node_lines) == head.nodes and has_both_directions
-    if header_may_be_edge and not lines_look_like_metis:
-        return None
-    n_listed = len({frozenset(pair) for pair in pairs})
-    why = "METIS counts each edge once" if has_both_directions else "Each edge must be on the lines of both ends"
-    raise InputError(f"{file}: its lines list {n_listed} edges, and the header says {head.edges}. {why}")
+    if header_has_flags or lines_look_like_metis:
+        n_listed = len({frozenset(pair) for pair in pairs})
+        why = "METIS counts each edge once" if has_both_directions else "Each edge must be on the lines of both ends"
+        raise InputError(f"{file}: its lines list {n_listed} edges, and the header says {head.edges}. {why}")
+    return None
 
 
 def _metis_graph(file: str, n_nodes: int, pairs: list[tuple[int, int]], weights: list[str | None]) -> ListedGraph:
@@ -117,19 +124,16 @@ def _metis_header(lines: Sequence[Sequence[str]]) -> _MetisHeader | None:
 
 
 def _metis_neighbours(
-    lines: Sequence[Sequence[str]], n_nodes: int, flags: int, n_vertex_weights: int
+    lines: Sequence[Sequence[str]], head: _MetisHeader
 ) -> tuple[list[tuple[int, int]], list[str | None]] | None:
     """Return all pairs (node, neighbour) and their weights, or None if the lines do not fit the header.
 
     Line i belongs to node i, counted from 1: `[size] [vertex weights] neighbour [weight] neighbour [weight] ...`.
-    `flags` has three digits, each 0 or 1: whether the lines have a size, vertex weights and edge weights.
     """
-    if flags > 111:
+    layout = _metis_line_layout(head)
+    if layout is None:
         return None
-    n_vertex_sizes = flags // 100 % 10
-    has_vertex_weights = bool(flags // 10 % 10)
-    has_edge_weights = bool(flags % 10)
-    first_neighbour_place = n_vertex_sizes + (n_vertex_weights if has_vertex_weights else 0)
+    first_neighbour_place, has_edge_weights = layout
     fields_per_neighbour = 2 if has_edge_weights else 1
     pairs = list[tuple[int, int]]()
     weights = list[str | None]()
@@ -138,11 +142,26 @@ def _metis_neighbours(
         if fields and lacks_last_weight:
             return None
         for place in range(first_neighbour_place, len(fields), fields_per_neighbour):
-            if not (fields[place].isdecimal() and 1 <= int(fields[place]) <= n_nodes):
+            neighbour = fields[place]
+            if not (neighbour.isdecimal() and 1 <= int(neighbour) <= head.nodes):
                 return None
-            pairs.append((node, int(fields[place])))
+            pairs.append((node, int(neighbour)))
             weights.append(fields[place + 1] if has_edge_weights else None)
     return pairs, weights
+
+
+def _metis_line_layout(head: _MetisHeader) -> tuple[int, bool] | None:
+    """Return the number of fields before a line's first neighbour, and whether a weight follows each neighbour.
+
+    The header's flags are three digits, each 0 or 1: whether the lines have a size, vertex weights and edge weights.
+    Return None for a number above 111.
+    """
+    flags = head.flags or 0
+    if flags > 111:
+        return None
+    size_digit, vertex_weights_digit, edge_weights_digit = map(int, f"{flags:03d}")
+    n_vertex_weights = head.vertex_weights if vertex_weights_digit else 0
+    return size_digit + n_vertex_weights, bool(edge_weights_digit)
 
 
 def _weight_attribute(weights: list[str | None]) -> dict[str, list[str | None]]:
@@ -224,16 +243,17 @@ class _Pajek:
         self.is_two_way.append(self.section.startswith("*edges"))
 
     def directed(self) -> bool | None:
-        """Return whether all edges are directed, or None if the file leaves this open, as a symmetric matrix does."""
-        last_section_is_matrix = self.section == "*matrix"
-        if last_section_is_matrix:
-            reversed_edges = {(v, u) for u, v in self.edges}
-            if reversed_edges == set(self.edges):
-                return None
+        """Return True if all edges are directed, and False if none is.
+
+        Return None if the file has both `*Edges` and `*Arcs`, or if it ends with a matrix and each edge has a reverse.
+        """
+        ends_with_matrix = self.section == "*matrix"
+        if ends_with_matrix and {(v, u) for u, v in self.edges} == set(self.edges):
+            return None
         if all(self.is_two_way):
             return False
         if any(self.is_two_way):
-            return None  # The file has both `*Edges` and `*Arcs`.
+            return None
         return True
 
 
@@ -329,37 +349,48 @@ def gdf(file: str, text: str) -> ListedGraph:
 
 def _gdf_tables(text: str) -> tuple[dict[str, str], list[dict[str, str]]]:
     """Return the two tables of a GDF file: the label of each node by its name, and each edge as `{column: cell}`."""
-    titles = dict[str, str]()
+    label_by_node = dict[str, str]()
     edges = list[dict[str, str]]()
-    columns = list[str]()
+    column_names = list[str]()
     section = ""
     for row in csv.reader(text.split("\n"), quotechar='"', skipinitialspace=True):
         cells = [cell.strip().strip("'") for cell in row]
         if not any(cells):
             continue
-        if table_start := re.match(r"(nodedef|edgedef)>\s*", cells[0]):
-            # A table starts with the names and optional types of its columns: `nodedef>name VARCHAR,label VARCHAR`.
-            section = table_start[1]
-            cells[0] = cells[0][table_start.end() :]
-            columns = [cell.split()[0].lower() if cell else "" for cell in cells]
+        if header := _gdf_header(cells):
+            section, column_names = header
             continue
-        record = dict(zip(columns, cells, strict=False))
+        record = dict(zip(column_names, cells, strict=False))
         if section == "nodedef":
-            titles[cells[0]] = record.get("label") or cells[0]
+            node = cells[0]
+            label_by_node[node] = record.get("label") or node
         else:
             edges.append(record)
-    return titles, edges
+    return label_by_node, edges
+
+
+def _gdf_header(cells: list[str]) -> tuple[str, list[str]] | None:
+    """Return the section and the column names if this row starts a table, and otherwise None.
+
+    For example, `nodedef>name VARCHAR,label VARCHAR` gives `("nodedef", ["name", "label"])`.
+    """
+    prefix = re.match(r"(nodedef|edgedef)>\s*", cells[0])
+    if prefix is None:
+        return None
+    definitions = [cells[0][prefix.end() :], *cells[1:]]
+    return prefix[1], [definition.split()[0].lower() if definition else "" for definition in definitions]
 
 
 def vna(file: str, text: str) -> ListedGraph:
     """Read VNA of NetDraw: below `*tie data`, a line of column names, and lines with two nodes and tie strengths."""
     sections = _vna_sections(file, text)
-    ties = sections.get("*tie data", [])[1:]  # The first row of a section has its column names.
+    tie_rows = sections.get("*tie data", [])
+    ties = tie_rows[1:]  # The first row of a section has its column names.
     if not ties or any(len(tie) < 2 for tie in ties):
         raise InputError(f"{file}: a line '*tie data' and two nodes on each line below it are needed")
-    column_names = sections["*tie data"][0]
-    columns = {name: _padded_column(ties, place) for place, name in enumerate(column_names)}
-    attributes = dict(list(columns.items())[2:])  # The first two columns are the nodes.
+    column_by_name = {name: _padded_column(ties, place) for place, name in enumerate(tie_rows[0])}
+    attribute_names = list(column_by_name)[2:]  # The first two columns are the nodes.
+    attributes = {name: column_by_name[name] for name in attribute_names}
     # A node with a title stays in the graph even without a tie. So each listed node gets its own name as its title.
     titles = {row[0]: row[0] for row in sections.get("*node data", [])[1:]}
     return graph_of_named_edges(
@@ -390,8 +421,7 @@ def dl(file: str, text: str) -> ListedGraph:
     Raises:
         InputError: the data have another format than these three.
     """
-    head, *data_if_any = re.split(r"\bdata\s*:", text, maxsplit=1, flags=re.IGNORECASE)
-    data = "".join(data_if_any)
+    head, data = _dl_head_and_data(text)
     settings = {key.lower(): value.lower() for key, value in re.findall(r"(\w+)\s*=\s*(\w+)", head)}
     form = settings.get("format", "fullmatrix")
     n_nodes = int(settings.get("n", "0"))
@@ -407,6 +437,14 @@ def dl(file: str, text: str) -> ListedGraph:
         # The first row and the first column have the labels.
         return _dl_matrix(file, [cells[1:] for cells in lines[1:]], n_nodes, names=lines[0])
     return _dl_matrix(file, lines, n_nodes, names=labels)
+
+
+def _dl_head_and_data(text: str) -> tuple[str, str]:
+    """Return the text before and after `data:`. Without this word, all of the text is the head."""
+    marker = re.search(r"\bdata\s*:", text, flags=re.IGNORECASE)
+    if marker is None:
+        return text, ""
+    return text[: marker.start()], text[marker.end() :]
 
 
 def _dl_labels(head: str) -> list[str]:
@@ -492,23 +530,23 @@ def tntp(file: str, text: str) -> ListedGraph:
     has_header = len(names) >= 2 and names[1].lower().startswith(("term", "to", "head"))
     if not has_header or any(len(link) < 2 for link in links):
         raise InputError(f"{file}: no line '~ init_node term_node'. Give the file of the network, NAME_net.tntp")
-    # The columns after the two nodes are attributes. They are left out if names and columns do not match, as happens
-    # when names contain blanks.
-    names_match_columns = all(len(link) == len(names) for link in links)
-    attribute_names = names[2:] if names_match_columns else []
-    attributes = {name: [link[place] for link in links] for place, name in enumerate(attribute_names, start=2)}
-    return graph_of_named_edges(file, [(link[0], link[1]) for link in links], attributes=attributes, form="TNTP")
+    ends = [(link[0], link[1]) for link in links]
+    return graph_of_named_edges(file, ends, attributes=_tntp_attributes(names, links), form="TNTP")
+
+
+def _tntp_attributes(names: list[str], links: list[list[str]]) -> dict[str, list[str]]:
+    """Return the columns after the two nodes, by name.
+
+    Return none of them if the numbers of names and columns differ, as happens when names contain blanks.
+    """
+    if any(len(link) != len(names) for link in links):
+        return {}
+    return {name: [link[place] for link in links] for place, name in enumerate(names[2:], start=2)}
 
 
 def sndlib(file: str, text: str) -> ListedGraph:
     """Read the nodes and links of the native format of SNDlib, with the coordinates of the nodes."""
-    section = r"^(NODES|LINKS) \(\n(.*?)^\)"  # from a line `NODES (` or `LINKS (` to a line `)`
-    number = r"\s*([-+.\deE]+)\s*"
-    node_line = rf"^\s*(\S+)\s*\({number}{number}\)"  # such as `Berlin ( 13.4 52.5 )`
-    link_line = r"^\s*(\S+)\s*\(\s*(\S+)\s+(\S+)\s*\)"  # such as `L1 ( Berlin Hamburg ) ...`
-    sections = dict(re.findall(section, text, re.MULTILINE | re.DOTALL))
-    nodes = re.findall(node_line, sections.get("NODES", ""), re.MULTILINE)
-    links = re.findall(link_line, sections.get("LINKS", ""), re.MULTILINE)
+    nodes, links = _sndlib_nodes_and_links(text)
     if not links:
         raise InputError(f"{file}: no links are listed under 'LINKS ('")
     coordinates: Mapping[str, Sequence[str]] = {name: [x, y] for name, x, y in nodes}
@@ -518,3 +556,15 @@ def sndlib(file: str, text: str) -> ListedGraph:
     if not all(str(name) in coordinates for name in graph.ids):
         return graph
     return replace(graph, layout=np.array([coordinates[str(name)] for name in graph.ids], dtype=np.float64))
+
+
+def _sndlib_nodes_and_links(text: str) -> tuple[list[tuple[str, str, str]], list[tuple[str, str, str]]]:
+    """Return the nodes as (name, x, y), and the links as (name, source, target)."""
+    section_pattern = r"^(NODES|LINKS) \(\n(.*?)^\)"  # from a line `NODES (` or `LINKS (` to a line `)`
+    number_pattern = r"\s*([-+.\deE]+)\s*"
+    node_pattern = rf"^\s*(\S+)\s*\({number_pattern}{number_pattern}\)"  # such as `Berlin ( 13.4 52.5 )`
+    link_pattern = r"^\s*(\S+)\s*\(\s*(\S+)\s+(\S+)\s*\)"  # such as `L1 ( Berlin Hamburg ) ...`
+    text_by_section = dict(re.findall(section_pattern, text, re.MULTILINE | re.DOTALL))
+    nodes = re.findall(node_pattern, text_by_section.get("NODES", ""), re.MULTILINE)
+    links = re.findall(link_pattern, text_by_section.get("LINKS", ""), re.MULTILINE)
+    return nodes, links

@@ -69,15 +69,13 @@ class _Head(NamedTuple):
 
 def _read_head(data: bytes) -> _Head | None:
     """Find the first row of whole numbers, below at most two lines of text. Return None if there is no such row."""
-    line_start = 0
+    search_start = 0
     header_lines = list[list[str]]()
     while len(header_lines) <= 2:
-        if comments := COMMENT_LINES.match(data, line_start):
-            line_start = comments.end()
-        line_match = ONE_LINE.match(data, line_start)
-        if line_match is None:
+        line = _next_content_line(data, search_start)
+        if line is None:
             return None
-        line_bytes = line_match.group()
+        line_bytes = line.group()
         # Quotes, and comments within a line, need the general reader.
         if b'"' in line_bytes or b"#" in line_bytes:
             return None
@@ -86,10 +84,16 @@ def _read_head(data: bytes) -> _Head | None:
         cells = split_row("", text, separator)
         if len(cells) > 1 and all(map(str.isdecimal, cells)):
             # The head ends where this first row of numbers starts.
-            return _Head(header_lines, end=line_start, separator=separator or " ", width=len(cells))
+            return _Head(header_lines, end=line.start(), separator=separator or " ", width=len(cells))
         header_lines.append(cells)
-        line_start = line_match.end()
+        search_start = line.end()
     return None
+
+
+def _next_content_line(data: bytes, start: int) -> re.Match[bytes] | None:
+    """Return the first complete line from the byte `start` on that is neither empty nor a comment, or None."""
+    skipped = COMMENT_LINES.match(data, start)
+    return ONE_LINE.match(data, skipped.end() if skipped else start)
 
 
 def _columns(body: bytes, separator: str, width: int) -> list[NDArray[np.int64]] | None:
@@ -128,15 +132,16 @@ def _int64_array(column: Any) -> NDArray[np.int64]:
 
 
 def _is_written_plainly(body: bytes, columns: list[NDArray[np.int64]]) -> bool:
-    """Return whether the text of these columns has no leading zeros, signs, blanks or empty lines.
+    """Return whether `body`, the text of these columns, has no leading zeros, signs, blanks or empty lines.
 
     Each of them would make the text longer than its digits, separators and line ends.
     """
     n_rows = len(columns[0])
-    line_end_length = 2 if b"\r\n" in body[:1000] else 1
-    n_separators = len(columns) - 1
-    expected_length = sum(map(_count_digits, columns)) + n_rows * (n_separators + line_end_length)
-    return all(column.min() >= 0 for column in columns) and expected_length == len(body)
+    n_digits = sum(map(_count_digits, columns))
+    separators_per_row = len(columns) - 1
+    line_end_length = 2 if b"\r\n" in body[:1000] else 1  # The start of the text shows which line ends it uses.
+    plain_length = n_digits + n_rows * (separators_per_row + line_end_length)
+    return all(column.min() >= 0 for column in columns) and plain_length == len(body)
 
 
 def _columns_between_blanks(body: bytes, width: int) -> list[NDArray[np.int64]] | None:
