@@ -34,6 +34,7 @@ from fedsim.training.model import Gradient
 from fedsim.training.objective import IDLE_NODES, GradientRequest, cannot_give
 
 if TYPE_CHECKING:
+    from fedsim.api.dynamics import Dynamics
     from fedsim.training.groups import Groups
     from fedsim.training.job import Job
     from fedsim.training.methods import Method
@@ -161,12 +162,13 @@ class _LoopEvents(LiveEvents):
         Raises:
             InputError: the step size affects more than the change that a gradient makes.
         """
-        # `Dynamics` describe a method's update rules. Only the two fields for a gradient's update may change.
+        # `Dynamics` describe a method's update rules, and `kernel.table` converts them into the kernel's coefficients.
         new_dynamics = algorithm.table(setting)
         running_dynamics = self._table
+        fields_that_may_change = ("gradient_jump", "gradient_map")
         for field_name, value in field_values(new_dynamics).items():
-            depends_on_step_size = not np.array_equal(value, field_values(running_dynamics)[field_name])
-            if depends_on_step_size and field_name not in ("gradient_jump", "gradient_map"):
+            has_changed = not np.array_equal(value, field_values(running_dynamics)[field_name])
+            if has_changed and field_name not in fields_that_may_change:
                 raise InputError(f"lr: Dynamics.{field_name} of {algorithm.called} depends on it. Remove the scheduler")
         return kernel.table(new_dynamics, self._flow, self._n_sent_coordinates)
 
@@ -184,10 +186,7 @@ class GossipDriver:
         algorithm = method.algorithm
         assert isinstance(algorithm, DynamicsAlgorithm)
         dynamics = algorithm.table(method.setting)
-        # The user's loop computes an ordinary (not a dual) gradient in every step of every node.
-        every_node_takes_ordinary_steps = dynamics.node_clocks and not dynamics.dual
-        if not every_node_takes_ordinary_steps:
-            raise cannot_give(IDLE_NODES, algorithm.called)
+        _refuse_unservable_steps(dynamics, algorithm.called)
         self._algorithm = algorithm
         self._method = method
         self._groups = groups
@@ -199,9 +198,7 @@ class GossipDriver:
         self._thread: threading.Thread | None = None
         self._error: BaseException | None = None
         self._init_progress()
-        # The initial state is a linear combination. Column 0 weights x0, and the other columns weight gradients.
-        gradient_coefficients = dynamics.start[:, 1:]
-        self._starts_with_gradient = bool(gradient_coefficients.any())
+        self._starts_with_gradient = _start_needs_gradient(dynamics)
         self.request = GradientRequest(self._x0, statistics=None, batch=None)
         if not self._starts_with_gradient:
             self._start(gradient=None)
@@ -227,30 +224,33 @@ class GossipDriver:
 
         `gradient` is the user's gradient at x0, if the start of the method needs one.
         """
-        method = self._method
-        setting = method.setting
-        problem = method.problem
+        problem = self._method.problem
         problem.trains = False  # The method gets no running statistics, only parameters.
         problem.is_sampled = False  # The method may ask for a gradient without naming a batch.
         # Only the start gets its gradient through `problem.ask`. Later gradients go directly to `runner.apply`.
         problem.ask = lambda _: gradient  # pyright: ignore[reportAttributeAccessIssue]
-        initial_models = self._x0[None]  # one row, for the only node of this process
-        runner = _LoopEvents(
-            self._algorithm,
-            setting,
-            problem,
-            method.layout,
-            setting.rates,
-            initial_models,
-            method.seed,
-            unit=None,  # Each call of `gossip` gives the seconds of a unit of virtual time.
-            pace=Pace(),
-        )
+        runner = self._new_runner()
         runner.start()
         del problem.ask
         self._runner = runner
         self.request = GradientRequest(runner.point(), statistics=None, batch=None)
         return runner
+
+    def _new_runner(self) -> _LoopEvents:
+        """Return the engine that runs the method on this node. It has not started yet."""
+        method = self._method
+        initial_models = self._x0[None]  # one row, for the only node of this process
+        return _LoopEvents(
+            self._algorithm,
+            method.setting,
+            method.problem,
+            method.layout,
+            method.setting.rates,
+            initial_models,
+            method.seed,
+            unit=None,  # Each call of `gossip` gives the seconds of a unit of virtual time.
+            pace=Pace(),
+        )
 
     @property
     def round(self) -> int:
@@ -407,10 +407,11 @@ class GossipDriver:
         if not all(rank.is_finite for rank in ranks):
             raise Diverged("a value is no longer finite after an exchange: the run diverges")
         self._note_progress(ranks)
-        meetings = [rank.awaited_meeting for rank in ranks if rank.awaited_meeting is not None]
-        if len(meetings) == len(ranks):
-            refuse_different_places(meetings)
-            self._progress_by_rank = ranks
+        awaited_meetings = [rank.awaited_meeting for rank in ranks if rank.awaited_meeting is not None]
+        all_ranks_wait = len(awaited_meetings) == len(ranks)
+        if all_ranks_wait:
+            refuse_different_places(awaited_meetings)
+            self._progress_by_rank = ranks  # The user's thread reads this for its warnings.
             return False
         self._gossip_or_idle(runner, ranks)
         return True
@@ -515,6 +516,19 @@ class GossipDriver:
 
     def close(self) -> None:
         """Leave the gossip running, because other ranks may still need this node. The next meeting stops it."""
+
+
+def _refuse_unservable_steps(dynamics: Dynamics, method_name: str) -> None:
+    """Raise an error unless every node takes steps with ordinary (not dual) gradients, as a training loop does."""
+    if not dynamics.node_clocks or dynamics.dual:
+        raise cannot_give(IDLE_NODES, method_name)
+
+
+def _start_needs_gradient(dynamics: Dynamics) -> bool:
+    """Return whether the initial state of a method depends on a gradient."""
+    # The initial state is a linear combination. Column 0 weights x0, and the other columns weight gradients.
+    gradient_coefficients = dynamics.start[:, 1:]
+    return bool(gradient_coefficients.any())
 
 
 def _on_host(gradient: Gradient) -> Gradient:

@@ -54,22 +54,21 @@ class Groups:
         """
         algorithm, step_size_field = _with_replaceable_step_size(algorithm)
         self._algorithm = algorithm
-        # Each parameter has a range (begin, end) in the flat vector of all parameters.
-        self._range_by_parameter_id = {
-            id(p): parameter_range
-            for p, parameter_range in zip(model.layout.trained, model.parameter_ranges, strict=True)
-        }
+        self._range_by_parameter_id = _ranges_by_parameter_id(model)
         optimiser = getattr(algorithm, "optimiser", None)
         self._optimiser = optimiser if isinstance(optimiser, SGD | Adam | Muon) else None
-        # `lr` can only replace a step size that is a plain number. Otherwise, `lr` is a placeholder of 1.
         step_size = _value_at(algorithm, step_size_field)
-        self.step_key = step_size_field if isinstance(step_size, int | float) else None
-        self.lr = float(step_size) if self.step_key else 1.0
+        if isinstance(step_size, int | float):
+            self.step_key = step_size_field
+            self.lr = float(step_size)
+        else:
+            # `lr` can only replace a step size that is a plain number, so here it is a placeholder.
+            self.step_key = None
+            self.lr = 1.0
         self.defaults = {"lr": self.lr, "weight_decay": self._optimiser.weight_decay if self._optimiser else 0.0}
         self.pinned_step_size: float | None = None
         self._was_step_size_read = False
-        # This class attribute is not inherited, since a subclass may use the step size differently.
-        self._step_may_vary_in_round = vars(type(algorithm)).get("step_may_vary_in_round", False)
+        self._step_may_vary_in_round = _lets_step_vary_in_round(algorithm)
         self._decays: list[_Decay] | None = None
 
     def update_from(self, groups: Sequence[dict[str, Any]]) -> None:
@@ -236,6 +235,19 @@ class Groups:
         return step_with_decays
 
 
+def _ranges_by_parameter_id(model: LoopModel) -> dict[int, tuple[int, int]]:
+    """Return the range (begin, end) of each trained parameter in the flat parameter vector, by the parameter's `id`."""
+    return dict(zip(map(id, model.layout.trained), model.parameter_ranges, strict=True))
+
+
+def _lets_step_vary_in_round(algorithm: Algorithm) -> bool:
+    """Return whether the method's class itself sets `step_may_vary_in_round`.
+
+    The attribute is not inherited, since a subclass may use the step size differently.
+    """
+    return vars(type(algorithm)).get("step_may_vary_in_round", False)
+
+
 def _with_replaceable_step_size(algorithm: Algorithm) -> tuple[Algorithm, str | None]:
     """Return the algorithm, and the dotted key of the step size that a scheduler's `lr` can replace.
 
@@ -265,16 +277,19 @@ def _with_class_attributes(component: T, members: dict[str, Any]) -> T:
     Methods and properties only work on a class, and the original class must not change.
     """
     cls: Any = type(component)
-    twin: Any = object.__new__(_subclass_of_same_name(cls, members))
-    field_values = {
-        field.name: getattr(component, field.name) for field in fields(cls) if hasattr(component, field.name)
-    }
-    # Fields may be stored outside `__dict__`, which in turn may have attributes that are no fields.
-    attributes = getattr(component, "__dict__", {}) | field_values
-    for name, value in attributes.items():
+    twin: Any = object.__new__(_subclass_of_same_name(cls, members))  # an instance without any attributes yet
+    for name, value in _instance_attributes(component).items():
         if name not in members:
-            object.__setattr__(twin, name, value)
+            object.__setattr__(twin, name, value)  # An ordinary assignment would fail, because the class is frozen.
     return twin
+
+
+def _instance_attributes(component: Any) -> dict[str, Any]:
+    """Return the fields that a dataclass object has, and its other attributes, by name."""
+    names = [field.name for field in fields(component)]
+    field_values = {name: getattr(component, name) for name in names if hasattr(component, name)}
+    # Fields may be stored outside `__dict__`, which in turn may have attributes that are no fields.
+    return getattr(component, "__dict__", {}) | field_values
 
 
 def _subclass_of_same_name(cls: Any, members: dict[str, Any]) -> Any:

@@ -59,16 +59,18 @@ class LoopModel:
         self.layout = ModelLayout(module, _names_of_running_statistics(module), local)
         self.dtype = torch.promote_types(self.layout.initial.dtype, torch.float32)
         self.device = self.layout.initial.device
-        self._no_point = torch.empty(0, dtype=self.dtype, device=self.device)  # `_loaded_point` while none is loaded
         # `layout.initial` is a copy of all parameters, of which only the type is needed. An empty tensor frees it.
         self.layout.initial = torch.empty(0, dtype=self.dtype, device=self.device)
-        # Each tensor has a range (begin, end) in the flat vector of all parameters, which is called a point.
         self.parameter_ranges = list(pairwise(accumulate(self.layout.sizes, initial=0)))
         self._frozen = [(name, p) for name, p in module.named_parameters() if not p.requires_grad]
+
+        # A point is a flat vector of all parameters. `write` loads one into the module, and `gradient` releases it.
+        self._no_point = torch.empty(0, dtype=self.dtype, device=self.device)
         self._loaded_point = self._no_point
         # An evaluation overwrites the module's running statistics. Meanwhile, those of the training are kept here.
         self._statistics_before_evaluation: torch.Tensor | None = None
         self.recycler = Recycler()  # reuses the memory of gradients
+
         # While this object lives, no DistributedDataParallel around the parameters averages their gradients.
         self._ddp_wrappers = Wrappers(self.layout.trained)
         finaliser = weakref.finalize(self, self._ddp_wrappers.close)  # runs when this object is garbage-collected

@@ -149,8 +149,8 @@ class LoopProblem(Problem):
     def _note_missing_gradients(self, gradient: Gradient, nodes: Nodes) -> None:
         """Remember for `take_pass` which tensors got no gradient in this backward pass."""
         # For each such tensor, a `Pass` lists the rows that lack it. The only row is 0.
-        rows_without_gradient = dict.fromkeys(gradient.missing, (0,))
-        self._last_pass = Pass(change=None, missing=rows_without_gradient, nodes=nodes)
+        rows_by_missing_tensor = dict.fromkeys(gradient.missing, (0,))
+        self._last_pass = Pass(change=None, missing=rows_by_missing_tensor, nodes=nodes)
 
     def take_pass(self) -> Pass:
         last = self._last_pass

@@ -39,6 +39,11 @@ def _is_same_batch(batch_number: int | None, next_batch_number: int | None) -> b
     return next_batch_number == batch_number
 
 
+def _ids_of_trained(parameters: Iterable[torch.Tensor]) -> set[int]:
+    """Return the `id` of each parameter that is not frozen."""
+    return {id(parameter) for parameter in parameters if parameter.requires_grad}
+
+
 class Optimizer(torch.optim.Optimizer):
     """Trains a model with a method of fedsim, in a loop of your own. Every process of the job is one node.
 
@@ -118,13 +123,16 @@ class Optimizer(torch.optim.Optimizer):
             if groups is not None:
                 raise InputError("groups: model already lists the parameters. Pass the module as model")
             super().__init__(model, {})
-            return torch.nn.ParameterList(p for group in self.param_groups for p in group["params"])
+            return torch.nn.ParameterList(self._grouped_parameters())
         module = model.module if isinstance(model, DistributedDataParallel) else model
         super().__init__(module.parameters() if groups is None else groups, {})
-        grouped = {id(p) for group in self.param_groups for p in group["params"] if p.requires_grad}
-        if grouped != {id(p) for p in module.parameters() if p.requires_grad}:
+        if _ids_of_trained(self._grouped_parameters()) != _ids_of_trained(module.parameters()):
             raise InputError("groups: they differ from the trained parameters of the model. List each, or freeze it")
         return module
+
+    def _grouped_parameters(self) -> list[torch.Tensor]:
+        """Return the parameters of all groups."""
+        return [parameter for group in self.param_groups for parameter in group["params"]]
 
     def _fill_in_group_defaults(self) -> None:
         """Complete torch's `param_groups` with the method's `lr` and `weight_decay`, and pass them to the method."""
@@ -299,16 +307,16 @@ class Optimizer(torch.optim.Optimizer):
 
     def _check_states_of_all_ranks(self, state: dict[str, Any] | None) -> None:
         """Raise the same error on all ranks if one cannot load its state, or if the states are of different rounds."""
-        saved_round = state.get("time") if state else None
-        own_report = (self._why_unloadable(state), saved_round)
-        reports = self._job.meet("optimizer.load_state_dict()", own_report)  # one for each rank
-        for rank, (reason, _) in enumerate(reports):
-            if reason:
+        own_round = state.get("time") if state else None
+        own_report = (self._why_unloadable(state), own_round)
+        report_by_rank = self._job.meet("optimizer.load_state_dict()", own_report)
+        for rank, (why_unloadable, _) in enumerate(report_by_rank):
+            if why_unloadable:
                 raise InputError(
-                    f"optimizer.load_state_dict: on rank {rank}, {reason}. Save one file on each rank, and load it on"
-                    " the same rank"
+                    f"optimizer.load_state_dict: on rank {rank}, {why_unloadable}. Save one file on each rank, and load"
+                    " it on the same rank"
                 )
-        saved_rounds = [time for _, time in reports]
+        saved_rounds = [saved_round for _, saved_round in report_by_rank]
         if len(set(saved_rounds)) > 1:
             raise InputError(
                 f"optimizer.load_state_dict: the states are from the rounds {saved_rounds}. Save all together"

@@ -354,19 +354,21 @@ class RoundsDriver:
 
     def load(self, saved: dict[str, NDArray]) -> None:
         """Continue from the result of `save`."""
-        problem = self._method.problem
         self._groups.unpin_step_size()
         initial_model = saved.get("start")  # only saved if the method had not built a state yet
-        if initial_model is None:
+        if initial_model is not None:
+            self._restart_from(torch.from_numpy(initial_model))
+        else:
             # The saved state replaces the model, so any point of the right shape will do.
             placeholder_model = self.request.point
             self._launch(placeholder_model, saved)
-            return
-        # The initial model consists of its parameters, and then its running statistics.
-        initial = torch.from_numpy(initial_model)
+
+    def _restart_from(self, initial_model: torch.Tensor) -> None:
+        """Start the method again from a model `[dim + buffers]`: its parameters, and then its running statistics."""
+        problem = self._method.problem
         if problem.initial_buffers is not None:
-            problem.initial_buffers = initial[problem.dim :].to(problem.initial_buffers)
-        self._launch(initial[: problem.dim], saved=None)
+            problem.initial_buffers = initial_model[problem.dim :].to(problem.initial_buffers)
+        self._launch(initial_model[: problem.dim], saved=None)
 
     def close(self) -> None:
         if self._method_thread is not None:

@@ -78,11 +78,12 @@ class Suspended:
     def cancel(self) -> None:
         """End the suspended function: its current or next wait for an answer raises `_Cancelled`.
 
-        This waits for the function's thread, unless the caller is that thread, or an earlier `resume` has failed or was
-        interrupted, so that the thread may still be busy.
+        If possible, this waits until the function's thread has ended.
         """
         self._to_method_thread.put(_Cancelled())
-        if self._is_usable and not self.is_current_thread:
+        # After a failed or interrupted `resume`, the thread may still be busy. A thread also cannot wait for itself.
+        can_wait_for_thread = self._is_usable and not self.is_current_thread
+        if can_wait_for_thread:
             self._thread.join()
         self._is_usable = False
 
