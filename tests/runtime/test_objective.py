@@ -62,3 +62,18 @@ def test_a_start_outside_of_a_constraint_is_no_divergence(metric, tmp_path):
     result = fedsim.run(SCENARIO | sections, folder=tmp_path / "out")
     assert result.status == "finished"
     assert result.column(metric)[0] == math.inf
+
+
+def test_the_stationarity_of_the_server_alone_uses_and_records_the_step(tmp_path):
+    """Its values are those of a run that also records the stationarity of the mean model."""
+    problem = {"kind": "quadratic", "dim": 3, "composite": {"kind": "box", "low": 1, "high": 2}}
+
+    def run(name, **record):
+        return fedsim.run(SCENARIO | {"problem": problem, "record": {"every": 1, **record}}, folder=tmp_path / name)
+
+    alone = run("alone", metrics=["server.stationarity"], step=0.03)
+    both = run("both", metrics=["stationarity", "server.stationarity"], step=0.03)
+    default = run("default", metrics=["server.stationarity"])
+    assert alone.facts["stationarity_step"] == 0.03 != default.facts["stationarity_step"]
+    assert list(alone.column("server.stationarity")) == list(both.column("server.stationarity"))
+    assert alone.column("server.stationarity")[0] != default.column("server.stationarity")[0]

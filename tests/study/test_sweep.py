@@ -248,6 +248,14 @@ def test_selection_cannot_see_reporting_seeds(tuned, tmp_path):
     assert {run.seed for run in other.runs} == {40, 41, 42}
 
 
+@pytest.mark.parametrize("limit", ["1k", None])
+def test_a_wrong_limit_beside_a_budget_gets_its_message(limit):
+    """The limit is not compared with the budget of `select.at` before it is checked."""
+    study = TUNED | {"select": {"metric": "loss", "at": {"gradients": 30}}, "stop": {"gradients": limit}}
+    with pytest.raises(InputError, match="Use a number above 0"):
+        load_study(study)
+
+
 @pytest.mark.slow
 def test_selection_by_what_was_spent_and_by_the_highest(tmp_path):
     """`at` takes the last value observed within the amount; a metric where more is better is maximised."""

@@ -295,6 +295,31 @@ def test_no_cache_keeps_rates_whose_second_solver_was_stopped(monkeypatch, tmp_p
     assert not list(tmp_path.glob("rates/*"))
 
 
+@pytest.mark.parametrize("stopped_solve", [1, 2])
+def test_pruning_ends_when_a_solver_is_stopped(monkeypatch, tmp_path, stopped_solve):
+    """No further solver starts, the result says that it is unfinished, and no cache keeps it."""
+    from fedsim.topology.rates import interior_point, optimise
+
+    solve, step, solves = optimise._solve_with, interior_point._Point.step, []
+
+    def counted(*arguments):
+        solves.append(arguments)
+        return solve(*arguments)
+
+    def interrupted(self):
+        if len(solves) == stopped_solve:
+            raise KeyboardInterrupt
+        return step(self)
+
+    monkeypatch.setenv("FEDSIM_CACHE", str(tmp_path))
+    monkeypatch.setattr(optimise, "_solve_with", counted)
+    monkeypatch.setattr(interior_point._Point, "step", interrupted)
+    rates = gossip_rates(build("barbell:12"), "sdp", solver="interior_point", prune=True)
+    assert "stopped before its end" in rates.solver
+    assert len(solves) == stopped_solve
+    assert not list(tmp_path.glob("rates/*"))
+
+
 @pytest.mark.slow
 @pytest.mark.long
 def test_a_national_backbone_gets_certified_rates():

@@ -228,13 +228,13 @@ class Observer:
 
     def _checked_step(self, step: float | None) -> float | None:
         """Return the step size of `stationarity`, or None if no metric needs one."""
-        if step is not None and "stationarity" not in self.names:
+        records_stationarity = "stationarity" in self._metrics_without_model_prefix()  # or `server.stationarity`
+        if step is not None and not records_stationarity:
             raise InputError(
                 "record.step: only the metric stationarity uses it. Add stationarity to record.metrics, "
                 "or remove the step"
             )
-        # The default step also serves the stationarity of other models, such as `server.stationarity`.
-        if step is None and "stationarity" in self._metrics_without_model_prefix():
+        if step is None and records_stationarity:
             return _default_step(self._problem)
         return step
 
@@ -343,7 +343,7 @@ class Observer:
     def facts(self) -> dict[str, Any]:
         """Facts for interpreting the metrics: directions of scores, and what `stationarity` and `suboptimality` use."""
         facts: dict[str, Any] = {"scores": self._scores.directions} if self._scores.custom_names else {}
-        if "stationarity" in self.names and self._stationarity_step is not None:
+        if self._stationarity_step is not None:
             facts["stationarity_step"] = self._stationarity_step
         if self._optimal_loss is not None:
             facts["optimal_loss"] = self._optimal_loss

@@ -15,7 +15,7 @@ from fedsim.errors import InputError, did_you_mean
 from fedsim.topology.rates import interior_point, semidefinite, surrogate
 from fedsim.topology.rates.affordable_sets import RateSet, rate_set
 from fedsim.topology.rates.certificate import Answer
-from fedsim.topology.rates.interior_point import required_communication
+from fedsim.topology.rates.interior_point import INTERRUPTED_SOLVER, required_communication
 from fedsim.topology.rates.schemes import SCHEMES
 from fedsim.topology.topology import Topology
 
@@ -177,8 +177,11 @@ def prune_and_resolve(topology: Topology, constraints: RateSet, solver: Solver, 
     Oyallon, JMLR 2025, section 4). Removed edges no longer count in this maximum.
 
     At first, each attempt removes 15 % of the edges. An attempt without success halves this share. The returned rates
-    `[m]` are 0 for removed edges, and the certified lower bound is that for the remaining edges.
+    `[m]` are 0 for removed edges, and the certified lower bound is that for the remaining edges. If Ctrl-C stops a
+    solver, no further attempt is made, and the answer says so.
     """
+    if INTERRUPTED_SOLVER in answer.solver:
+        return answer
     kept_edges = np.arange(topology.m)
     best = answer
     lowest_communication = required_communication(topology, constraints, best.rates)
@@ -190,6 +193,8 @@ def prune_and_resolve(topology: Topology, constraints: RateSet, solver: Solver, 
             share_to_remove /= 2
             continue
         trial, trial_communication = _solve_on_edges(topology, constraints, solver, trial_edges)
+        if INTERRUPTED_SOLVER in trial.solver:
+            return best._replace(solver=trial.solver)
         is_no_real_gain = trial_communication >= lowest_communication * (1 - 1e-6)
         if is_no_real_gain:
             share_to_remove /= 2

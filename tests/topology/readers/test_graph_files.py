@@ -265,3 +265,10 @@ def test_a_section_replaces_the_name_of_a_yaml_file_but_not_its_order(graph, in_
         assert topology.name == name
         assert (topology.position.tolist() == list(range(6))) == (in_file == "given")
         assert any("topology.order has no effect" in note for note in topology.notes) == bool(keys)
+
+
+@pytest.mark.parametrize("column", ["cost", "Cost"])
+def test_a_repeated_edge_has_its_lowest_cost_in_any_spelling_of_the_column(tmp_path, column):
+    """A capital letter does not turn the column into a guess."""
+    (tmp_path / "links.csv").write_text(f"source,target,{column}\na,b,2\nb,a,3\nb,c,5\n")
+    assert build({"file": "links.csv"}, tmp_path).costs.tolist() == [2, 5]
