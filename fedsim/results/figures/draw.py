@@ -114,7 +114,7 @@ def _bar_corners(bottoms: NDArray[np.int64], tops: NDArray[np.int64]) -> NDArray
     centres = np.arange(len(bottoms))
     left, right = centres - half_width, centres + half_width
     corner_x = np.column_stack([left, right, right, left])
-    corner_y = np.column_stack([bottoms, bottoms, tops, tops])
+    corner_y = np.column_stack([bottoms, bottoms, tops, tops]).astype(np.float64)
     return np.stack([corner_x, corner_y], axis=2)
 
 

@@ -457,7 +457,7 @@ class _Direction:
         matrix = self._reduced_matrix(
             block=np.diag(point.cap_slack / point.cap_dual) + arcs.caps_block + loads_per_edge @ edges.per_cap_dual,
             border=-(loads_per_edge @ edges.per_threshold),
-            corner=self.threshold_column @ edges.per_threshold - self.threshold_diagonal,
+            corner=float(self.threshold_column @ edges.per_threshold - self.threshold_diagonal),
         )
         # The right side has one part for each of the three unknowns. A "pull" is the term of a barrier in it.
         side_of_caps = self.mu / point.cap_dual + arcs.caps_pull + loads_per_edge @ edges.constant
