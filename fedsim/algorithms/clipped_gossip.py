@@ -12,7 +12,7 @@ from fedsim.algorithms.gradient_method import GradientMethod
 from fedsim.algorithms.steps import clipped
 from fedsim.api.algorithm import Draws, Oracle
 from fedsim.api.ranges import Positive
-from fedsim.api.requests import Gather, Gathered, Rows
+from fedsim.api.requests import Gather, Rows
 from fedsim.api.traits import Traits
 
 
@@ -64,18 +64,18 @@ class ClippedGossip(GradientMethod):
         g, memory = self.estimator(f, s.x, s.memory, k, self.batch, rng)
         stepped = s.x - self.step * g
         received = await Gather(stepped)
-        receivers = _receiver_rows(received).to(stepped.device)  # [messages]
+        receivers = _receiver_rows(received.offsets).to(stepped.device)  # [messages]
         weights = torch.from_numpy(received.weights).to(stepped)[:, None]
         pulls = weights * clipped(received.values - stepped[receivers], self.radius)  # [messages, dim]
         # Add each pull to the model of its receiver.
         return ClippedState(stepped.index_add(0, receivers, pulls), memory)
 
 
-def _receiver_rows(received: Gathered) -> torch.Tensor:
+def _receiver_rows(offsets: np.ndarray) -> torch.Tensor:
     """Return the row of the node that has received each message.
 
     The messages are grouped by receiver. For example, the offsets [0, 2, 3] give the rows [0, 0, 1].
     """
-    messages_per_row = np.diff(received.offsets)
+    messages_per_row = np.diff(offsets)
     rows = np.arange(len(messages_per_row))
     return torch.from_numpy(np.repeat(rows, messages_per_row))
