@@ -424,8 +424,8 @@ def _of_archive(file: str, data: bytes) -> Any:
     from scipy.sparse import load_npz
 
     archive = np.load(io.BytesIO(data), allow_pickle=False)
-    # SciPy's `save_npz` writes arrays with these two names.
-    is_sparse_matrix = "format" in archive.files or "data" in archive.files
+    # SciPy's `save_npz` always writes arrays with both of these names.
+    is_sparse_matrix = "format" in archive.files and "data" in archive.files
     if is_sparse_matrix:
         return load_npz(io.BytesIO(data))
     if len(archive.files) != 1:

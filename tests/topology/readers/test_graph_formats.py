@@ -284,3 +284,10 @@ def test_a_mixing_matrix_is_read_as_the_graph_is(tmp_path):
     (tmp_path / "strange.csv").write_bytes(text(named(rows)).replace(b"Oslo", b"Bonn"))
     with pytest.raises(InputError, match="'Bonn', which is no node"):
         build_mixing({"file": "strange.csv"}, topology, tmp_path)
+
+
+@pytest.mark.parametrize("name", ["data", "format", "adjacency"])
+def test_the_only_array_of_an_archive_may_have_any_name(tmp_path, name: str):
+    """An NPZ file with one dense matrix is read, even if the array has a name that SciPy uses for sparse matrices."""
+    np.savez(tmp_path / "dense.npz", **{name: 1 - np.eye(3)})  # pyright: ignore[reportArgumentType]
+    assert build({"file": "dense.npz"}, tmp_path).m == 3
