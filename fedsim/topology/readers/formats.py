@@ -475,7 +475,6 @@ def parquet(file: str, data: bytes) -> list[Row]:
 
     frame = pd.read_parquet(io.BytesIO(data))
     rows = [[str(name) for name in frame.columns]]
-    for values in frame.to_numpy(dtype=object).tolist():
-        # Only NaN differs from itself.
-        rows.append([_cell_text(None if value != value else value) for value in values])
+    cells = np.where(frame.isna().to_numpy(), None, frame.to_numpy(dtype=object))
+    rows += [[_cell_text(cell) for cell in row] for row in cells.tolist()]
     return list(enumerate(rows, start=1))

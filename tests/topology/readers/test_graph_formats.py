@@ -8,11 +8,13 @@ import tarfile
 import zipfile
 
 import numpy as np
+import pandas as pd
 import pytest
 
 from fedsim.errors import InputError
 from fedsim.topology.build import build
 from fedsim.topology.mixing import build_mixing
+from fedsim.topology.readers import formats
 
 HOUSE = [(0, 1), (1, 2), (2, 3), (0, 3), (1, 3), (3, 4)]  # 5 nodes; node 4 has one neighbour
 NAMES = ["Oslo", "Riga", "Bern", "Rome", "Kyiv"]
@@ -291,3 +293,14 @@ def test_the_only_array_of_an_archive_may_have_any_name(tmp_path, name: str):
     """An NPZ file with one dense matrix is read, even if the array has a name that SciPy uses for sparse matrices."""
     np.savez(tmp_path / "dense.npz", **{name: 1 - np.eye(3)})  # pyright: ignore[reportArgumentType]
     assert build({"file": "dense.npz"}, tmp_path).m == 3
+
+
+@pytest.mark.parametrize(
+    ("dtype", "value"), [("Int64", 7), ("Float64", 0.5), ("float64", 0.5), ("string", "a"), ("object", [1, 2])]
+)
+def test_a_parquet_edge_list_may_have_empty_cells(tmp_path, dtype: str, value):
+    """A missing value in a Parquet file is an empty cell, whatever the type of its column."""
+    remarks = pd.Series([value, None, value], dtype=dtype)
+    pd.DataFrame({"source": [0, 1, 2], "target": [1, 2, 0], "remark": remarks}).to_parquet(tmp_path / "edges.parquet")
+    assert build({"file": "edges.parquet"}, tmp_path).m == 3
+    assert formats.parquet("edges.parquet", (tmp_path / "edges.parquet").read_bytes())[2] == (3, ["1", "2", ""])
