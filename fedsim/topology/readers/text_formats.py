@@ -17,6 +17,18 @@ from fedsim.topology.readers.matrices import NO_LINK, of_matrix
 
 Lines = Iterator[tuple[int, list[str]]]
 
+_GDF_QUOTED_CELL = re.compile(
+    r"""
+    (?<![^,\n]) [ \t]*  # the start of a cell
+    (?:
+        " (?: [^"] | "" )* "  # Single quotes inside double quotes are ordinary text.
+        | (?P<single_quoted> ' (?: [^'\n] | '' | (?<=[\w\\])'(?![ \t]*,) )* ' )  # It may have apostrophes: 'Bob's'.
+    )
+    [ \t]* (?![^,\n])  # the end of the cell
+    """,
+    re.VERBOSE,
+)
+
 
 def dimacs(file: str, text: str) -> ListedGraph:
     """Read DIMACS: a line `p KIND nodes edges`, and edges in lines with `e` or `a`. Other lines are ignored."""
@@ -353,10 +365,7 @@ def _gdf_tables(text: str) -> tuple[dict[str, str], list[dict[str, str]]]:
     edges = list[dict[str, str]]()
     column_names = list[str]()
     section = ""
-    for row in csv.reader(text.split("\n"), quotechar='"', skipinitialspace=True):
-        cells = [cell.strip().strip("'") for cell in row]
-        if not any(cells):
-            continue
+    for cells in _gdf_rows(text):
         if header := _gdf_header(cells):
             section, column_names = header
             continue
@@ -367,6 +376,20 @@ def _gdf_tables(text: str) -> tuple[dict[str, str], list[dict[str, str]]]:
         else:
             edges.append(record)
     return label_by_node, edges
+
+
+def _gdf_rows(text: str) -> list[list[str]]:
+    """Return the cells of each row that is not empty, without their quotes. A quoted cell may contain commas."""
+
+    def in_double_quotes(cell: re.Match[str]) -> str:
+        if cell["single_quoted"] is None:
+            return cell[0]
+        return '"' + cell["single_quoted"].replace('"', '""') + '"'
+
+    # GDF has single and double quotes, but the CSV reader accepts only one kind. So 'a, b' becomes "'a, b'" first.
+    lines = _GDF_QUOTED_CELL.sub(in_double_quotes, text).split("\n")
+    rows = ([cell.strip().strip("'") for cell in row] for row in csv.reader(lines, skipinitialspace=True))
+    return [cells for cells in rows if any(cells)]
 
 
 def _gdf_header(cells: list[str]) -> tuple[str, list[str]] | None:

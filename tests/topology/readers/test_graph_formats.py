@@ -14,7 +14,7 @@ import pytest
 from fedsim.errors import InputError
 from fedsim.topology.build import build
 from fedsim.topology.mixing import build_mixing
-from fedsim.topology.readers import formats
+from fedsim.topology.readers import formats, text_formats
 
 HOUSE = [(0, 1), (1, 2), (2, 3), (0, 3), (1, 3), (3, 4)]  # 5 nodes; node 4 has one neighbour
 NAMES = ["Oslo", "Riga", "Bern", "Rome", "Kyiv"]
@@ -304,3 +304,21 @@ def test_a_parquet_edge_list_may_have_empty_cells(tmp_path, dtype: str, value):
     pd.DataFrame({"source": [0, 1, 2], "target": [1, 2, 0], "remark": remarks}).to_parquet(tmp_path / "edges.parquet")
     assert build({"file": "edges.parquet"}, tmp_path).m == 3
     assert formats.parquet("edges.parquet", (tmp_path / "edges.parquet").read_bytes())[2] == (3, ["1", "2", ""])
+
+
+@pytest.mark.parametrize(
+    ("cell", "label"),
+    [
+        ("'Well, this is'", "Well, this is"),
+        (" 'Bob's, or Ann's' ", "Bob's, or Ann's"),
+        ('\'say "a", "b"\'', 'say "a", "b"'),
+        ("\"a,'b,c',d\"", "a,'b,c',d"),
+        ("O'Brien", "O'Brien"),
+        ("'s-Hertogenbosch", "s-Hertogenbosch"),
+    ],
+)
+def test_quoted_cells_of_gdf_may_contain_commas(cell: str, label: str):
+    """A comma inside single or double quotes belongs to its GDF cell, so the later columns do not shift."""
+    content = f"nodedef>name,label\na,{cell}\nb,B\nedgedef>node1,node2,label,weight\na,b,{cell},'2.5'\n"
+    graph = text_formats.gdf("guess.gdf", content)
+    assert (graph.titles, graph.attributes) == ([label, "B"], {"label": [label], "weight": ["2.5"]})
