@@ -59,6 +59,18 @@ ATTRIBUTE = re.compile(r"""@attribute\s+('(?:[^'\\]|\\.)*'|"[^"]*"|\S+)\s*(.*)""
 WEIGHT = re.compile(r",\s*\{[^{}'\"]*\}\s*$")
 """The weight of a record, at the end of its line in an ARFF file."""
 
+_ARFF_QUOTED_VALUE = re.compile(
+    r"""
+    (?<![^,\n]) [ \t]*  # the start of a value
+    (?P<quoted>  # Quotes in the text are escaped or doubled. The text may end in a backslash, as a path does.
+        ' (?: [^'\\] | \\. | '' )* \\? '
+        | " (?: [^"\\] | \\. | "" )* \\? "
+    )
+    [ \t]* (?![^,\n])  # the end of the value
+    """,
+    re.VERBOSE,
+)
+
 
 def table_columns(path: Path, *, header: bool | None = None, label: str = "", drop: Collection[str] = ()) -> Columns:
     """Return the columns of a table in the form that `encode` expects.
@@ -265,8 +277,7 @@ def _of_arff(path: Path, where: str) -> Columns:
     rows = [line for line in body.splitlines() if line.strip() and not line.lstrip().startswith("%")]
     if not attributes or not rows:
         raise InputError(f"{where} is not a readable ARFF file: it needs lines with @attribute and @data.")
-    quote = '"' if '"' in body else "'"
-    arrays = _arff_arrays(rows, len(attributes), where, quote)
+    arrays = _arff_arrays(rows, len(attributes), where)
     columns = Columns()
     for values, (quoted_name, declared_type) in zip(arrays, attributes, strict=True):
         name = quoted_name.strip("'\"").replace("\\'", "'")
@@ -281,18 +292,32 @@ def _arff_head_and_body(text: str) -> tuple[str, str]:
     return head, "".join(after_head)
 
 
-def _arff_arrays(rows: list[str], n_attributes: int, where: str, quote: str) -> list[NDArray[Any]]:
+def _arff_arrays(rows: list[str], n_attributes: int, where: str) -> list[NDArray[Any]]:
     """Read the records of an ARFF file as CSV, and return the values of each attribute."""
     if rows[0].lstrip().startswith("{"):
         raise InputError(f"{where}: the records are sparse. Save the table as LIBSVM or CSV.")
     if any(WEIGHT.search(row) for row in rows):
         raise InputError(f"{where}: the records have weights in braces, which fedsim does not use. Remove them.")
     neutral_names = [f"column {number}" for number in range(n_attributes)]
-    content = "\n".join([",".join(neutral_names), *rows]).encode()
-    table = csv_columns(content, name=where, header=True, quote=quote)
+    content = _with_csv_quotes("\n".join([",".join(neutral_names), *rows])).encode()
+    table = csv_columns(content, name=where, header=True, quote='"')
     if any(name not in table for name in neutral_names):
         raise InputError(f"{where}: it has {n_attributes} attributes, but other numbers of values. Correct the file.")
     return [table[name] for name in neutral_names]
+
+
+def _with_csv_quotes(records: str) -> str:
+    """Return ARFF records with every quoted value in double quotes, as in CSV. ARFF may mix both kinds of quotes."""
+
+    def as_csv_cell(value: re.Match[str]) -> str:
+        quote, text = value["quoted"][0], value["quoted"][1:-1]
+        if "\\" in text or quote in text:
+            # A backslash escapes a quote or a backslash, and a doubled quote stands for one. Keep the second character.
+            text = re.sub(rf"""\\['"\\]|{quote}{quote}""", lambda pair: pair[0][1], text)
+        return '"' + text.replace('"', '""') + '"'
+
+    has_quotes = "'" in records or '"' in records  # This test is much faster than the pattern.
+    return _ARFF_QUOTED_VALUE.sub(as_csv_cell, records) if has_quotes else records
 
 
 def _as_read_from_csv(text: str) -> float | None:

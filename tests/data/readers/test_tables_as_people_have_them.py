@@ -18,6 +18,7 @@ from cases import records as load
 
 from fedsim.data.files import Arrays
 from fedsim.data.readers.csv_table import csv_columns
+from fedsim.data.readers.formats import table_columns
 from fedsim.data.source import LoadContext
 from fedsim.data.table import Data, summary
 from fedsim.errors import InputError
@@ -253,3 +254,22 @@ def test_numbers_between_blanks_are_read_exactly(tmp_path: Path) -> None:
     (tmp_path / "table.csv").write_text("x   y\n" + "".join(f"{x!r}   {y!r}\n" for x, y in values.tolist()))
     data = load({"kind": "csv", "file": "table.csv", "label": "y"}, tmp_path)
     assert np.array_equal(data.features[:, 0], values[:, 0])
+
+
+@pytest.mark.parametrize(
+    ("records", "texts"),
+    [
+        ("1,'a, b'\n% a \"comment\"\n2,'c'", ["a, b", "c"]),
+        ("1,'a, b'\n2,'5\" disk'", ["a, b", '5" disk']),
+        ("1,'a, b'\n2,\"c,'d',e\"", ["a, b", "c,'d',e"]),
+        ("1, 'a, b' \n2, \"c, d\"", ["a, b", "c, d"]),
+        ('1,\'it\\\'s, so\'\n2,"a \\"b\\""', ["it's, so", 'a "b"']),
+        ("1,'it''s'\n2,O'Brien", ["it's", "O'Brien"]),
+        ("1,'C:\\data\\'\n2,?", ["C:\\data\\", None]),
+    ],
+)
+def test_each_value_of_arff_has_its_own_quotes(tmp_path: Path, records: str, texts: list[str | None]) -> None:
+    """An ARFF value may be in single or double quotes, whatever other values and comments contain."""
+    (tmp_path / "t.arff").write_text(f"@relation t\n@attribute x real\n@attribute s string\n@data\n{records}\n")
+    columns = table_columns(tmp_path / "t.arff")
+    assert (columns["x"].tolist(), columns["s"].tolist()) == ([1, 2], texts)
