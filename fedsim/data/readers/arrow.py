@@ -126,8 +126,8 @@ def _integer_array(column: pyarrow.ChunkedArray) -> NDArray[Any]:
 
     if not column.null_count:
         return column.to_numpy().astype(np.uint64 if types.is_uint64(column.type) else np.int64, copy=False)
-    largest = pc.max(column).as_py()  # type: ignore[attr-defined]
-    if largest is not None and largest > 2**53:
+    extremes = pc.min_max(column).as_py().values()  # type: ignore[attr-defined]
+    if any(value is not None and abs(value) > 2**53 for value in extremes):
         # Large identifiers that differ by 1 would become equal in floating point.
         return np.array([None if value is None else str(value) for value in column.to_pylist()], dtype=object)
     return column.cast("float64", safe=False).to_numpy()

@@ -273,3 +273,11 @@ def test_each_value_of_arff_has_its_own_quotes(tmp_path: Path, records: str, tex
     (tmp_path / "t.arff").write_text(f"@relation t\n@attribute x real\n@attribute s string\n@data\n{records}\n")
     columns = table_columns(tmp_path / "t.arff")
     assert (columns["x"].tolist(), columns["s"].tolist()) == ([1, 2], texts)
+
+
+@pytest.mark.parametrize("file", ["t.parquet", "t.csv"])
+def test_long_negative_identifiers_with_gaps_stay_different(tmp_path: Path, file: str) -> None:
+    """Whole numbers below -2**53 stay distinct in a column with missing cells."""
+    pq.write_table(pa.table({"id": [-(2**53), -(2**53) - 1, None], "y": [0.5, 1.0, 2.5]}), tmp_path / "t.parquet")
+    (tmp_path / "t.csv").write_text(f"id,y\n{-(2**53)},0.5\n{-(2**53) - 1},1.0\n,2.5\n")
+    assert table_columns(tmp_path / file)["id"].tolist() == [str(-(2**53)), str(-(2**53) - 1), None]
