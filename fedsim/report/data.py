@@ -125,7 +125,7 @@ class _Content:
         cost, which come first in their menus.
         """
         runs = view.lines[name]
-        method = _colour_key(name, runs)
+        method = _method_of_curve(name, runs)
         colour_number = self.colour_number_by_method[method]
         has_own_colour = colour_number < N_COLOURS
         is_detailed = place < MAX_DETAILED_VARIANTS or has_own_colour
@@ -181,11 +181,11 @@ def _menus(answer: Answer, runs: Sequence[Result]) -> tuple[list[str], list[str]
     return metrics[:MAX_METRICS], costs
 
 
-def _colour_key(name: str, runs: Sequence[Result]) -> str:
-    """Return the name that decides the colour of a variant's curve. Curves with equal keys have the same colour.
+def _method_of_curve(name: str, runs: Sequence[Result]) -> str:
+    """Return the method to which a variant's curve belongs. Curves of the same method have the same colour.
 
-    In a tuning, all parameter values of a method share the method's name. Otherwise, the key is the variant's `name`,
-    without the dagger that refers to a footnote.
+    In a tuning, all parameter values of a method share the method's name. Otherwise, each variant counts as a method.
+    Its `name` is returned without the dagger that refers to a footnote.
     """
     return method_of(runs[0]) if runs[0].facts.get("is_tuning") else without_edge_mark(name)
 
@@ -199,13 +199,15 @@ class _Curve(NamedTuple):
 
 def _colour_numbers(answer: Answer) -> dict[str, int]:
     """Number the methods from 0. The first `N_COLOURS` get a colour of their own, and the others are grey."""
-    # Each view lists its best curve first.
-    curves = [_Curve(_colour_key(name, runs), runs[0]) for view in answer.views for name, runs in view.lines.items()]
+    curves = []
+    for view in answer.views:
+        curves += [_Curve(_method_of_curve(name, runs), runs[0]) for name, runs in view.lines.items()]
     n_methods = len({curve.method for curve in curves})
     if n_methods <= N_COLOURS:
         ordered_methods = _in_scenario_order(curves, answer.result)
     else:
-        # The colours do not suffice, so they go to the user's methods and to the best ones.
+        # The colours do not suffice, so they go to the user's methods and then to the first curves. These are the
+        # best ones, since the curves of a view are sorted by their results.
         ordered_methods = _own_methods_first(curves, answer.result)
     distinct_methods = dict.fromkeys(ordered_methods)
     return {method: number for number, method in enumerate(distinct_methods)}

@@ -21,6 +21,7 @@ from fedsim.files import writing
 from fedsim.report import comparison, pictures, reproduce, runs, sources, sweeps
 from fedsim.report.data import page_data
 from fedsim.report.parts import Table
+from fedsim.report.runs import all_finished, subject
 from fedsim.results.answer import Answer, answer
 from fedsim.results.comparison.choices import notes_of, overlap_notes
 from fedsim.results.comparison.conclusion import Verdict
@@ -206,13 +207,14 @@ def _drawn_answer(study_answer: Answer) -> tuple[Answer, list[str]]:
         seeds = ", ".join(map(str, select["seeds"]))
         note = f"The tuning is not finished. These are the best cells so far, on the tuning seeds ({seeds})."
         return answer(sweeps.best_so_far(tuning, select)), [note]
-    # `Answer.notes` begins with the note on the seeds. The next may say that rows are left out, but the page shows all.
+    # `Answer.notes` has three parts: a note on the seeds, a note that tables only show the best variants, and the
+    # `caveats`. The page shows all variants, so it only takes the first and the last part.
     note_on_seeds = study_answer.notes[:1]
     return study_answer, [*note_on_seeds, *study_answer.caveats]
 
 
 def _top(study_answer: Answer, all_runs: list[Result], has_ended: bool) -> str:
-    """Return the HTML at the top of the page: name, status, headlines, claim and progress.
+    """Return the HTML at the top of the page, which names the study and gives its status and its answer.
 
     `all_runs` has the runs of the tuning, followed by the reported runs.
     """
@@ -221,12 +223,12 @@ def _top(study_answer: Answer, all_runs: list[Result], has_ended: bool) -> str:
     short_status = all_runs[0].outcome if len(all_runs) == 1 else f"{len(all_runs)} runs: {outcome_summary(all_runs)}"
     return _macros().top(
         name=_name_of(result),
-        status=short_status,
-        fine=runs.all_finished(result.runs),
+        status=short_status,  # a label next to the name
+        fine=all_finished(result.runs),  # If this is false, the label is highlighted.
         headlines=_headlines(study_answer, has_ended, progress_sentence),
-        claim=_claim(result),
-        standing="" if has_ended else progress_sentence,
-        subject=runs.subject(all_runs),
+        claim=_claim(result),  # the user's text under the scenario's key `claim`
+        standing="" if has_ended else progress_sentence,  # a line on the progress, below the headlines
+        subject=subject(all_runs),  # a line that names the methods, problems and graphs
     )
 
 

@@ -102,10 +102,11 @@ def _partition_caption(records: np.ndarray, n_classes: int) -> str:
 
 
 def topologies(run_by_variant: dict[str, Result]) -> tuple[list[Picture], list[str]]:
-    """Return figures of the first different graphs, and notes on the graphs without a figure.
+    """Return figures of the runs' graphs, and notes to show with them.
 
-    A note says why a graph cannot be drawn. If the page animates a graph from recorded snapshots (frames), it needs no
-    figure, and a note gives its size.
+    - If the page animates a run's graph from recorded snapshots (frames), a note gives its size instead of a figure.
+    - Any other graph is skipped without a note if it repeats an earlier one, or if there are enough figures already.
+    - Each remaining graph gets a figure, or a note that says why it cannot be drawn.
     """
     figures: list[Picture] = []
     notes = []

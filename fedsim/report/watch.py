@@ -120,24 +120,28 @@ class Watch:
     def _details(self, study_answer: Answer, statuses: list[str]) -> str:
         """Return the HTML of the sections that the page shows on request, given the current status of each run.
 
-        Writing it is slow. While some runs have not ended, it therefore has no figures, and is reused until a status
-        changes.
+        Writing this HTML is slow, so it only gets figures when all runs have ended. Until then, the previous HTML is
+        reused if no status has changed. The caller stores that HTML in `_details_html`, and its statuses in
+        `_statuses`.
         """
         has_ended = all(status in ENDED_STATUSES for status in statuses)
-        if statuses == self._statuses and not has_ended:
+        if has_ended:
+            return details_of(study_answer, with_figures=True)
+        if statuses == self._statuses:
             return self._details_html
-        return details_of(study_answer, with_figures=has_ended)
+        return details_of(study_answer, with_figures=False)
 
     def _refresh_cache_entry(self, run: Result) -> Result:
         """Update the cache entry of a newly loaded run, and return the result to use.
 
-        If the run's files are unchanged, that is the cached result, which need not read them again. Otherwise it is
-        `run`.
+        If the run's files are unchanged, this is the cached result, which already has their content in memory.
+        Otherwise, it is `run`.
         """
         files = _file_stamps(run.folder)
         cached = self._run_cache.get(run.folder)
         current = cached.result if cached and cached.files == files else run
-        # The status is refreshed in both cases, since a killed run changes its status, but no file.
+        # `status` is a property that checks every time whether a running process still exists. So even a cached result
+        # notices that its run was killed, which changes no file.
         self._run_cache[run.folder] = _CachedRun(current, files, current.status)
         return current
 

@@ -34,8 +34,8 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
 
     Args:
         folders: of runs and studies, with a variant of `algorithm.kind: local_only`.
-        metric: a metric that each client measures on its own held-out records. The default is that of `select`, else
-            `own_test_accuracy`, else `own_test_loss`.
+        metric: a metric that each client measures on its own held-out records. By default, it is the metric in the
+            study's section `select`, else `own_test_accuracy`, else `own_test_loss`.
 
     Returns:
         A frame with a row for each client.
@@ -50,15 +50,15 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
         whose difference may be chance (`open`). `attrs["notes"]` says so in words.
 
     Raises:
-        InputError: no run trains every client alone, or runs have other clients.
+        InputError: no run trains every client alone, or the clients' records differ between the runs.
     """
     results = several(folders)
     runs_by_variant = ungrouped("compare", results)
-    finished = _finished_runs_by_variant(runs_by_variant)
+    finished = _finished_runs_by_variant(runs_by_variant)  # Only these are compared. The others get a note.
     algorithms = {name: runs[0].facts.get("algorithm") for name, runs in finished.items()}
     default_baseline = _first_local_variant(algorithms)
 
-    # Read the metric of all clients, by variant and seed.
+    # Each run has a table with a row for each client. From these tables, read the metric as `values[variant][seed]`.
     client_tables = {name: {run.seed: run.clients for run in runs} for name, runs in finished.items()}
     first_table = next(iter(client_tables[default_baseline].values()))
     _refuse_other_clients(first_table, client_tables)
@@ -68,6 +68,7 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
     # Compare each variant with its baseline.
     record_counts: dict[str, Any] = {"records": first_table["records"], "tests": first_table["tests"]}
     baseline_of = _baselines(finished, algorithms, default_baseline)
+    # This equals the column "tests", unless the metric was measured on validation records.
     n_held_out = _sample_sizes(finished[default_baseline][0], metric_name)
     columns, benefits = _compare_with_baselines(values, baseline_of, finished, metric_name, n_held_out)
     frame = pd.DataFrame(record_counts | columns, index=first_table.index)
@@ -175,9 +176,10 @@ def _caveats(runs_by_variant: RunsByVariant, metric: str) -> list[str]:
             "the held-out records of a client differ between the runs, so a row may mix different clients. Set"
             " problem.partition.seed, so that a client has the same records in all runs"
         )
-    # The error margin of an accuracy includes the sampling error of the held-out records. That of any other metric
-    # only includes the variation between seeds.
-    if not metric.endswith("accuracy"):
+    # A client's difference from its baseline may be due to chance, which has two sources: the seeds, and the choice of
+    # the held-out records. fedsim can only estimate the second one for accuracies.
+    chance_covers_only_seeds = not metric.endswith("accuracy")
+    if chance_covers_only_seeds:
         notes.append(f"for {metric}, chance only covers the seeds, and not the choice of the held-out records")
     return notes
 
@@ -249,10 +251,10 @@ def _count_benefits(
 def _margin_of_chance(
     metric: str, difference: Values, error: Values, n_held_out: NDArray[np.int64], n_seeds: int
 ) -> Values:
-    """Return for each client the size up to which its difference may be chance, or NaN if this is unknown.
+    """Return for each client the size up to which its difference from the baseline may be chance, or NaN if unknown.
 
-    One source of chance is the seed, with the standard `error`. For accuracies, a second one is that the client is
-    scored on a sample of only `n_held_out` records.
+    `difference` is a mean over `n_seeds` seeds, and `error` is the standard error of this mean. For an accuracy, the
+    margin also accounts for the client being scored on a sample of only `n_held_out` records.
     """
     from scipy.special import stdtrit as t_quantile
 
@@ -261,8 +263,9 @@ def _margin_of_chance(
     if not metric.endswith("accuracy"):
         return margin_of_seeds
 
-    # If d more of m records are correct, the accuracy differs by d / m. The count d has a standard error of about
-    # sqrt(d), so the accuracy has one of `sqrt(d) / m = sqrt(difference / m)`.
+    # On m records, two accuracies differ by d / m if one model gets d more records right. This estimate assumes that
+    # the models agree on all other records, and treats d as a Poisson count, whose standard error is sqrt(d). The
+    # difference then has the standard error `sqrt(d) / m = sqrt(|difference| / m)`.
     error_of_records = np.sqrt(np.abs(difference) / np.maximum(n_held_out, 1))
     margin_of_records = N_STANDARD_ERRORS * error_of_records
     # With one seed, an accuracy still has the margin of its records, so the unknown part counts as 0.

@@ -148,19 +148,22 @@ def _resampled(
 
 
 def _common_end(runs: Sequence[Result], metric: str, last_costs: Sequence[float]) -> float:
-    """Return the cost up to which the median of the runs is known.
+    """Return the cost up to which the median of the runs is known. `last_costs` has the cost at which each run ends.
 
-    `last_costs` has the cost at which each run ends. Usually, the result is the smallest one. But a run that stopped
-    at the goal of this metric is known to be ahead of the others. If only such runs end, the median stays known until
-    half of all runs have ended.
+    Usually, the median is unknown as soon as one run ends. The exception is a run that `stop` has ended at the goal of
+    this metric. It is better than the runs that continue, and the median needs only this order, not its later values.
     """
-    goal_prefixes = f"{metric} <= ", f"{metric} >= "
-    ends_without_goal = [
-        cost
-        for run, cost in zip(runs, last_costs, strict=True)
-        if not str(run.facts.get("stopped_by")).startswith(goal_prefixes)
+    # The median does need the later values of such runs once half of all runs have ended.
+    cost_when_half_have_ended = median_low(last_costs)
+    ends_for_other_reasons = [
+        cost for run, cost in zip(runs, last_costs, strict=True) if not _stopped_at_goal_of(metric, run)
     ]
-    return min([median_low(last_costs), *ends_without_goal])
+    return min([cost_when_half_have_ended, *ends_for_other_reasons])
+
+
+def _stopped_at_goal_of(metric: str, run: Result) -> bool:
+    """Return whether a run has ended because this metric reached the value in the scenario's section `stop`."""
+    return str(run.facts.get("stopped_by")).startswith((f"{metric} <= ", f"{metric} >= "))
 
 
 def reaching_row(run: Result, metric: str, goal: float, highest: bool) -> int | None:
@@ -373,18 +376,18 @@ def _score_goal(best_start: float, worst_end: float) -> float | None:
 
 
 def _error_goal(runs: list[Result], metric: str, best_start: float, worst_end: float) -> float | None:
-    """Return a round goal for an error, or None unless `worst_end` is positive and finite.
+    """Round the largest final error, `worst_end`, up to a goal. Return None unless it is positive and finite.
 
-    `best_start` is the smallest initial error, and `worst_end` is the largest final error.
+    The preferred goal is a power of ten that is not below the level of rounding errors. It must be smaller than the
+    smallest initial error, `best_start`, or else some run would be at the goal from its start. The fallback is
+    `worst_end` with two significant digits, regardless of rounding errors.
     """
     if not 0 < worst_end < np.inf:
         return None
-    noise_levels = [rounding_level(run, metric) for run in observed(runs)]
-    lowest_goal = max(worst_end, *noise_levels)
-    next_power_of_ten = 10.0 ** np.ceil(np.log10(lowest_goal))
+    rounding_levels = [rounding_level(run, metric) for run in observed(runs)]
+    next_power_of_ten = 10.0 ** np.ceil(np.log10(max(worst_end, *rounding_levels)))
     if next_power_of_ten < best_start:
         return float(next_power_of_ten)
-    # Some run would be at this power of ten from its start, so the goal needs finer rounding.
     return _up_to_two_digits(worst_end)
 
 

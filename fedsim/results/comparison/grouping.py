@@ -146,15 +146,16 @@ def _tuned_values_suffix(variant: _Variant) -> str:
 
 
 def _named_groups(groups: Mapping[str, Sequence[_Variant]]) -> dict[str, RunsByVariant]:
-    """Return `{title: {name: runs}}`, with the same name for a method in all groups.
+    """Return `{title: {name: runs}}`, in which a variant has the same displayed name in all groups.
 
-    If a method needs a dagger in one group, it gets one in all. It then has one row in a table and one colour in a
-    figure.
+    A displayed name ends in a dagger if the tuning chose a value at the edge of its grid (`is_tuned_to_edge`). If this
+    holds in one group, the name gets the dagger in all. Otherwise, the variant would have two rows in a table, and two
+    colours in a figure.
     """
-    at_any_edge = {variant.name for group in groups.values() for variant in group if variant.is_tuned_to_edge}
+    names_with_dagger = {variant.name for group in groups.values() for variant in group if variant.is_tuned_to_edge}
     named = {}
     for title, group in groups.items():
-        marked = [replace(variant, is_tuned_to_edge=variant.name in at_any_edge) for variant in group]
+        marked = [replace(variant, is_tuned_to_edge=variant.name in names_with_dagger) for variant in group]
         named[title] = _runs_by_name(marked, all_groups=[*groups.values()])
     return named
 
