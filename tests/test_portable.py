@@ -90,3 +90,11 @@ def test_text_is_utf8_whatever_the_system_takes_it_for():
         if calls.search(line)
     ]
     assert found == []
+
+
+@pytest.mark.parametrize("name", ["Fig. 3.", "ring "])
+def test_a_name_that_windows_rejects_for_its_end_is_explained(monkeypatch, name):
+    """The error names the final dot or space, and not characters that the name lacks."""
+    monkeypatch.setattr(sys, "platform", "win32")
+    with pytest.raises(InputError, match="on Windows, do not end it with a dot or a space"):
+        run(TINY | {"name": name})
