@@ -269,9 +269,8 @@ def _record_lines(
         InputError: an alias contains itself, or the file has too many values.
     """
     if id(node) in enclosing_ids:
-        raise InputError(
-            f"{file_name}:{node.start_mark.line + 1}: {'.'.join(path)} contains itself. Remove the alias *{path[-1]}"
-        )
+        place = f"{file_name}:{node.start_mark.line + 1}"
+        raise InputError(f"{place}: {'.'.join(path)} contains itself. Remove the alias *{_anchor_name(node)}")
     _count_value(path, lines, file_name)
     if isinstance(node, yaml.MappingNode):
         for key, value in node.value:
@@ -281,6 +280,12 @@ def _record_lines(
     elif isinstance(node, yaml.SequenceNode):
         for index, value in enumerate(node.value):
             _record_lines(value, (*path, str(index)), lines, file_name, (*enclosing_ids, id(node)))
+
+
+def _anchor_name(node: yaml.Node) -> str:
+    """Return the name of a node's anchor, such as "x" for `&x {b: 1}`. PyYAML does not store it in the node."""
+    text_from_node_on = str(node.start_mark.buffer)[node.start_mark.pointer :]
+    return re.findall(r"&([-\w]+)", text_from_node_on)[0]
 
 
 def _count_value(path: tuple[str, ...], lines: KeyLines, file_name: str) -> None:

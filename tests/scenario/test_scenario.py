@@ -519,3 +519,11 @@ def test_a_number_as_the_key_of_a_sweep_is_an_unknown_section(tmp_path):
     )
     with pytest.raises(InputError, match=r"sweep\.1: no section '1'"):
         load_study(file)
+
+
+@pytest.mark.parametrize(
+    "text", ["a: &my-x {b: *my-x}", "z: &z 1\na: &my-x\n  b:\n    - *my-x", "a: !!seq &my-x [&y [*my-x]]"]
+)
+def test_an_alias_that_contains_itself_is_named(tmp_path, text):
+    """The advice has the name of the alias, and not that of its key or its index in a list."""
+    assert mistakes(tmp_path, text).endswith("contains itself. Remove the alias *my-x")
