@@ -390,6 +390,8 @@ def keys_of(
 ) -> type:
     """Return a dataclass whose keys are the parameters of a function, or of a class that is not a component.
 
+    `*args` and `**kwargs` do not become keys.
+
     Args:
         function: the function or class.
         taken: number of leading parameters that fedsim passes itself.
@@ -400,7 +402,7 @@ def keys_of(
     parameters = list(signature(function, eval_str=typed).parameters.values())[taken:]
     keys = []
     for parameter in parameters:
-        if parameter.name in hidden:
+        if parameter.name in hidden or parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
             continue
         if parameter.default is parameter.empty:
             default = field()
