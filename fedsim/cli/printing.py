@@ -202,14 +202,15 @@ def _choice_line(choice: dict[str, Any], metric: str) -> str:
     parameters = ", ".join(f"{key}={value_as_text(value)}" for key, value in choice["cell"].items())
     deciding_metric = choice.get("judged", metric)
     was_step_size_reduced_later = "tuned" in choice
-    keys_at_edge = choice["edges"]
-    is_search_unsettled = keys_at_edge == [UNSETTLED_CAVEAT]  # This text stands in the place of the keys.
+    # Besides keys, "edges" may contain the fixed text for a search that had not settled.
+    keys_at_edge = [entry for entry in choice["edges"] if entry != UNSETTLED_CAVEAT]
+    is_search_unsettled = UNSETTLED_CAVEAT in choice["edges"]
 
     remarks = f"{deciding_metric}: {choice['value']:.6g}"
     if was_step_size_reduced_later:
         remarks += ", before the step size was reduced"
+    if keys_at_edge:
+        remarks += f"; at the edge of its grid: {', '.join(keys_at_edge)}"
     if is_search_unsettled:
         remarks += f"; {UNSETTLED_CAVEAT}"
-    elif keys_at_edge:
-        remarks += f"; at the edge of its grid: {', '.join(keys_at_edge)}"
     return f"picked for {choice['variant']}: {parameters or 'no keys'} ({remarks})"
