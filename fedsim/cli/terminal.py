@@ -64,19 +64,26 @@ def _print_lines(console: Console, lines: Iterable[str], style: str = "") -> Non
 
 
 def swept_values_text(cell: Mapping[str, Any]) -> str:
-    """Return a point of a sweep's grid as `name=value, ...`, with short names for its dotted keys.
-
-    `algorithm.optimiser.step` becomes `step`, or `optimiser.step` if another key also ends in `step`.
-    """
+    """Return a point of a sweep's grid as `name=value, ...`, with short names for its dotted keys."""
     from fedsim.scenario.grid import value_as_text
 
-    endings = [key.rpartition(".")[2] for key in cell]
-    texts = []
-    for (key, value), ending in zip(cell.items(), endings, strict=True):
-        key_without_section = key.partition(".")[2]
-        name = ending if endings.count(ending) == 1 else key_without_section
-        texts.append(f"{name}={value_as_text(value)}")
-    return ", ".join(texts)
+    return ", ".join(f"{_short_name(key, cell)}={value_as_text(value)}" for key, value in cell.items())
+
+
+def _short_name(key: str, all_keys: Iterable[str]) -> str:
+    """Return a name for a dotted key that distinguishes it from the others in `all_keys`.
+
+    `algorithm.optimiser.step` becomes `step`, or else `optimiser.step`. If both are ambiguous, it stays as it is.
+    """
+    other_keys = [other for other in all_keys if other != key]
+    ending = key.rpartition(".")[2]
+    if all(other.rpartition(".")[2] != ending for other in other_keys):
+        return ending
+    without_section = key.partition(".")[2]
+    is_ambiguous = any(without_section in (other, other.partition(".")[2]) for other in other_keys)
+    if is_ambiguous or not without_section:
+        return key
+    return without_section
 
 
 def print_answer(result: Result | StudyResult) -> None:

@@ -77,3 +77,10 @@ def test_a_headline_names_the_variant_whose_value_it_shows(tmp_path):
     without_verdict = replace(answer, views=[replace(answer.views[0], verdict=None)])
     (headline,) = _headlines(without_verdict, has_ended=True, status_sentence="")
     assert headline.sentence.startswith("fast: Final objective: 1,")
+
+
+def test_swept_keys_have_distinct_names():
+    """A swept key is shortened only as far as it still differs from the others."""
+    cell = {"algorithm.kind": 1, "topology.kind": 2, "algorithm.batch.kind": 3, "algorithm.eta": 4}
+    assert swept_values_text(cell) == "algorithm.kind=1, topology.kind=2, batch.kind=3, eta=4"
+    assert swept_values_text({"topology": 1, "cluster.topology": 2}) == "topology=1, cluster.topology=2"
