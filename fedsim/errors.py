@@ -167,7 +167,8 @@ def _is_library_file(file: str) -> bool:
     is_fedsim_or_python = file.startswith(("<frozen", fedsim_folder, python_folder))
     # Cython modules name their source files without a folder.
     is_cython = file.endswith((".pyx", ".pxd", ".pxi"))
-    return is_fedsim_or_python or "site-packages" in file or is_cython
+    is_installed = "site-packages" in file or "dist-packages" in file  # Debian and Ubuntu use the latter.
+    return is_fedsim_or_python or is_installed or is_cython
 
 
 class Stopped(BaseException):
