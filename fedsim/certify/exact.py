@@ -27,12 +27,11 @@ def as_simple_fraction(value: float) -> Fraction | None:
     short_fraction = Fraction(value).limit_denominator(MAX_DENOMINATOR)
     short_decimal = Fraction(f"{value:.{DIGITS}g}")
     for candidate in (short_fraction, short_decimal):
-        if candidate.denominator <= MAX_DENOMINATOR:
-            # A small value may be a difference such as 1 - 0.999, with the rounding error of a number near 1.
-            magnitude = max(1.0, abs(value))
-        else:
-            magnitude = abs(value)
-        if abs(float(candidate) - value) <= _FLOAT_ACCURACY * magnitude:
+        # A simple fraction may come from a difference such as 1 - 0.999, so it may have the rounding error of a number
+        # near 1. Other decimals only get a relative tolerance, because nearly every small float would match otherwise.
+        is_simple = candidate.denominator <= MAX_DENOMINATOR
+        error_scale = max(1.0, abs(value)) if is_simple else abs(value)
+        if abs(float(candidate) - value) <= _FLOAT_ACCURACY * error_scale:
             return candidate
     return None
 

@@ -1,8 +1,11 @@
 """Quadratic inequalities for gradients, mixing and compression, and the bases of their multipliers.
 
 A proof needs positive definite matrices. The known properties of gradients, mixing matrices and compressors are
-quadratic forms that are never negative. The proof adds them to its matrices, with multipliers. All functions accept
-floats, for the solver, and fractions, for the proof.
+quadratic forms that are at most 0. The proof adds them to its matrices, with unknown weights (multipliers). If a sum is
+positive definite, the original form is positive too.
+
+A vector, such as a gradient, is given as its row of coefficients over the proof's variables. So `np.outer(v, v)` is the
+matrix of the form `|v|^2`. All functions accept floats, for the solver, and fractions, for the proof.
 """
 
 from __future__ import annotations
@@ -59,62 +62,71 @@ SCALAR_BASIS = np.ones((1, 1, 1), object)  # the basis of a number
 
 
 def convexity_form(points: Array, gradients: Array, factors: ConvexityFactors) -> Form:
-    """Return a function that adds up the convexity inequalities between pairs of points, with given weights.
+    """Return a function that maps weights to the matrix of a weighted sum of convexity inequalities.
 
-    The sum only contains their right sides, which `ConvexityFactors` shows, and so no function values.
+    `points` and `gradients` have one row for each point. Let dy be the difference of the points a and b, and du that of
+    their gradients. With the four `factors`, `weights[a, b]` multiplies this lower bound on `linear (f_a - f_b)`:
+
+        linear <gradient_b, dy> + gradient |du|^2 + point |dy|^2 - 2 cross <du, dy>
     """
     linear_factor, gradient_factor, point_factor, cross_factor = factors
 
     def form(weights: Array) -> Array:
-        """Return the sum of `weights[a, b]` times the scaled lower bound on `f_a - f_b`, as a symmetric matrix.
-
-        dy and du are the differences of the points a and b, and of their gradients.
-        """
-        differences, linear_terms = _sums_over_pairs(weights)
-        gradient_squares = gradients.T @ differences @ gradients  # the sum of |du|^2
-        point_squares = points.T @ differences @ points  # the sum of |dy|^2
+        # Between `gradients.T` and `points`, these matrices give the sums of <du, dy> and of <gradient_b, dy>.
+        laplacian, linear_terms = _sums_over_pairs(weights)
+        gradient_squares = gradients.T @ laplacian @ gradients  # the sum of |du|^2
+        point_squares = points.T @ laplacian @ points  # the sum of |dy|^2
         # The sum of `linear_factor <gradient_b, dy> - 2 cross_factor <du, dy>`.
-        cross_terms = gradients.T @ (linear_factor * linear_terms - 2 * cross_factor * differences) @ points
+        cross_terms = gradients.T @ (linear_factor * linear_terms - 2 * cross_factor * laplacian) @ points
         return gradient_factor * gradient_squares + point_factor * point_squares + symmetrised(cross_terms)
 
     return form
 
 
 def _sums_over_pairs(weights: Array) -> tuple[Array, Array]:
-    """Return the matrices D and S that turn weighted sums over pairs of points (a, b) into products of vectors.
+    """Return the matrices D and S that turn weighted sums over pairs of points (a, b) into matrix products.
 
-    `u' D y` is the weighted sum of `(u_a - u_b) (y_a - y_b)`, and `u' S y` is that of `u_b (y_a - y_b)`.
+    With the points y and their gradients u:
+
+    - `u' D y` is the sum of `weights[a, b] (u_a - u_b) (y_a - y_b)`. So D is a graph Laplacian.
+    - `u' S y` is the sum of `weights[a, b] u_b (y_a - y_b)`.
+
     The last row and column of the weights belong to the optimum, where u and y are 0. D and S leave them out.
     """
+    # A mixed product `u_a y_b` is 0 if either point is the optimum.
     between_points = weights[..., :-1, :-1]
+    # The products `u_a y_a` (rows) and `u_b y_b` (columns) remain even if the other point is the optimum.
     row_sums = _diagonal(weights.sum(axis=-1)[..., :-1])
     column_sums = _diagonal(weights.sum(axis=-2)[..., :-1])
-    differences = row_sums + column_sums - between_points - _transposed(between_points)
+    laplacian = row_sums + column_sums - between_points - _transposed(between_points)
     linear_terms = _transposed(between_points) - column_sums
-    return differences, linear_terms  # D and S
+    return laplacian, linear_terms  # D and S
 
 
 def error_bound_form(error: Operator) -> Form:
-    """Return the form `weight (|e|^2 - (1 - delta) |v|^2)` for the error e of a compressor with the input v.
+    """Return a function that maps a weight to the matrix of the form `weight (|e|^2 - (1 - delta) |v|^2)`.
 
-    The compressor guarantees that the expression in brackets is at most 0, in expectation.
+    e is the error of a compressor with the input v. The compressor guarantees that the expression in brackets is at
+    most 0, in expectation.
     """
-    e, v = error.value, error.argument
-    return lambda weight: weight * (np.outer(e, e) - (1 - error.delta) * np.outer(v, v))
+    e_row, v_row = error.value, error.argument  # coefficients, whose outer products are the matrices of |e|^2 and |v|^2
+    return lambda weight: weight * (np.outer(e_row, e_row) - (1 - error.delta) * np.outer(v_row, v_row))
 
 
 def eigenvalue_form(argument: Array, value: Array, low: Any, high: Any) -> Form:
-    """Return the form `(w - low z)' R (w - high z)` of a multiplier R, for the argument z and the value `w = W z`.
+    """Return a function that maps a multiplier R `[k, k]` to the matrix of the form `(w - low z)' R (w - high z)`.
 
-    It is at most 0 if R is positive definite, and the eigenvalues of W lie between `low` and `high`.
+    `argument` has the coefficients of k vectors z, and `value` those of the mixed vectors `w = W z`, `[k, variables]`
+    each. The form is at most 0 if R is positive definite, and the eigenvalues of W lie between `low` and `high`.
     """
     return lambda R: symmetrised((value - low * argument).T @ R @ (value - high * argument))
 
 
 def symmetry_form(argument: Array, value: Array) -> Form:
-    """Return the form `z' K w` of a skew-symmetric multiplier K, for the argument z and the value `w = W z`.
+    """Return a function that maps a skew-symmetric multiplier K to the matrix of the form `sum K[i, j] <z_i, w_j>`.
 
-    It is 0, because W is symmetric.
+    Row i of `argument` has the coefficients of a vector z_i, and row i of `value` those of `w_i = W z_i`. A symmetric W
+    gives `<z_i, w_j> = <z_j, w_i>`. So the terms (i, j) and (j, i) cancel, and the sum is 0 in every actual run.
     """
     return lambda K: symmetrised(argument.T @ K @ value)
 

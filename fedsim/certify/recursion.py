@@ -130,13 +130,15 @@ def _extract_at_width(
 
     A tape stands in for both the oracle and the network of node 0, and records their use on vectors of length `width`.
     The later round is then checked with random vectors, also on `other_nodes`, which might compute differently.
+    `common_start` says whether all nodes start from the same point x0.
     """
     tape: Any = _Tape(width, problem)
     x0 = tape.new_unknowns(1)
-    state = tape.run_coroutine(algorithm.start(x0, tape, tape.draws))
+    oracle, rng = tape, tape.draws
+    state = tape.run_coroutine(algorithm.start(x0, oracle, rng))
     for k in range(N_FIRST_ROUNDS):
-        state = tape.run_coroutine(algorithm.round(state, k, tape, tape.draws))
-    # The only state before the first rounds is x0.
+        state = tape.run_coroutine(algorithm.round(state, k, oracle, rng))
+    # `is_shared` says for each part of the initial state whether it is equal on all nodes. Here, the only part is x0.
     first = tape.recursion(algorithm, state, is_shared=np.array([common_start]))
 
     later = _recorded_round(algorithm, state, k=N_FIRST_ROUNDS, tape=_Tape(width, problem))
@@ -208,11 +210,11 @@ def _check_coefficients_stay(old_state: Any, new_state: Any) -> None:
 
 
 def _predicts_simulation(recursion: Recursion, simulated: Recursion, random_inputs: Matrix) -> bool:
-    """Return whether a recursion predicts the vectors that a round has computed from random inputs.
+    """Return whether `coefficients @ random_inputs` equals each vector that a simulated round has computed.
 
     Args:
-        recursion: has a row of coefficients `[inputs]` for each computed vector.
-        simulated: has the computed vectors `[width]` themselves in the place of these rows.
+        recursion: the coefficients, one row `[inputs]` for each computed vector.
+        simulated: the actual vectors, `[width]` each. This `Recursion` is only a container with the same layout.
         random_inputs: `[inputs, width]`, the vectors that the round got as its state and as its operators' results.
     """
     if [operator.kind for operator in recursion.operators] != [operator.kind for operator in simulated.operators]:
@@ -287,11 +289,13 @@ class _Tape:
         self.share = 1.0
         self.may_overwrite = False
         self.has_custom_problem = False
-        # With unequal shares, `weights` stays unset, so `__getattr__` rejects a method that reads it.
+        # An oracle has `weights = None` if all nodes have equal shares. Certificates do not support other weights. So
+        # the attribute is then missing on purpose, and reading it raises `Unsupported` in `__getattr__`.
         has_equal_shares = np.ptp(problem.shares) < 1e-12
         if has_equal_shares:
-            self.weights = None  # an oracle's value for equal weights
-        # The check on random vectors sees another number of records, so it rejects a method that depends on it.
+            self.weights = None
+        # One tape extracts the coefficients, and another one checks them on random vectors. The two report different
+        # numbers of records, so the check fails if the coefficients depend on that number.
         is_check = self._random_scale is not None
         self.records = np.array([problem.records.max() if is_check else problem.records.min()])
 
@@ -317,12 +321,20 @@ class _Tape:
     def record_operator(
         self, kind: OperatorKind, argument: torch.Tensor, value: torch.Tensor, delta: float = 1.0
     ) -> None:
-        """Record operators, one for each part of a stacked argument."""
+        """Record that an operator, such as a gradient or mixing, has mapped `argument` to `value`.
+
+        Both may hold several vectors of length `width` side by side, and each pair becomes one `Operator`. `delta` only
+        matters for the error of a compressor, which satisfies `|value|^2 <= (1 - delta) |argument|^2`.
+        """
         pairs = zip(argument.reshape(-1, self.width), value.reshape(-1, self.width), strict=True)
         self._operators += [Operator(kind, a.clone(), v.clone(), delta) for a, v in pairs]
 
     def recursion(self, algorithm: SyncAlgorithm, state: Any, is_shared: NDArray[np.bool_]) -> Recursion:
-        """Return the final state, the model and the recorded operators of the simulation, as a `Recursion`.
+        """Return the `Recursion` of a simulation that has ended in `state`.
+
+        On a tape of unit vectors, each computed vector is its own row of coefficients. So the vectors of `state` form
+        the `transition` matrix, and the node's model is the `output` row. On a random tape, the same fields hold the
+        plain vectors, for a comparison.
 
         `is_shared` marks the parts of the initial state that are equal on all nodes.
         """
@@ -330,7 +342,7 @@ class _Tape:
             # Entry j of a computed vector is its coefficient of the j-th unit vector. The remaining entries are unused.
             n_entries = len(self.issued_vectors)
         else:
-            n_entries = self.width
+            n_entries = self.width  # Random vectors use all entries.
         tensors = [value for _name, value, _is_per_node in parts_of(state) if isinstance(value, torch.Tensor)]
         state_rows = torch.cat([tensor.reshape(-1, self.width) for tensor in tensors if tensor.numel()])
         model = algorithm.local_model(state, self)  # type: ignore[arg-type]

@@ -84,32 +84,35 @@ class Unrolled:
 
     @classmethod
     def of(cls, recursion: ExactRecursion, rounds: int) -> Unrolled:
-        """Apply a recursion `rounds` times, and express every vector as a row over the unknowns.
+        """Apply a recursion `rounds` times, and express every vector as a linear combination of the unknowns.
 
-        The unknowns are the first state s0 and the operators' results a0, a1, ... of each round. With three rounds,
-        the Lyapunov function gets `before = [s0, a0, a1]` and `after = [s1, a1, a2]`, where s1 is the second state.
+        The unknowns are the first state s0 and the inputs a0, a1, ... of each round. Inputs are the results of
+        operators, such as gradients. A vector is stored as its row of coefficients, one for each unknown.
+
+        With three rounds, the Lyapunov function gets `before = [s0, a0, a1]` and `after = [s1, a1, a2]`, where s1 is
+        the second state.
         """
-        n_states = recursion.n_states
-        n_results = recursion.n_inputs  # of the operators in one round
-        unknowns = identity(n_states + rounds * n_results)
-        first_state, results = unknowns[:n_states], unknowns[n_states:]
+        n_states, n_inputs = recursion.n_states, recursion.n_inputs
+        unknowns = identity(n_states + rounds * n_inputs)
+        first_state, inputs = unknowns[:n_states], unknowns[n_states:]
 
         state = first_state
         second_state = unknowns[:0]  # stays empty without rounds
         operators_by_round = []
         for k in range(rounds):
-            results_of_round = results[k * n_results : (k + 1) * n_results]
-            state_and_results = np.vstack([state, results_of_round])
+            inputs_of_round = inputs[k * n_inputs : (k + 1) * n_inputs]
+            state_and_inputs = np.vstack([state, inputs_of_round])
             operators = recursion.operators
-            state = recursion.transition @ state_and_results
+            state = recursion.transition @ state_and_inputs
             if k == 0:
-                # Two states u and v may always satisfy `v = W u`. The proof can use that like a mixing step.
+                # A tied pair is two components u and v of the state with `v = W u`. It counts as one more mixing step.
+                # Only s0 needs it: for later states, the relation follows from the recursion.
                 operators = (*operators, *recursion.tied_pairs)
                 second_state = state
-            operators_by_round.append(tuple(operator.in_coordinates(state_and_results) for operator in operators))
+            operators_by_round.append(tuple(operator.in_coordinates(state_and_inputs) for operator in operators))
 
-        before = unknowns[: len(unknowns) - n_results]  # without the results of the last round
-        after = np.vstack([second_state, results[n_results:]])  # without the results of the first round
+        before = unknowns[: len(unknowns) - n_inputs]  # without the inputs of the last round
+        after = np.vstack([second_state, inputs[n_inputs:]])  # without the inputs of the first round
         return cls(before, after, tuple(operators_by_round))
 
     def operators(self, kind: str, rounds: slice = slice(None)) -> list[Operator]:
@@ -117,7 +120,11 @@ class Unrolled:
         return [o for of_round in self.rounds[rounds] for o in of_round if o.kind == kind]
 
     def rows(self, kind: str, rounds: slice = slice(None)) -> tuple[Array, Array]:
-        """Return the arguments and the values of the operators of one kind, `[operators, unknowns]` each."""
+        """Return the arguments and the values of all operators of one kind in some of the rounds.
+
+        For the kind "gradient", these are the points and the gradients at them. Each is one row of coefficients over
+        the unknowns, which are the first state and the operators' results. So both arrays are `[operators, unknowns]`.
+        """
         operators = self.operators(kind, rounds)
         no_rows = self.before[:0]  # Unlike an empty list, it has the right number of columns.
         arguments = np.array([operator.argument for operator in operators] or no_rows)
@@ -173,34 +180,37 @@ class RoundInequalities:
         )
 
     def multipliers(self, speed: Any) -> Iterator[Multiplier]:
-        """Yield the unknown matrices of a proof that a Lyapunov function V shrinks by `(1 - speed)^2` in a round.
+        """Yield the unknowns that the solver must find to prove `V(next) <= (1 - speed)^2 V(now)`.
 
-        Each comes with its terms in four inequalities: the decrease and the lower bound of V, for the nodes' mean and
-        for their disagreement.
+        The unknowns are the matrices of the Lyapunov function V, and the weights of known facts such as convexity. Each
+        is a `Multiplier`, which also says what the unknown adds to each of the four inequalities.
         """
         rho_squared = (1 - speed) ** 2
-        yield self._matrix_of_lyapunov(_MEAN_DECREASE, _MEAN_BOUND, rho_squared)
-        yield self._matrix_of_lyapunov(_DISAGREEMENT_DECREASE, _DISAGREEMENT_BOUND, rho_squared)
+        # The nodes' mean and their disagreement each have a separate V.
+        for decrease, bound in ((_MEAN_DECREASE, _MEAN_BOUND), (_DISAGREEMENT_DECREASE, _DISAGREEMENT_BOUND)):
+            yield self._matrix_of_lyapunov(decrease, bound, rho_squared)
+        # They share the weights of the facts about convexity and compression.
         yield from self._convexity_multipliers(
             "gradient", smooth_convexity(self.assumptions.L, self.assumptions.mu), rho_squared
         )
         yield from self._convexity_multipliers("subgradient", CONVEX, rho_squared)
-        yield from self._compression_multipliers(_MEAN_DECREASE, _DISAGREEMENT_DECREASE)
-        yield from self._compression_multipliers(_MEAN_BOUND, _DISAGREEMENT_BOUND)
+        for mean, disagreement in ((_MEAN_DECREASE, _DISAGREEMENT_DECREASE), (_MEAN_BOUND, _DISAGREEMENT_BOUND)):
+            yield from self._compression_multipliers(mean, disagreement)
         # Only the disagreement depends on the eigenvalues of the network.
         for inequality in (_DISAGREEMENT_DECREASE, _DISAGREEMENT_BOUND):
             for matrix_name, interval in self.assumptions.spectrum.items():
                 yield from self._network_multipliers(inequality, matrix_name, interval)
 
     def _matrix_of_lyapunov(self, decrease_index: int, bound_index: int, rho_squared: Any) -> Multiplier:
-        """Return the unknown matrix P of the Lyapunov function `V = s' P s`, where s has the method's recent state.
+        """Return the symmetric matrix P of the Lyapunov function `V = s' P s`, as an unknown for the solver.
 
-        P enters two inequalities, whose indices are given: the decrease `V(next) <= rho_squared V(now)`, and the lower
-        bound of V.
+        s has a state and the operators' results since then. P enters two inequalities, whose indices are given: the
+        decrease `V(next) <= rho_squared V(now)`, and the lower bound of V.
         """
-        unrolled_rounds = self.unrolled_rounds[decrease_index]
-        length_of_s = len(unrolled_rounds.before)
-        forms = {decrease_index: _decrease_form(unrolled_rounds, rho_squared), bound_index: lambda P: P}
+        decrease = self.unrolled_rounds[decrease_index]  # `unrolled_rounds` has one entry for each inequality.
+        length_of_s = len(decrease.before)  # `before` is s before the round, and `after` is s after it.
+        forms = {decrease_index: _decrease_form(decrease, rho_squared), bound_index: lambda P: P}
+        # P needs no constraint of its own ("free"), because the lower bound keeps V positive.
         return Multiplier(basis=symmetric_basis(length_of_s), cone="free", forms=forms)
 
     def _compression_multipliers(self, mean_inequality: int, disagreement_inequality: int) -> Iterator[Multiplier]:
@@ -220,42 +230,48 @@ class RoundInequalities:
             yield Multiplier(basis=SCALAR_BASIS, cone="positive", forms=forms)
 
     def _convexity_multipliers(self, kind: str, factors: ConvexityFactors, rho_squared: Any) -> Iterator[Multiplier]:
-        """Yield the unknown weights of the convexity inequalities between the points of all gradients or subgradients.
+        """Yield the unknown positive weights of the convexity inequalities, for "gradient" or "subgradient" (`kind`).
 
-        The weights are a matrix with two diagonal blocks: one for the decrease of the Lyapunov function by
-        `rho_squared`, and one for its lower bound. The nodes' mean and their disagreement share both.
+        Each `Multiplier` is one matrix of weights for pairs of points. Its `basis` spans the allowed matrices, and its
+        `forms` turn a matrix into terms of the proof's four inequalities.
         """
         n_points = len(self.unrolled_rounds[_MEAN_DECREASE].operators(kind))
         n_past_points = len(self.unrolled_rounds[_MEAN_BOUND].operators(kind))
         forms = self._convexity_forms(kind, factors, n_points)
 
         if not self.assumptions.minimiser_is_fixed_point:
-            # Then the Lyapunov function cannot contain function values.
-            basis_without_values = convexity_weight_basis(n_points, n_past_points, rho_squared=None)
-            yield Multiplier(basis_without_values, "positive", forms)
+            # The proof compares two runs, and not a run with the minimiser. So V has no terms `f(x) - f(minimiser)`.
+            yield Multiplier(_basis_without_function_values(n_points, n_past_points), cone="positive", forms=forms)
             return
-        basis_with_values = convexity_weight_basis(n_points, n_past_points, rho_squared)
-        yield Multiplier(basis_with_values, "positive", forms)
+        yield Multiplier(convexity_weight_basis(n_points, n_past_points, rho_squared), cone="positive", forms=forms)
         if kind == "subgradient":
-            # All nodes have the same composite term. Its inequalities also hold for the disagreement alone.
+            # All nodes have the same composite term, so its convexity also relates the points of different nodes.
+            # That gives further inequalities, which only involve the disagreement.
             disagreement_forms = {
                 inequality: forms[inequality] for inequality in (_DISAGREEMENT_DECREASE, _DISAGREEMENT_BOUND)
             }
-            basis_without_values = convexity_weight_basis(n_points, n_past_points, rho_squared=None)
-            yield Multiplier(basis_without_values, "positive", disagreement_forms)
+            basis = _basis_without_function_values(n_points, n_past_points)
+            yield Multiplier(basis, cone="positive", forms=disagreement_forms)
 
     def _convexity_forms(self, kind: str, factors: ConvexityFactors, n_points: int) -> dict[int, Form]:
-        """Return the convexity terms in each of the four inequalities, as functions of one matrix of weights.
+        """Return the convexity terms of each of the four inequalities, as functions of one matrix of weights.
 
-        The first diagonal block of this matrix is for the decrease, which has `n_points` points and the optimum. The
-        second block is for the lower bound.
+        `kind` is "gradient" or "subgradient", and `factors` are the constants of its convexity inequality. The matrix
+        has two diagonal blocks: one for the decrease of V, which involves `n_points` points, and one for its lower
+        bound. The mean and the disagreement use the same block.
         """
-        decrease_block = slice(0, n_points + 1)
-        bound_block = slice(n_points + 1, None)
+        decrease_size = n_points + 1  # The optimum is one more point.
+        decrease_block = slice(0, decrease_size)
+        bound_block = slice(decrease_size, None)
+        block_by_inequality = {
+            _MEAN_DECREASE: decrease_block,
+            _DISAGREEMENT_DECREASE: decrease_block,
+            _MEAN_BOUND: bound_block,
+            _DISAGREEMENT_BOUND: bound_block,
+        }
         forms = {}
-        for inequality, unrolled_rounds in enumerate(self.unrolled_rounds):
-            block = decrease_block if inequality in (_MEAN_DECREASE, _DISAGREEMENT_DECREASE) else bound_block
-            points, gradients = unrolled_rounds.rows(kind)
+        for inequality, block in block_by_inequality.items():
+            points, gradients = self.unrolled_rounds[inequality].rows(kind)
             forms[inequality] = _on_diagonal_block(convexity_form(points, gradients, factors), block)
         return forms
 
@@ -297,51 +313,65 @@ def _on_diagonal_block(form: Form, block: slice) -> Form:
 def convexity_weight_basis(n_points: int, n_past_points: int, rho_squared: Any) -> Array:
     """Return a basis of the matrices whose entry (a, b) weights the inequality `f_a >= f_b + ...` of convexity.
 
-    A matrix has two diagonal blocks: one for the decrease of the Lyapunov function V, and one for its lower bound. Each
-    block has the optimum as one more, last point.
+    The proof only checks quadratic forms, so all function values must cancel. In a cycle of inequalities, such as `f_a
+    >= f_b + ...` plus `f_b >= f_a + ...`, they cancel each other. The other basis matrices cancel the function values
+    that the Lyapunov function V contains.
 
     Args:
-        n_points: number of points in the decrease, from the past rounds and the current one.
-        n_past_points: number of points in the lower bound, from the past rounds only.
-        rho_squared: the squared rate, or None if V contains no function values.
+        n_points: number of points in the decrease of V, from the past rounds and the current one.
+        n_past_points: number of points in the lower bound of V, from the past rounds only.
+        rho_squared: the squared rate. None gives `_basis_without_function_values` instead.
+    """
+    if rho_squared is None:
+        return _basis_without_function_values(n_points, n_past_points)
+    size, blocks = _weight_layout(n_points, n_past_points)
+    cycles = [_cycle_weights(size, optimum, a, b) for points, optimum in blocks for a, b in product(points, repeat=2)]
+    for_values_in_v = [_weights_for_value_at(a, n_points, n_past_points, rho_squared) for a in range(n_past_points)]
+    return np.array(cycles + for_values_in_v).reshape(-1, size, size)
+
+
+def _basis_without_function_values(n_points: int, n_past_points: int) -> Array:
+    """Return a basis of the weights of convexity inequalities that only compare each point with the optimum.
+
+    Each matrix adds `f_a >= f_optimum + ...` and `f_optimum >= f_a + ...` for one point a, so both values cancel. The
+    decrease of the Lyapunov function has `n_points` points, and its lower bound has `n_past_points`.
+    """
+    size, blocks = _weight_layout(n_points, n_past_points)
+    cycles = [_cycle_weights(size, optimum, a, a) for points, optimum in blocks for a in points]
+    return np.array(cycles).reshape(-1, size, size)
+
+
+def _weight_layout(n_points: int, n_past_points: int) -> tuple[int, list[tuple[range, int]]]:
+    """Return the size of a matrix of convexity weights, and the indices `(points, optimum)` of its two diagonal blocks.
+
+    The first block is for the decrease of the Lyapunov function, and the second for its lower bound. For example, with
+    2 points and 1 past point, the size is 5, and the blocks are `([0, 1], 2)` and `([3], 4)`.
     """
     size = n_points + n_past_points + 2
-    has_function_values = rho_squared is not None
-    # The rows and columns are `[points of the decrease, optimum, points of the lower bound, optimum]`.
     optimum_of_decrease, optimum_of_bound = n_points, size - 1
     points_of_decrease = range(optimum_of_decrease)
     points_of_bound = range(optimum_of_decrease + 1, optimum_of_bound)
-    basis = []
-    for points, optimum in ((points_of_decrease, optimum_of_decrease), (points_of_bound, optimum_of_bound)):
-        # Along a cycle from the optimum through one or two points, the function values cancel.
-        if has_function_values:
-            basis += [_cycle_weights(size, optimum, a, b) for a, b in product(points, repeat=2)]
-        else:
-            basis += [_cycle_weights(size, optimum, a, a) for a in points]
-    if has_function_values:
-        basis += [_weights_for_value_at(a, n_points, n_past_points, rho_squared) for a in range(n_past_points)]
-    return np.array(basis).reshape(-1, size, size)
+    return size, [(points_of_decrease, optimum_of_decrease), (points_of_bound, optimum_of_bound)]
 
 
 def _weights_for_value_at(a: int, n_points: int, n_past_points: int, rho_squared: Any) -> Array:
     """Return the weights of convexity inequalities that cancel a term `f_a` of the Lyapunov function V.
 
-    `f_a` is the function value at the past point a. Entry (i, j) weights the inequality `f_i >= f_j + ...`. The rows
-    and columns are `[n_points, optimum]` for the decrease of V, and then `[n_past_points, optimum]` for its lower
-    bound.
+    `f_a` is the function value at the past point a, and f is 0 at the optimum. Entry (i, j) weights the inequality `f_i
+    >= f_j + ...`, which cancels `f_i - f_j`. So (a, optimum) cancels `f_a`, and (optimum, a) cancels `-f_a`.
     """
-    size = n_points + n_past_points + 2
+    size, (decrease_block, bound_block) = _weight_layout(n_points, n_past_points)
     weights = np.zeros((size, size), object)
+
     # The decrease `rho^2 V(now) - V(next)` contains rho^2 f at this point, minus f at the point one round later.
-    optimum = n_points
-    points_per_round = n_points - n_past_points
-    one_round_later = a + points_per_round
-    weights[a, optimum] = rho_squared
-    weights[optimum, one_round_later] = 1
-    # The lower bound contains f once.
-    a_in_second_block = n_points + 1 + a
-    optimum_in_second_block = size - 1
-    weights[a_in_second_block, optimum_in_second_block] = 1
+    points, optimum = decrease_block
+    points_per_round = n_points - n_past_points  # `n_points` covers the past rounds and one more.
+    weights[points[a], optimum] = rho_squared
+    weights[optimum, points[a + points_per_round]] = 1
+
+    # The lower bound of V contains f at this point once.
+    points, optimum = bound_block
+    weights[points[a], optimum] = 1
     return weights
 
 

@@ -88,7 +88,7 @@ def _case_of_method(
     optimised, or empty. If `settings` has no value for this key, the search starts at 0.5 / L.
     """
     assert constants.L is not None
-    algorithm_class = registry.find("algorithm", name, Path())
+    algorithm_class = registry.find("algorithm", name, base=Path())  # Custom code may be in the current folder.
     if not issubclass(algorithm_class, SyncAlgorithm):
         raise InputError(f"certify: {name} is asynchronous and needs communication rates. Give a scenario")
     if "laplacian" in algorithm_class.needs:
@@ -101,11 +101,12 @@ def _case_of_method(
     try:
         prepared = prepare(study.runs[0])
     except InputError as error:
-        # Without eigenvalues, the nodes only have a server. The method may have failed because it needs a graph.
-        has_network = constants.sigma is not None or constants.eigenvalues is not None  # sigma bounds the eigenvalues
-        if not has_network:
+        # Without either constant, the scenario has a server and no graph, which may be why the method has failed.
+        has_only_server = constants.sigma is None and constants.eigenvalues is None
+        if has_only_server:
             raise InputError(f"{error}; --sigma gives this method a network") from None
         raise
+    # `read` extracts the recursion and the constants of the prepared run.
     return read(prepared, changing=matrix_may_change)
 
 

@@ -102,9 +102,10 @@ def spectral_radii(mean: ExactRecursion, disagreement: ExactRecursion, instances
     selectors = _selectors(recursions)  # Each one picks a recursion's variables from those of all recursions.
     round_matrix = _round_matrix(recursions, selectors, instances)
     disagreement_selectors = selectors[1:]
-    # Some pairs of states always satisfy `v = W u`. States that break this never occur, and must not count.
-    for relation in disagreement.tied_pairs:
-        round_matrix = _without_unreachable_states(round_matrix, relation, disagreement_selectors, instances)
+    # A tied pair is two variables u and v of the method that satisfy `v = W u` in every run. The matrix also acts on
+    # state vectors that violate this. A violation never shrinks, so it would add a false eigenvalue 1.
+    for tied_pair in disagreement.tied_pairs:
+        round_matrix = _with_violations_removed(round_matrix, tied_pair, disagreement_selectors, instances)
     return np.abs(np.linalg.eigvals(round_matrix)).max(axis=1)
 
 
@@ -126,21 +127,25 @@ def _round_matrix(recursions: list[ExactRecursion], selectors: list[Array], inst
     return A - B @ np.linalg.solve(D, C)
 
 
-def _without_unreachable_states(
+def _with_violations_removed(
     round_matrix: Array, relation: Operator, selectors: list[Array], instances: Instances
 ) -> Array:
-    """Return the matrix of a round without the states that violate `relation.value = W @ relation.argument`.
+    """Return the matrix of a round, in the same shape, with the eigenvalue 0 for violations of a relation.
 
-    The method never reaches such states. But a round keeps a violation (eigenvalue 1), which would hide convergence.
-    `selectors` pick the variables of each eigenvector of the mixing matrix W, apart from the constant one.
+    Every run satisfies `relation.value = W @ relation.argument`. But a round would keep a violation unchanged, and this
+    eigenvalue 1 would hide convergence. `selectors` pick the variables of each eigenvector of the mixing matrix W,
+    apart from the constant one.
     """
     n_states = round_matrix.shape[-1]
-    argument, value = _operator_rows([relation] * len(selectors), selectors)
+    # Write both sides of the relation as rows of coefficients, once for each eigenvector.
+    relation_by_eigenvector = [relation] * len(selectors)
+    argument, value = _operator_rows(relation_by_eigenvector, selectors)
     # Along an eigenvector, W multiplies by its eigenvalue. The relation only involves states, and no inputs.
     mixed_argument = instances.eigenvalues[:, :, None] * argument
     violations = (value - mixed_argument)[..., :n_states]  # [instances, eigenvectors, states]
     projector_onto_violations = np.linalg.pinv(violations) @ violations  # [instances, states, states]
-    # The subtraction turns the eigenvalue 1 of the violations into 0.
+    # A round keeps violations: `violations @ round_matrix = violations`. The projector does the same, so the difference
+    # maps them to 0. It changes nothing for states without a violation, which the projector maps to 0.
     return round_matrix - projector_onto_violations
 
 
@@ -166,16 +171,18 @@ def _selectors(recursions: list[ExactRecursion]) -> list[Array]:
 def _equations(recursions: list[ExactRecursion], selectors: list[Array], instances: Instances) -> Array:
     """Return the linear equations that a round's gradients and mixing satisfy, `[instances, equations, unknowns]`.
 
-    All vectors are written in the eigenbasis of the mixing matrix W, so mixing multiplies by a diagonal matrix. The
-    problem is quadratic, so a gradient multiplies by the curvature matrix, and subgradients are 0. Each eigenvector has
-    a recursion, and a selector that picks its variables from all unknowns.
+    All vectors are written in the eigenbasis of the mixing matrix W. Each of the n eigenvectors has a recursion, and a
+    selector that picks the recursion's variables from all unknowns. The first eigenvector is the nodes' mean.
     """
-    curvature_matrix = np.swapaxes(instances.basis, 1, 2) @ (instances.curvature[:, :, None] * instances.basis)
-    eigenvalue_matrix = instances.eigenvalues[:, :, None] * np.eye(len(recursions) - 1)
+    # The problem is quadratic, so a gradient multiplies by `basis' diag(curvature) basis`, and subgradients are 0.
+    diagonal_times_basis = instances.curvature[:, :, None] * instances.basis
+    curvature_matrix = np.swapaxes(instances.basis, 1, 2) @ diagonal_times_basis  # [instances, n, n]
+    # W leaves the mean unchanged, so only the other n - 1 eigenvectors need equations for mixing.
+    n_mixed = len(recursions) - 1
+    eigenvalue_matrix = instances.eigenvalues[:, :, None] * np.eye(n_mixed)  # diagonal, [instances, n - 1, n - 1]
     equations = [
         *_equations_of_kind("gradient", curvature_matrix, recursions, selectors),
         *_equations_of_kind("subgradient", 0 * curvature_matrix, recursions, selectors),
-        # W leaves the nodes' mean unchanged, which has the first recursion.
         *_equations_of_kind("W", eigenvalue_matrix, recursions[1:], selectors[1:]),
     ]
     return np.concatenate(equations, axis=1)
@@ -199,10 +206,13 @@ def _equations_of_kind(
         [operator for operator in recursion.operators if operator.kind == kind] for recursion in recursions
     ]
     equations = []
-    for operator_along_each_eigenvector in zip(*operators_by_eigenvector, strict=True):
-        argument, value = _operator_rows(operator_along_each_eigenvector, selectors)
-        is_used = argument.any(axis=1) | value.any(axis=1)  # A direction in which both are always 0 needs no equation.
-        equations.append((value - matrix @ argument)[:, is_used])
+    # Take the first operator of all k recursions together, then the second, and so on.
+    for k_versions_of_operator in zip(*operators_by_eigenvector, strict=True):
+        argument, value = _operator_rows(k_versions_of_operator, selectors)  # `[k, unknowns]` each
+        # An eigenvector along which both are always 0 needs no equation.
+        is_used = argument.any(axis=1) | value.any(axis=1)  # `[k]`
+        residuals = value - matrix @ argument  # `[instances, k, unknowns]`
+        equations.append(residuals[:, is_used])
     return equations
 
 

@@ -214,13 +214,11 @@ def _cell_ranges(ranges_by_stage: Mapping[str, Sequence[int]]) -> str:
     return "\n".join(f"{stage} {first}-{last}" for stage, (first, last) in ranges_by_stage.items())
 
 
-def _user_accepts_danger(folder: Path) -> bool:
-    """Return whether the folder is unsafe to resume, and the user agrees to do so nevertheless.
-
-    A safe folder needs no trust, so the result is False without a question.
-    """
+def _ask_for_trust_if_unsafe(folder: Path) -> bool:
+    """If the folder is unsafe to resume, ask whether to trust it. Return True only if the user answers yes."""
     from fedsim.results.ownership import reason_unsafe
 
+    # Resuming runs the code that the folder's scenarios refer to, so `plays` includes that code in the check.
     danger = reason_unsafe(folder, plays=True)
     if not danger:
         return False
@@ -246,7 +244,7 @@ def resume(
     from fedsim.runtime.user_hooks import hooks
 
     if not trust and sys.stdin.isatty():
-        trust = _user_accepts_danger(folder)
+        trust = _ask_for_trust_if_unsafe(folder)
     display = run_progress_display(wanted=not (no_progress or as_json), silent=as_json)
     with summary_on_error(as_json), hooks(hook or ()), display as progress:
         result = fedsim.study.run.resume(folder, progress=progress, trust=trust, overrides=horizon or ())

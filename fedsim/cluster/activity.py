@@ -83,11 +83,12 @@ class Activity:
 
     def restart(self) -> None:
         """Remove all steps and arrays."""
-        # Each node's gradients, and their training records, add up here until `_record_computations` makes them a step.
+        # These count each node's gradients and their training samples, until the counts are stored as a step.
         self._gradients, self._records = np.zeros((2, self._layout.n), np.int64)
         self._steps: list[tuple[int, int, int, int]] = []
-        # With a deadline, `take` passes on the uploads of a sum before the sum itself is recorded.
-        self._has_taken_last_uploads = False
+        # With a deadline, uploads go to rank 0 early, to find the late nodes. They can then no longer be lengthened in
+        # place, so `_extend_last_uploads` must know about it.
+        self._are_last_uploads_on_rank_zero = False
         self._forget_arrays()
 
     def computed(self, nodes: Ints, gradients: int, records: Ints) -> None:
@@ -105,10 +106,10 @@ class Activity:
             self._extend_last_messages(EXCHANGE, sizes)
             return
         # A caller that passes the same object again saves the search for its arrays among the stored ones.
-        if ends is not self._last_ends:
-            self._last_ends = ends
-            self._indices_of_ends = (self._store(ends[0]), self._store(ends[1]))
-        self._append_step(EXCHANGE, *self._indices_of_ends, self._store_compactly(sizes))
+        if ends is not self._last_senders_and_receivers:
+            self._last_senders_and_receivers = ends
+            self._indices_of_senders_and_receivers = (self._store(ends[0]), self._store(ends[1]))
+        self._append_step(EXCHANGE, *self._indices_of_senders_and_receivers, self._store_compactly(sizes))
 
     def summed(
         self,
@@ -131,36 +132,39 @@ class Activity:
             extends: whether the bytes only lengthen the messages of the last aggregation.
             behind: the number of gradients that nodes compute before they wait for the result.
             is_sum: False if the server needs the separate messages, so that no all-reduce can replace it.
-            are_uploads_taken: whether `sent_up` has already recorded the uploads, and `take` has passed them on.
+            are_uploads_taken: whether rank 0 has already received these uploads, to check them against a deadline.
         """
+        upload_bytes, download_bytes = sizes, size
         if extends:
-            self._extend_last_uploads(up, sizes)
-            self._extend_last_messages(DOWN, np.array([size]))
+            self._extend_last_uploads(up, upload_bytes)
+            self._extend_last_messages(DOWN, np.array([download_bytes]))
             return
-        self._has_taken_last_uploads = are_uploads_taken
+        self._are_last_uploads_on_rank_zero = are_uploads_taken
         if are_uploads_taken:
-            up = sizes = NOTHING  # A step without nodes keeps their place, for `_extend_last_uploads`.
-        n_gradients_index = self._store(np.array([behind]) if behind else NOTHING)
+            # The uploads must not count twice. Record an empty step, which a later call with `extends` can replace.
+            up = upload_bytes = NOTHING
+        behind_index = self._store(np.array([behind]) if behind else NOTHING)  # the `count` of both steps
 
         uploaders_index = self._store(up)
-        upload_bytes_index = self._store_compactly(sizes)
-        self._append_step(_encoded_kind(UP, is_sum), uploaders_index, n_gradients_index, upload_bytes_index)
+        upload_bytes_index = self._store_compactly(upload_bytes)
+        self._append_step(_encoded_kind(UP, is_sum), uploaders_index, behind_index, upload_bytes_index)
 
         downloaders_index = self._store(down)
-        download_bytes_index = self._store(np.array([size]))
-        self._append_step(_encoded_kind(DOWN, is_sum), downloaders_index, n_gradients_index, download_bytes_index)
+        download_bytes_index = self._store(np.array([download_bytes]))
+        self._append_step(_encoded_kind(DOWN, is_sum), downloaders_index, behind_index, download_bytes_index)
 
     def served(self, up: Ints | None, down: Ints | None, nodes: Ints) -> None:
         """Add messages between `nodes` and a server, with a separate size for each node.
 
-        `up` and `down` are the bytes that each node sends and receives. The size 0, or None for all, means no message.
+        `up` and `down` are the bytes that each node sends and receives. A node with 0 bytes has no message. If `up` or
+        `down` is None, no step is added for that direction.
         """
         for kind, sizes in ((UP, up), (DOWN, down)):
             if sizes is not None:
                 nodes_index = self._store(nodes)
-                n_gradients_index = self._store(NOTHING)
+                count_index = self._store(NOTHING)  # The nodes compute no gradients during these messages.
                 sizes_index = self._store_compactly(np.where(sizes > 0, sizes, NO_MESSAGE))
-                self._append_step(_encoded_kind(kind, is_sum=False), nodes_index, n_gradients_index, sizes_index)
+                self._append_step(_encoded_kind(kind, is_sum=False), nodes_index, count_index, sizes_index)
 
     def sent_up(self, nodes: Ints, sizes: Ints) -> None:
         """Add messages of some nodes to a server."""
@@ -208,10 +212,10 @@ class Activity:
         """Empty the store of arrays, to which the steps refer by index."""
         self._arrays: list[Ints] = []
         self._index_by_content: dict[bytes, int] = {}
-        self._last_ends: tuple[Ints, Ints] | None = None
-        # Where the senders and the receivers of the last exchange are in `_arrays`.
-        self._indices_of_ends = 0, 0
-        self._n_taken_arrays = 0
+        # `exchanged` caches the two arrays of the last exchange, and their indices in `_arrays`.
+        self._last_senders_and_receivers: tuple[Ints, Ints] | None = None
+        self._indices_of_senders_and_receivers = 0, 0
+        self._n_taken_arrays = 0  # how many of the first arrays `take` has already passed on to rank 0
 
     @property
     def is_long(self) -> bool:
@@ -228,13 +232,16 @@ class Activity:
 
     def _extend_last_uploads(self, nodes: Ints, sizes: Ints) -> None:
         """Add `sizes` bytes to the last messages of these nodes to the server."""
-        if not self._has_taken_last_uploads:
+        if self._are_last_uploads_on_rank_zero:
+            # Rank 0 got the uploads early because of a deadline, so the added bytes need a separate step.
+            nodes_index = self._store(nodes)
+            count_index = self._store(NOTHING)  # The nodes compute no gradients during these messages.
+            size_index = self._store_compactly(sizes)
+            # The last upload step on this rank is only an empty placeholder from `summed`.
+            placeholder_index = self._index_of_last_step(UP)
+            self._steps[placeholder_index] = (REST_OF_UP, nodes_index, count_index, size_index)
+        else:
             self._extend_last_messages(UP, sizes)
-            return
-        # Because of a deadline, `take` has already passed on the uploads, so they cannot be changed. The added bytes
-        # become a separate step. It replaces the empty upload step that `summed` has recorded as a placeholder.
-        rest = REST_OF_UP, self._store(nodes), self._store(NOTHING), self._store_compactly(sizes)
-        self._steps[self._index_of_last_step(UP)] = rest
 
     def _extend_last_messages(self, kind: int, sizes: Ints) -> None:
         """Add `sizes` bytes to the messages of the last step of a kind."""
@@ -296,20 +303,22 @@ class Reader:
         for step_of_ranks in zip(*steps_by_rank, strict=True):
             yield self._joined(step_of_ranks)
 
-    def _joined(self, step_of_ranks: Sequence[list[int]]) -> Step:
-        """Return one step of all nodes, given each rank's part as `[kind, nodes_index, count_index, size_index]`.
+    def _joined(self, part_by_rank: Sequence[list[int]]) -> Step:
+        """Return one `Step` of all nodes, by concatenating the parts that the ranks have reported of it.
 
-        The indices refer to the arrays which that rank has reported.
+        A part is `[encoded_kind, nodes_index, count_index, size_index]`. The first number encodes the step's `kind` and
+        `is_sum`. The indices locate its other three fields among the arrays of that rank.
         """
         nodes = []
         counts = []
         sizes = []
-        for arrays, (_, nodes_index, count_index, size_index) in zip(self._arrays_by_rank, step_of_ranks, strict=True):
+        for arrays, (_, nodes_index, count_index, size_index) in zip(self._arrays_by_rank, part_by_rank, strict=True):
             n_nodes = len(arrays[nodes_index])
             nodes.append(arrays[nodes_index])
+            # A rank sends a single number if all its nodes have the same. `_expanded` repeats it for each node.
             counts.append(_expanded(arrays[count_index], n_nodes))
             sizes.append(_expanded(arrays[size_index], n_nodes))
-        encoded_kind, *_ = step_of_ranks[0]  # All ranks have the same kind.
+        encoded_kind, *_ = part_by_rank[0]  # All ranks have the same kind.
         kind, is_sum = _decoded_kind(encoded_kind)
         return Step(kind, np.concatenate(nodes), np.concatenate(counts), np.concatenate(sizes), is_sum=is_sum)
 
