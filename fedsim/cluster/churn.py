@@ -192,20 +192,20 @@ def _availability_in_table(spells: Spells) -> Reals:
 
 
 def read_spells(file: Path, topology: Topology) -> Spells:
-    """Read from a table the intervals of time in which each node is available.
+    """Read from a table the spells of each node, which are the periods of time in which it is available.
 
-    The result lists the starts and ends of all intervals, node after node, and the offset at which each node's times
+    The result lists the starts and ends of all spells, node after node, and the offset at which each node's times
     begin. The whole table repeats after the last end of any node.
 
     Raises:
-        InputError: the file cannot be read, a node is missing, or a period is not valid.
+        InputError: the file cannot be read, a node is missing, or a spell is not valid.
     """
     where = f"cluster.churn.trace: {file}"
-    intervals = _periods_by_node(file, where)
-    missing = [name for name in topology.names if name not in intervals]
+    spells = _periods_by_node(file, where)
+    missing = [name for name in topology.names if name not in spells]
     if missing:
         raise InputError(f"{where}: no line for node {missing[0]!r} ({len(missing)} are missing)")
-    times_by_node = [_alternating_starts_and_ends(intervals[name]) for name in topology.names]
+    times_by_node = [_alternating_starts_and_ends(spells[name]) for name in topology.names]
     for name, times in zip(topology.names, times_by_node, strict=True):
         has_overlap = (np.diff(times) < 0).any()
         if has_overlap:

@@ -51,12 +51,15 @@ class Deadline(Feature):
             self._is_deadline_pending = False
 
     def begin_blocks(self, oracles: Sequence[BlockOracle], cohort: Cohort) -> None:
-        """Note the clients of this round (the cohort), and the oracles through which they compute."""
+        """Note the clients of this round (the cohort), and the oracles through which they compute.
+
+        If the round's deadline is still to come, also give each oracle the explicit list of these clients.
+        """
         self._oracles = oracles
         self._members = cohort.members
         if self._is_deadline_pending:
-            # If all clients take part, `oracle.cohort` may be None. But `answer` will narrow it to the clients that
-            # meet the deadline, so it must be an explicit list.
+            # An oracle may have None for "all clients", whereas `cohort.members` is always an array. `answer` will
+            # later narrow it to the clients that meet the deadline.
             for oracle in oracles:
                 oracle.cohort = cohort.members
 
@@ -92,14 +95,16 @@ class Deadline(Feature):
     def _only_downloads(self, requests: list[Any]) -> bool:
         """Return whether the requests only fetch the server's value, so that the deadline does not apply to them.
 
-        That is so if no client has computed yet, and all clients have the weight 0, with which they send nothing.
+        A method expresses a download as a sum in which all clients have the weight 0, and so send nothing. The deadline
+        still applies if any client, on any rank, has already computed or has another weight.
         """
         if requests[0].weight is None:  # Without weights, all clients send.
             return False
         costs = self._run.costs
         has_computed = costs.has_computed("gradients") or costs.has_computed("queries")
         computes_or_sends = has_computed or any(bool(request.weight.any()) for request in requests)
-        return not self._holds_on_any_rank(computes_or_sends)
+        deadline_applies = self._holds_on_any_rank(computes_or_sends)
+        return not deadline_applies
 
     def _holds_on_any_rank(self, condition: bool) -> bool:
         """Return whether a condition is true on at least one rank. All ranks call this."""
@@ -111,9 +116,10 @@ class Deadline(Feature):
         A computation is a gradient, or a query of a function value. Its costs are taken back. Cancelled queries are
         also removed from each oracle's log of function values.
         """
-        refunds_by_kind = self._run.costs.cut_off(unfinished)
-        # This rank has refunded only its own nodes. But every rank's log counts the queries of all nodes.
-        cancelled_here = refunds_by_kind.get("queries", np.zeros_like(unfinished))
+        # `cut_off` updates the costs of this rank's nodes. It returns the cancelled amounts `[n]` of each kind of cost.
+        cancelled_by_kind = self._run.costs.cut_off(unfinished)
+        cancelled_here = cancelled_by_kind.get("queries", np.zeros_like(unfinished))
+        # Every rank's log counts the queries of all nodes, so add up the cancelled queries of all ranks.
         cancelled_queries = self._run.total(cancelled_here)
         value_logs = self._run.features.get("function_values")
         if value_logs is not None:

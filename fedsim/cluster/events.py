@@ -110,18 +110,19 @@ class ClusterEvents(Events):
     def _seconds_of_setup(self) -> float:
         """Return the seconds that the algorithm's initialisation takes.
 
-        Each node may have to compute a full gradient, and a server may have to average these. The `size` of a step
-        counts training records for a computation, and bytes for messages.
+        Each node may have to compute a full gradient, and a server may have to average these.
         """
         needed_names = self._start_gradient_names()  # "gradient", "mean_gradient", both or neither
         nodes = np.arange(self._layout.n)
         clocks = NodeClocks(self._time.platform, self._seed)
-        message_bytes = np.full(len(nodes), self._time.size)
+        bytes_per_message = self._time.size
+        message_bytes = np.full(len(nodes), bytes_per_message)
         if needed_names:
+            # Each node computes one gradient (`count`) over all its records (`size`).
             one_gradient_each = np.ones_like(nodes)
             clocks.play(Step(COMPUTE, nodes=nodes, count=one_gradient_each, size=self._problem.records))
         if "mean_gradient" in needed_names:
-            # An empty `count` means that the nodes compute nothing while they wait.
+            # Each node uploads its gradient and downloads the mean. It computes no gradients (`count`) meanwhile.
             clocks.play(Step(UP, nodes=nodes, count=NOTHING, size=message_bytes))
             clocks.play(Step(DOWN, nodes=nodes, count=NOTHING, size=message_bytes))
         return clocks.latest
@@ -163,11 +164,12 @@ class ClusterEvents(Events):
     def _as_batch(self, entries: Entries) -> Batch:
         """Return the events that have costs, as a `Batch` for the budget: applied gradients and accepted exchanges.
 
-        A batch counts an event on the rank that has its `first_row`. For an exchange, that is the accepting node. Its
-        `second_row` only has to differ from `NO_PEER`, the mark of a gradient, so it is always `REMOTE`.
+        A batch counts an event on the rank that has its `first_row`. For an exchange, that is the accepting node.
         """
         counted = entries.part((entries.kind == APPLY) | (entries.kind == ACCEPT))
-        second_row = np.where(counted.kind == APPLY, NO_PEER, REMOTE)
+        is_gradient = counted.kind == APPLY
+        # The budget only reads `second_row` to tell gradients from exchanges, so `REMOTE` can stand for any partner.
+        second_row = np.where(is_gradient, NO_PEER, REMOTE)
         return Batch(counted.time, first_row=self._row_of_node[counted.node], second_row=second_row, edge=counted.edge)
 
     def _play_entries(self, events: Entries) -> None:
@@ -256,10 +258,13 @@ class ClusterEvents(Events):
 
         Each node has one row in a buffer. It holds the point of a pending gradient, which the gradient then replaces.
         """
-        rows = np.flatnonzero(~self._underway.known)
+        is_pending = ~self._underway.known
+        rows = np.flatnonzero(is_pending)
         buffer = self._underway.gradients.reshape(-1, self._problem.dim)  # a view, `[rows of this rank, dim]`
-        n_earlier_gradients = self.state.gradients[rows]  # This selects each node's random batch.
-        oracle = self._gradients.uncounted()  # Gradients are counted when they are applied.
+        gradient_counts = self.state.gradients  # how many gradients each node has had so far
+        n_earlier_gradients = gradient_counts[rows]  # This selects each node's random batch.
+        oracle = self._gradients.uncounted()  # Gradients count as costs only when they are applied.
+        # `primal` returns the ordinary gradients at the points, as opposed to dual gradients.
         buffer[rows] = oracle.primal(rows, torch.from_numpy(buffer[rows]), n_earlier_gradients).numpy()
         self._underway.records[rows] = self._gradients.samples(rows, n_earlier_gradients)
         self._underway.known[rows] = True
@@ -331,15 +336,15 @@ class ClusterEvents(Events):
         return np.empty(len(messages.starter) * (depth_bytes + vector_bytes), np.uint8)
 
     def _pieces_of(self, messages: _Messages) -> list[tuple[NDArray, Ints]]:
-        """Return the pairs `(buffer, rows)` that hold some messages, in their order within a transfer.
+        """Return where some messages are stored, as four pairs `(buffer, rows)`. A transfer packs them in this order.
 
-        A message is a vector and the sender's depth, which is its number of exchanges in sequence. Both the offer and
-        the answer of an exchange lie in the row of the node that has started it.
+        A message is a vector and a depth. The depth is the length of the longest chain of exchanges that has led to the
+        sender's state. Both the offer and the answer of an exchange lie in the row of the node that has started it.
         """
         offer_vectors = self._underway.offers.reshape(-1, self._problem.dim)
-        offer_depths = self._underway.offered
+        offer_depths = self._underway.offered  # one integer for each row
         answer_vectors = self._underway.answers.reshape(-1, self._problem.dim)
-        answer_depths = self._underway.answered
+        answer_depths = self._underway.answered  # one integer for each row
         offer_rows = self._buffer_row_of_node[messages.starter[~messages.is_answer]]
         answer_rows = self._buffer_row_of_node[messages.starter[messages.is_answer]]
         return [
@@ -390,31 +395,33 @@ class ClusterEvents(Events):
     def save(self) -> dict[str, np.ndarray]:
         """Return the state, unfinished gradients and exchanges, and all clocks. All ranks call this."""
         saved = dict(self._saved_state())
-        # `BUFFERS_BY_ROW` names the buffers of unfinished work. Each begins with one row for each node of this rank.
-        for name in BUFFERS_BY_ROW:
-            buffer = getattr(self._underway, name)
-            holds_flattened_vectors = name in ("gradients", "offers", "answers")
-            if holds_flattened_vectors:
-                buffer = buffer.reshape(-1, self._problem.dim)
-            # Any further rows belong to the nodes of other ranks, which save them.
-            saved[f"underway.{name}"] = np.array(buffer[: self._layout.rows])
+        for name in BUFFERS_BY_ROW:  # the buffers of unfinished gradients and exchanges
+            saved[f"underway.{name}"] = np.array(self._own_rows_of_buffer(name))
+        # The schedule of the gossip contains the clocks of all nodes and edges.
         for name, array in self._gossip.save().items():
             saved[f"clock.{name}"] = np.array(array)
         return saved
 
-    def load(self, saved: dict[str, np.ndarray]) -> None:
-        """Restore the state, all clocks, and the buffers of unfinished gradients and exchanges.
+    def _own_rows_of_buffer(self, name: str) -> NDArray:
+        """Return a buffer of unfinished work with one row for each node of this rank: a vector or a single value."""
+        buffer = getattr(self._underway, name)
+        holds_flattened_vectors = name in ("gradients", "offers", "answers")
+        if holds_flattened_vectors:
+            buffer = buffer.reshape(-1, self._problem.dim)
+        # This rank's nodes come first. Any further rows belong to the nodes of other ranks.
+        return buffer[: self._layout.rows]
 
-        Only the first part of each buffer was saved, which belongs to this rank's nodes. The other ranks then send
-        their nodes' requests for an exchange (offers) again.
-        """
+    def load(self, saved: dict[str, np.ndarray]) -> None:
+        """Restore the state, all clocks, and the buffers of unfinished gradients and exchanges. All ranks call this."""
         self._load_state(saved)
         clocks = {name.removeprefix("clock."): array for name, array in saved.items() if name.startswith("clock.")}
         self._gossip.load(clocks)
+        # A buffer begins with the part of this rank's nodes, and only that part was saved.
         for name in BUFFERS_BY_ROW:
             own_part = saved[f"underway.{name}"].reshape(-1)
             buffer = getattr(self._underway, name)
             buffer[: len(own_part)] = own_part
+        # The rest holds the offers (requests for an exchange) of other ranks' nodes. All ranks exchange these again.
         self._resend_offers()
 
     def _resend_offers(self) -> None:
@@ -507,12 +514,13 @@ class GossipTime:
         trial = self.trial_gossip.progress
         n_requested = trial.ticks
         n_completed = trial.done
-        # At least 1 in each denominator prevents a division by 0, and at least 1 in each numerator a rate of 0.
+        # The lower bounds of 1 prevent a fraction of 0, and a division by 0.
         fraction_of_all_edges = max(int(n_completed.sum()), 1) / max(int(n_requested.sum()), 1)
+        # One extra exchange keeps this fraction above 0, too. It may then exceed 1, which the last line corrects.
         fraction_of_edge = (n_completed + 1) / np.maximum(n_requested, 1)
         # The fraction of a rarely used edge means little, so it gets that of all edges together.
         fraction = np.where(n_requested >= MIN_EXCHANGES, fraction_of_edge, fraction_of_all_edges)
-        # A fraction near 1 counts as 1, because the other exchanges may just be running still.
+        # A fraction near or above 1 counts as 1. The few uncompleted exchanges may just have been running at the end.
         return np.where(fraction > FULL_RATE_SHARE, 1.0, fraction)
 
     @property
