@@ -260,15 +260,18 @@ def _cell_text(value: Any) -> str:
 
 
 def _of_neighbours(file: str, content: dict[str, Any]) -> ListedGraph:
-    """Return the graph of `{node: [neighbour, ...]}` or `{node: {neighbour: weight or attributes}}`."""
+    """Return the graph of `{node: [neighbour, ...]}` or `{node: {neighbour: weight or attributes}}`.
+
+    The graph is undirected if every edge is listed at both of its ends. Otherwise, all edges are directed.
+    """
     if not all(isinstance(others, list | dict) for others in content.values()):
         raise InputError(f"topology {file!r}: not a JSON node-link graph. {JSON_HELP}")
     edges = [edge for node, others in content.items() for edge in _edges_from(file, node, others)]
     neighbours = [v for _, v, _ in edges]
     nodes = {node: {} for node in (*content, *neighbours)}
     pairs = {(u, v) for u, v, _ in edges}
-    is_mutual = pairs == {(v, u) for u, v in pairs}
-    return listed_graph(file, nodes, edges, [is_mutual] * len(edges), form="JSON with neighbours")
+    is_undirected = pairs == {(v, u) for u, v in pairs}
+    return listed_graph(file, nodes, edges, two_way=[is_undirected] * len(edges), form="JSON with neighbours")
 
 
 def _edges_from(file: str, node: str, neighbours: list[Any] | dict[str, Any]) -> list[_Edge]:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import csv
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -194,7 +194,7 @@ class _Pajek:
         self.is_two_way = list[bool]()
         # A project file may also hold data on the nodes, such as partitions. Their line `*Vertices` starts no network.
         self._is_network = True
-        self._n_nodes_of_first_type = 0  # the size of the first side of a bipartite network, or else 0
+        self._first_column_node = 1  # the node that the first column of a matrix stands for
         self._matrix_row = 0
 
     def begin_section(self, fields: list[str]) -> None:
@@ -208,8 +208,9 @@ class _Pajek:
             self.n_networks += 1
             sizes = [int(field) for field in fields[1:] if field.isdecimal()]
             self.n_nodes = sizes[0] if sizes else 0
-            # A bipartite network also states the number of nodes on its first side.
-            self._n_nodes_of_first_type = sizes[1] if len(sizes) > 1 else 0
+            # `*Vertices 5 2` is a bipartite network: its matrix has the nodes 1 and 2 as rows, and 3 to 5 as columns.
+            is_bipartite = len(sizes) > 1
+            self._first_column_node = sizes[1] + 1 if is_bipartite else 1
         elif self.section == "*matrix":
             self._matrix_row = 0
 
@@ -241,13 +242,11 @@ class _Pajek:
             self._add(node, neighbour)
 
     def _read_matrix_row(self, weights: list[str]) -> None:
-        """Read the next row of an adjacency matrix, whose nodes are numbered from 1."""
+        """Read the next row of an adjacency matrix. Row i has the weights of the edges from node i, counted from 1."""
         self._matrix_row += 1
-        # In a bipartite network, the columns are the nodes of the second side. Otherwise, they start at node 1.
-        first_column_node = self._n_nodes_of_first_type + 1
-        for column, weight in enumerate(weights, start=first_column_node):
+        for target, weight in enumerate(weights, start=self._first_column_node):
             if float(weight) != 0:
-                self._add(str(self._matrix_row), str(column), weight)
+                self._add(str(self._matrix_row), str(target), weight)
 
     def _add(self, source: str, target: str, weight: str | None = None) -> None:
         self.edges.append((source, target))
@@ -343,9 +342,19 @@ def sif(file: str, text: str) -> ListedGraph | None:
         return None
     ends = [(cells[0], other) for cells in lines for other in cells[2:] if other]
     relations = [cells[1] for cells in lines for other in cells[2:] if other]
-    # A line with one cell is a node without an edge. It stays in the graph if it has a title, so it gets its own name.
-    isolated_nodes = {cells[0]: cells[0] for cells in lines if len(cells) == 1}
-    return graph_of_named_edges(file, ends, titles=isolated_nodes, attributes={"interaction": relations}, form="SIF")
+    nodes_listed_alone = [cells[0] for cells in lines if len(cells) == 1]
+    return _graph_of_nodes_and_edges(file, nodes_listed_alone, ends, attributes={"interaction": relations}, form="SIF")
+
+
+def _graph_of_nodes_and_edges(
+    file: str, nodes: Iterable[str], ends: Sequence[tuple[str, str]], **more: Any
+) -> ListedGraph:
+    """Return the graph of the edges `ends`. It also contains all `nodes`, even those without an edge.
+
+    `more` has further fields of the result.
+    """
+    # `titles` maps nodes to the names that are displayed. `graph_of_named_edges` adds all its keys to the graph.
+    return graph_of_named_edges(file, ends, titles={name: name for name in nodes}, **more)
 
 
 def gdf(file: str, text: str) -> ListedGraph:
@@ -405,7 +414,10 @@ def _gdf_header(cells: list[str]) -> tuple[str, list[str]] | None:
 
 
 def vna(file: str, text: str) -> ListedGraph:
-    """Read VNA of NetDraw: below `*tie data`, a line of column names, and lines with two nodes and tie strengths."""
+    """Read VNA of NetDraw: below `*tie data`, a line of column names, and lines with two nodes and tie strengths.
+
+    A tie is an edge. The optional section `*node data` lists nodes, with their names in the first column.
+    """
     sections = _vna_sections(file, text)
     tie_rows = sections.get("*tie data", [])
     ties = tie_rows[1:]  # The first row of a section has its column names.
@@ -414,11 +426,9 @@ def vna(file: str, text: str) -> ListedGraph:
     column_by_name = {name: _padded_column(ties, place) for place, name in enumerate(tie_rows[0])}
     attribute_names = list(column_by_name)[2:]  # The first two columns are the nodes.
     attributes = {name: column_by_name[name] for name in attribute_names}
-    # A node with a title stays in the graph even without a tie. So each listed node gets its own name as its title.
-    titles = {row[0]: row[0] for row in sections.get("*node data", [])[1:]}
-    return graph_of_named_edges(
-        file, [(tie[0], tie[1]) for tie in ties], titles=titles, attributes=attributes, form="VNA"
-    )
+    nodes = [row[0] for row in sections.get("*node data", [])[1:]]
+    ends = [(tie[0], tie[1]) for tie in ties]
+    return _graph_of_nodes_and_edges(file, nodes, ends, attributes=attributes, form="VNA")
 
 
 def _vna_sections(file: str, text: str) -> dict[str, list[list[str]]]:
@@ -574,8 +584,7 @@ def sndlib(file: str, text: str) -> ListedGraph:
         raise InputError(f"{file}: no links are listed under 'LINKS ('")
     coordinates: Mapping[str, Sequence[str]] = {name: [x, y] for name, x, y in nodes}
     ends = [(source, target) for _link_name, source, target in links]
-    # A node with a title stays in the graph even without a link. So each node gets its own name as its title.
-    graph = graph_of_named_edges(file, ends, titles={name: name for name in coordinates}, form="SNDlib")
+    graph = _graph_of_nodes_and_edges(file, coordinates.keys(), ends, form="SNDlib")
     if not all(str(name) in coordinates for name in graph.ids):
         return graph
     return replace(graph, layout=np.array([coordinates[str(name)] for name in graph.ids], dtype=np.float64))
