@@ -220,35 +220,45 @@ def _of_dataset(dataset: Any, split_name: str, keys: Keys) -> Pairs:
     count = len(dataset)
     reader = _RecordReader(dataset, split_name, keys)
     is_constant = all(map(_is_constant, hugging_face.sources(dataset)))
-    # The detector notes the state of the Dataset now, before any record is read.
+    # Only a Dataset that may change needs a detector. It notes the Dataset's state now, before any record is read.
     detector = None if is_constant else _ChangeDetector(dataset)
     raw_first_input, _ = reader.record(0)
     first = as_inputs(raw_first_input)
     notes = _notes_on_bytes(raw_first_input)
     read = partial(reader.batch, first=first)
 
-    # The first record may already show that the inputs must be read in batches. The reason is a text for messages.
-    reason_for_batches = None if detector is None else detector.why_records_may_change()
+    # `reason` tells the user why the inputs are read in batches. It is None while they may still stay in memory.
+    why_first_record_may_change = None if detector is None else detector.why_records_may_change()
     is_large = _is_too_large(first, count)
-    if reason_for_batches is None and is_large:
-        reason_for_batches = TOO_LARGE
-
-    # Otherwise, all records are read. They stay in memory, unless this shows that they change.
-    if reason_for_batches is None:
+    reason = why_first_record_may_change or (TOO_LARGE if is_large else None)
+    if reason is None:
+        # Reading all records may still show that they change.
         inputs, labels = read(list(range(count)))
-        if detector is not None:
-            reason_for_batches = detector.why_records_may_change() or _why_second_reading_differs(read, inputs, labels)
-        if reason_for_batches is None:
+        reason = _why_records_change(detector, read, inputs, labels)
+        if reason is None:
             return Pairs(_tensor_or_batches(inputs), labels, notes)
 
     # The inputs will be read in batches. The labels of all records are still needed now, for the partition.
-    notes += _notes_on_unseeded_randomness(split_name, reason_for_batches, detector)
+    notes += _notes_on_unseeded_randomness(split_name, reason, detector)
     if is_large:
         labels, label_notes = _labels_of_large(reader, is_constant)
         notes += label_notes
     else:
         labels = reader.all_labels()
-    return Pairs(_lazy_batches(read, count, first, why=reason_for_batches), labels, notes)
+    return Pairs(_lazy_batches(read, count, first, why=reason), labels, notes)
+
+
+def _why_records_change(
+    detector: _ChangeDetector | None, read: Callable[[list[int]], Any], inputs: Inputs, labels: Labels
+) -> str | None:
+    """Return why a Dataset may give other records next time, or None if there is no sign of that.
+
+    `read` has just returned all its records as `inputs` and `labels`. A Dataset that is known to be constant has no
+    `detector` of changes, and needs no check.
+    """
+    if detector is None:
+        return None
+    return detector.why_records_may_change() or _why_second_reading_differs(read, inputs, labels)
 
 
 def _labels_of_large(reader: _RecordReader, is_constant: bool) -> tuple[Labels, tuple[str, ...]]:

@@ -66,9 +66,9 @@ class Synthetic(Source):
         if n is None:
             raise InputError(f"data.kind: {self.kind!r} creates records for every node. Give the number of nodes")
         seed = around.seed if self.seed is None else self.seed
-        # `room` holds a longer array that begins with `features`. The problem later stores the labels and the weights
-        # of the n nodes behind them, and so need not copy the features.
-        features, room = features_with_room(n * self.samples, self.dim, n)
+        # A problem needs one flat array `[features | labels | a weight for each node | ...]`. `room` holds such an
+        # array, and `features` is a view of its start, so that the problem need not copy the features.
+        features, room = features_with_room(count=n * self.samples, dim=self.dim, n=n)
         labels = self.fill_features_and_draw_labels(features.reshape(n, self.samples, self.dim), seed)
         data = Data(
             features=features,

@@ -50,9 +50,10 @@ class Text(Source):
 
         The options for numeric features must keep their defaults: `normalise: none`, `target: given` and `bias: false`.
         """
-        defaults = {"normalise": "none", "target": "given", "bias": False}
-        for key in defaults:
-            if field_values(self)[key] not in defaults.values():
+        # These are the defaults of the three options. None of them is a valid value of another option.
+        values_that_change_nothing = ("none", "given", False)
+        for key in ("normalise", "target", "bias"):
+            if field_values(self)[key] not in values_that_change_nothing:
                 raise InputError(f"data.{key}: features of text are codes of characters, not quantities; leave it out")
         return records(self.sections(around), self.sequence, self.kind)
 

@@ -55,7 +55,8 @@ def train_rows(oracle: Block, work: Work, x: torch.Tensor, metrics: Sequence[str
     models_with_buffers = torch.cat([oracle.with_layers(x), oracle.buffers.to(x)], dim=1).cpu()
     seeds = oracle.streams.seeds("client", nodes, oracle.next_draws())
     trained = delegate(work, problem, nodes, models_with_buffers, seeds, metrics)
-    # The work of a user's function is timed as one pass of each client, but its gradients are unknown.
+    # Charge simulated time: every client counts as making one pass through the samples that it reports. No gradients
+    # are added to the run's counts, because fedsim cannot know how many the user's function has computed.
     n_records = np.ceil(trained.samples.numpy()).astype(np.int64)  # The function may report a fractional number.
     oracle.spend(rows=slice(None), passes=1, records=n_records)
 

@@ -135,17 +135,19 @@ class ClientRows:
         return self._store.device
 
     def with_rows(self, rows: Ints, latest: Sequence[torch.Tensor]) -> ClientRows:
-        """Return the field after the next round, which has set the row numbers `rows` to `latest` (a tensor per block).
+        """Return the clients' rows after the next round, which has set the rows with the numbers `rows` to `latest`.
 
-        The new values are only written to the store when they are needed. Until then `self` stays readable, so that the
-        round can be undone.
+        `latest` has a tensor for each block. It stays pending: it is only written to the store (the array of all rows)
+        when needed. Until then `self` stays readable, so that the round can be undone.
         """
+        # `version` is the number of rounds that the store will contain once `latest` is written.
         replaces_all_rows = len(rows) == self._store.nodes
-        if replaces_all_rows and self._store.is_in_memory:
-            # No old row is needed any more. A new store is at version 0, and this round is its first change.
-            return ClientRows(self._store.emptied(), version=1, rows=rows, latest=latest)
-        # Both fields share one store. It must contain all rounds before the new one.
-        store_before_round = self._store_with_latest_rows()
+        if replaces_all_rows and self._store.is_in_memory:  # A store in a file is reused below instead.
+            # No old row is needed, so the result gets a new, empty store. `self` keeps the old one.
+            empty_store = self._store.emptied()
+            return ClientRows(empty_store, version=1, rows=rows, latest=latest)
+        # The result shares the store of `self`. Only one round may be pending, so that of `self` is written first.
+        store_before_round = self._flush_and_get_store()
         return ClientRows(store_before_round, version=self._version + 1, rows=rows, latest=latest)
 
     def take(self, rows: Ints) -> torch.Tensor:
@@ -154,10 +156,12 @@ class ClientRows:
 
     def by_block(self, rows: Ints, blocks: Sequence[slice]) -> list[torch.Tensor]:
         """Return the values at the row numbers `rows[block]`, for each slice in `blocks`. Do not change them."""
-        if self._are_unstored_rows(rows):
+        if self._are_pending_rows(rows):
+            # These are exactly the last round's results, which have not been written to the store yet.
             return self._latest_rows_by_block(rows, blocks)
-        store = self._store_with_latest_rows()
-        # Separate arrays are freed as soon as their block has finished, and other blocks can reuse their memory.
+        store = self._flush_and_get_store()
+        # Each block gets a separate array, which is freed as soon as the block has finished. Views of one common array
+        # would keep all of it in memory until the last block has finished.
         return [store.take(rows[block]) for block in blocks]
 
     def _latest_rows_by_block(self, rows: Ints, blocks: Sequence[slice]) -> list[torch.Tensor]:
@@ -169,19 +173,21 @@ class ClientRows:
         joined = torch.cat(list(self.latest))
         return [joined[block] for block in blocks]
 
-    def _are_unstored_rows(self, rows: Ints) -> bool:
+    def _are_pending_rows(self, rows: Ints) -> bool:
         """Return whether these are exactly the rows that the last round returned and that are not stored yet."""
-        return self._is_latest_unstored and np.array_equal(rows, self._latest_row_numbers)
+        return self._is_latest_pending and np.array_equal(rows, self._latest_row_numbers)
 
     def as_saved(self) -> Kept:
         """Return the rows for a checkpoint: the indices and values of all written rows, and the default of the others.
 
         The arrays are valid until the next round has ended.
         """
-        latest_round_changed_all_rows = len(self._latest_row_numbers) >= self._store.nodes
-        if self._is_latest_unstored and latest_round_changed_all_rows:
+        n_rows = self._store.nodes
+        latest_round_changed_all_rows = len(self._latest_row_numbers) >= n_rows
+        if self._is_latest_pending and latest_round_changed_all_rows:
+            # Every row in the store is outdated. Writing the new ones there first would only copy them.
             return self._latest_rows_as_saved()
-        return self._store_with_latest_rows().as_saved()
+        return self._flush_and_get_store().as_saved()
 
     def _latest_rows_as_saved(self) -> Kept:
         """Return the rows for a checkpoint without writing them to the store. The last round must have changed all."""
@@ -201,9 +207,9 @@ class ClientRows:
 
     def blocks(self) -> list[torch.Tensor]:
         """Return all rows in their order, without a copy. They are valid until the next round has ended."""
-        if self._is_latest_unstored and np.array_equal(self._latest_row_numbers, np.arange(self._store.nodes)):
+        if self._is_latest_pending and np.array_equal(self._latest_row_numbers, np.arange(self._store.nodes)):
             return list(self.latest)
-        return self._store_with_latest_rows().blocks()
+        return self._flush_and_get_store().blocks()
 
     @property
     def row_bytes(self) -> int:
@@ -213,21 +219,22 @@ class ClientRows:
         return self._store.row_bytes
 
     @property
-    def _is_latest_unstored(self) -> bool:
+    def _is_latest_pending(self) -> bool:
         """Whether the last round's rows (`self.latest`) have yet to be written to the store."""
         return self._store.version != self._version
 
-    def _store_with_latest_rows(self) -> Store:
-        """Return the store of all clients' rows, after writing the last round's rows (`latest`) if it lacks them.
+    def _flush_and_get_store(self) -> Store:
+        """Write the last round's rows (`latest`) to the store if they are still pending, and return the store.
 
-        Successive states share the store, and write to it only on demand. A version counts the rounds that it contains.
+        The `ClientRows` of successive rounds share one store. `store.version` is the number of rounds written to it,
+        and `self._version` is that number once `latest` is written.
         """
         store = self._store
-        if self._is_latest_unstored:
-            # The store must lack exactly this round. If a later state has written to it, this state's rows are lost.
+        if self._is_latest_pending:
+            # The store must be one round behind. If it is ahead, a later round has overwritten the rows of `self`.
             assert store.version == self._version - 1, "a state was read after a later one"
             store.write(self._latest_row_numbers, self.latest)
-            store.version = self._version  # This makes `_is_latest_unstored` false.
+            store.version = self._version  # This makes `_is_latest_pending` false.
             self.latest = []  # The store has them now.
         return store
 
@@ -247,7 +254,7 @@ class Store:
 
     Args:
         nodes: number of rows.
-        first: `[1, ...]`, the value of every row before it is written.
+        first: `[1, ...]`, the initial row: the value of every row before it is written.
     """
 
     def __init__(self, nodes: int, first: torch.Tensor) -> None:
@@ -283,7 +290,7 @@ class Store:
         return other
 
     def padded_initial_row(self, rows: NDArray) -> NDArray:
-        """Return the default row of unwritten clients, padded with zeros to the size of a row of `rows`."""
+        """Return the initial row, padded with zeros to be at least as wide as `rows` on each axis. It is never cut."""
         shape = tuple(max(pair) for pair in zip(self._shape, rows.shape[1:], strict=True))
         if shape == self._shape:
             return self._initial_row
@@ -330,27 +337,24 @@ class Store:
         return torch.from_numpy(values).to(self.device)
 
     def as_saved(self) -> Kept:
-        """Return the written rows and the default row, for a checkpoint.
+        """Return the rows for a checkpoint: the written ones, and in `others` the initial row, which all others have.
 
         If all rows were written, the result is a view of the store's memory. Otherwise the written rows are copied.
         """
         rank_has_one_node = self.nodes == 1
         if rank_has_one_node and not self._is_written[0]:
-            # A checkpoint has one default row for all ranks. With a single node, however, the initial row is that
-            # node's value, which may differ between ranks. So it is saved as if it had been written.
+            # A checkpoint keeps one `others` for all ranks. But `ClientRows.of` makes the value of a rank's only node
+            # its initial row, and that value may differ between ranks. So it is saved as if it had been written.
             return Kept(at=np.zeros(1, np.int64), rows=self._initial_row, others=self._initial_row)
         written = np.flatnonzero(self._is_written)
         rows = self._all_rows if len(written) == self.nodes else self._copy_of_rows(written)
         return Kept(at=written, rows=rows, others=self._initial_row)
 
     def _copy_of_rows(self, rows: Ints) -> NDArray:
-        """Return a copy of some rows, which may be too large for the memory.
-
-        In that case `zeros` returns an array that maps a file. It is filled row by row, to avoid a large temporary
-        array.
-        """
+        """Return a copy of the rows with these numbers. If the copy is too large for the memory, it maps a file."""
         all_rows = self._all_rows
-        copied_rows = zeros((len(rows), *self._shape), all_rows.dtype)
+        copied_rows = zeros((len(rows), *self._shape), all_rows.dtype)  # Unlike `np.zeros`, this may map a file.
+        # Copy row by row, because `all_rows[rows]` would create the whole copy in memory.
         for place, row in enumerate(rows):
             copied_rows[place] = all_rows[row]
         return copied_rows
@@ -506,7 +510,9 @@ def _consecutive_ranges(rows: Ints) -> list[Ints]:
 
 
 def zeros(shape: tuple[int, ...], dtype: np.dtype) -> NDArray:
-    """Return zeros that will all be written, in a file if they may be too many for the memory.
+    """Return an array of zeros. If it may be too large for the memory, it maps a file.
+
+    Use it for arrays that you will fill completely, because the disk space for all rows is reserved at once.
 
     Raises:
         RunError: the disk is full.

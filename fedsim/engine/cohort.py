@@ -83,21 +83,25 @@ class Cohort:
     def __init__(self, layout: Layout, members: Ints, work: Ints | None = None, shared: bool = False) -> None:
         """Decide which of the participating clients, `members`, this rank runs, and in which order.
 
-        A node's position is its place in the order in which nodes are divided among the ranks. Each rank stores one
-        range of positions, and usually also runs those clients. `shared` asks to balance the members' `work` instead.
+        A node's position is its index in the states of all ranks, joined together. Each rank stores a range of
+        positions, and usually runs the same clients. With `shared`, ranks run ranges of equal `work` instead.
         """
         self._layout = layout
         self.members = members
+        # 1. Sort the members by position, and give each rank a range of them.
         positions = layout.topology.position[members]
         by_position = np.argsort(positions, kind="stable")
         self._member_positions = positions[by_position]
         sorted_work = None if work is None else work[by_position]
         self._assign_members_to_ranks(sorted_work, balance_work=shared)
 
+        # 2. Sort the members that this rank runs by descending work.
         run_here = self._members_run_here()
         self._work_order = _most_work_first(sorted_work, run_here)
-        nodes_by_position = members[by_position][run_here]
-        self.nodes: Ints = nodes_by_position[self._work_order]
+        members_by_position = members[by_position]
+        self.nodes: Ints = members_by_position[run_here][self._work_order]
+
+        # 3. Find the rows of the members that this rank stores. With `shared`, these may be other clients than `nodes`.
         self.rows = self._rows_of_stored_members()
 
     def _assign_members_to_ranks(self, sorted_work: Ints | None, balance_work: bool) -> None:
@@ -123,18 +127,19 @@ class Cohort:
         return slice(self._running_member_bounds[rank], self._running_member_bounds[rank + 1])
 
     def _rows_of_stored_members(self) -> Ints:
-        """Return the indices of the participating clients' rows in this rank's state.
+        """Return the row numbers, in this rank's state, of the participating clients that this rank stores.
 
-        They are in the order in which the clients run, or ascending if rows are sent to other ranks. A client's
-        position is the index of its row in the states of all ranks, joined together.
+        A rank that stores the positions 100 to 199 has the client at position 103 in row 3.
         """
         rank = self._layout.rank
+        # `_member_positions` has the ascending positions of all participating clients. The bounds divide it by rank.
         stored_here = slice(self._stored_member_bounds[rank], self._stored_member_bounds[rank + 1])
         first_position_here = self._layout.lo
         ascending_rows = self._member_positions[stored_here] - first_position_here
         if self.has_moved_clients:
             return ascending_rows  # Rows are sent to other ranks in this order.
-        return ascending_rows[self._work_order]  # Clients run in this order, most work first.
+        # This rank runs exactly the clients that it stores, so their rows can be put into the order in which they run.
+        return ascending_rows[self._work_order]
 
     @property
     def is_everybody(self) -> bool:
@@ -142,16 +147,17 @@ class Cohort:
         return len(self.members) == self._layout.n
 
     def fetched(self, rows: torch.Tensor) -> torch.Tensor:
-        """Send the clients' rows from the ranks that store them to the ranks that run them. `returned` is the reverse.
+        """Send the clients' values from the ranks that store them to the ranks that run them.
 
-        `rows` has the values at the row numbers `self.rows`. The result has a row for each client in `self.nodes`.
+        The tensor `rows` has the values of the participating clients that this rank stores: `state[self.rows]`. The
+        result has the values of the clients that this rank runs, in the order of `self.nodes`.
         """
         if not self.has_moved_clients:
             return rows
         sorted_rows = self._redistributed(
             rows, old_bounds=self._stored_member_bounds, new_bounds=self._running_member_bounds
         )
-        # Rows arrive sorted by position, but clients run in the order of descending work.
+        # The values arrive in the order in which they are stored, but `self.nodes` has the most work first.
         return sorted_rows[torch.from_numpy(self._work_order)]
 
     def returned(self, parts: Sequence[torch.Tensor]) -> Sequence[torch.Tensor]:
@@ -181,9 +187,10 @@ class Cohort:
         array = np.ascontiguousarray(rows.detach().cpu().numpy())
         row_shape = array.shape[1:]
         row_bytes = array.itemsize * math.prod(row_shape)
-        # A rank gets the part of this rank's old range that lies in its new range, and vice versa.
-        sent_bytes = _overlaps(old_bounds, rank, new_bounds) * row_bytes
-        received_bytes = _overlaps(new_bounds, rank, old_bounds) * row_bytes
+        # This rank sends to rank r the rows that are in its own old range and in the new range of r.
+        sent_bytes = _overlaps(old_bounds, rank, other_bounds=new_bounds) * row_bytes
+        # It receives from rank r the rows that are in its own new range and in the old range of r.
+        received_bytes = _overlaps(new_bounds, rank, other_bounds=old_bounds) * row_bytes
         received = self._layout.transport.all_to_all(as_bytes(array), sent_bytes.tolist(), received_bytes.tolist())
         n_received = int(new_bounds[rank + 1] - new_bounds[rank])
         new_rows = received.view(array.dtype).reshape(n_received, *row_shape)
@@ -197,17 +204,17 @@ class Cohort:
     def _tiles_of(self, rank: int) -> list[_Tile]:
         """Split the positions that a rank runs into tiles, which it can sum without other ranks.
 
-        Sums follow a fixed binary tree over the positions of all nodes. A tile is a complete subtree of it: block
-        `number` among the blocks of `2**height` consecutive positions.
+        A tile is a complete subtree of the binary tree over all positions. For example, the positions 2 to 7 form two
+        tiles: 2 to 3 (height 1, number 1) and 4 to 7 (height 2, number 1).
         """
         low, high = int(self._position_ranges[rank]), int(self._position_ranges[rank + 1])
-        subtrees = intervals(low, high, self._layout.n)
-        first_positions = [number * 2**height for height, number in subtrees]
-        # Among all members sorted by position, those of a subtree lie between two consecutive bounds.
+        heights_and_numbers = intervals(low, high, self._layout.n)
+        first_positions = [number * 2**height for height, number in heights_and_numbers]
+        # `begin` and `end` are no positions: the clients of a tile are the entries `begin:end` of `_member_positions`.
         member_bounds = np.searchsorted(self._member_positions, [*first_positions, high]).tolist()
         return [
             _Tile(height, number, begin=member_bounds[i], end=member_bounds[i + 1])
-            for i, (height, number) in enumerate(subtrees)
+            for i, (height, number) in enumerate(heights_and_numbers)
         ]
 
     @cached_property
@@ -217,14 +224,15 @@ class Cohort:
         A client's position is its leaf in the fixed binary tree. For example, clients at the positions 1, 4 and 6 of
         one tile are summed as `c1 + (c4 + c6)`.
         """
-        # Each array `..._of_client` lists this rank's clients by ascending position.
+        # Here, this rank's clients are numbered 0, 1, ... by ascending position. These numbers index `..._of_client`.
         n_clients = len(self.nodes)
         position_of_client = self._member_positions[self._members_run_here()]
-        # Row i belongs to the client `_work_order[i]`. This is the inverse of that order.
+        # The rows to sum are sorted by work: row i belongs to client number `_work_order[i]`. Invert this map.
         row_of_client = np.empty(n_clients, np.int64)
         row_of_client[self._work_order] = np.arange(n_clients)
 
         tiles = self._tiles[self._layout.rank]
+        # `begin:end` is a tile's range in the list of participating clients, so its length counts clients.
         n_clients_by_tile = [tile.end - tile.begin for tile in tiles]
         tile_height_of_client = np.repeat([tile.height for tile in tiles], n_clients_by_tile)
         return _additions_by_level(row_of_client, position_of_client, tile_height_of_client)
@@ -238,11 +246,11 @@ class Cohort:
         sums the subtrees ("tiles") that it has completely. Then the tile sums of all ranks are added.
         """
         own_tile_sums = self.partial_sums(values.detach().numpy())
-        # Without any participating client, no rank has a tile sum, and the total is zero.
-        has_all_tile_sums = self._layout.size == 1 or not len(self.members)
-        if has_all_tile_sums:
-            return self.whole(torch.from_numpy(own_tile_sums))  # This adds up the sums of the tiles.
-        n_tiles_by_rank = self.counts()
+        needs_other_ranks = self._layout.size > 1 and len(self.members) > 0
+        if not needs_other_ranks:
+            # `whole` is `_total_of_tile_sums`, except that it returns zeros if no client participates.
+            return self.whole(torch.from_numpy(own_tile_sums))
+        n_tiles_by_rank = self.counts()  # Only tiles with participating clients have a sum.
         total = over_ranks(
             own_tile_sums, n_tiles_by_rank, add=self._total_of_tile_sums, transport=self._layout.transport
         )
@@ -304,8 +312,12 @@ def _overlaps(bounds: Ints, rank: int, other_bounds: Ints) -> Ints:
 def _additions_by_level(rows: Ints, positions: Ints, heights: Ints) -> _Additions:
     """Plan how to sum clients' rows in a binary tree whose leaves are the positions of all nodes.
 
-    Summing stops at the root of each tile, which is a complete subtree on this rank. In each pair, the left row
-    receives the sum. With clients at the leaves 1, 4 and 6, level 1 adds 6 to 4, and level 2 adds 4 to 1.
+    Summing stops at the root of each tile, which is a complete subtree on this rank. In each pair, the left client's
+    row receives the sum. With clients at the leaves 1, 4 and 6 of one tile:
+
+        level 0    subtrees of 2 leaves    no two clients share one
+        level 1    subtrees of 4 leaves    4 and 6 share one: c4 += c6
+        level 2    subtrees of 8 leaves    1 and 4 share one: c1 += c4
 
     Args:
         rows: for each client, the index of its row in the array that will be summed.
@@ -313,9 +325,9 @@ def _additions_by_level(rows: Ints, positions: Ints, heights: Ints) -> _Addition
         heights: for each client, the number of levels in its tile.
     """
     levels = []
-    remaining = np.arange(len(rows))  # the clients whose rows still hold a partial sum
+    remaining = np.arange(len(rows))  # the clients that still hold a partial sum, as indices into the three arguments
     for level in range(int(heights.max(initial=0))):
-        # Each level of the tree halves the positions. Two clients with the same parent form a pair.
+        # A client's parent is its subtree of `2**(level + 1)` leaves. Two clients with the same parent form a pair.
         parents = positions[remaining] >> (level + 1)
         is_sibling_of_next = parents[1:] == parents[:-1]
         has_parent_in_tile = heights[remaining[:-1]] > level

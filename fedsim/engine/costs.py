@@ -45,10 +45,14 @@ def _empty_tally(n_nodes: int) -> _Tally:
 
 
 def _finished_amounts(name: str, tally: _Tally) -> Ints:
-    """Return the part of the cost `name` that belongs to the passes that each node has finished, `[n]`."""
+    """Return the part of the cost `name` that each node has finished before a deadline, `[n]`.
+
+    Work is measured in passes, such as one gradient. The deadline cancels a node's last passes.
+    """
     if name not in AVERAGED_COSTS:
         return tally.amounts - tally.cancelled_amounts
-    # Averaged costs (samples) are spread evenly over all passes of a node, whichever pass caused them.
+    # The simulated clock times all passes of a node with their mean number of samples. So the samples are prorated in
+    # the same way: a node that has finished 3 of 4 passes keeps 3/4 of them.
     finished_passes = tally.passes - tally.cancelled_passes
     all_passes = np.maximum(tally.passes, 1)  # An idle node must not cause a division by 0.
     return tally.amounts * finished_passes // all_passes

@@ -72,7 +72,8 @@ def in_one_pass(
     Raises:
         ArrowInvalid: a column has missing cells and whole numbers that are too large for floating point.
     """
-    # All columns except for the features of floats are collected as Arrow arrays, one chunk per batch.
+    # Float features go into the matrix, and integer features into both the matrix and `chunks_by_column`. All other
+    # columns only go into `chunks_by_column`. A chunk is the Arrow array of one column in one batch.
     chunks_by_column: list[list[Any]] = [[] for _ in names]
     matrix_columns: dict[int, int] = {}  # for each numeric feature's index in the table, its column in the matrix
     matrix = np.empty((0, 0))
@@ -132,20 +133,18 @@ def _exceeds_exact_floats(integers: pyarrow.Array) -> bool:
 def _joined_columns(
     chunks_by_column: list[list[Any]], matrix: NDArray[np.float64], matrix_columns: dict[int, int]
 ) -> list[Any]:
-    """Return each column of a table, either as a view of the float matrix or as one Arrow array of its chunks.
+    """Return each column of a table, either as a view of the float `matrix` or as one Arrow array of its chunks.
 
-    `matrix_columns` maps the index of a numeric feature to its column in the matrix.
-
-    - A feature of floats has no chunks, and comes from the matrix.
-    - A feature of integers comes from its chunks, which keep their type. If a cell is missing, the matrix is used.
-    - Every other column comes from its chunks.
+    `matrix_columns` maps the index of a column in the table to its index in the matrix, if the matrix contains it.
     """
     import pyarrow
 
     columns = []
     for index, chunks in enumerate(chunks_by_column):
-        has_complete_chunks = bool(chunks) and not any(piece.null_count for piece in chunks)
-        if index in matrix_columns and not has_complete_chunks:
+        is_only_in_matrix = not chunks  # This holds for floats.
+        # Integers are stored in both ways. Their chunks keep the integer type, but a missing cell needs a float NaN.
+        has_missing_cell = any(chunk.null_count for chunk in chunks)
+        if index in matrix_columns and (is_only_in_matrix or has_missing_cell):
             columns.append(matrix[:, matrix_columns[index]])
         else:
             columns.append(pyarrow.chunked_array(chunks))

@@ -143,7 +143,10 @@ def _detect_separator(lines: Sequence[str], quote: str) -> str:
 
 
 def _has_groups_of_numbers(lines: Sequence[str]) -> bool:
-    """Return whether tabs often separate groups of numbers, as in `1 2 3<tab>4 5 6`: one group for every two lines."""
+    """Return whether many of the cells between tabs are groups of numbers. `1 2 3<tab>4 5 6` has two such groups.
+
+    "Many" means at least half as many groups as there are lines.
+    """
     three_or_more_numbers = r"\s*[-+.\d]+( +[-+.\d]+){2,}\s*"
     cells = [cell for line in lines for cell in line.split("\t")]
     n_groups = sum(bool(re.fullmatch(three_or_more_numbers, cell)) for cell in cells)
@@ -307,18 +310,25 @@ def _is_header(
     Raises:
         InputError: the row could be either.
     """
-    has_name_of_label = label in first and not label.isdecimal()
-    # A name that only the first row has overrules the cells, because names can look like values (such as wavelengths).
-    if has_name_of_label and not any(label in row for row in below):
+    is_label_in_first_row = label in first
+    is_label_a_number = label.isdecimal()
+    first_row_names_label = is_label_in_first_row and not is_label_a_number
+
+    # 1. A row is the header if it has the label's name and no row below does, even if its cells look like values.
+    if first_row_names_label and not any(label in row for row in below):
         return True
+
+    # 2. Otherwise the cells decide, if they can.
     if kind_by_cells is not _RowKind.AMBIGUOUS:
         return kind_by_cells is _RowKind.HEADER
 
-    # The cells are ambiguous, so the label has to decide.
-    if has_name_of_label:
+    # 3. Otherwise the label decides, if it can:
+    #                in the first row    not in the first row
+    #     a name     header              error
+    #     a number   error               record, because columns are only numbered if they have no names
+    if first_row_names_label:
         return True
-    label_is_column_number = label.isdecimal() and label not in first
-    if label_is_column_number:  # Columns are only numbered if they have no names.
+    if is_label_a_number and not is_label_in_first_row:
         return False
     raise InputError(
         f"data.header: the first line of {file.removeprefix('data.file: ')}, {few(map(repr, first), 5)}, may"
@@ -343,26 +353,28 @@ def _kind_of_first_row(first: Sequence[str], below: Sequence[Sequence[str]]) -> 
     # The pattern of a column is `NUMBER` or `DATE`, or None for text.
     columns = list(zip(*below, strict=True))
     patterns = [_pattern_of_column(column) for column in columns]
-    cells_with_pattern = _cells_above_numbers_or_dates(first, patterns)
+    # These pairs are `(cell of the first row, pattern of the column below it)`. The cell may not match that pattern.
+    cells_above_values = _cells_above_numbers_or_dates(first, patterns)
     # For each filled cell above a column of text, this says whether the cell occurs again in that column.
     text_cell_recurs = [
         cell in column for cell, column, pattern in zip(first, columns, patterns, strict=False) if cell and not pattern
     ]
 
-    has_only_text = not cells_with_pattern
+    has_only_text = not cells_above_values
     if has_only_text:
         is_record = _is_word_row_a_record(text_cell_recurs, n_rows_below=len(below))
         return _RowKind.RECORD if is_record else _RowKind.HEADER
     # A word above a column of numbers or dates is a name.
-    if any(not pattern.fullmatch(cell) for cell, pattern in cells_with_pattern):
+    if any(not column_pattern.fullmatch(cell) for cell, column_pattern in cells_above_values):
         return _RowKind.HEADER
-    # Column names do not recur, are distinct, and are no dates.
+    # Now all these cells match the patterns of their columns.
+    # The row is a record if one of its texts recurs below, if two of its cells are equal, or if it contains a date.
     has_duplicates = len({*first}) < len(first)
-    has_date = any(pattern is DATE for _, pattern in cells_with_pattern)
+    has_date = any(pattern is DATE for _, pattern in cells_above_values)
     if any(text_cell_recurs) or has_duplicates or has_date:
         return _RowKind.RECORD
     # Only the numbers can still decide, because columns may be named by indices or years.
-    return _kind_of_numeric_row([cell for cell, _ in cells_with_pattern])
+    return _kind_of_numeric_row([cell for cell, _ in cells_above_values])
 
 
 def _cells_above_numbers_or_dates(
@@ -383,8 +395,9 @@ def _is_word_row_a_record(recurs: Sequence[bool], n_rows_below: int) -> bool:
 def _kind_of_numeric_row(numbers: Sequence[str]) -> _RowKind:
     """Tell a header from a record by the numbers in a row.
 
-    The row is a record unless its numbers are whole, not negative, and never decrease. It is a header if they increase
-    and look like years (2019, 2020) or indices (0, 1, 2). The remaining rows are ambiguous.
+    - Record: a number is fractional, negative, or smaller than the one before it.
+    - Header: the numbers increase, and look like years (2019, 2020) or indices (0, 1, 2).
+    - Ambiguous: all other rows.
     """
     if not all(re.fullmatch(r"\d+(\.0)?", cell) for cell in numbers):
         return _RowKind.RECORD
