@@ -95,7 +95,8 @@ class Wiring:
         source, target = (clients, server) if is_up else (server, clients)
         sites = self.platform.sites
         site_of = None if sites is None or site is None else np.append(sites.of_nodes, site)
-        # The latencies of both ends count as the first part. `_routes` adds that between their sites to the second.
+        # A route's latency is `sender_latency + further_latency`. Here, `sender_latency` covers both the client and the
+        # server. `further_latency` starts at 0, and `_routes` adds the latency between their sites.
         latency_of_ends = self.platform.to_server(clients)
         return self._routes(
             source, target, sender_latency=latency_of_ends, further_latency=np.zeros(len(clients)), site_of=site_of

@@ -54,15 +54,20 @@ def is_distrusting() -> bool:
 
 
 def refuse_code(name: str, base: Path) -> None:
-    """Raise an InputError if a folder that is not trusted may have named this code. Call it before the code runs."""
+    """Inside a `distrusting` context, raise an InputError unless the code `name` is on its list of allowed code.
+
+    Call this before the code runs. `base` is the directory in which `name` is looked up.
+    """
     if not is_distrusting():
         return
     restrictions = json.loads(os.environ[RESTRICTIONS_VARIABLE])
-    # `distrusting` stores each allowed piece of code as a list of its name and the folder in which it is looked up.
+    # `distrusting` stores each allowed piece of code as `[name, base]`.
     if [name, str(base.resolve())] in restrictions["allowed"]:
         return
-    folder = restrictions["folder"]
-    raise distrust_error(folder, distrust_message(folder, f"its scenario would run this code: {name}"))
+    untrusted_folder = restrictions["folder"]
+    raise distrust_error(
+        untrusted_folder, distrust_message(untrusted_folder, f"its scenario would run this code: {name}")
+    )
 
 
 def distrust_message(folder: str | Path, danger: str) -> str:

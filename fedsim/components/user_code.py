@@ -84,14 +84,15 @@ def pinning() -> Iterator[Sources]:
 def pinned_as(sources: Sources) -> Iterator[None]:
     """Inside the `with` block, read files of code from `sources`, a snapshot of their texts by another process."""
     with pinning():
-        before = dict(_pinned_sources)
+        earlier_sources = dict(_pinned_sources)
         _pinned_sources.clear()
         _pinned_sources.update(sources)
         try:
             yield
         finally:
-            # Restore the texts from before the block. Those of other files stay until the outermost `pinning` ends.
-            _pinned_sources.update(before)
+            # Files that were pinned before the block get their old texts back. There is no `clear` here: files that
+            # were first pinned in the block stay pinned until the outermost `pinning` ends.
+            _pinned_sources.update(earlier_sources)
 
 
 class _Loader(SourceFileLoader):
@@ -129,6 +130,7 @@ def load(module: str, base: Path) -> ModuleType:
 
     Modules are imported again if their text has changed, or if they came from the folder of another scenario.
     """
+    _install_import_hook()
     _add_to_search_path(base)
     _forget_outdated(module, base)
     file = _named_file(module, base)
@@ -159,16 +161,21 @@ def _named_file(module: str, base: Path) -> Path | None:
     return beside if exists(beside) else None
 
 
-def _add_to_search_path(base: Path) -> None:
-    """Let Python find the modules of the scenario folder `base`, before those of other scenarios."""
-    # This import hook records the hash of each module of the user that is loaded.
+def _install_import_hook() -> None:
+    """Make Python load the user's modules with `_Loader`, which records their hashes. Further calls do nothing."""
     if _Finder not in sys.meta_path:
         sys.meta_path.insert(sys.meta_path.index(PathFinder), _Finder)  # pyright: ignore[reportArgumentType]
+
+
+def _add_to_search_path(base: Path) -> None:
+    """Let Python find the modules of the scenario folder `base`, before those of other scenarios."""
     folder = str(base.resolve())
-    if folder not in _added_scenario_folders:
-        if folder in sys.path:
-            return  # Python or the user has put the folder on the path, so it keeps its place.
+    is_added_by_fedsim = folder in _added_scenario_folders
+    if folder in sys.path and not is_added_by_fedsim:
+        return  # Python or the user has put the folder on the path, so it keeps its place.
+    if not is_added_by_fedsim:
         _added_scenario_folders.append(folder)
+    # The new order is Python's usual folders, this folder, and then those of other scenarios.
     sys.path[:] = _search_path(base)
 
 
@@ -252,13 +259,13 @@ def _has_hash(file: Path, expected_hash: str) -> bool:
 
 
 def files_of(module: str, base: Path) -> dict[str, Path]:
-    """Return the files of the user's modules that `file.py` or `package.module` may import, by name. No code runs.
+    """Return the files of the user's modules that importing `module` may load, by module name. No code runs.
 
-    The files are also recorded, so that `dynamic_import_hashes` can tell them from files that only dynamic imports
-    load.
+    `module` is a path (`file.py`), the name of a module directly in `base`, or another name such as `package.module`.
+    All files found are also added to `_statically_known_files`, here or in `_reachable_files`.
     """
     file = _named_file(module, base)
-    if file is None:  # a module name without a file directly in `base`, such as `package.module`
+    if file is None:  # Python must search for this name.
         return _reachable_files([module], base)
     if not exists(file):
         return {}
@@ -266,7 +273,7 @@ def files_of(module: str, base: Path) -> dict[str, Path]:
     imported_files = _reachable_files(_imports(source_of(file), package=""), base)
     if module.endswith(".py"):  # A path is no module name, so it has no entry in the result.
         return imported_files
-    return imported_files | {module: file.resolve()}
+    return imported_files | {module: file.resolve()}  # a module directly in `base`
 
 
 def hashes_of(modules: Iterable[str], base: Path) -> dict[str, str]:
@@ -283,14 +290,15 @@ def dynamic_import_hashes(base: Path, known_hashes: Collection[str] = ()) -> dic
         known_hashes: hashes of the files that the run's scenario and import statements name.
     """
     base = base.resolve()
-    run_imports_dynamically = any(file_hash in _hashes_with_dynamic_imports for file_hash in known_hashes)
+    hashes_named_by_this_run = known_hashes
+    run_imports_dynamically = any(file_hash in _hashes_with_dynamic_imports for file_hash in hashes_named_by_this_run)
     hashes = {}
     for file, file_hash in sorted(_loaded_by_fedsim.values()):
-        # If no scenario of this process and no import statement names a loaded file, a dynamic import has loaded it.
+        # Case 1: no scenario of this process names the file, even through import statements. A dynamic import did.
         was_loaded_dynamically = file not in _statically_known_files
-        # Importing a module that an earlier run has loaded leaves no trace. So if this run imports dynamically, it may
-        # use any loaded file, and not only those that it names.
-        may_be_reused_from_other_run = run_imports_dynamically and file_hash not in known_hashes
+        # Case 2: only another run names the file. This run may still import it dynamically, which would leave no trace
+        # because the module is already loaded.
+        may_be_reused_from_other_run = run_imports_dynamically and file_hash not in hashes_named_by_this_run
         if was_loaded_dynamically or may_be_reused_from_other_run:
             path = file.relative_to(base) if file.is_relative_to(base) else file
             hashes[str(path)] = file_hash

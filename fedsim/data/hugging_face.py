@@ -132,12 +132,13 @@ def _without_unlabelled_records(
 ) -> tuple[dict[Key, Any], list[str]]:
     """Remove the records that have no label. Return the remaining data sets, and notes on the removals.
 
-    A test or validation split without any label is removed entirely. `ignored` is the label that the loss skips.
+    `ignored` is the label that the loss skips. If it is `NO_LABEL`, unlabelled records do no harm, and stay. A test or
+    validation split without any label is removed in either case.
     """
     result = dict(parts)
     notes = []
     n_removed = 0
-    loss_skips_unlabelled = ignored == NO_LABEL
+    loss_needs_all_labels = ignored != NO_LABEL
     for key, part in parts.items():
         classes = _label_column_and_names(part, label)
         if classes is None:
@@ -147,10 +148,11 @@ def _without_unlabelled_records(
         if is_unlabelled_evaluation_split:
             notes.append(f"no record of the split {key} has a label, so the run leaves it out")
             del result[key]
-        elif not loss_skips_unlabelled and not has_label.all():
+        elif loss_needs_all_labels and not has_label.all():
             result[key] = part.select(np.flatnonzero(has_label), keep_in_memory=True)
             n_removed += len(part) - len(result[key])
     if n_removed:
+        # `step` is the option of a network for a custom training step, which gets all records.
         notes.append(f"{n_removed} records have no label (-1), and are left out. To train on them, use step")
     return result, notes
 

@@ -253,7 +253,10 @@ class Images(KnownSource):
     deviation: Positive = 1.0
 
     def read(self, around: LoadContext) -> Data:
-        """Return the training images as rows of pixels, with the official test images as the common test set.
+        """Return the training images as rows of pixels.
+
+        By default, the official test images are attached as the common test set. If the option `held_out` gives a share
+        of the training images for testing instead, there is no test set yet: `load` splits it off later.
 
         Raises:
             InputError: the data set is not downloaded. The message contains the command that downloads it.
@@ -261,10 +264,10 @@ class Images(KnownSource):
         paths = {name.removesuffix(".gz"): path for name, path in catalogue.files(self.kind).items()}
         train = checked(self._read_split(paths, "train"), constant="keep")  # A pixel may be equal in all images.
         share_to_split_off = self.held_out
-        if share_to_split_off:  # `load` then takes the test set from the training images instead.
+        if share_to_split_off:
             return train
         official_test_set = self._read_split(paths, "t10k")
-        return replace(train, held_out=official_test_set)
+        return replace(train, held_out=official_test_set)  # In `Data`, this field is the test set itself.
 
     def _read_split(self, paths: dict[str, Path], split: str) -> Data:
         """Return the images of the split `train` or `t10k` (the test set) as rows of normalised pixels."""

@@ -179,9 +179,10 @@ def gaps_of_records(gaps: tuple[Gap, ...], records: NDArray[np.int64], count: in
 
 
 def gaps_of_features(gaps: tuple[Gap, ...], kept: NDArray[np.bool_]) -> tuple[Gap, ...]:
-    """Return the gaps of the data that keep only the features which the mask `kept [d]` selects.
+    """Return the gaps after some features have been removed. The mask `kept [d]` selects the remaining features.
 
-    A gap lists the features of a column with missing cells. They are renumbered, and a gap that loses all is left out.
+    A gap describes a column with missing cells, and lists the features that encode it (several if it is one-hot). These
+    indices are renumbered. A gap is left out if none of its features remains.
     """
     new_indices = np.cumsum(kept) - 1  # the index of each kept feature among the kept ones
     renumbered = []

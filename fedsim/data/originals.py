@@ -84,23 +84,30 @@ def _is_inputs_and_labels(given: Any) -> bool:
 
 
 def table_of(given: Any, split_name: str, name: str, label: Label) -> Data:
-    """Return a Dataset or a tuple of arrays as `Data` whose features read the records on request. None is read yet.
+    """Wrap a Dataset or a tuple of arrays as `Data`, which reads records only when they are requested.
 
-    Messages call the split `split_name`, and the whole data `name`. `label` says where a record has its label.
+    Args:
+        given: the records of one split.
+        split_name: "train", "test" or "validation", for error messages.
+        name: the name of the whole data.
+        label: where a record has its label.
     """
     dataset = dataset_of(given, split_name)
     if not len(dataset):
         raise InputError(f"{split_name}: it has no records")
 
-    def read(places: list[int]) -> list[Any]:
+    def read(indices: list[int]) -> list[Any]:
         if getattr(dataset, "__getitems__", None):  # A torch Dataset may offer this method to read a whole batch.
-            return dataset.__getitems__(places)
-        return [dataset[place] for place in places]
+            return dataset.__getitems__(indices)
+        return [dataset[index] for index in indices]
 
-    # Arrays of numbers can return a whole batch at once, without reading single records.
+    # `Rows` wraps plain arrays. If they hold numbers, it can return a whole batch without reading single records.
     read_stacked_batch = dataset.stacked if isinstance(dataset, Rows) and dataset.are_numbers else None
-    # Unlike lists and `Rows`, a Dataset may compute a record only when it is read.
-    lazy_datasets = tuple(source for source in hugging_face.sources(dataset) if not isinstance(source, list | Rows))
+    sources = hugging_face.sources(dataset)  # any dataset itself, or those inside a Subset or a ConcatDataset of torch
+    # Unlike lists and `Rows`, a Dataset may run the user's code whenever a record is read. A network needs these
+    # objects to track the state that the nodes share through them.
+    lazy_datasets = tuple(source for source in sources if not isinstance(source, list | Rows))
+    # `Originals` gives the records as they are, through `read`.
     records: Any = Originals(
         read, places=np.arange(len(dataset)), label=label, stacked=read_stacked_batch, datasets=lazy_datasets
     )

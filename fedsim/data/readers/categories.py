@@ -117,7 +117,11 @@ def _refuse_other_than_text(key: str, values: NDArray[Any], name: str, remedy: s
 
 
 def _non_text_content(values: NDArray[Any]) -> str | np.dtype[Any] | None:
-    """Return the type of a column's first cell that is no text, or None if all cells are text or missing."""
+    """Return what a column contains instead of text, for an error message, or None if all filled cells are text.
+
+    Text must come as an array of Python objects. Any other array is described as "dates" or by its dtype. For objects,
+    the result is the type name of the first cell that is neither text nor None, such as "bytes".
+    """
     if values.dtype.kind == "M":
         return "dates"
     if values.dtype.kind != "O":
@@ -140,7 +144,8 @@ def _refuse_misread_numbers(key: str, levels: Sequence[str], codes: NDArray[np.i
     most_formatted = _most_formatted(numbers)
     word_records = np.flatnonzero((codes >= 0) & ~is_number[codes])  # the records whose cell is filled, but no number
 
-    # Plain integers may be true categories: without any words, as long ids are, or among many, as in 1, 2, 3 and G.
+    # Plain integers may be true categories in two cases. If the column has no words, they may be long identifiers. If
+    # it has many words, they may be codes such as 1, 2, 3 and G.
     are_all_plain_integers = most_formatted.isdecimal()  # Even the number with the most formatting has only digits.
     has_no_words = len(word_records) == 0
     has_many_words = len(word_records) > len(codes) / 10
