@@ -124,22 +124,31 @@ class _Search:
         name = variant or self.study.name
         # Only rank 0 reads the results. It sends the choice to the others as plain data.
         choice_fields = on_root(partial(_choice_fields, self.select, name, tuning, self.folder, has_converged))
-        choice = Choice(**choice_fields)
-        # A tuned step size may diverge on other data, so it is reduced if the variant's data depend on the seed.
-        step_key_to_reduce = self.step_key_by_variant.get(variant)  # None if nothing is reduced
-        self.choices[variant] = _with_smaller_step(choice, step_key_to_reduce)
-        self._report_end(name, tuning, choice)
+        best_trial = Choice(**choice_fields)
+        # A tuned step size may diverge on other data. The variants with this risk are in `step_key_by_variant`, and
+        # their final runs get a smaller one. For the others, the key is None, and nothing changes.
+        step_key = self.step_key_by_variant.get(variant)
+        self.choices[variant] = _with_smaller_step(best_trial, step_key)
+        # The user is told the values as they were tried.
+        self._report_end(name, tuning, best_trial)
 
     def _report_end(self, name: str, tuning: _VariantSearch, choice: Choice) -> None:
-        """Take a variant's unused trials off the total of the progress display, and print its best values."""
-        n_allowed_trials = self.select.n_cells_tried(tuning.axes)
-        n_unused_trials = n_allowed_trials - len(tuning.history)
-        self.on_unused_trials(n_unused_trials)
+        """Take the cells that a variant has not needed off the total of the progress display, and print its best one.
+
+        A cell is one combination of swept values. Each trial of the search tries one cell.
+        """
+        # Despite its name, this method gives the number of cells that a search tries at most.
+        max_cells = self.select.n_cells_tried(tuning.axes)
+        n_unused_cells = max_cells - len(tuning.history)
+        self.on_unused_trials(n_unused_cells)
+
+        best_cell = choice.cell
+        n_compared_cells = choice.cells
         best_values = ", ".join(
-            f"{key.removeprefix('algorithm.')}={value_as_text(value)}" for key, value in choice.cell.items()
+            f"{key.removeprefix('algorithm.')}={value_as_text(value)}" for key, value in best_cell.items()
         )
         progress = f"{len(self.choices)} of {len(self.tunings)}"
-        say("tuned", f"{progress}: {name} in {choice.cells} cells: {best_values or 'no keys'}")
+        say("tuned", f"{progress}: {name} in {n_compared_cells} cells: {best_values or 'no keys'}")
 
     def add_runs(self, cells: Mapping[str | None, Cell]) -> list[Scenario]:
         """Add the tuning runs of each variant's new cell to the study, and return them."""
@@ -188,9 +197,11 @@ def _choice_fields(
     """Return a variant's `Choice` as plain data, with a caveat if its search has run out of trials too early."""
     choice = _best_cell_as_choice(select, name, tuning, folder)
     if not has_converged and _needs_more_trials(tuning):
-        # `edges` lists the reasons why better values may exist, such as a best value at the edge of its range.
-        choice = replace(choice, edges=[*choice.edges, UNSETTLED_CAVEAT])
-    # Near the optimum, many trials have the same cost, so neither `ties` nor their tie-breaker `decided` is reported.
+        # The field `edges` holds all reasons why better values may exist: the edges of ranges, and also this caveat.
+        reasons_for_doubt = [*choice.edges, UNSETTLED_CAVEAT]
+        choice = replace(choice, edges=reasons_for_doubt)
+    # A search tries many similar cells near the optimum, so ties are normal, and a note on them would only distract.
+    # `decided` names the criterion that has broken a tie.
     without_ties = replace(choice, ties=[], decided="")
     return asdict(without_ties)
 
