@@ -95,14 +95,17 @@ def refusal(mistakes: Sequence[Mistake]) -> InputError:
 def did_you_mean(given: str, allowed: Iterable[str]) -> str:
     """Return `" (did you mean 'x'?)"` for the closest allowed name, or an empty string."""
     names = list(allowed)
-    # Among names that differ only in case, the first one wins, because it is inserted last.
-    by_lower_case = {name.lower(): name for name in reversed(names)}
+    first_name_by_lower_case: dict[str, str] = {}
+    for name in names:
+        first_name_by_lower_case.setdefault(name.lower(), name)
     matches = difflib.get_close_matches(given, names, n=1, cutoff=0.6)
     if not matches:  # Try again, and ignore the case.
-        matches = difflib.get_close_matches(given.lower(), by_lower_case, n=1, cutoff=0.6)
+        matches = difflib.get_close_matches(given.lower(), first_name_by_lower_case, n=1, cutoff=0.6)
     if not matches:
         return ""
-    closest = by_lower_case.get(matches[0], matches[0])
+    closest = matches[0]
+    if closest in first_name_by_lower_case:  # A match in lower case gets back the spelling of the allowed name.
+        closest = first_name_by_lower_case[closest]
     return f" (did you mean {closest!r}?)"
 
 

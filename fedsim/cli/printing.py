@@ -63,12 +63,12 @@ def _print_for_terminal(result: Any, files: list[Path]) -> None:
 def _print_main_files(folder: Path, files: list[Path]) -> None:
     """Print the folder, one file of each kind, and the command for a report if none was written."""
     print(f"results  {folder}")
-    # Figures come in several formats, of which only the first is shown. The last kind of file is printed first.
-    first_file_by_label = {}
-    for file in reversed(files):
-        first_file_by_label[_label_of(file)] = file  # An earlier file replaces a later one.
-    for label, file in first_file_by_label.items():
-        print(f"{label:<8} {file}")
+    labels = [_label_of(file) for file in files]  # "figure", "page" or "table"
+    distinct_labels_from_last = dict.fromkeys(reversed(labels))
+    for label in distinct_labels_from_last:
+        # There may be several figures, in several formats. Only the first is shown.
+        first_file = files[labels.index(label)]
+        print(f"{label:<8} {first_file}")
     if not any(file.suffix == ".html" for file in files):
         print(f"report   fedsim report {shell_word(folder)}")
 

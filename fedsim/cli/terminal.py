@@ -186,14 +186,18 @@ def _table_with_selected_parameters(study_answer: Answer, heads: list[str], rows
 
 
 def _fitting_cells(rows: Rows, room: int) -> list[list[Cell]]:
-    """Return the cells of the rows. Quartiles move below their median if the numbers need over `room` characters."""
-    from fedsim.results.comparison.tables import spread_text, texts
+    """Return the cells of a table whose rows have a name and spreads. A spread is a median with its quartiles.
+
+    A spread takes one line, such as "2 [1, 3]", if all columns of numbers then fit into `room` characters. Otherwise,
+    it becomes the pair ("2", "[1, 3]"), which is printed on two lines.
+    """
+    from fedsim.results.comparison.tables import spread_text
+    from fedsim.results.comparison.tables import texts as spread_pair
 
     number_columns = zip(*(spreads for _name, spreads in rows), strict=True)
     width_on_one_line = sum(max(len(spread_text(spread)) for spread in column) for column in number_columns)
-    if width_on_one_line <= room:
-        return [[name, *map(spread_text, spreads)] for name, spreads in rows]
-    return [[name, *map(texts, spreads)] for name, spreads in rows]
+    as_cell = spread_text if width_on_one_line <= room else spread_pair
+    return [[name, *map(as_cell, spreads)] for name, spreads in rows]
 
 
 def print_last(result: Result) -> None:

@@ -101,17 +101,19 @@ def _keys_of_alias(section: str, kind: str, given: Collection[str], at: Key) -> 
 
 
 def _names_script_instance(section: str, kind: Any, scenario_folder: Path) -> bool:
-    """Return whether `kind` names a component that the user's Python script has built, and not a class.
+    """Return whether `kind` is the generated name of a finished component from the user's Python script.
 
-    Classes and objects that a script passes to fedsim get generated names with the prefix `OF_SCRIPT`.
+    A script may pass classes and finished objects to fedsim. Both get generated names with the prefix `OF_SCRIPT`.
     """
-    is_from_script = str(kind).startswith(registry.OF_SCRIPT)
-    has_base_class = section in registry.BASES
-    if not is_from_script or not has_base_class:
+    if not str(kind).startswith(registry.OF_SCRIPT):
+        return False
+    # A finished component is recognised by the base class of its section, which only some sections have.
+    if section not in registry.BASES:
         return False
     with suppress(InputError):
         value = registry.find(section, kind, scenario_folder)
         base_class = registry.base_of(section)
+        # The base class may be `Callable`, of which every class is an instance, too. So classes are ruled out.
         return isinstance(value, base_class) and not isinstance(value, type)
     return False
 
@@ -147,10 +149,11 @@ def _is_custom_component(value: Any) -> bool:
     return not registry.comes_with_fedsim(value) and (extends_fedsim or callable(value))
 
 
-def _as_section(value: Any, suffix_of: Callable[[Any], str]) -> dict[str, Any]:
+def _as_section(value: Any, mark: Callable[[Any], str]) -> dict[str, Any]:
     """Return a dataclass object as a section of a scenario, such as `{"kind": "top_k", "ratio": 0.1, ...}`.
 
-    The values of the fields are converted by `as_data`, which gets `suffix_of` as its argument `mark`.
+    A function or a custom object in a field is replaced by a generated name. `mark(object)` returns the suffix that
+    makes this name unique.
     """
     section = {}
     own_class_attributes = vars(type(value))  # An inherited kind does not count.
@@ -162,7 +165,7 @@ def _as_section(value: Any, suffix_of: Callable[[Any], str]) -> dict[str, Any]:
         if is_unset_option:
             continue
         is_array = field_value is not None and hasattr(field_value, "tolist")
-        section[key] = field_value.tolist() if is_array else as_data(field_value, suffix_of)  # pyright: ignore[reportOptionalMemberAccess]
+        section[key] = field_value.tolist() if is_array else as_data(field_value, mark)  # pyright: ignore[reportOptionalMemberAccess]
     return section
 
 
@@ -292,10 +295,15 @@ def _components_from_plain_data(owner: Any, values: Mapping[str, Any], at: Key) 
     to_build = {name: value for name, value in plain_data.items() if _takes_components(hints.get(name))}
     if not to_build:
         return {}
-    # A class with only these fields lets `make` check and build them.
-    holder_class = make_dataclass("Keys", [(name, hints[name]) for name in to_build], frozen=True)
+    # `make` can only build whole dataclasses. So it gets a temporary one with just these fields.
+    holder_class = _temporary_dataclass({name: hints[name] for name in to_build})
     holder = make(holder_class, to_build, at=at)
-    return vars(holder)
+    return vars(holder)  # the built fields by name
+
+
+def _temporary_dataclass(annotation_by_field: Mapping[str, Any]) -> type:
+    """Return a new frozen dataclass with these fields, which are the keys that `make` then accepts."""
+    return make_dataclass(cls_name="Keys", fields=list(annotation_by_field.items()), frozen=True)
 
 
 def _is_list_of_numbers(value: Any) -> bool:
@@ -361,9 +369,9 @@ def _changed_field(component: Any, name: str, key: str, changes: Mapping[str, An
 
     A change such as `compress` replaces the whole field. Inner changes such as `compress.ratio` are applied after that.
     """
-    # A class with only this field lets `make` check and build its value.
+    # `make` can only build whole dataclasses. So it gets a temporary one with just this field.
     annotation = _annotations(type(component))[name]
-    holder_class = make_dataclass("Keys", [(name, annotation)], frozen=True)
+    holder_class = _temporary_dataclass({name: annotation})
 
     def build_value(description: Any) -> Any:
         holder = make(holder_class, {key: description}, base, at)
@@ -531,7 +539,9 @@ class _Attempt(NamedTuple):
 
 
 def _attempt_of(item: dict[str, Any], given: Any) -> _Attempt | None:
-    """Return the union and its member type that the pydantic error `item` concerns, or None if it concerns no union.
+    """Describe the pydantic error `item` as a failed attempt to read a value as one member type of a union.
+
+    Return None if the error concerns no union. The caller compares the attempts to find the type that the user meant.
 
     For `eta: float | Schedule`, an error may have the location `(0, "eta", "float")`. The part `(0, "eta")` exists in
     the input `given`, and locates the union. The next part, "float", is the member that pydantic has tried.
@@ -540,14 +550,18 @@ def _attempt_of(item: dict[str, Any], given: Any) -> _Attempt | None:
     # The location of a missing key ends in that key. The input lacks it, so it would be taken for a union's member.
     loc = item["loc"][:-1] if error_type == "missing" else item["loc"]
     depth_in_input, value = _follow(given, loc)
-    union, beyond_input = loc[:depth_in_input], loc[depth_in_input:]
+    union_location, beyond_input = loc[:depth_in_input], loc[depth_in_input:]
     if not beyond_input:
         return None
     member, *keys_inside_member = beyond_input
-    has_other_type = not keys_inside_member and error_type.endswith(("_type", "literal_error"))
-    mismatch = _type_mismatch(error_type, value) if has_other_type else _SAME_TYPE
+
+    # Two measures say how badly the value fits the member. The first is whether its type is wrong as a whole.
+    is_type_error = error_type.endswith(("_type", "literal_error"))
+    concerns_whole_value = not keys_inside_member
+    mismatch = _type_mismatch(error_type, value) if is_type_error and concerns_whole_value else _SAME_TYPE
+    # The second is whether the value lacks a key of the member, or has an unknown one.
     is_wrong_key = error_type in ("missing", "unexpected_keyword_argument")
-    return _Attempt(union, member, mismatch, is_wrong_key)
+    return _Attempt(union=union_location, member=member, mismatch=mismatch, is_wrong_key=is_wrong_key)
 
 
 def _type_mismatch(error_type: str, value: Any) -> int:
@@ -592,23 +606,25 @@ def _key_path(given: Any, loc: Sequence[str | int], is_missing_key: bool) -> Key
 
 
 def _translated_error(item: dict[str, Any], path: Key, cls: type) -> Mistake:
-    """Translate one pydantic error, `item`, for the key at `path` in the dataclass `cls`. Return (inner path, message).
+    """Translate one pydantic error, `item`, for the key at `path` in the dataclass `cls`.
 
-    The inner path is `()` if the message concerns the key at `path` itself, and `("kind",)` if it concerns its kind.
+    Returns:
+        The keys to append to `path`, and the message. Only an error in the kind of a section appends one, "kind".
     """
     error_type = item["type"]
     value = item["input"]
-    # Unlike `path`, pydantic's location also names the types tried. It starts with the index in a wrapping list.
-    loc = item["loc"][1:]
+    # `make` passes the section to pydantic in a list of one item, so every location starts with the index 0.
+    # The rest is `path` with the types that pydantic has tried, such as ("optimiser", "adam", "step").
+    path_with_types = item["loc"][1:]
     if error_type == "missing":
         return (), MISSING
     if error_type == "unexpected_keyword_argument":
-        return (), _unknown_key_message(path[-1], loc, cls)
+        return (), _unknown_key_message(path[-1], path_with_types, cls)
     if error_type.startswith("union_tag"):
-        return ("kind",), _wrong_kind_message(item, _dataclasses_at(cls, loc))
+        return ("kind",), _wrong_kind_message(item, _dataclasses_at(cls, path_with_types))
     is_value_instead_of_section = error_type in ("dataclass_type", "model_attributes_type")
     if is_value_instead_of_section:
-        example = _example_section(value, path, [*_dataclasses_at(cls, loc)])
+        example = _example_section(value, path, [*_dataclasses_at(cls, path_with_types)])
         return (), f"got {quoted(value)}. Write a section with keys{example}"
     return (), _wrong_value_message(item)
 

@@ -207,12 +207,13 @@ def _parse_and_record_lines(text: str, name: str, lines: KeyLines) -> Any:
 
 
 def _construct(text: str, name: str, lines: KeyLines) -> Any:
-    """Return the value of a YAML text, or None if it is empty. Its nodes are first counted and entered in `lines`."""
+    """Return the value of a YAML text, or None if it is empty. Also enter the line number of every key in `lines`."""
     loader = _Loader(text)
     try:
-        root = loader.get_single_node()
+        root = loader.get_single_node()  # the syntax tree of the text
         if root is None:
             return None
+        # This also raises an InputError if the tree has too many values, before Python objects are made of them.
         _record_lines(root, path=(), lines=lines, file_name=name, enclosing_ids=())
         return loader.construct_document(root)
     finally:
