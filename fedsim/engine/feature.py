@@ -152,9 +152,12 @@ class Feature:
         """Record a sum at the server: some nodes upload a message, and then some download the result.
 
         Args:
-            up, sizes: the nodes that upload, and the bytes of each one's message.
-            down, size: the nodes that download, and the bytes of the result.
-            behind: the number of gradients that a node computes before it waits for the result.
+            up: the nodes that upload.
+            sizes: the bytes of each upload, one entry for each node in `up`.
+            down: the nodes that download.
+            size: the bytes of the result, which is the same for all of them.
+            behind: how far the result may lag behind the computation. A node computes this number of gradients while
+                the messages are on their way, and only then waits for the result.
         """
 
     def served(self, up: Ints | None, down: Ints | None, nodes: Ints) -> None:
@@ -246,11 +249,12 @@ class Feature:
     # The folder of the run
 
     def open(self, folder: Path, again: bool, saved: Mapping[str, NDArray], observed: Callable[[str], float]) -> None:
-        """Use files in the run's folder.
+        """Open the files that this feature keeps in the run's `folder`, such as the privacy ledger.
 
         Args:
-            again: whether the run continues from the checkpoint `saved`.
-            observed: returns the largest value of a column that the run recorded before it was interrupted.
+            again: whether the run is resumed from the checkpoint `saved`. Then continue the existing files.
+            observed: given the name of a column of the metrics, returns its largest value before the interruption. Use
+                it to check existing files: the ledger, for example, must explain the recorded epsilon.
         """
 
     def logs(self, finished: bool) -> Mapping[str, Mapping[str, NDArray]]:

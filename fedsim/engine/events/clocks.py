@@ -260,9 +260,11 @@ def _ticks(
     """
     n_ticks = 0
     for clock in range(len(first_node)):
-        # The first tick is sampled in this loop, too, because numba copies `_draw_gap` to every place that calls it.
+        # Each iteration reports the tick that is due, and samples the next one. A new clock (index -1) has nothing to
+        # report, so its first iteration only samples tick 0. Doing that before the loop would need a second call of
+        # `_draw_gap`, which numba would inline and compile again.
         while tick_index[clock] < 0 or next_time[clock] <= end:
-            if tick_index[clock] >= 0:  # The next tick has been sampled and is due, so report it.
+            if tick_index[clock] >= 0:  # The clock is not new, so a tick is due.
                 if n_ticks == len(out_time):
                     return -1
                 out_time[n_ticks] = next_time[clock]

@@ -96,22 +96,24 @@ class CrossRankExchanges:
         self._free_slots = np.zeros(0, np.int64)
 
     def play(self, batch: Batch) -> int:
-        """Run a batch, and return the place of the first event with a value that is not finite, or -1.
+        """Run a batch, and return the index of the first event with a value that is not finite, or -1.
 
         The loop ends when all events have run, and no message is left to send or to receive.
         """
         n_events = len(batch.time)
         remaining = np.arange(n_events)
+        # All `first_non_finite...` are indices of events. They are `n_events` if there is none, so that `min` works.
         first_non_finite = n_events
         self._prepare_exchanges(batch)
         while len(remaining) or self._open_messages:
             # Each pass runs the events that need not wait, exchanges messages with the peers, and completes exchanges.
-            remaining, non_finite_local_event = self._executor.run_ready_events(batch, remaining)
-            started_events, messages, depths = self._executor.started_exchanges(batch)
+            remaining, first_non_finite_local = self._executor.run_ready_events(batch, remaining)
+            # A message comes with the length of its sender's longest chain of successive exchanges, which is a cost.
+            started_events, messages, chain_lengths = self._executor.started_exchanges(batch)
             self._has_sent_message[started_events] = True
-            self._send_and_receive(started_events, messages, depths)
-            non_finite_exchange = self._complete_ready_exchanges(batch)
-            first_non_finite = min(first_non_finite, non_finite_local_event, non_finite_exchange)
+            self._send_and_receive(started_events, messages, chain_lengths)
+            first_non_finite_remote = self._complete_ready_exchanges(batch)
+            first_non_finite = min(first_non_finite, first_non_finite_local, first_non_finite_remote)
         return first_non_finite if first_non_finite < n_events else -1
 
     def _complete_ready_exchanges(self, batch: Batch) -> int:

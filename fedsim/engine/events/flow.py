@@ -330,9 +330,10 @@ def _without_rounding_errors(centre: complex, reach: float, largest: float) -> c
 
     Eigenvalues within the distance `reach` belong to one cluster. `largest` is the largest absolute eigenvalue.
     """
-    is_in_cluster_of_conjugate = abs(centre.imag) <= reach / 2
+    # The conjugate of the centre is `2 |imag|` away. If both belong to one cluster, its true centre is real.
+    is_conjugate_within_reach = abs(centre.imag) <= reach / 2
     is_imaginary_part_rounding = abs(centre.imag) <= _NEGLIGIBLE_IMAGINARY_PART * abs(centre)
-    if is_in_cluster_of_conjugate or is_imaginary_part_rounding:
+    if is_conjugate_within_reach or is_imaginary_part_rounding:
         centre = complex(centre.real, 0.0)
     # Computed eigenvalues have errors of a few roundings of the largest one.
     is_nearly_zero = abs(centre) <= 16 * np.finfo(float).eps * largest
@@ -478,19 +479,22 @@ lean: Any = partial(inner_kernel, _nrt=False, error_model="numpy")
 def _write_flow(sizes, numbers, t, out, at):  # pragma: no cover - compiled
     """Write the matrix `exp(A t)` row by row into `out[at : at + k * k]`.
 
-        exp(A t) = I + sum over the eigenvalues e of A:  (exp(e t) - 1) M_0 + exp(e t) (t M_1 + t^2 M_2 + ...)
+        exp(A t) = I + sum over the eigenvalues e of A, and over j = 0, 1, ...:  c_j M_j
+        c_0 = exp(e t) - 1
+        c_j = exp(e t) t^j    for j >= 1
 
-    The constant matrices M_j of each eigenvalue are called modes. The M_0 of all eigenvalues add up to I. Taking that I
-    out of the sum avoids rounding errors in what does not change. Without modes, repeated squaring is used.
+    The M_j are constant real matrices (modes). Subtracting 1 in c_0 avoids rounding errors in what does not change. A
+    pair of conjugate eigenvalues is listed once, and has two modes for each j: one for Re c_j and one for Im c_j.
 
     Args:
-        sizes: `[k | number of eigenvalues | number of powers of t for each eigenvalue]`.
-        numbers: `[real and imaginary part of each eigenvalue | all modes]`.
+        sizes: `[k | number of eigenvalues | number of powers j for each eigenvalue]`.
+        numbers: `[real and imaginary part of each eigenvalue | all modes]`. If no eigenvalues are listed, it is the
+            input of `_write_by_squaring` instead.
     """
     k, n_eigenvalues = sizes[0], sizes[1]
     size = k * k
     if n_eigenvalues == 0:
-        _write_by_squaring(numbers, k, t, out, at)  # Here `numbers` holds the rescaled A and working memory instead.
+        _write_by_squaring(numbers, k, t, out, at)
         return
     for i in range(size):
         out[_unsigned(at) + _unsigned(i)] = 0.0
@@ -498,33 +502,32 @@ def _write_flow(sizes, numbers, t, out, at):  # pragma: no cover - compiled
     for index in range(n_eigenvalues):
         real = numbers[2 * index]
         imaginary = numbers[2 * index + 1]
-        # The factors multiply the modes of the current power t^j, starting with j = 0. A real eigenvalue uses
-        # `real_factor`, and a complex one `cosine_factor` and `sine_factor`.
-        real_factor = math.expm1(real * t) if real != 0.0 else 0.0  # exp(real t) - 1
-        growth = 1.0 + real_factor  # exp(real t) t^j
+        # 1. Compute c_0. A real eigenvalue uses `c_if_real`, and a complex one the parts `re_c` and `im_c`.
+        c_if_real = math.expm1(real * t) if real != 0.0 else 0.0  # exp(real t) - 1
+        magnitude = 1.0 + c_if_real  # exp(real t) t^j
         half_angle = imaginary * t / 2.0
         if half_angle != 0.0:
             sin_of_half = math.sin(half_angle)
             cos_of_half = math.cos(half_angle)
         else:
             sin_of_half, cos_of_half = 0.0, 1.0
-        # These are the real and the imaginary part of exp(e t) - 1, by the formulas for a doubled angle.
-        cosine_factor = real_factor - 2.0 * sin_of_half * sin_of_half * growth
-        sine_factor = 2.0 * sin_of_half * cos_of_half * growth
-        # Each power of t has one mode if the eigenvalue is real, and two if it is complex.
+        # With the angle a = imaginary t, and the identities cos a = 1 - 2 sin^2(a/2) and sin a = 2 sin(a/2) cos(a/2):
+        re_c = c_if_real - 2.0 * sin_of_half * sin_of_half * magnitude  # magnitude cos a - 1
+        im_c = 2.0 * sin_of_half * cos_of_half * magnitude  # magnitude sin a
+        # 2. For each j, add c_j M_j to the result.
         for _ in range(sizes[2 + index]):
             if imaginary == 0.0:
-                add_scaled(out, at, real_factor, numbers, next_mode_offset, size)
+                add_scaled(out, at, c_if_real, numbers, next_mode_offset, size)
                 next_mode_offset += size
             else:
-                add_scaled(out, at, cosine_factor, numbers, next_mode_offset, size)
-                add_scaled(out, at, sine_factor, numbers, next_mode_offset + size, size)
+                add_scaled(out, at, re_c, numbers, next_mode_offset, size)
+                add_scaled(out, at, im_c, numbers, next_mode_offset + size, size)
                 next_mode_offset += 2 * size
-            # Move to the next j. From j = 1 on, the factors are the parts of exp(e t) t^j, and no 1 is subtracted.
-            growth *= t
-            real_factor = growth
-            cosine_factor = growth * (cos_of_half * cos_of_half - sin_of_half * sin_of_half)
-            sine_factor = sine_factor * t
+            # 3. Compute c_j for the next j. It is `magnitude (cos a + i sin a)`, without the -1 of c_0.
+            magnitude *= t
+            c_if_real = magnitude
+            re_c = magnitude * (cos_of_half * cos_of_half - sin_of_half * sin_of_half)  # magnitude cos a
+            im_c = im_c * t  # magnitude sin a. The -1 never affected this part, so it only gains the factor t.
     for i in range(k):
         out[_unsigned(at) + _unsigned(i * k + i)] += 1.0  # the I of the formula
 
@@ -540,44 +543,43 @@ def add_scaled(out, at, factor, values, start, size):  # pragma: no cover - comp
 def _write_by_squaring(numbers, k, t, out, at):  # pragma: no cover - compiled
     """Write `exp(A t)` to `out[at:]` by scaling and squaring.
 
-    The code works with `F = exp(X) - I` for a small step X, because `exp(X)` itself would lose digits. Its two helpers
-    take the offsets of matrices `[k, k]` in the flat array `numbers`:
+    The code uses the balanced matrix B = D^-1 A D, where the diagonal matrix D gives rows and columns similar sizes.
+    For a small step X = B t / 2^doublings, it computes F = exp(X) - I, because `exp(X)` itself would lose digits.
 
-        _combine(numbers, k, C, p, P, q, Q)         C = p P + q Q
-        _multiply_matrices(numbers, k, P, Q, C)     C = P Q
+    `numbers` is `[B | diagonal of D | X | F | P]`, where P holds a matrix product. X, F and P are working memory. Each
+    name that ends in `_at` is an offset in this array.
     """
-    # `numbers` is `[B | diagonal of D | X | F | a product]`, where B = D^-1 A D is the balanced matrix.
-    balanced_at = np.int64(0)  # For a plain 0, which has another type, numba would compile the helpers again.
-    scale_at = balanced_at + k * k
-    step_at = scale_at + k
-    f_at = step_at + k * k
-    product_at = step_at + 2 * k * k
+    b_at = np.int64(0)  # For a plain 0, which has another type, numba would compile the helpers again.
+    d_at = b_at + k * k
+    x_at = d_at + k
+    f_at = x_at + k * k
+    p_at = x_at + 2 * k * k
     # 1. Choose the step X from the norm of B t, which is its largest sum of absolute values in a row.
     norm = 0.0
     for i in range(k):
         row_sum = 0.0
         for j in range(k):
-            row_sum += abs(numbers[balanced_at + i * k + j] * t)
+            row_sum += abs(numbers[b_at + i * k + j] * t)
         norm = max(norm, row_sum)
     # The step is halved until its norm is at most 1/2, where the series converges quickly.
     if norm > 0.0:
         doublings = max(0, math.ceil(math.log2(2.0 * norm)))
     else:
         doublings = 0
-    _combine(numbers, k, step_at, t / 2.0**doublings, balanced_at, 0.0, balanced_at)  # X = B t / 2^doublings
+    _combine(numbers, k, x_at, t / 2.0**doublings, b_at, 0.0, b_at)  # X = B t / 2^doublings
     # 2. Sum the Taylor series of F.
-    _combine(numbers, k, f_at, 1.0 / _TAYLOR_TERMS, step_at, 0.0, step_at)  # F = X / _TAYLOR_TERMS
+    _combine(numbers, k, f_at, 1.0 / _TAYLOR_TERMS, x_at, 0.0, x_at)  # F = X / _TAYLOR_TERMS
     for term in range(_TAYLOR_TERMS - 1, 0, -1):  # Horner: X/1 (1 + X/2 (1 + X/3 (...)))
-        _multiply_matrices(numbers, k, step_at, f_at, product_at)
-        _combine(numbers, k, f_at, 1.0 / term, product_at, 1.0 / term, step_at)  # F = (X F + X) / term
+        _multiply_matrices(numbers, k, x_at, f_at, p_at)  # P = X F
+        _combine(numbers, k, f_at, 1.0 / term, p_at, 1.0 / term, x_at)  # F = (P + X) / term
     # 3. Double the step until it is B t.
     for _ in range(doublings):
-        _multiply_matrices(numbers, k, f_at, f_at, product_at)
-        _combine(numbers, k, f_at, 2.0, f_at, 1.0, product_at)  # F = 2 F + F^2
+        _multiply_matrices(numbers, k, f_at, f_at, p_at)  # P = F F
+        _combine(numbers, k, f_at, 2.0, f_at, 1.0, p_at)  # F = 2 F + P, which is (I + F)^2 - I
     # 4. Undo the balancing: exp(A t) = I + D F D^-1.
     for i in range(k):
         for j in range(k):
-            factor = numbers[scale_at + i] / numbers[scale_at + j]
+            factor = numbers[d_at + i] / numbers[d_at + j]
             out[at + i * k + j] = (1.0 if i == j else 0.0) + numbers[f_at + i * k + j] * factor
 
 

@@ -585,16 +585,15 @@ def _update_depths(depth, i, j):  # pragma: no cover - compiled
 def gossip(state, table, buffers, i, j, edge, t):  # pragma: no cover - compiled
     """Exchange messages between rows i and j over an edge at time t. Return whether their difference is finite.
 
-    Each row has k variables of length dim, all in the flat array `state.v`. Both rows first evolve ("flow") to the time
-    t. Then, with the algorithm's coefficients in `table`:
+    Each row has k variables of length dim, all in the flat array `state.v`. Both rows first flow to the time t: each is
+    multiplied by its flow matrix `exp(A elapsed)`. Then, with the algorithm's coefficients in `table`:
 
-        difference = sum_a message[a] v_i[a] - sum_a message[a] v_j[a]
+        message_i = sum_a table.message[a] v_i[a], and likewise message_j
+        difference = message_i - message_j
         v_i[a] += factors[a] difference
         v_j[a] -= factors[a] difference
-
-    Helpers take an array followed by an offset in it.
     """
-    k = len(table.point)
+    k = len(table.point)  # `point` has a coefficient for each variable.
     dim = len(buffers.x)
     v = state.v
     is_finite = True
@@ -604,29 +603,31 @@ def gossip(state, table, buffers, i, j, edge, t):  # pragma: no cover - compiled
     message_j = buffers.other_message
     factors = buffers.exchange_factors
     flow_matrices = buffers.flow_matrices
-    # Each node gets the matrix `[k, k]` that evolves it from its last event to t. The two are stored in succession.
-    has_flowed_i = _advance_time(state, table, i, t, flow_matrices, NO_OFFSET)
-    has_flowed_j = _advance_time(state, table, j, t, flow_matrices, k * k)
+    # Write the flow matrix `[k, k]` of i to the start of `flow_matrices`, and that of j to the offset `k * k`.
+    must_flow_i = _advance_time(state, table, i, t, flow_matrices, NO_OFFSET)
+    must_flow_j = _advance_time(state, table, j, t, flow_matrices, k * k)
     _write_exchange_factors(table, factors, edge)
-    # The coordinates are handled in pieces (tiles) that fit into the cache. Loading a tile applies the flow matrix.
+    # The coordinates are handled in pieces (tiles) that fit into the cache.
     for tile_start in range(0, dim, TILE):
         size = min(TILE, dim - tile_start)
         offset_i = i * k * dim + tile_start
         offset_j = j * k * dim + tile_start
+        # tile_i = (flow matrix of i) @ v_i, or just v_i if it need not flow.
         _load_tile(
             tile_i,
-            buffers.running_sum,
+            buffers.running_sum,  # working memory
             v,
             offset_i,
             dim,
             flow_matrices,
-            NO_OFFSET,
-            table.flow_pattern,
-            has_flowed_i,
+            NO_OFFSET,  # the offset of the matrix of i
+            table.flow_pattern,  # the matrix's entries that can differ from 0
+            must_flow_i,
             size,
         )
+        # The same for j, whose matrix has the offset `k * k`.
         _load_tile(
-            tile_j, buffers.running_sum, v, offset_j, dim, flow_matrices, k * k, table.flow_pattern, has_flowed_j, size
+            tile_j, buffers.running_sum, v, offset_j, dim, flow_matrices, k * k, table.flow_pattern, must_flow_j, size
         )
         # `difference` first gets the message of i, from which that of j is then subtracted.
         _write_weighted_sum(difference, NO_OFFSET, table.message, tile_i, NO_OFFSET, TILE, size)
@@ -665,27 +666,30 @@ def finish_dual_exchange(state, table, buffers, i, j, edge):  # pragma: no cover
 
 @inlined
 def _advance_and_combine(state, table, buffers, i, t, weights, out, out_at):  # pragma: no cover - compiled
-    """Evolve the k variables of row i to the time t, and write their sum with `weights [k]` to `out[out_at:]`.
+    """Advance the k variables of row i to the time t, and write their sum with `weights [k]` to `out[out_at:]`.
 
-    `state.v` is an array `[rows, k, dim]`, flattened. Its coordinates are handled in tiles that fit into the cache.
+    To advance is to compute `v_i <- exp(A elapsed) v_i` in place. `state.v` is an array `[rows, k, dim]`, flattened.
+    Its coordinates are handled in tiles that fit into the cache.
     """
-    k = len(table.point)
+    k = len(table.point)  # `point` has a coefficient for each variable.
     dim = len(buffers.x)
     v = state.v
-    has_flowed = _advance_time(state, table, i, t, buffers.flow_matrices, NO_OFFSET)
+    # This call updates the row's time, and writes `exp(A elapsed)` to `buffers.flow_matrices`. It does not change v.
+    must_multiply = _advance_time(state, table, i, t, buffers.flow_matrices, NO_OFFSET)
     for tile_start in range(0, dim, TILE):
         size = min(TILE, dim - tile_start)
         offset_in_v = i * k * dim + tile_start
-        if has_flowed:
+        if must_multiply:
+            # v_i <- exp(A elapsed) v_i, for the coordinates of this tile.
             _multiply_part(
                 v,
                 offset_in_v,
                 dim,
                 buffers.flow_matrices,
-                NO_OFFSET,
-                table.flow_pattern,
-                buffers.tile,
-                buffers.running_sum,
+                NO_OFFSET,  # the offset of the matrix
+                table.flow_pattern,  # its entries that can differ from 0
+                buffers.tile,  # working memory
+                buffers.running_sum,  # working memory
                 size,
             )
         _write_weighted_sum(out, out_at + tile_start, weights, v, offset_in_v, dim, size)
@@ -701,15 +705,17 @@ def read(state, table, buffers, i, t):  # pragma: no cover - compiled
 def advance_row_to_time(state, table, buffers, i, t):  # pragma: no cover - compiled
     """Evolve the variables of row i to the time t: `v_i <- exp(A elapsed) v_i`. `state.v` is flat."""
     dim = len(buffers.x)
+    # `_advance_time` updates the row's time. It returns False if the variables stay the same. Otherwise, it writes
+    # `exp(A elapsed)` to `buffers.flow_matrices`, and `_multiply` applies this matrix in place.
     if _advance_time(state, table, i, t, buffers.flow_matrices, NO_OFFSET):
         _multiply(
             state.v,
-            i * len(table.point) * dim,
+            i * len(table.point) * dim,  # the offset of row i: each row has `len(table.point)` variables
             dim,
             buffers.flow_matrices,
-            table.flow_pattern,
-            buffers.tile,
-            buffers.running_sum,
+            table.flow_pattern,  # the matrix's entries that can differ from 0
+            buffers.tile,  # working memory
+            buffers.running_sum,  # working memory
         )
 
 
@@ -766,17 +772,18 @@ def apply(state, table, buffers, i):  # pragma: no cover - compiled
     """Update the k variables v of row i with the gradient g in `buffers.g`. Return whether the update is finite.
 
         g += sum_a residual[a] v[a]        (in place)
-        v = gradient_map @ v               (if the algorithm has such a matrix)
-        v[a] += gradient_jump[a] g
+        v = gradient_map[s] @ v            (if the algorithm has such matrices)
+        v[a] += gradient_jump[s, a] g
 
-    The coefficients are in `table`. `state.gradients[i]` counts the gradients that the row has applied.
+    `table` holds `gradient_map [sets, k, k]` and `gradient_jump [sets, k]` as flat arrays. A node's first gradient uses
+    the set s = 0, its second one s = 1, and so on. The last set applies to all later gradients.
     """
     k = len(table.point)
     dim = len(buffers.x)
     v = state.v
     g = buffers.g
     is_finite = True
-    # The coefficients may differ for a node's first, second, ... gradient. The last set applies to all later ones.
+    # This is s = min(the row's number of gradients so far, sets - 1).
     coefficient_set = min(state.gradients[i], len(table.gradient_jump) // k - 1)
     # Coordinates are handled in tiles. In the flat v, the tile of variable a starts at `offset_in_v + a * dim`.
     for tile_start in range(0, dim, TILE):
@@ -786,15 +793,16 @@ def apply(state, table, buffers, i):  # pragma: no cover - compiled
             if table.residual[a] != 0.0:
                 add_scaled(g, tile_start, table.residual[a], v, offset_in_v + a * dim, size)
         if len(table.gradient_map) > 0:
+            # v = gradient_map[s] @ v
             _multiply_part(
                 v,
                 offset_in_v,
                 dim,
                 table.gradient_map,
-                coefficient_set * k * k,
-                table.dense_pattern,
-                buffers.tile,
-                buffers.running_sum,
+                coefficient_set * k * k,  # the offset of the matrix s
+                table.dense_pattern,  # All its entries may differ from 0.
+                buffers.tile,  # working memory
+                buffers.running_sum,  # working memory
                 size,
             )
         for a in range(k):

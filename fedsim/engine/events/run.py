@@ -295,11 +295,18 @@ class Events(Runner):
         return self._make_plain_player()
 
     def _cross_rank_player(self) -> Callable[[Batch], int]:
-        """Return a player that runs this rank's events and exchanges messages with the other ranks."""
-        executor = (
-            self._waves() if self.player in ("kernel", "waves") else plain.PlainExecutor(*self._plain_arguments())
-        )
-        return CrossRankExchanges(executor, self._layout, self._ends, self._problem.dim, self.state.v.dtype).play
+        """Return a function that runs this rank's events of a batch, and exchanges messages with the other ranks.
+
+        It returns the index of the first event with a non-finite value, or -1.
+        """
+        if self.player in ("kernel", "waves"):
+            # The kernel's own loop cannot wait for messages. Waves can, and with "kernel" they use compiled gradients.
+            executor = self._waves()
+        else:
+            rules, gradients, state = self._plain_arguments()
+            executor = plain.PlainExecutor(rules, gradients, state)
+        ends_of_edges = self._ends
+        return CrossRankExchanges(executor, self._layout, ends_of_edges, self._problem.dim, self.state.v.dtype).play
 
     def _make_plain_player(self) -> Callable[[Batch], int]:
         return partial(plain.play, *self._plain_arguments())
@@ -501,14 +508,17 @@ class Events(Runner):
         self._n_events += int(np.count_nonzero(is_counted))
 
     def _count_exchanges(self, edges: Ints) -> None:
-        """Add the costs of one pairwise exchange, with a message in each direction, for each entry of `edges`."""
+        """Count one communication, which is a message in each direction, for each entry of `edges`.
+
+        Also update `counts.exchanges`. Despite its name, it only counts communications that must run one after another.
+        """
         counts = self.counts
         message_bytes = self._n_sent_coordinates * self.state.v.itemsize
         np.add.at(self._traffic, edges, 2.0 * message_bytes)
         counts.communications += len(edges)
         counts.messages += 2 * len(edges)
         counts.bytes += 2 * len(edges) * message_bytes
-        # `communications` counts all pairs. `exchanges` is the longest chain of them that had to run in succession.
+        # A node's depth is its longest chain of such communications since the start. So it is assigned, not added.
         counts.exchanges = int(self.state.depth.max())
 
     def _refuse_divergence(self, batch: Batch, first_non_finite: int) -> None:
@@ -611,7 +621,11 @@ class Events(Runner):
     def _models_of_group(
         self, algorithm: EventAlgorithm, n_gradients: int, is_in_group: NDArray[np.bool_], now: float | None
     ) -> torch.Tensor:
-        """Return the models of some rows, with the parameters that the algorithm has after `n_gradients` gradients."""
+        """Return the models of the rows in the mask `is_in_group`, which use the hyperparameters after `n_gradients`.
+
+        A schedule may change hyperparameters, such as the step size, with each gradient of a node. The models are
+        evolved to the time `now`. If it is None, they stay as at their last event.
+        """
         scheduled_algorithm = algorithm.in_round(n_gradients)  # Schedules treat each gradient of a node as one round.
         variables = plain.rows_by_name(algorithm.variables, self.state.v[is_in_group])
         if now is not None:

@@ -115,6 +115,7 @@ class Waves:
     ) -> None:
         """Allocate the wave: the gradients and messages for which nodes wait after a pass through the events."""
         state = nodes.state
+        # `state.v` is flat. So the sizes come from `last`, with an entry for each row, and `x`, which holds one model.
         n_rows = len(state.last)
         dim = len(nodes.buffers.x)
         n_points = 0 if compiled_gradient else n_rows  # No node waits for a compiled gradient.
@@ -124,13 +125,15 @@ class Waves:
         self._state = state
         self._counts = counts
         self._compiled_gradient = compiled_gradient
-        # The exchanges with other ranks that the last pass started: the used part of `self._wave.started_events`.
+        # The exchanges with other ranks that the last pass started. They are copied from `Wave.started_events`, which
+        # is a buffer of fixed length that compiled code fills from the front.
         self._started_events = np.zeros(0, np.int64)
         self._wave = Wave(
             # The event, the row and the point of each gradient that torch is asked to compute:
             event=np.zeros(n_rows, np.int64),
             row=np.zeros(n_rows, np.int64),
             point=np.zeros((n_points, dim), state.v.dtype),
+            # The rows whose further events must wait for the next pass:
             is_blocked=np.zeros(n_rows, bool),
             # The exchanges with other ranks that have started, the rows that await a reply, and what they have sent:
             started_events=np.zeros(n_rows, np.int64),
@@ -151,23 +154,28 @@ class Waves:
         return first_non_finite if first_non_finite < len(batch.time) else -1
 
     def run_ready_events(self, batch: Batch, remaining: Ints) -> tuple[Ints, int]:
-        """Make one pass through the remaining events, and run those whose nodes are not waiting.
+        """Make one pass through the `remaining` events (indices into the batch), and run those whose nodes are free.
 
-        Return the events that are postponed because a node waits, and the first event with a value that is not finite
-        (or else the number of events in the batch).
+        The pass may start exchanges with other ranks. They are recorded for `started_exchanges`.
+
+        Returns:
+            The events that are postponed because a node waits, and the index of the first event with a value that is
+            not finite. If there is no such event, this index is the number of events in the batch.
         """
         events = remaining.copy()
         result = self._run_pass(batch, events)  # This moves the postponed events to the front of `events`.
         postponed = events[: result.n_postponed]
+        # With a compiled gradient, the pass has computed the gradients itself, and they are counted here.
         self._counts.gradients += result.n_computed_gradients
         self._counts.samples += result.n_samples
-        # The messages of these exchanges must now be sent to other ranks.
+        # Record the started exchanges with other ranks. The caller sends their messages.
         self._started_events = self._wave.started_events[: result.n_remote_exchanges].copy()
 
         first_non_finite = result.first_non_finite
         if result.n_requested_gradients:
-            # The pass has left these gradients to torch, which computes them in one batch.
-            first_non_finite = min(first_non_finite, self._complete_awaited_events(batch, result.n_requested_gradients))
+            # Without a compiled gradient, the pass has only requested gradients. torch now computes them in one batch.
+            first_non_finite_gradient = self._complete_awaited_events(batch, result.n_requested_gradients)
+            first_non_finite = min(first_non_finite, first_non_finite_gradient)
         return postponed, first_non_finite
 
     def _run_pass(self, batch: Batch, remaining: Ints) -> _PassResult:
@@ -197,12 +205,19 @@ class Waves:
         return self._started_events, message_of_row[rows], self._state.depth[rows]
 
     def complete_exchanges(self, batch: Batch, events: Ints, inbox: Inbox, slots: Ints) -> int:
-        """Complete the exchanges `events` with other ranks, whose replies are in the `slots` of the inbox.
+        """Complete exchanges with other ranks. The reply to the event `events[i]` is in slot `slots[i]` of the inbox.
 
-        Return the first event with a value that is not finite, or else the number of events in the batch.
+        Return the index in the batch of the first event with a value that is not finite. If there is none, return the
+        number of events in the batch, so that callers can take a minimum.
         """
         return _complete_remote_exchanges(
-            self._nodes, batch, events, self._wave, inbox.message.reshape(-1), inbox.depth, slots
+            self._nodes,
+            batch,
+            events,
+            self._wave,  # It holds the messages that this rank's nodes have sent.
+            inbox.message.reshape(-1),  # the replies
+            inbox.depth,  # for each reply, the length of its sender's longest chain of exchanges
+            slots,
         )
 
     def _complete_awaited_events(self, batch: Batch, n_awaited: int) -> int:
@@ -245,15 +260,21 @@ class Waves:
 def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no cover - compiled
     """Go once through the remaining events, and run those whose nodes are not waiting.
 
-    An event has two rows. The second row of a gradient is `NO_PEER`, and a node on another rank is `REMOTE`. Both
-    markers are negative. This is one function because it is the compiled inner loop.
+    An event has two rows. The second row of a gradient event is `NO_PEER`, and a node on another rank is `REMOTE`. Both
+    markers are negative. This is one function because it is the compiled inner loop. Its cases are:
+
+        1. any event with a waiting node                postpone it
+        2. gradient event, with a compiled gradient     run it
+        3. ordinary exchange with another rank          start it
+        4. ordinary exchange within this rank           run it
+        5. any other gradient event, or dual exchange   request the gradients from torch
 
     Args:
-        gradient, data: the compiled gradient and its data, or None to request gradients from torch.
+        gradient, data: the compiled gradient function and its data. Both are None if there is none.
         nodes: the state, the algorithm's coefficients, and working memory.
-        remaining: indices of events. Postponed events are moved to its front.
+        batch, remaining: all events, and the indices of those to run. Postponed ones move to the front of `remaining`.
         wave: collects the requested gradients and the started exchanges with other ranks, and marks the rows that wait.
-        dual: whether messages are dual gradients, which torch computes.
+        dual: whether the exchanges are dual ones, whose messages are dual gradients.
 
     Returns:
         The fields of `_PassResult`, as a plain tuple.
@@ -277,17 +298,17 @@ def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no co
         # An event blocks its rows for the rest of this pass, unless one of the cases below finishes it.
         is_unfinished = True
         if (first_row >= 0 and wave.is_blocked[first_row]) or (second_row >= 0 and wave.is_blocked[second_row]):
-            # A node of this event is waiting. Each node runs its events in order, so the event is postponed.
+            # Case 1: a node is waiting. Each node runs its events in order, so the event is postponed.
             remaining[n_postponed] = event
             n_postponed += 1
         elif second_row == NO_PEER and data is not None:
-            # This is a gradient that compiled code computes on the spot.
+            # Case 2: a gradient event, with a compiled gradient.
             is_finite, n_event_samples = gradient_event(gradient, state, table, data, buffers, first_row, t)
             n_computed_gradients = n_computed_gradients + 1
             n_samples = n_samples + n_event_samples
             is_unfinished = False
         elif (first_row == REMOTE or second_row == REMOTE) and not dual:
-            # This is an exchange with another rank. `max(first_row, second_row)` is the row on this rank.
+            # Case 3: an ordinary exchange with another rank. `max(first_row, second_row)` is the row on this rank.
             start_remote_exchange(
                 state,
                 table,
@@ -295,18 +316,18 @@ def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no co
                 max(first_row, second_row),
                 t,
                 wave.message,
-                max(first_row, second_row) * len(buffers.x),
+                max(first_row, second_row) * len(buffers.x),  # the offset of this row's message in `wave.message`
             )
             wave.awaits_reply[max(first_row, second_row)] = True
             wave.started_events[n_remote_exchanges] = event
             n_remote_exchanges += 1
         elif second_row != NO_PEER and not dual:
-            # This is an exchange between two nodes of this rank.
+            # Case 4: an ordinary exchange within this rank.
             is_finite = gossip(state, table, buffers, first_row, second_row, batch.edge[event], t)
             is_unfinished = False
         else:
-            # This is a gradient that torch computes, or an exchange of two dual gradients. Request a gradient for each
-            # row on this rank, at the point that `read` writes to `buffers.x`.
+            # Case 5: a gradient event without a compiled gradient, or a dual exchange. Request a gradient for each row
+            # on this rank, at the point that `read` writes to `buffers.x`.
             for row in (first_row, second_row):
                 if row >= 0:
                     read(state, table, buffers, row, t)

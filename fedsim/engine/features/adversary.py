@@ -197,26 +197,18 @@ class Adversary(Feature):
         if not isinstance(first, WithValues):
             return pass_on(requests)
         self._refuse_byzantine_server(first)
-        if self._skip_if_forged_in_advance(first):
+        if isinstance(first, Attacked):
+            # The algorithm has its values forged now, and will send them in its next `covers` requests.
+            self._n_requests_to_skip = first.covers
+        elif self._n_requests_to_skip:
+            # This is one of those requests, so its values must not be forged a second time.
+            self._n_requests_to_skip -= 1
             return pass_on(requests)
+        # Honest messages are remembered for later rounds under the number of the attacked request in its round.
         self._request_number += 1
         if isinstance(first, Route):  # A node may send any number of items here, instead of one row.
             return pass_on(self._with_forged_items(requests))
         return self._answer_with_forged_rows(requests, pass_on)
-
-    def _skip_if_forged_in_advance(self, request: WithValues) -> bool:
-        """Return whether to leave this request alone, and update the countdown of such requests.
-
-        With an `Attacked` request, an algorithm lets the adversary forge values in advance. The next `covers` requests
-        send these values, and must not be attacked again.
-        """
-        if isinstance(request, Attacked):
-            self._n_requests_to_skip = request.covers
-            return False
-        if self._n_requests_to_skip:
-            self._n_requests_to_skip -= 1
-            return True
-        return False
 
     def _refuse_byzantine_server(self, request: WithValues) -> None:
         """Raise Unsupported if a Byzantine node would be the server of this request."""
@@ -324,19 +316,42 @@ class Adversary(Feature):
     def _row_of_statistical_attack(
         self, v: torch.Tensor, nodes: Nodes, sends: NDArray[np.bool_]
     ) -> torch.Tensor | None:
-        """Return the one row that all Byzantine nodes send in the attacks `ipm` and `alie`, or None if nobody sends.
+        """Return the one row that all Byzantine nodes send in the attacks `ipm` and `alie`, or None if it has no basis.
 
-        The row is computed from statistics of the honest messages: the rows of `v` in the mask `sends`, on all ranks.
-        These statistics are remembered for later rounds in which no honest node sends.
+        `v` has a row for each of this rank's `nodes`. The mask `sends` marks those that send, whether honest or not.
         """
         is_byzantine = self._is_byzantine[nodes]
-        of_honest_nodes = self._statistics(v, sends & ~is_byzantine, self._network.total)
-        statistics = self._remember_or_recall_honest(of_honest_nodes, v)
-        # Without any honest message so far, the Byzantine nodes use the statistics of their own rows.
-        # All ranks take the same branch, because statistics are sums over all of them.
-        if statistics is None:
-            statistics = self._statistics(v, sends & is_byzantine, self._network.total)
-        return None if statistics is None else self._forged_from_statistics(statistics.to(v.device))
+        # The network sums over all ranks, so all of them get the same statistics.
+        statistics = self._statistics_for_attack(
+            v, is_honest=sends & ~is_byzantine, is_byzantine=sends & is_byzantine, total=self._network.total
+        )
+        if statistics is None:  # No node sends, and no honest one has sent in earlier rounds.
+            return None
+        return self._forged_from_statistics(statistics.to(v.device))
+
+    def _statistics_for_attack(
+        self,
+        messages: torch.Tensor,
+        is_honest: NDArray[np.bool_],
+        is_byzantine: NDArray[np.bool_],
+        total: Callable[[torch.Tensor], torch.Tensor],
+    ) -> torch.Tensor | None:
+        """Return the mean (for `alie` also the standard deviation) from which the attack forges its message.
+
+        The masks mark the rows of `messages` that honest and Byzantine nodes send. `total` adds up rows. The result is
+        None if both masks are empty and no earlier round had honest messages.
+        """
+        # 1. Use the honest messages of this round, and remember their statistics.
+        of_honest_nodes = self._statistics(messages, is_honest, total)
+        key = self._key_of_request(messages)
+        if of_honest_nodes is not None:
+            self._honest_of_this_round[key] = of_honest_nodes
+            return of_honest_nodes
+        # 2. No honest node sends. Use the same request of an earlier round, which `end_round` has stored.
+        if key in self._honest_of_earlier_rounds:
+            return self._honest_of_earlier_rounds[key]
+        # 3. No honest node has ever sent. Use the true messages of the Byzantine nodes.
+        return self._statistics(messages, is_byzantine, total)
 
     def _statistics(
         self, v: torch.Tensor, counted: NDArray[np.bool_], total: Callable[[torch.Tensor], torch.Tensor]
@@ -366,22 +381,11 @@ class Adversary(Feature):
         return mean - self._attack.strength * standard_deviation
 
     def _key_of_request(self, v: torch.Tensor) -> str:
-        """Return the key under which the honest messages of the current request are stored. `v` has its messages."""
-        return f"{self._request_number}.{v.shape[1]}"
+        """Return the key under which the honest messages of the current request are stored.
 
-    def _remember_or_recall_honest(self, honest: torch.Tensor | None, messages: torch.Tensor) -> torch.Tensor | None:
-        """Return the latest honest messages of this request, or None if there have never been any.
-
-        Args:
-            honest: this round's honest messages or their statistics, which are stored for later rounds. If no honest
-                node sends, pass None to get those of an earlier round.
-            messages: the request's messages. Only their length is used, to find the same request in other rounds.
+        The key is the same in every round: the request's number in its round, and the width of its messages `v`.
         """
-        key = self._key_of_request(messages)
-        if honest is None:
-            return self._honest_of_earlier_rounds.get(key)
-        self._honest_of_this_round[key] = honest
-        return honest
+        return f"{self._request_number}.{v.shape[1]}"
 
     def _apply_custom_attack(self, rows: torch.Tensor, senders: Nodes, receiver: int | None) -> torch.Tensor:
         """Return the messages `rows` of the sorted `senders`, with the Byzantine ones forged by the user's function.
@@ -418,7 +422,11 @@ class Adversary(Feature):
         If no sender is honest, return those of an earlier round instead, or None if there have never been any.
         """
         honest = rows[torch.from_numpy(~self._is_byzantine[senders])]
-        return self._remember_or_recall_honest(honest if len(honest) else None, rows)
+        key = self._key_of_request(rows)
+        if not len(honest):
+            return self._honest_of_earlier_rounds.get(key)
+        self._honest_of_this_round[key] = honest  # `end_round` copies it to `_honest_of_earlier_rounds`.
+        return honest
 
     def _corrected_for_each_receiver(self, request: Mix | Gather, v: torch.Tensor, answers: list[Any]) -> list[Any]:
         """Correct the answers to `Mix` or `Gather` for an attack that sends each receiver a different forgery.
@@ -527,15 +535,13 @@ class Adversary(Feature):
         return forged
 
     def _item_of_statistical_attack(self, items: torch.Tensor, senders: Nodes) -> torch.Tensor:
-        """Return the one forged message that all Byzantine nodes send, given the true messages `items` of all ranks.
+        """Return the one item that all Byzantine nodes send in a `Route`, under the attacks `ipm` and `alie`.
 
-        The built-in attacks `ipm` and `alie` compute it from the mean, and for `alie` the spread, of honest ones.
+        `items` has the true items of all ranks, at least one, and `senders` has the sender of each.
         """
         is_byzantine = self._is_byzantine[senders]
-        of_honest_nodes = self._statistics(items, ~is_byzantine, tree_sum)
-        # The statistics are remembered for rounds in which no honest node sends.
-        statistics = self._remember_or_recall_honest(of_honest_nodes, items)
-        if statistics is None:  # No honest node has ever sent an item.
-            statistics = self._statistics(items, is_byzantine, tree_sum)
-        assert statistics is not None
+        statistics = self._statistics_for_attack(
+            items, is_honest=~is_byzantine, is_byzantine=is_byzantine, total=tree_sum
+        )
+        assert statistics is not None  # There is at least one item.
         return self._forged_from_statistics(statistics)

@@ -59,9 +59,10 @@ class _Averaged(Feature):
         is_shared = run.algorithm.communicates and run.algorithm.shares_buffers
         self._n_sent_buffers = run.problem.buffers - run.problem.local_buffers if is_shared else 0
         self._oracles = run.oracles
-        # Buffers are sent through this function. `answer` replaces it by its `pass_on`, so later features see them.
+        # This function sends the buffers. At first it is the network itself. The method `answer` replaces it with the
+        # rest of the chain of features, so that the buffers take the same way as the algorithm's messages.
         self._pass_on: PassOn = run.network.respond
-        self._is_training = False
+        self._is_inside_round = False
         self._reset_round_state(oracles=())  # No round has started, so there are no buffers to remember yet.
 
     def begin_round(self, k: int) -> None:
@@ -71,9 +72,10 @@ class _Averaged(Feature):
         """Forget the last round's exchanges, and remember the buffers with which these blocks start a round."""
         self._averaging_requests: list[Any] = []  # for each block, the request that will average its buffers
         self._is_timed_separately = False  # whether the simulated clock treats buffers as messages of their own
-        # A client whose buffers later differ from these has trained.
+        # A client whose buffers later differ from these has trained. Training replaces tensors, so no copy is needed.
         self._buffers_when_last_received = [oracle.buffers for oracle in oracles]
-        # Clients may get mean buffers in the middle of a round. These bytes only count if a client then trains.
+        # After a `Serve`, clients get mean buffers in case they train next. This download is provisional: if none of
+        # them trains, it was not needed, and is undone instead of counted.
         self._provisional_download: _ProvisionalDownload | None = None
 
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
@@ -86,8 +88,10 @@ class _Averaged(Feature):
         has_buffers_to_send = self._n_sent_buffers > 0
         if not has_buffers_to_send or not isinstance(first, OfRows | Route):
             return pass_on(requests)
-        self._pass_on = pass_on  # The buffers are later sent through the same function.
-        # The last exchange may have given clients mean buffers in case they train next. Now it is known if they did.
+        self._pass_on = pass_on  # Keep it, to send the buffers in the same way, now or at the end of the round.
+
+        # After the previous exchange, clients may have got a provisional download of mean buffers, to train with. Any
+        # training between the two exchanges is over now, so it is known whether they needed that download.
         self._count_or_undo_provisional_download()
         answers = pass_on(requests)
         if isinstance(first, Route):
@@ -102,8 +106,8 @@ class _Averaged(Feature):
         They use the same nodes and weights. `NO_VALUES_YET` is replaced by the buffers when they are sent.
         """
         first = requests[0]
-        # The simulated clock usually appends the buffers to the exchange's messages. A `Serve` may have no message in
-        # one direction, so there the buffers are timed separately.
+        # The simulated clock appends the buffers to the exchange's uploads and downloads. A `Serve` may lack one of the
+        # two, and so have no message to append to. After a `Serve`, the buffers are therefore timed separately.
         self._is_timed_separately = isinstance(first, Serve)
         if isinstance(first, Collect | Serve):
             self._plan_average_after_server_function(requests)
@@ -111,54 +115,65 @@ class _Averaged(Feature):
             self._averaging_requests = [Mean(NO_VALUES_YET, request.weight, request.rows) for request in requests]
         else:
             # Nodes on a graph average with their neighbours. The weights of the matrix "row" sum to 1 for each node.
+            # The mask `rows` covers all nodes, and is the same in every block's request.
             self._averaging_requests = [Mix(NO_VALUES_YET, matrix="row", rows=first.rows) for _ in requests]
 
     def _plan_average_after_server_function(self, requests: list[Any]) -> None:
-        """Choose how to average the buffers after a `Collect` or `Serve`, whose server aggregates in an unknown way."""
+        """Plan the average of the buffers after a `Collect` or `Serve`, whose server aggregates in an unknown way.
+
+        Every case sets `_averaging_requests`. The buffers replace `NO_VALUES_YET` when these requests are sent.
+        """
         if self._run.algorithm.aggregates_robustly:
             # A server with a robust rule takes the median of the buffers.
             self._averaging_requests = [Collect(NO_VALUES_YET, _median) for _ in requests]
-        elif isinstance(requests[0], Serve) and self._is_training:
-            # Clients may train with the server's reply in this same round, so they get mean buffers now.
-            self._download_mean_provisionally()
+        elif isinstance(requests[0], Serve) and self._is_inside_round:
+            # Clients may train with the server's reply in this same round, so they cannot wait for the round's end.
+            self._plan_mean_and_download_it_now()
         else:
             # It is unknown how the function weights the clients, so the buffers get an unweighted mean.
             self._averaging_requests = [Mean(NO_VALUES_YET) for _ in requests]
 
     @contextmanager
     def playing(self, step: int) -> Iterator[None]:
-        """Mark the time in which a round of training runs. `step` is its number, or `START` for the initialisation.
+        """Set `_is_inside_round` while the algorithm runs round number `step`.
 
-        Buffers are only sent in the middle of a round while this mark is set.
+        The initialisation (`step == START`) is no round, and leaves the flag off. Only with the flag on do a `Route`
+        and a `Serve` pass buffers on at once.
         """
-        self._is_training = step != START
+        self._is_inside_round = step != START
         try:
             yield
         finally:
-            self._is_training = False
+            self._is_inside_round = False
 
-    def _download_mean_provisionally(self) -> None:
-        """Give all clients the mean buffers of those that have trained since their last download.
+    def _plan_mean_and_download_it_now(self) -> None:
+        """Plan the mean of the buffers of the clients that have trained, and also give it to all clients at once.
 
-        This download is free for now. `_count_or_undo_provisional_download` counts it if a client trains with these
-        buffers, and otherwise undoes it.
+        Only sending the planned requests counts costs, so this download is provisional and free for now.
+        `_count_or_undo_provisional_download` counts it if a client trains with these buffers, and otherwise undoes it.
         """
-        network = self._run.network
-        buffers = [oracle.buffers for oracle in self._oracles]
         weights = self._ones_for_trained_clients()
         n_trained_here = sum(int(weight.sum()) for weight in weights)
-        n_trained, n_clients = self._run.total(np.array([n_trained_here, len(network.nodes)]))  # over all ranks
-        self._plan_weighted_mean(weights, are_weights_equal=n_trained in (0, n_clients))
-        if not n_trained:
-            return
+        n_clients_here = len(self._run.network.nodes)
+        n_trained, n_clients = self._run.total(np.array([n_trained_here, n_clients_here]))  # over all ranks
+        have_all_or_none_trained = n_trained in (0, n_clients)
+        self._plan_weighted_mean(weights, are_weights_equal=have_all_or_none_trained)
+        if n_trained:
+            self._download_mean_provisionally(weights, int(n_trained))
 
-        # The planned requests are not sent yet, since that would count them. `network.total` is free.
+    def _download_mean_provisionally(self, weights: list[torch.Tensor], n_trained: int) -> None:
+        """Give all clients the mean buffers of the `n_trained` clients whose weight is 1. The others have the weight 0.
+
+        No cost is counted. The old and the new buffers are recorded, so that the download can be counted or undone.
+        """
+        before = [oracle.buffers for oracle in self._oracles]
         sent_columns = slice(None, self._n_sent_buffers)
-        sum_of_trained = network.total(torch.cat(buffers)[:, sent_columns] * torch.cat(weights)[:, None])
-        mean = sum_of_trained / int(n_trained)
-        self._replace_sent_buffers([mean[None]] * len(self._oracles))
+        # `network.total` adds up the rows of all ranks without counting any messages.
+        sum_of_trained = self._run.network.total(torch.cat(before)[:, sent_columns] * torch.cat(weights)[:, None])
+        mean = sum_of_trained / n_trained
+        self._set_shared_buffers([mean[None]] * len(self._oracles))
         downloaded = [oracle.buffers for oracle in self._oracles]
-        self._provisional_download = _ProvisionalDownload(before=buffers, downloaded=downloaded)
+        self._provisional_download = _ProvisionalDownload(before=before, downloaded=downloaded)
 
     def _ones_for_trained_clients(self) -> list[torch.Tensor]:
         """Return weights by block: 1 if training has changed a client's buffers since its last download, else 0."""
@@ -168,8 +183,12 @@ class _Averaged(Feature):
         ]
 
     def _plan_weighted_mean(self, weights: Sequence[torch.Tensor], are_weights_equal: bool) -> None:
-        """Store each block's request for the mean of the buffers. Sending these requests later counts their costs."""
-        # If the network has a mask of the clients that are present, it leaves out the others without any weights.
+        """Store each block's request for the mean of the buffers. `weights` is 1 for clients that have trained, else 0.
+
+        The buffers replace `NO_VALUES_YET` when the requests are sent.
+        """
+        # `network.here` is the mask of the present clients, if some may be absent. The mask then takes the place of the
+        # weights: the network averages over all present clients.
         masks_absent_clients = self._run.network.here is not None
         is_unweighted = are_weights_equal or masks_absent_clients
         self._averaging_requests = [Mean(NO_VALUES_YET, None if is_unweighted else weight) for weight in weights]
@@ -191,17 +210,22 @@ class _Averaged(Feature):
         )
         n_ranks_that_trained = self._run.total(np.array([int(has_trained_here)]))[0]
         if n_ranks_that_trained:
-            self._count_provisional_download(download)
+            self._keep_provisional_download(download)
         else:
             for oracle, old_buffers in zip(self._oracles, download.before, strict=True):
                 oracle.buffers = old_buffers
 
-    def _count_provisional_download(self, download: _ProvisionalDownload) -> None:
-        """Count the costs of the mean buffers that the clients have already downloaded for free."""
-        # The clients already have the result of this average. It is only sent so that the network counts its bytes.
+    def _keep_provisional_download(self, download: _ProvisionalDownload) -> None:
+        """Count the costs of a provisional download of mean buffers, and plan the next average.
+
+        After a `Serve`, the clients got the mean of `download.before` without any costs. Their buffers then were
+        `download.downloaded`. A client has since trained with them, so the download was needed.
+        """
+        # Send the planned average only so that the network counts its bytes. The clients already have the result.
         self._send_buffers(self._averaging_requests, download.before)
         self._buffers_when_last_received = download.downloaded
-        # The weights of the clients that had trained no longer apply, so plan an unweighted mean for the next average.
+        # The weights in these requests mark the clients that had trained before the download. Others may have trained
+        # since then, so the next average is unweighted.
         self._averaging_requests = [Mean(NO_VALUES_YET) for _ in self._averaging_requests]
 
     def _send_with_route(self, requests: list[Route]) -> None:
@@ -209,16 +233,17 @@ class _Averaged(Feature):
 
         Buffers belong to a model. So they do not accompany a message that is too short to hold a model.
         """
-        if not self._is_training or not self._can_carry_model(requests[0].v):
+        if not self._is_inside_round or not self._can_carry_model(requests[0].v):
             return
         # There is an oracle and a request for each block of nodes. `source` has the row that sends each message.
         senders_buffers = [
             oracle.buffers[request.source] for oracle, request in zip(self._oracles, requests, strict=True)
         ]
-        self._is_timed_separately = False  # The simulated clock treats them as a part of the routed messages.
+        # The route is now the latest exchange. Until the next one, the simulated clock appends buffers to its messages.
+        self._is_timed_separately = False
         answers = self._send_buffers(requests, senders_buffers)
         means = [self._means_of_received(oracle, answer) for oracle, answer in zip(self._oracles, answers, strict=True)]
-        self._replace_sent_buffers(means)
+        self._set_shared_buffers(means)
 
     def _can_carry_model(self, items: Any) -> bool:
         """Return whether each item of a `Route` is at least as long as a model without its personal layers."""
@@ -232,7 +257,7 @@ class _Averaged(Feature):
             means.append(reduce(torch.add, rows) / len(rows) if len(rows) else own)
         return torch.stack(means)
 
-    def _replace_sent_buffers(self, means: Sequence[torch.Tensor]) -> None:
+    def _set_shared_buffers(self, means: Sequence[torch.Tensor]) -> None:
         """Overwrite each block's shared buffers with its entry of `means`, and keep its local buffers.
 
         An entry has a row for each node of the block, or one row for all.
@@ -246,10 +271,11 @@ class _Averaged(Feature):
 
         The result is None if the round had no such exchange.
         """
+        # After a `Serve`, clients may have got mean buffers in advance. Count these if they were used, or else undo it.
         self._count_or_undo_provisional_download()
         if not self._averaging_requests:
             return None
-        # The stored requests are means or mixing steps, so their answers are the averages.
+        # The planned requests, such as `Mean` or `Mix`, are sent with the buffers as their values.
         return self._send_buffers(self._averaging_requests, [oracle.buffers for oracle in self._oracles])
 
     def _send_buffers(self, requests: Sequence[Any], buffers: Sequence[torch.Tensor]) -> list[Any]:
@@ -265,8 +291,9 @@ class _Averaged(Feature):
     @contextmanager
     def _appending_to_last_messages(self) -> Iterator[None]:
         """Count only the bytes of what is sent in this context, and no further messages."""
-        # This flag makes the simulated clock add the bytes to the last messages. It stays off after a `Serve`, in which
-        # one direction may have had no message to add them to.
+        # With `extends_messages`, the simulated clock adds the bytes to the messages of the last exchange. If that was
+        # a `Serve` (a call of a server function), the upload or the download may not exist. `_is_timed_separately` is
+        # then true, and the buffers are timed as separate messages.
         self._run.extends_messages = not self._is_timed_separately
         with self._run.costs.only(("bytes", "bytes_up", "bytes_down")):
             yield
@@ -300,7 +327,7 @@ class Buffers(_Averaged):
 
     def end_blocks(self, oracles: Sequence[BlockOracle], cohort: Cohort | None) -> None:
         if means := self._average():
-            self._replace_sent_buffers(means)
+            self._set_shared_buffers(means)
 
     def complete(self, x: torch.Tensor) -> torch.Tensor:
         return torch.cat([x, self._buffers_of_all_blocks().to(x.device)], dim=1)
@@ -321,7 +348,7 @@ class ClientBuffers(_Averaged):
     """The buffers of a server's clients.
 
     Clients start every round with the server's buffers, and keep the local ones to themselves. They also keep their
-    local layers here, which are the last numbers of a model.
+    personal layers (`oracle.layers`) here, which are the last numbers of a model.
     """
 
     name: ClassVar[str] = "client_buffers"
@@ -379,11 +406,12 @@ class ClientBuffers(_Averaged):
         for oracle in oracles:
             oracle.buffers = self._server_buffers.expand(len(oracle.nodes), -1)
         if self._has_personal_state:
-            # A client may run on another rank than the one that stores its row. `fetched` moves the rows there.
-            rows_of_running_clients = cohort.fetched(self._client_rows.take(cohort.rows))
-            self._hand_out_personal_states(oracles, rows_of_running_clients)
+            # A personal state is `[personal layers | local buffers]`. `cohort.rows` has the indices of the round's
+            # clients among those that this rank stores. `fetched` moves each state to the rank that runs its client.
+            states_of_running_clients = cohort.fetched(self._client_rows.take(cohort.rows))
+            self._hand_out_personal_states(oracles, states_of_running_clients)
         self._oracles = oracles
-        self._reset_round_state(oracles)  # The last round's way of averaging buffers no longer applies.
+        self._reset_round_state(oracles)  # This forgets the last round's exchanges.
         self._buffers_and_layers_before_training = [(oracle.buffers, oracle.layers) for oracle in oracles]
 
     def _hand_out_personal_states(self, oracles: Sequence[BlockOracle], rows: torch.Tensor) -> None:
@@ -415,11 +443,13 @@ class ClientBuffers(_Averaged):
         Clients that have missed the deadline have not finished their training, so they keep their old ones.
         """
         # If clients ran on other ranks than those that store them, all ranks must send rows back, even unchanged ones.
-        if not self._have_changed(oracles) and not cohort.has_moved_clients:
+        must_store = self._have_changed(oracles) or cohort.has_moved_clients
+        if not must_store:
             return
         is_in_time = self._run.network.rows_in_time(cohort)  # a mask of `cohort.rows`; None: all are in time
         row_indices = cohort.rows if is_in_time is None else cohort.rows[is_in_time]
-        # This call sends each state back to the rank that stores it, and drops those of late clients.
+        # `changed_parts` communicates: it sends each state back to the rank that stores it. It then keeps those in the
+        # mask `changes`, which are the clients whose stored state is to change.
         states_to_store_here = changed_parts(self._personal_states(oracles), cohort, changes=is_in_time)
         self._client_rows = self._client_rows.with_rows(rows=row_indices, latest=states_to_store_here)
 
@@ -431,10 +461,11 @@ class ClientBuffers(_Averaged):
     def _personal_states(self, oracles: Sequence[BlockOracle]) -> list[torch.Tensor]:
         """Return what the clients of each block keep to themselves: personal layers, then local buffers."""
         local_buffers = [oracle.buffers[:, self._n_sent_buffers :] for oracle in oracles]
-        layers = [oracle.layers for oracle in oracles if oracle.layers is not None]
-        if not layers:
+        # Either all blocks have personal layers, or `layers` is None in all of them.
+        personal_layers = [oracle.layers for oracle in oracles if oracle.layers is not None]
+        if not personal_layers:
             return local_buffers
-        return [torch.cat(parts, dim=1) for parts in zip(layers, local_buffers, strict=True)]
+        return [torch.cat(parts, dim=1) for parts in zip(personal_layers, local_buffers, strict=True)]
 
     def complete(self, x: torch.Tensor) -> Models:
         """Return whole models: `[common parameters | personal layers | server's buffers | local buffers]`.
@@ -483,7 +514,11 @@ class ClientBuffers(_Averaged):
     def _with_personal_state(
         self, server_model: torch.Tensor, server_buffers: torch.Tensor, client_rows: torch.Tensor
     ) -> torch.Tensor:
-        """Assemble whole models from the server's part and `client_rows`: `[personal layers | local buffers]`."""
+        """Return a whole model for each row of `client_rows`. The server's model and buffers have one row each.
+
+        A row of `client_rows` is `[personal layers | local buffers]`.
+        A row of the result is `[common parameters | personal layers | server's buffers | local buffers]`.
+        """
         n_personal = self._personal_layers_dim
         common_parameters = server_model[:, : server_model.shape[1] - n_personal]
         personal_layers = client_rows[:, :n_personal]
