@@ -88,7 +88,8 @@ class Guard(Feature):
         self.audit_callbacks: list[Tap] = []
         self.ledger: Ledger | None = None
         self.seconds = 0.0  # time spent on accounting
-        # None: the metrics show the exact epsilon. A number: they show a fast upper bound, for a run of so many rounds.
+        # By default, the metrics show the exact epsilon. If that is too slow, the caller sets this to the number of
+        # rounds of the whole run. The metrics then show a fast upper bound of epsilon, which needs this number.
         self.upper_bound_until: float | None = None
         self._start_bookkeeping()
         if privacy is not None:
@@ -97,13 +98,13 @@ class Guard(Feature):
     def _start_bookkeeping(self) -> None:
         """Create the empty records for checking releases (noisy results that the algorithm publishes)."""
         self._leak_checker: Leaks | None = None  # only for custom algorithms
-        self._is_inside_private_sum = False
-        # The round and the description (charge) of each release that has privacy budget, but has not been made yet.
+        self._is_inside_private_sum = False  # true while the guard sends its own `Sum`, which is no leak
+        # The round and the description (charge) of each release whose budget is reserved, but not yet used.
         self._reserved_charges: set[tuple[int, Charge]] = set()
         # The round, name, step and worker of all releases of this process.
         self._released: set[tuple[int, str, int, int | None]] = set()
         self._sample_requests_of_round: list[Subsample] = []
-        # The workers for which each random stream was first used, by its kind, name and counter; see `_stream_name`.
+        # This maps a random stream `(kind, name, counter)` to a label of its first user, such as "worker 3".
         self._first_owner_of_stream: dict[tuple[str, str, int], str] = {}
 
     def _new_ledger(self, privacy: Privacy) -> Ledger:
@@ -181,17 +182,18 @@ class Guard(Feature):
     def _use_reserved_charge(self, request: Release | Perturb) -> None:
         """Use up the privacy budget that was reserved for this release (noisy result), or raise RunError.
 
-        Each reservation allows one release: two would reveal the noise. A run without privacy has no ledger, and needs
-        no reservations.
+        Each reservation pays for exactly one release. A run without privacy needs no reservations.
         """
         reservation = request.round, request.charge
+        # `self.ledger` and `self.privacy` are both None in a run without privacy.
         if self.ledger is not None and reservation not in self._reserved_charges:
             raise RunError(
                 f"release {request.charge.name!r} of round {request.round} has no budget reserved. Await Spend"
                 " first, with one charge (name, step, worker) for each release"
             )
         self._reserved_charges.discard(reservation)
-        # Seeded noise would be the same in a repeated release, even if that had a reservation of its own.
+        # A release that is repeated with a new reservation would get the same seeded noise. Subtracting the two results
+        # would cancel the noise, so the call below raises RunError for a repeat.
         if self.privacy is not None and not self.privacy.secure_noise:
             self._register_unique_release(request.round, request.charge)
 
@@ -234,11 +236,12 @@ class Guard(Feature):
         ]
 
     def _refuse_visible_sample(self, request: Release | Perturb) -> None:
-        """Raise RunError if only some workers send, because an untrusted server then sees who was sampled.
+        """Raise RunError if only some workers send. Call it if workers are sampled and the trust is "local".
 
-        Sampling only lowers the privacy cost if it is secret. With the sampling rate 1, no such saving is claimed.
+        Sampling only lowers the privacy cost if it is secret, but with local trust the server sees who sends.
         """
-        n_senders = self._network.participants(request.rows if isinstance(request, Release) else None)
+        sender_mask = request.rows if isinstance(request, Release) else None  # None: all workers of this round
+        n_senders = self._network.participants(sender_mask)
         if n_senders < self._layout.n:
             raise RunError(
                 "privacy.trust: with local, the server sees which workers send, so their sample is not secret. Use"
@@ -263,9 +266,13 @@ class Guard(Feature):
         worker_weights = self._worker_weights[nodes]
         if self.privacy.trust == "local":
             # The server sees each message, so the deviation is the noise multiplier times the message's sensitivity:
-            # the largest change that one protected unit (a record, or the whole worker) can cause.
+            # the largest change that one protected unit (a record, or the whole worker) can cause. It has three parts.
+            # 1. Changing a unit moves its clipped term by at most 1 or 2 radii.
+            n_radii = self.privacy.factor
+            # 2. The term has a weight in the message: its weight in the sum, without the worker's weight.
             unit_weight_in_message = self._unit_weights[nodes] / worker_weights
-            return self.multipliers[charge.name] * self.privacy.factor * radius * unit_weight_in_message / charge.rate
+            # 3. Sampled terms are divided by the sampling rate, which keeps the message unbiased.
+            return self.multipliers[charge.name] * n_radii * radius * unit_weight_in_message / charge.rate
         # In a secure sum, the weighted noise of the honest workers must add up to the noise of a trusted server.
         deviation_of_sum = self.deviation(charge, radius)
         n_honest = self._layout.n if self.privacy.honest is None else self.privacy.honest
@@ -446,31 +453,36 @@ class Guard(Feature):
     def _draws_of_workers(self, request: Subsample) -> NDArray[np.float64]:
         """Return a uniform random number for each worker, `[n]`, which decides whether the worker is sampled.
 
-        Each charge of a round gets independent numbers: the first one from the stream "workers", and the others from
-        streams that are named after them.
+        `request.charge` identifies the release (noisy result) that the sample is for. Different releases of a round
+        need independent samples, so each of them has a separate random stream.
         """
         first_of_round = next(sample for sample in self._sample_requests_of_round if sample.of == "workers")
         if request.charge == first_of_round.charge:
+            # A round has only one first release, so the round's number suffices as the counter of its stream.
             return self.noise.common_uniform("workers", request.round, self._layout.n)
+        # Further releases use a stream with the release's name, and a counter that combines the round and the step.
         name = self._stream_name(request, "sample of workers")
         return self.noise.common_uniform(f"workers {name}", self._noise_counter(request), self._layout.n)
 
     def _stream_name(self, request: Release | Perturb | Subsample, kind: str) -> str:
-        """Return the name of the random stream for a request, and reserve it for the request's workers (its owner).
+        """Return the name of the random stream for a request, such that no two releases use the same random numbers.
 
-        Charges that differ only in their worker need independent random numbers. So the first owner gets the charge's
-        name, such as "gradient", and any other owner gets a longer one, such as "gradient for worker 3".
-
-        `kind` says what the stream samples, such as "noise of workers".
+        `request.charge` describes a release (noisy result) by its name, step and worker. The stream usually has that
+        name, such as "gradient". If a release with another owner (see below) has taken it in this round and step, the
+        owner is appended: "gradient for worker 3". `kind` says what is sampled, such as "noise of workers".
         """
         charge = request.charge
-        if charge.worker is None or isinstance(request, Release):
-            owner = f"worker {charge.worker}"  # "worker None" stands for all workers.
+        if charge.worker is None:
+            owner = "worker None"  # The release concerns all workers.
+        elif isinstance(request, Release):
+            # A sum uses the noise of the server or of all senders, even if it only has the data of one worker.
+            owner = f"worker {charge.worker}"
         else:
-            # A stream has separate numbers for each worker. Requests that only use those of one worker can share it.
+            # A stream has separate numbers for each worker. A request for one worker only needs that worker's numbers,
+            # so all such requests can share one stream.
             owner = "single workers"
-        stream = kind, charge.name, self._noise_counter(request)
-        first_owner = self._first_owner_of_stream.setdefault(stream, owner)
+        key = kind, charge.name, self._noise_counter(request)
+        first_owner = self._first_owner_of_stream.setdefault(key, owner)
         return charge.name if owner == first_owner else f"{charge.name} for {owner}"
 
     @staticmethod
@@ -499,22 +511,26 @@ class Guard(Feature):
         if self.ledger is None or self.privacy is None:
             return {}
         started = time.perf_counter()
-        last_round = self.upper_bound_until  # It is only set if a fast upper bound of epsilon is good enough.
-        if last_round is None:
-            epsilon = self.ledger.epsilon_so_far()
-        else:
-            epsilon = self._fast_bound_of_epsilon(self.ledger, last_round)
-        self.seconds += time.perf_counter() - started
+        epsilon = self._epsilon_for_metrics(self.ledger)
+        self.seconds += time.perf_counter() - started  # The privacy report shows the time spent on accounting.
         server_sees_raw_messages = self.privacy.trust == "central"  # Then there is no guarantee against it.
         return {"epsilon": epsilon, "epsilon_server": math.inf if server_sees_raw_messages else epsilon}
 
-    def _fast_bound_of_epsilon(self, ledger: Ledger, last_round: float) -> float:
-        """Return an upper bound of epsilon that is fast: it rounds the numbers of releases up, to reuse cached results.
+    def _epsilon_for_metrics(self, ledger: Ledger) -> float:
+        """Return the exact epsilon so far, or a fast upper bound if the caller has set `upper_bound_until`."""
+        if self.upper_bound_until is None:
+            return ledger.epsilon_so_far()
+        return self._fast_bound_of_epsilon(ledger, n_rounds_of_run=self.upper_bound_until)
 
-        The rounded numbers must not exceed those expected in `last_round`. So in round 95 of 100, they may grow by the
-        factor 100 / 95 at most.
+    def _fast_bound_of_epsilon(self, ledger: Ledger, n_rounds_of_run: float) -> float:
+        """Return a fast upper bound of the epsilon so far, in a run that will have `n_rounds_of_run` rounds in all.
+
+        The exact epsilon is slow to compute for each new number of releases. So the ledger rounds these numbers up, and
+        many rounds share one cached result.
         """
-        largest_rounding_factor = max(1.0, last_round / self._n_rounds_reached)
+        # Rounding should not count more releases than the whole run will make. Their number is assumed to grow in
+        # proportion to the rounds, so after 95 of 100 rounds it may be rounded up by the factor 100 / 95 at most.
+        largest_rounding_factor = max(1.0, n_rounds_of_run / self._n_rounds_reached)
         return ledger.rough_epsilon(largest_rounding_factor)
 
     def notes(self) -> Sequence[str]:
@@ -524,13 +540,11 @@ class Guard(Feature):
     def open(self, folder: Path, again: bool, saved: Mapping[str, NDArray], observed: Callable[[str], float]) -> None:
         """Open the ledger, the file that lists all noisy results (releases), in the run's folder.
 
-        A resumed run continues the existing ledger. Only rank 0 reads and writes the file.
-
         Args:
             folder: the run's folder.
-            again: whether the run is resumed. Otherwise, an existing ledger is cleared.
+            again: true if the run is resumed, and continues its ledger. A new run clears an existing ledger.
             saved: the arrays of the checkpoint.
-            observed: returns the value that the metrics have already recorded in a column.
+            observed: `observed("epsilon")` is the largest epsilon in the metrics before the run was interrupted.
 
         Raises:
             RunError: the ledger belongs to another run, or has another privacy guarantee. Or it is incomplete: it has
@@ -539,42 +553,57 @@ class Guard(Feature):
         if self.ledger is None or self.privacy is None:
             return
         header = _ledger_header(self.privacy, self.ledger)
+        self._load_or_begin_ledger(self.ledger, header, folder, is_resumed=again, saved=saved)
+        recorded_epsilon = observed("epsilon")
+        self._refuse_missing_releases(recorded_epsilon, folder / FILE)
+
+    def _load_or_begin_ledger(
+        self, ledger: Ledger, header: dict[str, Any], folder: Path, is_resumed: bool, saved: Mapping[str, NDArray]
+    ) -> None:
+        """Open the ledger's file, and load its releases on all ranks. A new file gets the `header`.
+
+        If the file does not match `header` or the checkpoint `saved`, close it and raise RunError.
+        """
+        # Only rank 0 reads and writes the file.
         is_writer = self._layout.rank == 0
-        text_of_writer = self.ledger.open(folder, again) if is_writer else ""
+        text_of_writer = ledger.open(folder, is_resumed) if is_writer else ""
         existing_text = self._layout.transport.broadcast_object(text_of_writer)  # It is empty for a new ledger.
         try:
             self._continue_ledger(existing_text, header, saved, folder / FILE)
         except RunError:
-            # A rejected ledger must not stay open.
             self.close()
             raise
         if is_writer and not existing_text:
-            self.ledger.begin(header)
-        recorded_epsilon = observed("epsilon")
-        self._refuse_missing_releases(recorded_epsilon, folder / FILE)
+            ledger.begin(header)
 
     def _continue_ledger(self, text: str, header: dict[str, Any], saved: Mapping[str, NDArray], file: Path) -> None:
         """Load the releases from the `text` of the ledger's file, which is empty for a new run.
 
         Raises:
-            RunError: the file's header differs from `header`, or the file does not start with the releases that it had
-                when the checkpoint `saved` was made.
+            RunError: the file's header differs from `header`, or releases from before the checkpoint `saved` are
+                missing or changed.
         """
         assert self.ledger is not None
         if text:
             stored_header, _ = read(text)
             self._refuse_other_ledger(stored_header, header, file)
         checkpoint = _ledger_at_checkpoint(saved)
-        # This call loads the releases, and checks their number and hash against the checkpoint.
-        self.ledger.merge(text, least=checkpoint.n_recorded, seal=checkpoint.digest, reached=checkpoint.n_executed)
+        self.ledger.merge(
+            text,
+            least=checkpoint.n_recorded,  # The file must have at least the releases that it had at the checkpoint.
+            seal=checkpoint.digest,  # These releases must still have this hash.
+            reached=checkpoint.n_executed,  # The run resumes after this number of releases, and repeats the later ones.
+        )
 
     def _refuse_missing_releases(self, recorded_epsilon: float, file: Path) -> None:
         """Raise RunError unless the ledger explains at least the epsilon that the metrics already show."""
         assert self.ledger is not None
-        if self.upper_bound_until is None:
+        metrics_show_exact_epsilon = self.upper_bound_until is None
+        if metrics_show_exact_epsilon:
             comparable_epsilon = self.ledger.epsilon()
         else:
-            # The metrics only show an upper bound of epsilon, so compare them with that bound for the whole ledger.
+            # The metrics show the upper bound `rough_epsilon`, so compare them with the same bound. `so_far=False`
+            # includes all releases in the ledger, also those that the resumed run has yet to repeat.
             comparable_epsilon = self.ledger.rough_epsilon(so_far=False)
         if comparable_epsilon < recorded_epsilon * (1 - _EPSILON_TOLERANCE):
             raise RunError(

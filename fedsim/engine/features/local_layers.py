@@ -104,7 +104,10 @@ class _ServerWithoutLayers:
         return self._cut_serve_replies(replies), server_memory
 
     def _cut_collect_result(self, result: Any) -> Any:
-        """Cut the local layers from the result of a `Collect`: a vector, or a tuple of vectors."""
+        """Cut the local layers from the result of a `Collect`: a vector, or a tuple of vectors.
+
+        Each vector is cut like an uploaded tensor of the same shape, whose index is appended to `matching_uploads`.
+        """
         shortened = []
         for index, vector in enumerate(_parts(result)):
             single_row = vector[None]  # `_cut_and_record_match` works on rows.
@@ -117,13 +120,14 @@ class _ServerWithoutLayers:
         return _packed_like(replies, shortened)
 
     def _cut_and_record_match(self, tensor: Any, index: int) -> Any:
-        """Cut the local layers from the tensor at `index` in the server's result, and record where they were.
+        """Cut the local layers from the tensor at `index` in the result of the server's function.
 
-        They are assumed to be in the same columns as in an uploaded tensor whose rows have the same shape. Without such
-        an upload, nothing is cut.
+        That function gets uploads padded with zeros, so its result has columns for the local layers, too. The tensor is
+        cut like an uploaded tensor whose rows have the same shape. Without such an upload, nothing is cut.
         """
         upload_index = self._matching_upload(tensor, index)
-        self.matching_uploads.append(upload_index)  # The clients later put their own layers back into these columns.
+        # Record which upload matches. The clients later fill the cut columns from their own rows of that upload.
+        self.matching_uploads.append(upload_index)
         if upload_index is None:
             return tensor
         return _without_local_layers(tensor, self.column_ranges[upload_index])
@@ -142,15 +146,17 @@ class LocalLayers(Feature):
     name: ClassVar[str] = "local_layers"
 
     def join(self, run: Run) -> None:
-        """Attach this feature to a run, and prepare to find the models in messages, to cut their local layers.
+        """Attach this feature to a run.
 
-        A custom algorithm may send several tensors side by side. Its calls of `torch.cat` show where each model begins.
+        The feature must find the models in each message, because it cuts their local layers before they are sent.
         """
         self._run = run
         self._model_range = _ColumnRange(width=run.problem.dim, n_sent=run.problem.dim - run.problem.local_dim)
-        self._concatenations = _Concatenations()  # records which tensors a custom algorithm passes to `torch.cat`
-        self._has_guessed_parts = False  # whether a long message was assumed to consist of whole models
-        # The network must not concatenate the tensors of a message, because the local layers are cut from each first.
+        # A custom algorithm may concatenate several tensors. Its calls of `torch.cat` show where each model begins.
+        self._concatenations = _Concatenations()
+        # This becomes true if a tensor is wider than a model, and fedsim has to guess that it has several models.
+        self._has_guessed_parts = False
+        # The network usually concatenates a tuple of tensors. Turn that off, because each tensor must be cut first.
         run.network.joins_parts = False
 
     def playing(self, step: int) -> AbstractContextManager[Any]:
@@ -169,8 +175,8 @@ class LocalLayers(Feature):
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
         """Cut the local layers from the requests, pass the rest on, and put the layers back into the answers.
 
-        A message that is a tuple of tensors is joined into one tensor here, because `join` has turned that off in the
-        network.
+        If a message is a tuple, its tensors are cut one by one, and then concatenated. The network leaves this
+        concatenation to the feature.
 
         Raises:
             Unsupported: the request does not support local layers.
@@ -192,14 +198,18 @@ class LocalLayers(Feature):
         return [self._completed_answer(answer, request, column_ranges) for answer, request in pairs]
 
     def _completed_answer(self, answer: Any, request: Any, column_ranges: Sequence[ColumnRanges]) -> Any:
-        """Put the local layers, which were cut from a block's request before sending, back into its answer."""
+        """Put the local layers, which were cut from a block's request before sending, back into its answer.
+
+        `column_ranges` says for each tensor of the request which columns were sent, and which were cut.
+        """
         if isinstance(request, Gather | Route):
             # A node receives several models, and adds its own local layers to each of them.
             return self._with_layers_of_receivers(answer, request, column_ranges)
         own_rows = _uncut_rows(request)
         if isinstance(request, Attacked):
-            # `Attacked` returns the nodes' own messages, perhaps forged, and these always keep their local layers.
+            # The answer is the nodes' own messages, perhaps forged. So they get their own local layers back.
             return _with_layers_from(own_rows, answer, column_ranges)
+        # The answer combines several nodes. They get their own layers, too, but the clients of a server get zeros.
         return self._completed_aggregate(answer, column_ranges, own_rows)
 
     def _refuse_unsupported(self, request: Any) -> None:
@@ -215,33 +225,39 @@ class LocalLayers(Feature):
             )
 
     def _column_ranges(self, request: Any) -> list[ColumnRanges]:
-        """Find the models in a request's message. Return a list of column ranges for each of its tensors.
+        """Find the models in a request's message. For each tensor, return a list that divides its columns into ranges.
 
-        A model of 100 columns, whose last 10 are local layers, is the range `(width=100, n_sent=90)`. A tensor with two
-        such models side by side has two ranges. A tensor without any model has none.
+        The ranges follow each other, so each only has a width and a number of sent columns. A model of 100 columns,
+        whose last 10 are local layers, gives `[(width=100, n_sent=90)]`. A tensor without any model gives `[]`.
         """
+        # 1. The request may have a flag for each tensor, which says whether it is a model.
         if request.models is not None:
             self._check_declared_models(request)
-            return self._model_range_where(request.models)
+            return self._ranges_from_flags(are_models=request.models)
+        # 2. A single tensor that is wider than a model may contain models side by side.
         message = request.v
         dim = self._model_range.width
         is_one_long_tensor = not isinstance(message, tuple) and dense(message).shape[1:].numel() > dim
         if is_one_long_tensor:
             return [self._ranges_of_long_tensor(request)]
-        return self._model_range_where(self._have_model_shape(message))
+        # 3. Otherwise, every tensor with the shape of a model counts as one.
+        return self._ranges_from_flags(are_models=self._have_model_shape(message))
 
     def _have_model_shape(self, message: Any) -> list[bool]:
         """Return for each tensor of a message whether its rows are as long as one model."""
         return [dense(tensor).shape[1:] == (self._model_range.width,) for tensor in _parts(message)]
 
     def _check_declared_models(self, request: Any) -> None:
-        """Raise RunError if `request.models`, a flag for each tensor, declares a tensor of another shape a model."""
+        """Raise RunError if a tensor is flagged as a model, but does not have the shape of one.
+
+        `request.models` has a Boolean flag for each tensor of the message.
+        """
         dim = self._model_range.width
         for is_declared, has_model_shape in zip(request.models, self._have_model_shape(request.v), strict=True):
             if is_declared and not has_model_shape:
                 raise RunError(f"{type(request).__name__}: models names a part that does not have {dim} columns")
 
-    def _model_range_where(self, are_models: Sequence[bool]) -> list[ColumnRanges]:
+    def _ranges_from_flags(self, are_models: Sequence[bool]) -> list[ColumnRanges]:
         """Return the column ranges of a message whose tensors are each either one whole model or no model."""
         return [[self._model_range] if is_model else [] for is_model in are_models]
 
@@ -281,8 +297,12 @@ class LocalLayers(Feature):
     ) -> Any:
         """Add local layers to an answer that combines several nodes' messages, such as a mean or a server's reply.
 
-        Each tensor of the answer copies them from its entry of `own`, or gets zeros if that is None. `ServerLayers`
-        overrides this method to insert zeros in all cases.
+        `ServerLayers` overrides this method to insert zeros in all cases.
+
+        Args:
+            answer: a tensor or a tuple of tensors, without the local layers.
+            column_ranges: for each tensor, which columns were sent and which are local layers.
+            own: for each tensor, the nodes' own uncut rows, from which the local layers are copied (None: zeros).
         """
         return _with_layers_from(own, answer, column_ranges)
 
@@ -323,13 +343,15 @@ class LocalLayers(Feature):
     def _completed_reply(self, reply: Any, request: Any, server: _ServerWithoutLayers) -> Any:
         """Put a block's own local layers into the server's reply, which lacks them. A missing reply stays None.
 
-        Each tensor of the reply takes its local layers from the uploaded tensor of the same shape. `server` has
-        recorded the index of that upload while it computed the reply.
+        `request` has the tensors that the block has uploaded, still with their local layers. Each tensor of the reply
+        takes its local layers from the upload of the same shape.
         """
         if reply is None:
             return None
-        column_ranges: list[ColumnRanges] = []
-        own_rows: list[torch.Tensor | None] = []
+        # Both lists get an entry for each tensor of the reply.
+        column_ranges: list[ColumnRanges] = []  # which columns were sent, and which were cut
+        own_rows: list[torch.Tensor | None] = []  # the rows that supply the cut columns
+        # While it computed the reply, `server` recorded for each of its tensors the index of the matching upload.
         for upload_index in server.matching_uploads:
             if upload_index is None:  # No upload has this shape, so nothing was cut from the tensor.
                 column_ranges.append(())
@@ -358,7 +380,12 @@ class ServerLayers(LocalLayers):
 def _with_layers_from(
     own_rows: Sequence[torch.Tensor | None], answer: Any, column_ranges: Sequence[ColumnRanges]
 ) -> Any:
-    """Widen each tensor of an answer by the columns that were not sent, copied from its `own_rows` (None: zeros)."""
+    """Put the local layers back into `answer`, a tensor or a tuple of tensors that was sent without them.
+
+    Args:
+        own_rows: for each tensor, the nodes' own uncut rows, from which the local layers are copied (None: zeros).
+        column_ranges: for each tensor, which columns were sent and which are local layers.
+    """
     triples = zip(_parts(answer), column_ranges, own_rows, strict=True)
     return _packed_like(answer, [_with_gaps_filled(tensor, ranges, rows) for tensor, ranges, rows in triples])
 
@@ -383,11 +410,10 @@ def _packed_like(v: Any, parts: Sequence[Any]) -> Any:
 
 
 def _uncut_rows(request: Any) -> list[torch.Tensor]:
-    """Return the whole rows, with their local layers, of each tensor that a request sends.
-
-    If a compressed message only updates the receivers' copies of the models, these copies are the whole rows.
-    """
+    """Return the senders' whole rows, with their local layers, for each tensor that a request sends."""
     if request.copies is not None:
+        # The message is only a compressed change of each sender's public copy of its model. The request mixes these
+        # copies and not the changes, so the answer must get the local layers of the copies.
         return [request.copies]
     return [dense(part) for part in _parts(request.v)]
 
@@ -435,24 +461,27 @@ def _without_local_layers(message: Any, column_ranges: ColumnRanges) -> Any:
 
 
 def _packet_without_local_layers(wrapped: Any, column_ranges: ColumnRanges) -> Any:
-    """Return a compressed message without the local layers.
+    """Return a compressed message without the columns of the local layers.
 
-    `wrapped.dense` has whole models, while `wrapped.packet` must encode only the columns that are sent. On the CPU, the
-    result is that packet. On other devices, it is a new wrapper of the packet with shortened rows.
+    `wrapped` has two parts: the whole models (`dense`), and an inner `packet`, which encodes only the sent columns.
 
     Raises:
         Unsupported: the packet encodes the local layers.
     """
     n_sent = sum(columns.n_sent for columns in column_ranges)
+    # `packet.dense` has the decoded values of the inner packet, so its width is the number of encoded columns.
     if not isinstance(wrapped, WrappedPacket) or wrapped.packet.dense.shape[1] != n_sent:
         raise Unsupported(
             "problem.local: this algorithm encodes whole models, which would send the local layers. Remove them, or"
             " pass setting.tensor_sizes to `compressed` in a custom method"
         )
-    if wrapped.dense.is_cpu:
+    # The inner packet is already the wanted message, but its values are always on the CPU.
+    whole_models = wrapped.dense
+    if whole_models.is_cpu:
         return wrapped.packet
-    # The packet is on the CPU, so rows on another device still need a wrapper.
-    return WrappedPacket(_without_local_layers(wrapped.dense, column_ranges), wrapped.packet)
+    # On another device, wrap it again, together with the sent columns on that device.
+    sent_columns = _without_local_layers(whole_models, column_ranges)
+    return WrappedPacket(sent_columns, wrapped.packet)
 
 
 def _with_gaps_filled(answer: torch.Tensor, column_ranges: ColumnRanges, own: torch.Tensor | None) -> torch.Tensor:

@@ -61,23 +61,26 @@ class PacketStatistics(Feature):
         self.stats = self._stats_before_round
 
     def columns(self) -> Mapping[str, float]:
-        """Add up the statistics of all ranks for `facts`, and warn once if compression has made messages longer.
+        """Update the totals of all ranks, and warn of long packets. This feature adds no column to the metrics.
 
-        The metrics get no column. This hook is used because all ranks call it together, so they can communicate.
+        The engine calls this hook on all ranks together whenever it observes the run, so they can communicate here.
         """
-        total = self._stats_of_all_ranks()
-        self._recorded_stats = total
-        has_long_packets = total.excess > 0  # Some packets were longer than their uncompressed values.
+        self._recorded_stats = self._stats_of_all_ranks()  # The method `facts` later reports these totals.
+        self._warn_once_of_long_packets(self._recorded_stats)
+        return {}
+
+    def _warn_once_of_long_packets(self, total: CompressionStats) -> None:
+        """Warn on rank 0 when the `total` of all ranks first shows packets longer than their uncompressed values."""
+        has_long_packets = total.excess > 0
         if has_long_packets and not self._has_warned_of_long_packets and self._layout.rank == 0:
             ratio = total.packed / total.dense
             warnings.warn(
                 "some compressed messages are longer than without compression (the total so far has"
                 f" {ratio:.3g} times the uncompressed length). Keep fewer values, or send them in a shorter type",
-                stacklevel=2,
+                stacklevel=3,
             )
-        # `excess` never decreases between records, so once this flag is set, it stays set.
+        # The warning has been given exactly if there are long packets, because `excess` never falls between calls.
         self._has_warned_of_long_packets = has_long_packets
-        return {}
 
     def facts(self) -> Mapping[str, Any]:
         """Return the compressed bytes divided by the uncompressed bytes, or nothing if no packet was sent."""

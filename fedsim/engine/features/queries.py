@@ -109,7 +109,7 @@ class FunctionValues(Feature):
     """Answers queries of algorithms. It joins a run at the first query.
 
     Args:
-        limit: number of values that all nodes together may request; None: the run's `stop.queries`, if it is set.
+        limit: number of values that all nodes together may request, or None. A run's `stop.queries` overrules it.
     """
 
     name: ClassVar[str] = "function_values"
@@ -121,6 +121,7 @@ class FunctionValues(Feature):
         self._run: Run | None = None
 
     def join(self, run: Run) -> None:
+        """Attach this feature to a run, and give each of the run's oracles empty counts and a log of queries."""
         self._run = run
         if "queries" in run.stop:
             self._limit = int(run.stop["queries"])
@@ -137,8 +138,9 @@ class FunctionValues(Feature):
         """Return counts and a log of queries for an oracle that has none yet, in a problem with n nodes."""
         if self._run is None:  # The oracle is used outside any run, so there are no earlier queries.
             return Queries(n, self._limit)
-        # This oracle serves the clients of the round in which the run makes its first query. The run's counts did not
-        # exist when that round began, so the oracle inherits them now.
+        # A round of clients has temporary oracles. They usually get a copy of the run's counts when the round begins.
+        # But this feature only joins at the first query, in the middle of a round, so that round's oracles copy now.
+        # The run's counts are stored in the first of its permanent oracles, `run.oracles`.
         queries_of_run = self._run.oracles[0].memory[self.name]
         return queries_of_run.copy()
 

@@ -97,12 +97,17 @@ class DeviceNetwork(LocalNetwork):
         return plan.on_device
 
     def _mix(self, requests: list[Any], plan: Plan) -> list[torch.Tensor]:
-        """Mix the inner rows, which need no ghosts, while the ghosts are on their way, and then the outer ones."""
+        """Return each block's weighted sums over its nodes' neighbours, and count the messages.
+
+        Ghosts are the neighbours' rows from other ranks. Inner rows need none, and are mixed while the ghosts arrive.
+        """
         parts = self._plan_on_device(plan)
-        rows_and_ghosts, wait = self._rows_and_ghosts(requests, plan)
+        # The ghosts in this tensor are only valid after `wait_for_ghosts`.
+        rows_and_ghosts, wait_for_ghosts = self._rows_and_ghosts(requests, plan)
         out = torch.empty_like(rows_and_ghosts[: self._layout.rows])
+        # Each part holds some rows of the mixing matrix W. `write` computes these rows of `out = W @ rows_and_ghosts`.
         parts.inner.write(out, rows_and_ghosts)
-        wait()
+        wait_for_ghosts()
         parts.outer.write(out, rows_and_ghosts)
         if len(self._blocks) == 1:
             return [out]
@@ -133,11 +138,13 @@ class DeviceNetwork(LocalNetwork):
     def _decoded_ghosts(self, requests: list[Any], values: list[torch.Tensor], plan: Plan) -> torch.Tensor:
         """Exchange compressed rows through the CPU. Return those of other ranks (ghosts), decoded and on the device."""
         on_cpu = [value.cpu() for value in values]
+        # The CPU's exchange is reused here. To avoid copies, it identifies sent and received rows by memory addresses.
         base_address, own_row_offsets = self._base_and_row_offsets(on_cpu)
         transfer = self._start_exchange(requests, on_cpu, base_address, own_row_offsets, plan)
         assert transfer is not None
         transfer.finish()  # This waits for the packets, and decodes them.
         received_row_addresses = transfer.addresses
+        # `rows_at` copies the rows at these addresses into one tensor.
         return rows_at(received_row_addresses, like=on_cpu[0]).to(self._device)
 
     def _start_device_exchange(self, local: torch.Tensor, plan: Plan) -> tuple[torch.Tensor, Callable[[], None]]:
@@ -181,21 +188,23 @@ class DeviceNetwork(LocalNetwork):
     def _total_of_all_nodes(self, terms: torch.Tensor) -> torch.Tensor:
         """Return the sum of the rows of all nodes.
 
-        Rows are added in pairs along a fixed binary tree. Each rank first sums the subtrees (tiles) that it holds.
+        Rows are added in pairs along a fixed binary tree. Each rank first sums the subtrees (tiles) that it holds. If
+        the devices support an all-reduce, it adds the ranks' sums in any order. Otherwise the tree gives the order.
         """
         layout = self._layout
+        # `intervals` splits a rank's range of nodes into tiles.
         tiles_by_rank = [intervals(int(lo), int(hi), layout.n) for lo, hi in pairwise(layout.ranges)]
         own_tile_rows = [_rows_of_tile(tile, layout) for tile in tiles_by_rank[layout.rank]]
         tile_sums = torch.stack([_tree_sum(terms[rows]) for rows in own_tile_rows])
-        reduced = self._all_reduced(tile_sums)
+        reduced = self._all_reduced(tile_sums)  # None with one rank, on the CPU, or if the links have no all-reduce
         if reduced is not None:
             return reduced
         # Without an all-reduce, every rank gathers all sums of tiles, and adds them along the rest of the tree.
         if layout.size > 1:
             tile_sums = torch.cat(self._links.all_gather(tile_sums, [len(tiles) for tiles in tiles_by_rank]))
         all_tiles = [tile for tiles in tiles_by_rank for tile in tiles]
-        # The sum may be a view of `tile_sums`. The copy has its own memory.
-        return finish(all_tiles, tile_sums, layout.n).clone()
+        total = finish(all_tiles, tile_sums, layout.n)  # This adds the sums of the tiles, up to the tree's root.
+        return total.clone()  # The total may be a view of `tile_sums`. The copy has its own memory.
 
     def _all_reduced(self, sums: torch.Tensor) -> torch.Tensor | None:
         """Return the sum of all processes' rows by an all-reduce between the devices, or None without one."""

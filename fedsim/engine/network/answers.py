@@ -199,30 +199,27 @@ class LocalNetwork:
         return self._blocks
 
     def answer(self, requests: list[Any]) -> list[Any]:
-        """Return each block's answer to its request. Requests pass through the run's features, and then the network.
+        """Return each block's answer to its request. Requests pass through the run's features, and then `respond`.
 
-        A message may be a tuple of tensors, and so may the result of a server's function in `Serve` or `Collect`.
-        `answered_together` joins such a tuple into one tensor, calls the given function, and splits its answer again.
+        `respond` usually needs single tensors. But a message may be a tuple, and so may a server's reply in `Serve` or
+        `Collect`. `answered_together(requests, f)` joins such tuples, calls `f`, and splits the answers again.
 
         Raises:
             RunError: blocks make different requests, or a request does not fit its block.
         """
         first = requests[0]
-        answer_without_features = self.respond
-        uploads_nothing = isinstance(first, Serve) and first.v is None
-        if uploads_nothing:  # Features act on the messages of nodes, and there are none.
-            return answered_together(requests, answer_without_features)
+        if isinstance(first, Serve) and first.v is None:
+            # Nothing is uploaded, so the features have no message to act on. The server's reply may still be a tuple.
+            return answered_together(requests, self.respond)
 
-        answer_with_features = self.hooks.answer or answer_without_features
-        if not isinstance(first, WithValues):  # The request has no message to check or to join.
-            return answer_with_features(requests)
-        self._check_requests(requests)
-        if self._sums_parts_separately(first):
-            return answer_without_features(requests)
-        may_have_tuples = isinstance(first.v, tuple) or isinstance(first, Serve | Collect)
-        if may_have_tuples and self.joins_parts:  # If the network does not join tuples, a feature does.
-            return answered_together(requests, answer_with_features)
-        return answer_with_features(requests)
+        features_then_respond = self.hooks.answer or self.respond
+        if isinstance(first, WithValues):  # The request has a message.
+            self._check_requests(requests)
+            may_have_tuples = isinstance(first.v, tuple) or isinstance(first, Serve | Collect)
+            # Tuples are joined here, unless a feature does it (`joins_parts` is off) or their parts are summed singly.
+            if may_have_tuples and self.joins_parts and not self._sums_parts_separately(first):
+                return answered_together(requests, features_then_respond)
+        return features_then_respond(requests)
 
     def _sums_parts_separately(self, request: Any) -> bool:
         """Return whether to sum each tensor of a tuple separately, which avoids copying large models into one tensor.
@@ -249,10 +246,12 @@ class LocalNetwork:
                 refuse_disagreement(requests)
 
     def respond(self, requests: list[Any]) -> list[Any]:
-        """Return the network's own answers, after all features have seen the requests."""
+        """Answer each block's request by the network alone, without features, and count the communication."""
         if isinstance(requests[0], Attacked):  # This request sends nothing. It only lets an adversary change values.
             return [request.v for request in requests]
-        # Keep the algorithm's own mask before the absent nodes are removed: late clients in it pay for a download.
+        # `rows` is the algorithm's mask of participating nodes, and `here` the mask of those present in this round.
+        # Absent nodes are removed from `rows`, and so are clients that missed the deadline. These late clients still
+        # have to download the result of a sum later, so the server needs the original mask to count their downloads.
         requested_nodes = requests[0].rows
         if self.here is not None and isinstance(requests[0], Mix | Gather | Sum | Mean):
             requests = _only_among(self.here, requests)
@@ -428,25 +427,32 @@ class LocalNetwork:
         return answers
 
     def senders(self, request: Mix | Gather) -> list[Gathered]:
-        """Return the neighbours from which the rows of each block receive in a request.
+        """Return, for each block, the neighbours that send to each of its nodes in this request. Nothing is sent.
 
         Only `offsets`, `nodes` and `weights` of each result are meaningful. Its `values` are placeholders.
         """
         masks = [mask for mask in (request.rows, self.here) if mask is not None]
         participants = np.logical_and.reduce(masks) if masks else None
-        matrix_name = request.matrix or "row"  # A `Gather` names no matrix, and always uses "row".
+        # A `Gather` names no matrix. It always uses the row-stochastic one, which is called "row".
+        matrix_name = request.matrix or "row"
         plan = self._plans.of(matrix_name, participants)
-        return self._neighbours(plan, rows_of=torch.from_numpy)  # The indices of the rows are the placeholders.
+        # `_neighbours` needs a function from the neighbours' indices to their values. No values are needed here, so
+        # this one just returns the indices as a tensor.
+        placeholder_values_of = torch.from_numpy
+        return self._neighbours(plan, rows_of=placeholder_values_of)
 
     def _sum(self, requests: list[Any], requested_nodes: NDArray[np.bool_] | None) -> list[Any]:
-        """Return the weighted sum or mean `[1, dim]` of the participating rows for each block, and count it.
+        """Compute the weighted sum or mean `[1, dim]` of the participating rows, and count its costs.
 
-        A message that is a tuple gets a tuple of such results. `requested_nodes` is the algorithm's mask before absent
-        nodes were removed. It only affects the counted costs.
+        Every block gets the same result. A message that is a tuple gets a tuple of results.
+
+        Args:
+            requests: each block's request. Absent nodes have already been removed from its mask `rows`.
+            requested_nodes: that mask before the removal. It is only passed on to count the costs.
         """
         first = requests[0]
         weight = None if first.weight is None else _summable(torch.cat([request.weight for request in requests]))
-        # The request marks the participants among all nodes. The rows of this rank need their part of this mask.
+        # The two masks mark the same participants: one among all nodes, and the other among this rank's rows.
         mask_of_all_nodes = first.rows
         mask_of_own_rows = None if mask_of_all_nodes is None else mask_of_all_nodes[self.nodes]
 
@@ -496,9 +502,10 @@ class LocalNetwork:
         return sum_columns(values, sum_chunk, average_rows_per_rank)
 
     def _can_sum_without_copy(self, values: list[torch.Tensor]) -> bool:
-        """Return whether `total` can take the first block's rows as they are: a matrix on the CPU.
+        """Return whether `total` can take `values[0]` as it is: a matrix on the CPU that `total` will not change.
 
-        With a cohort it cannot, because it would overwrite them.
+        The caller has one node per rank, so there is only this block. In a round of sampled clients (a cohort), `total`
+        adds the rows up in place, and would overwrite them.
         """
         return self._cohort is None and values[0].is_cpu and values[0].ndim == 2
 
@@ -688,24 +695,26 @@ class LocalNetwork:
             weight: the weight of each of this rank's rows, or None. Rows with the weight 0 upload nothing.
             mask: this rank's participating rows (None: all). They all download the result.
             result_bytes: the size of the result.
-            requested_nodes: the algorithm's mask `[n]` (None: all). Late clients in it pay for a later download.
+            requested_nodes: the mask `[n]` of the nodes that the algorithm asked for, including late ones (None: all).
         """
         bytes_by_row = lengths(requests)
-        takes_part = np.ones(len(bytes_by_row), bool) if mask is None else mask
-        sends = takes_part if weight is None else takes_part & (weight.cpu().numpy() != 0)
-        bytes_by_upload = bytes_by_row[sends]
+        is_participant = np.ones(len(bytes_by_row), bool) if mask is None else mask
+        is_uploader = is_participant if weight is None else is_participant & (weight.cpu().numpy() != 0)
+        bytes_by_upload = bytes_by_row[is_uploader]
         total_up = int(bytes_by_upload.sum())
 
-        n_downloads = int(takes_part.sum()) + self._n_late_among(requested_nodes)
-        # With `forward`, the server passes on the uploaded packets if they are together shorter than their sum.
+        # Clients that missed the deadline do not participate, but they fetch the result before their next round. That
+        # download is counted now. It takes no time in this round, so the features below are not told of it.
+        n_downloads = int(is_participant.sum()) + self._n_late_among(requested_nodes)
+        # With `forward`, the server replies with all uploaded packets if they have fewer bytes than the result.
         reply_bytes = self._bytes_of_shorter_reply(total_up, result_bytes) if requests[0].forward else result_bytes
         total_down = n_downloads * reply_bytes
 
         self._counts.charge_sum(len(bytes_by_upload), n_downloads, total_up, total_down)
         for listener in self.hooks.summed:
-            receivers_now = self.nodes[takes_part]  # Late clients download nothing in this round.
+            receivers_now = self.nodes[is_participant]
             gradients_while_waiting = requests[0].behind
-            listener(self.nodes[sends], bytes_by_upload, receivers_now, reply_bytes, gradients_while_waiting)
+            listener(self.nodes[is_uploader], bytes_by_upload, receivers_now, reply_bytes, gradients_while_waiting)
         if self._layout.rank == 0:
             # There is one upload and one download. Counts are summed over ranks, so only one rank counts them.
             self._counts.charge(exchanges=2)
