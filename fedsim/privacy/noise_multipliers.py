@@ -152,10 +152,8 @@ def paper(epsilon: float, delta: float, plan: Sequence[Planned]) -> dict[str, fl
     """Return the noise multiplier z of each kind of release, by the closed formula of the DIFF2 paper.
 
     A "refresh" or a "gradient" releases a whole gradient, and a "difference" its change since the last round. With
-    Renyi DP of the single order alpha, a kind gets `z^2 = alpha * count / (share of the budget * epsilon)`.
-
-    The constants are those of the published code. There, refreshes have the share 1/1.25, and sigma means
-    `2 z / (workers * fewest records of a worker)`.
+    Renyi DP of the single order alpha, a kind gets `z^2 = alpha * count / (share * epsilon)`. `share` is its share of
+    the privacy budget, which is 1 if there are no differences.
     """
     counts = {kind.name: kind.count for kind in plan}
     if not set(counts) <= {"refresh", "difference", "gradient"}:
@@ -173,10 +171,15 @@ def paper(epsilon: float, delta: float, plan: Sequence[Planned]) -> dict[str, fl
 def _paper_with_differences(
     epsilon: float, alpha: int, rounds: int, rounds_per_refresh: float, refresh_share: float
 ) -> dict[str, float]:
-    """Return `z = sqrt(alpha * count / (share * epsilon))` for refreshes and for differences.
+    """Return the noise multipliers `z = sqrt(alpha * count / (share * epsilon))` of the DIFF2 paper.
 
-    The paper counts `rounds / rounds_per_refresh` refreshes, and a difference in every round.
+    alpha is the order of Renyi DP, and `share` a share of the privacy budget. There are two kinds of releases:
+
+    - A "refresh" is a whole gradient. Its count is `rounds / rounds_per_refresh`, and its share `refresh_share`.
+    - A "difference" is the gradient's change since the last round. Its count is `rounds`, and its share the rest.
     """
+    # The constants follow the published code of DIFF2, whose `inverse_refresh_share` is 1.25. Its sigma is
+    # `2 z / (workers * fewest records of a worker)`.
     inverse_refresh_share = 1 / refresh_share
     inverse_difference_share = inverse_refresh_share / (inverse_refresh_share - 1)  # 1 / (1 - refresh_share)
     return {

@@ -133,7 +133,7 @@ class _LayerDifference(NamedTuple):
 
 
 class DenseDifference(Signals):
-    """Differences `u a' + s_ w'` of every layer. In the first layer, `w` is zero and omitted."""
+    """Each record's gradient at a new model minus that at an old one, stored as factors for each linear layer."""
 
     def __init__(self, new: DenseSignals, old: DenseSignals) -> None:
         """Store the difference between the per-record gradients at two models, as factors for each layer.
@@ -162,12 +162,13 @@ class DenseDifference(Signals):
         return torch.stack([part.squared_norm_bounds(layer.bias) for layer, part in pairs], dim=1)
 
     def sum(self, weights: torch.Tensor) -> torch.Tensor:
-        """Return the sum `[dim]` of the records' gradients at a new model minus those at an old one.
+        """Return the weighted sum `[dim]` of the records' gradient differences, for `weights [records, layers]`.
 
-        `weights` is `[records, layers]`. The sum takes at most two matrix products per layer, because one record's
-        difference has this form, where a signal is the gradient of the layer's output:
+        A layer's signal is the gradient with respect to its output. For the layer's matrix, one record's difference is
 
             outer(signal_change, new_input) + outer(old_signal, input_change)
+
+        Each term takes one matrix product for all records. The first layer has no second term, as its input is fixed.
         """
         sums = []
         for layer_index, (layer, part) in enumerate(zip(self.layers, self._parts, strict=True)):

@@ -132,11 +132,12 @@ def _newton(
         dim: length of x.
     """
     x = np.zeros(dim)
-    # A diverging method passes huge numbers, and reports them itself.
+    # The simulated algorithm may diverge and pass huge numbers. It reports that itself, so NumPy need not warn.
     with np.errstate(all="ignore"):
         g, curvature = gradient_and_curvature(x)
         for _ in range(MOST_STEPS):
-            # A gradient that is 0 or not finite serves as the step itself. It keeps x, or makes x not finite too.
+            # Newton's equation is only solved for a finite gradient other than 0. Otherwise g is the step: 0 leaves x
+            # at the solution, and inf or nan passes the divergence on to the result.
             has_direction = np.isfinite(g).all() and g.any()
             step = step_for(curvature, g) if has_direction else g
             largest_change = float(np.abs(margin_changes(step)).max(initial=0.0))
@@ -151,19 +152,20 @@ def _newton(
 def _halve_until_descent(
     gradient_and_curvature: Callable[[Vector], tuple[Vector, Vector]], x: Vector, step: Vector, margin_change: float
 ) -> tuple[float, Vector, Vector]:
-    """Halve `size` until `x - size * step` is sure to descend. Return it, and the gradient and curvature there.
+    """Return a step size for which `x - size * step` is sure to descend, and the gradient and curvature there.
 
-    `margin_change` is the most by which the whole step changes the argument of a record's loss, such as `a'x`.
-    Either of two conditions guarantees descent:
+    `step` is the Newton step of a convex function. `margin_change` is the most by which the whole step changes the
+    argument of a record's loss, such as `a'x`. The size starts at 1, and is halved while both of these hold:
 
-    - The step is short. The curvature changes along it by at most the factor `exp(size * margin_change)`.
-    - The step has not passed the minimum along its line. This is enough, because the function is convex.
+    - An argument changes by more than 0.5. Up to that, the curvature grows by at most the factor `exp(0.5) < 2`, and a
+      Newton step always descends if the curvature does not double along it.
+    - The step has passed the minimum along its line. Up to that minimum, a convex function descends.
     """
     size = 1.0
     g, curvature = gradient_and_curvature(x - step)
-    always_safe_change = 0.5
+    max_safe_change = 0.5
     # x moves along `-step`, so `g @ step < 0` means a positive slope: the step has passed the minimum.
-    while size * margin_change > always_safe_change and g @ step < 0:
+    while size * margin_change > max_safe_change and g @ step < 0:
         size /= 2
         g, curvature = gradient_and_curvature(x - size * step)
     return size, g, curvature

@@ -231,11 +231,13 @@ def _continue_shuffle(values, last, draws):  # pragma: no cover - compiled
     """
     mask = 2 ** int(np.log2(last) + 1) - 1  # as many ones as `last` has binary digits
     n_accepted = 0
-    # First, overwrite the front of `draws` with the accepted indices. Booleans count as 0 or 1, to avoid branches.
+    # First, collect the accepted indices in `draws[:n_accepted]`. Each draw adds at most one, so this only overwrites
+    # draws that have been read. Booleans count as 0 or 1, to avoid branches.
     for draw in draws:
         largest_index = last - n_accepted
-        has_spare_bit = (mask >> 1) >= largest_index
-        mask >>= has_spare_bit  # drop the highest bit once the largest index no longer needs it
+        # The mask loses a bit if a shorter one still covers the index: 0b111 becomes 0b11 once the index is 3.
+        fits_shorter_mask = (mask >> 1) >= largest_index
+        mask >>= fits_shorter_mask
         draws[n_accepted] = draw & mask
         is_accepted = draws[n_accepted] <= largest_index
         n_accepted += is_accepted  # if rejected, the next draw overwrites the entry

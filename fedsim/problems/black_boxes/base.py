@@ -102,23 +102,25 @@ class BlackBox(Problem):
         return np.array(seeds, np.uint64)
 
     def answers(self, points: torch.Tensor, nodes: Nodes) -> tuple[torch.Tensor, int]:
-        """Return the values at the points, after retries and penalties, and the number of failed evaluations.
+        """Return the values at the points, and the number of failed evaluations, including failed retries.
 
-        A failed evaluation gives nan. The setting `failures.penalty`, if any, replaces it after the last retry.
+        A failed evaluation is retried. If it still fails, its value is `failures.penalty`, or nan if that is not set.
 
         Raises:
             RunError: the function of a client has failed many times and never returned a value.
         """
-        # `follow` has stored the random seeds for user code in `_seeds`. Each retry overwrites that attribute.
+        # `self.values` seeds user code from the attribute `_seeds`, which the caller may have set for this query.
+        # Retries overwrite the attribute, so the original seeds are kept here.
         query_seeds = self._seeds
         values = self.values(points, nodes)
         # Infinite points come from a diverging method, not from a broken function.
         is_finite_point = points.isfinite().all(dim=2)
-        n_failed = self._retry_failures_in_place(values, points, nodes, is_finite_point, query_seeds)
+        n_failed_attempts = self._retry_failures_in_place(values, points, nodes, is_finite_point, query_seeds)
         self._seeds = None  # The seeds only serve one query.
-        self._count_failures(values.isnan() & is_finite_point, nodes)
+        is_still_failed = values.isnan() & is_finite_point
+        self._add_to_client_totals(is_still_failed, nodes)
         self._refuse_broken_clients(nodes)
-        return self._with_penalty(values, points), n_failed
+        return self._with_penalty(values, points), n_failed_attempts
 
     def _with_penalty(self, values: torch.Tensor, points: torch.Tensor) -> torch.Tensor:
         """Return the `values [rows, count]` at these points, with `failures.penalty`, if any, in place of nan."""
@@ -158,16 +160,19 @@ class BlackBox(Problem):
         return n_failed
 
     def _retry(
-        self, points: torch.Tensor, nodes: Nodes, query_seeds: NDArray[np.uint64] | None, retries_left: int
+        self, points: torch.Tensor, nodes: Nodes, query_seeds: NDArray[np.uint64] | None, seed_offset: int
     ) -> torch.Tensor:
-        """Evaluate failed points `[count, dim]` again, each on its node, and return the values `[count]`."""
+        """Evaluate failed points `[count, dim]` once more, each on its node, and return the values `[count]`.
+
+        The same seeds could repeat the failure, so the caller gives each retry another `seed_offset`.
+        """
         if query_seeds is not None:
-            # The same seed could repeat the failure, so every retry gets another one. `self.values` reads `_seeds`.
-            self._seeds = query_seeds[:, None] + np.uint64(retries_left)
+            # `self.values` takes its seeds from this attribute. `answers` resets it after the last retry.
+            self._seeds = query_seeds[:, None] + np.uint64(seed_offset)
         one_point_per_row = points[:, None]
         return self.values(one_point_per_row, nodes)[:, 0]
 
-    def _count_failures(self, has_failed: torch.Tensor, nodes: Nodes) -> None:
+    def _add_to_client_totals(self, has_failed: torch.Tensor, nodes: Nodes) -> None:
         """Add the failed evaluations `has_failed [rows, count]` to the totals of these clients."""
         has_value = ~has_failed.all(dim=1).numpy()
         self._has_returned_value[nodes[has_value]] = True

@@ -137,10 +137,11 @@ def _rule_of_single_score(output: torch.Tensor, label: torch.Tensor, loss: Loss)
     if not is_binary_loss:
         doubt = "the loss does not show whether outputs are logits or probabilities. The accuracy takes them for logits"
         return Classes(note=f"{doubt}. {PREDICT_ADVICE}")
-    # With logits, -0.5 fits class 0 better than 0 does. A loss of probabilities rejects it, or does not improve.
-    loss_below_zero = loss_at(score=-0.5, true_class=0)
-    is_valid_loss = loss_below_zero >= 0
-    takes_logits = is_valid_loss and loss_below_zero < loss_at(score=0.0, true_class=0)
+    # With logits, the score -0.5 fits class 0 better than the score 0 does. As a probability, -0.5 is invalid, so a
+    # loss of probabilities gives nan, a negative value, or no improvement.
+    loss_of_negative_score = loss_at(score=-0.5, true_class=0)
+    accepts_negative_score = loss_of_negative_score >= 0  # false for nan
+    takes_logits = accepts_negative_score and loss_of_negative_score < loss_at(score=0.0, true_class=0)
     return Classes(threshold=0.0 if takes_logits else 0.5)
 
 

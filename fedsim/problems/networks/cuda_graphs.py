@@ -52,11 +52,12 @@ class Recorded:
     def _record_if_frequent(self, shapes: Any, arguments: tuple[torch.Tensor, ...]) -> None:
         """Count a call with these shapes, and record a graph for them after more than `CALLS` calls.
 
-        This function keeps at most `GRAPHS` graphs. Recording frees the graphs of another `Recorded` function.
+        Nothing is recorded if this object already has `GRAPHS` graphs.
         """
         self._n_calls_by_shapes[shapes] += 1
         if self._n_calls_by_shapes[shapes] <= CALLS or len(self._graphs) == GRAPHS:
             return
+        # To save GPU memory, only one `Recorded` object has graphs at a time. This deletes those of the previous one.
         self._take_over_graph_memory()
         try:
             self._graphs[shapes] = self._record(arguments)

@@ -123,19 +123,21 @@ def _gradient(widths, uses_tanh, records, labels, parameters, batch, weights, ou
 def _forward_through_later_layers(widths, uses_tanh, parameters, first_outputs):  # pragma: no cover - compiled
     """Continue the forward pass after layer 1. Return the last layer's outputs, and a list of the hidden activations.
 
-    Layers count from 1. A layer has `widths[layer]` outputs, each with `widths[layer - 1]` weights and a bias.
+    Layers count from 1, and layer k maps `widths[k - 1]` inputs to `widths[k]` outputs. For `widths = [4, 8, 3]`,
+    `parameters` has the (4 + 1) * 8 weights and biases of layer 1, and then the (8 + 1) * 3 of layer 2.
     """
     outputs = first_outputs
     activations = []
-    begin = np.int64(0)  # moves forward to the start of each layer's weights and biases
-    for previous_layer in range(1, len(widths) - 1):
-        # The activated outputs of the previous layer are the inputs of this one, `activations[previous_layer - 1]`.
+    begin = np.int64(0)
+    for k in range(1, len(widths) - 1):
+        # Finish layer k: activate its outputs, append them as `activations[k - 1]`, and move past its parameters.
         _activate(outputs, uses_tanh)
         activations.append(outputs)
-        begin += (widths[previous_layer - 1] + 1) * widths[previous_layer]
-        matrix, bias = _layer_views(parameters, begin, widths, previous_layer + 1)
+        begin += (widths[k - 1] + 1) * widths[k]
+        # Compute layer k + 1 from these activations.
+        matrix, bias = _layer_views(parameters, begin, widths, k + 1)
         outputs = np.empty((len(matrix), first_outputs.shape[1]), parameters.dtype)
-        np.dot(matrix, activations[previous_layer - 1], outputs)
+        np.dot(matrix, activations[k - 1], outputs)
         _add_bias(outputs, bias)
     return outputs, activations
 
@@ -146,23 +148,23 @@ def _back_through_later_layers(
 ):  # pragma: no cover - compiled
     """Write the gradients of all layers after the first to `out`. Return the slopes of the first layer's outputs.
 
-    Slopes `[outputs, records]` are the gradients of the loss with respect to a layer's outputs. Layers count from 1,
-    and a layer maps `widths[layer - 1]` inputs to `widths[layer]` outputs. The activation is tanh, or otherwise ReLU.
+    Slopes `[outputs, records]` are the gradients of the loss with respect to a layer's outputs. Layers count from 1.
+    Layer k has `widths[k]` outputs. After tanh or ReLU, they are `activations[k - 1]`, the inputs of layer k + 1.
     """
     slopes = last_slopes
     begin = len(parameters)  # moves back to the start of each layer's weights and biases
-    for previous_layer in range(len(widths) - 2, 0, -1):
-        layer = previous_layer + 1  # runs from the last layer down to layer 2
-        begin -= (widths[previous_layer] + 1) * widths[layer]
+    for k in range(len(widths) - 2, 0, -1):
+        layer = k + 1  # runs from the last layer down to layer 2
+        begin -= (widths[k] + 1) * widths[layer]
         matrix, _ = _layer_views(parameters, begin, widths, layer)
         matrix_gradient, bias_gradient = _layer_views(out, begin, widths, layer)
-        # The list `activations` counts from 0, so `activations[previous_layer - 1]` are the inputs of this layer.
-        np.dot(slopes, activations[previous_layer - 1].T, matrix_gradient)
+        # The gradients of this layer's weights and biases follow from its slopes and its inputs.
+        np.dot(slopes, activations[k - 1].T, matrix_gradient)
         _sum_records(slopes, bias_gradient)
-        # Pass the slopes back through the weights, and through the activation before them.
-        earlier_slopes = np.empty((widths[previous_layer], last_slopes.shape[1]), parameters.dtype)
+        # Pass the slopes back to layer k, through the weights and the activation.
+        earlier_slopes = np.empty((widths[k], last_slopes.shape[1]), parameters.dtype)
         np.dot(matrix.T, slopes, earlier_slopes)
-        _through_activation(earlier_slopes, activations[previous_layer - 1], uses_tanh)
+        _through_activation(earlier_slopes, activations[k - 1], uses_tanh)
         slopes = earlier_slopes
     return slopes
 

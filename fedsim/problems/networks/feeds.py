@@ -132,9 +132,10 @@ def _with_ignored_label_restored(data: Data, ignored: int) -> torch.Tensor:
 
 
 class AsGiven(Feed):
-    """The batches of a DataLoader, for a custom step. The labels only serve custom local losses, and may be None.
+    """The batches that a DataLoader would give to a custom step. The records are of one of two kinds:
 
-    Records of files and frames are pairs of converted inputs and labels.
+    - `Originals` are the user's own objects, such as the items of a Dataset. They stay as they are.
+    - Records from a data file or a pandas frame become pairs of tensors, `(input, label)`.
     """
 
     def __init__(self, data: Data, collate: Collate | None, dtype: torch.dtype, device: torch.device) -> None:
@@ -142,11 +143,10 @@ class AsGiven(Feed):
         self._records = data.features
         self._collate = collate
         self._device = device
-        # A custom step finds its labels in the batch. These zeros are placeholders, one for each record.
+        # Every `Feed` has this attribute. A custom step reads the real labels from its batch, so zeros are enough.
         self.labels = torch.zeros(len(data), dtype=torch.int64, device=device)
 
-        # The user's own record objects (`Originals`) stay as they are. Files and frames become tensors, whose labels
-        # keep their shape and values.
+        # Only records from a file or a frame need `_converted`. It keeps the shape and the values of their labels.
         if not isinstance(self._records, Originals):
             form = LabelForm(has_axis=data.has_label_axis, values=data.label_values)
             # A custom `collate` gets the records on the CPU, as in a DataLoader.
@@ -154,7 +154,10 @@ class AsGiven(Feed):
             self._converted = Converted(data, form, dtype, conversion_device)
 
     def __call__(self, places: torch.Tensor) -> tuple[Any, Any]:
-        """Return a batch on the device, and its labels, or None if they cannot be found."""
+        """Return a batch on the device, and its labels, or None if they cannot be found.
+
+        The separate labels only serve custom local losses.
+        """
         records = self._records
         if not isinstance(records, Originals):
             return self._batch_of_pairs(places)

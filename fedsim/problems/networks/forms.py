@@ -56,18 +56,23 @@ def _class_names_of(data: Data) -> tuple[Any, ...]:
     return () if are_just_numbers else distinct_labels
 
 
-def _is_unnamed_class(number: int, label_text: str) -> bool:
-    """Return whether a class is labelled with its own number, or stands for a label that the loss ignores.
+def _is_unnamed_class(class_index: int, label_text: str) -> bool:
+    """Return whether the label of a class is no real name: it is the class's index, or a label that the loss ignores.
 
-    An ignored label, such as -100, forms an extra class after the real ones, which only partitions use. A negative
-    label of class 0, as in the classes -1 and 1, is therefore a real name.
+    The labels "0", "1", "-100" are all unnamed. The labels "-1", "1" start with a real name.
     """
-    is_ignored_label = number > 0 and label_text.startswith("-")
-    return label_text == str(number) or is_ignored_label
+    # The data list an ignored label after the real classes, so it never has the index 0.
+    is_ignored_label = class_index > 0 and label_text.startswith("-")
+    return label_text == str(class_index) or is_ignored_label
 
 
 def _is_binary_cross_entropy(function: Any) -> bool:
     return function in BINARY or type(function) in BINARY
+
+
+def _is_of_user_or_model(loss: Loss) -> bool:
+    """Return whether the user has written the loss, or the model computes it itself."""
+    return loss.is_of_user or loss.is_computed_by_model
 
 
 class Form(ABC):
@@ -147,10 +152,10 @@ class ShortForm(Form):
     """The default step. It is tried on copies of the model, so that the model's state is not used up.
 
     Args:
-        function: the loss, or the name of the one that fits the labels.
-        asked: the user's argument `loss`.
+        function: the candidate loss: that of the user, or the name of the default for the data.
+        asked: the user's argument `loss` as it was given, possibly None.
         predict: the user's function from outputs to classes, or None.
-        renumbers: whether the whole labels of a frame always become the numbers of their classes.
+        renumbers: whether the integer labels of a pandas frame always become 0, 1, ...
     """
 
     def __init__(
@@ -163,17 +168,14 @@ class ShortForm(Form):
         predict: Predict | None,
         renumbers: bool,
     ) -> None:
-        """Run the model on the trial records to decide on the loss, the form of the labels and the task.
+        """Run the model on a few trial records to decide on the loss, the form of the labels and the task.
 
-        Args:
-            function: the candidate loss: that of the user, or the default for the data.
-            asked: the user's argument `loss` as it was given, possibly None.
-            renumbers: whether the integer labels of a pandas frame always become 0, 1, ...
+        The docstring of the class describes the arguments.
         """
         super().__init__(model, data, precision)
         self._users_loss_argument = asked
         self._input_names = data.features.names if isinstance(data.features, Batches) else ()
-        # The loss and the form of the labels are provisional. The trials below revise them.
+        # These two are first guesses. `_choose_label_numbers` and `_choose_loss` below replace them.
         self._loss = Loss(function, data)
         self._label_form = LabelForm(self._loss.ignored, are_numbers=(asked == "mean_square"))
         self._trial_records = torch.arange(N_TRIAL_RECORDS) % len(data)
@@ -182,20 +184,25 @@ class ShortForm(Form):
         if data.label_values is not None:  # a pandas frame with integer labels
             self._choose_label_numbers(model, data.label_values.astype(np.int64), renumbers)
         output, labels = self._choose_loss(model, function)
-        self.task = self._task_of(output, labels, predict, type(model).__name__)
+        self.task = self._check_output_and_choose_task(output, labels, predict, type(model).__name__)
 
-        # The trial's copy of `function` could keep a copy of the model in memory, so `_loss` returns to the original.
+        # `_choose_loss` has tried copies of the model and of `function`. Keep its findings, but return to the original
+        # function, because the copy could keep the copied model in memory.
         self._loss = self._loss.with_function(function, data)
         self._add_notes(model, renumbers)
-        self._joins_parts = self._may_join_parts(model, function) and isinstance(output, torch.Tensor)
+        # With `_joins_parts`, the model reads a large batch in parts, and the loss gets their joined outputs.
+        self._joins_parts = self._should_join_parts(model, function) and isinstance(output, torch.Tensor)
 
-    def _add_notes(self, model: torch.nn.Module, is_renumbering_expected: bool) -> None:
-        """Note the parts of the model that need attention, and labels that are renumbered unexpectedly."""
+    def _add_notes(self, model: torch.nn.Module, always_renumbers: bool) -> None:
+        """Add notes for the user on the model's `aux_loss`, its unused inputs, and labels that have become 0, 1, ...
+
+        `always_renumbers` says that labels are renumbered as a rule, which by itself needs no note.
+        """
         self.notes += self._notes_on_aux_loss()
         self.notes += self._notes_on_unused_inputs(model)
-        # The user's own loss may rely on the original label values, so it always gets the note.
-        if self._loss.is_of_user or not is_renumbering_expected:
-            self.notes += _renumbering_notes(self._data)
+        # A loss that the user has written may rely on the original labels, so it needs the note even then.
+        if self._loss.is_of_user or not always_renumbers:
+            self.notes += _renumbering_notes(self._data)  # empty if the labels are unchanged
 
     def _trial_outputs(self, model: torch.nn.Module) -> Any:
         """Return the model's outputs for the few records of the trials."""
@@ -203,15 +210,16 @@ class ShortForm(Form):
         inputs, _ = self.feed(self._data, CPU)(self._trial_records)
         return read(inputs)
 
-    def _may_join_parts(self, model: torch.nn.Module, loss_function: Any) -> bool:
-        """Return whether the model may read a large batch in parts, with one loss on the joined scores of all parts.
-
-        A mean over records needs no joining, because each part can have a separate loss.
-        """
+    def _should_join_parts(self, model: torch.nn.Module, loss_function: Any) -> bool:
+        """Return whether the loss should get the concatenated outputs if the model reads a large batch in parts."""
         # A loss that refers to the model could read a stored activation, which is only that of the last part.
-        is_independent = _is_independent_of_model(loss_function, model)
-        needs_joining = not self._loss.is_mean_over_records
-        return is_independent and needs_joining and not self._loss.needs_more_than_scores
+        if not _is_independent_of_model(loss_function, model):
+            return False
+        # Joining is unnecessary for a mean over records, because each part can have a separate loss.
+        if self._loss.is_mean_over_records:
+            return False
+        # Only the scores (logits) are joined. The rest of the model's result, such as an `aux_loss`, would be lost.
+        return not self._loss.needs_more_than_scores
 
     def step(self, model: torch.nn.Module, function: Any) -> DefaultStep:
         return DefaultStep(self._reader(model), self._loss.with_function(function, self._data), self._joins_parts)
@@ -241,21 +249,22 @@ class ShortForm(Form):
         return Reader(model, self._input_names, self._mixed_precision)
 
     def _choose_label_numbers(self, model: torch.nn.Module, original_labels: Any, always_renumber: bool) -> None:
-        """Decide whether the loss gets the integer labels of a pandas frame as they are, or renumbered as 0, 1, ...
+        """Store in `_label_form` whether the integer labels of a pandas frame stay as they are, or become 0, 1, ...
 
         `original_labels` are the distinct labels in ascending order. Without `always_renumber`, they are only
-        renumbered if the model has too few outputs for them.
+        renumbered if the model has too few outputs for them. Renumbering also sets `class_names`, and may add a note.
         """
         # The ignored label stays as it is: `[-100, 3, 7]` becomes `[-100, 0, 1]`.
         is_ignored = original_labels == self._loss.ignored
         class_labels = original_labels[~is_ignored]
         ranks = np.searchsorted(class_labels, original_labels)
         renumbered_labels = np.where(is_ignored, original_labels, ranks)
-        # Start with the original labels, because `_exceeds_outputs` runs the model on a batch with them.
+        # `values[k]` is the label that the loss gets for the k-th distinct label of the frame. The original labels come
+        # first, because `_may_exceed_outputs` runs the model on a batch with them.
         self._label_form = self._label_form._replace(values=original_labels)
         if np.array_equal(renumbered_labels, original_labels):
             return
-        if always_renumber or self._exceeds_outputs(model, class_labels):
+        if always_renumber or self._may_exceed_outputs(model, class_labels):
             self._label_form = self._label_form._replace(values=renumbered_labels)
             self.class_names = tuple(compress(self._data.classes, ~is_ignored))
             self._note_renumbering(class_labels, is_expected=always_renumber)
@@ -268,16 +277,17 @@ class ShortForm(Form):
                 f"{len(labels) - 1} in their place. To keep them, use step"
             )
 
-    def _exceeds_outputs(self, model: torch.nn.Module, labels: Any) -> bool:
-        """Return whether some label is outside the range that the model's outputs can predict."""
+    def _may_exceed_outputs(self, model: torch.nn.Module, labels: Any) -> bool:
+        """Return whether some label is outside the range that the model can predict, or the model fails to run."""
         if _is_binary_cross_entropy(self._loss.function):
             return bool(labels.min() < 0 or labels.max() > 1)
         try:
             n_outputs = self._count_outputs_of_record(model)
-            # A single output predicts the label itself, so any label fits. Otherwise a label indexes the outputs.
-            return n_outputs > 1 and bool(labels.min() < 0 or labels.max() >= n_outputs)
+            if n_outputs <= 1:  # A single output predicts the label itself, so any label fits.
+                return False
+            return bool(labels.min() < 0 or labels.max() >= n_outputs)  # A label is the index of an output.
         except FAILURES:
-            return True  # The model cannot run, so the labels are not known to fit.
+            return True
 
     def _count_outputs_of_record(self, model: torch.nn.Module) -> int:
         """Return the number of outputs for one record, from a run of a copy of the model in evaluation mode."""
@@ -287,18 +297,22 @@ class ShortForm(Form):
             return outputs_by_record[0].numel()
 
     def _choose_loss(self, model: torch.nn.Module, candidate_loss: Any) -> tuple[Any, torch.Tensor]:
-        """Store the loss to train with and the shape of its labels. Return the scores and labels of the trial records.
+        """Set `_loss` and `_label_form` by a trial run. Return the model's outputs and the labels of that run.
 
-        The loss is either the candidate, or one that the model computes itself. Labels `[N, 1]` keep their axis if a
-        loss of the user or of the model accepts it. Otherwise they become `[N]`.
+        `_loss` becomes `candidate_loss` (the user's, or the default), unless the model computes a loss itself.
         """
         may_use_models_loss = self._may_use_models_loss(model)
-        tries_axis = self._data.has_label_axis and (self._loss.is_of_user or may_use_models_loss)
-        if tries_axis:
-            scores_and_labels = self._choose_loss_with_label_axis(model, candidate_loss)
+        # The user's or the model's loss may expect a column of labels `[N, 1]` as it is. Other losses get `[N]`.
+        tries_column = self._data.has_label_axis and (self._loss.is_of_user or may_use_models_loss)
+        if tries_column:
+            scores_and_labels = self._set_loss_for_label_column(model, candidate_loss)
             if scores_and_labels is not None:
                 return scores_and_labels
-        return self._choose_loss_without_label_axis(model, candidate_loss, has_tried_axis=bool(tries_axis))
+
+        scores_and_labels = self._set_loss_for_flat_labels(model, candidate_loss)
+        if tries_column and _is_of_user_or_model(self._loss):
+            self.notes.append("the loss does not fit labels [N, 1], so it gets labels [N]. To keep the axis, use step")
+        return scores_and_labels
 
     def _may_use_models_loss(self, model: torch.nn.Module) -> bool:
         """Return whether the user asks for the model's own loss, or names no loss for a model that takes labels."""
@@ -306,47 +320,47 @@ class ShortForm(Form):
             return bool(self._reader(model).label_argument)
         return self._users_loss_argument == OF_MODEL
 
-    def _choose_loss_without_label_axis(
-        self, model: torch.nn.Module, candidate_loss: Any, has_tried_axis: bool
-    ) -> tuple[Any, torch.Tensor]:
-        """Choose and store the loss for labels `[N]` instead of `[N, 1]`. Return the trial records' scores and labels.
+    def _set_loss_for_flat_labels(self, model: torch.nn.Module, candidate_loss: Any) -> tuple[Any, torch.Tensor]:
+        """Set `_loss` and `_label_form` by a trial run in which a column of labels `[N, 1]` becomes `[N]`.
 
-        The loss is the candidate, or one that the model computes itself. `has_tried_axis` means that labels `[N, 1]`
-        have already been tried without success, which the user should know.
+        `_loss` becomes the candidate, unless the model computes a loss itself. The trial may add to `notes`.
+
+        Returns:
+            The model's outputs and the labels of the trial records, from which the caller infers the task.
         """
         self._label_form = self._label_form._replace(has_axis=False)
         trial_step, read_batch = self._prepare_trial(model, candidate_loss)
-        scores, notes = self._configure_loss_of(trial_step, read_batch)
+        scores, notes = self._adapt_loss_in_place(trial_step, read_batch)
         self._loss = trial_step.loss
         self.notes += notes
-        if has_tried_axis and (trial_step.loss.is_of_user or trial_step.loss.is_computed_by_model):
-            self.notes.append("the loss does not fit labels [N, 1], so it gets labels [N]. To keep the axis, use step")
         _, labels = read_batch(self._trial_records)
         return scores, labels
 
-    def _choose_loss_with_label_axis(
+    def _set_loss_for_label_column(
         self, model: torch.nn.Module, candidate_loss: Any
     ) -> tuple[Any, torch.Tensor] | None:
-        """Try to choose and store a loss that gets labels `[N, 1]`. Return the trial records' scores and flat labels.
+        """Set `_loss` and `_label_form` by a trial run in which the loss gets a column of labels `[N, 1]`.
 
-        Return None if no loss fits such labels. The caller must then reset `_label_form`.
+        Returns:
+            The model's outputs and the flat labels `[N]` of the trial records. None means that the loss needs flat
+            labels, so the caller must continue with `_set_loss_for_flat_labels`.
         """
         self._label_form = self._label_form._replace(has_axis=True)
         trial_step, read_batch = self._prepare_trial(model, candidate_loss)
         try:
-            scores, notes = self._configure_loss_of(trial_step, read_batch)
+            scores, notes = self._adapt_loss_in_place(trial_step, read_batch)
         except InputError:
             return None
-        # Only a loss of the user or the model keeps the label axis, and only if it does not broadcast it.
-        is_of_user_or_model = trial_step.loss.is_of_user or trial_step.loss.is_computed_by_model
-        if not is_of_user_or_model or _broadcasts(trial_step, read_batch):
+        if not _is_of_user_or_model(trial_step.loss):  # The losses of torch and fedsim always get flat labels.
+            return None
+        if _broadcasts(trial_step, read_batch):  # The loss would compare every output with every label.
             return None
         self._loss = trial_step.loss
         self.notes += notes
         _, labels = read_batch(self._trial_records)
         return scores, labels[:, 0]
 
-    def _configure_loss_of(self, trial_step: DefaultStep, feed: Feed) -> tuple[Any, list[str]]:
+    def _adapt_loss_in_place(self, trial_step: DefaultStep, feed: Feed) -> tuple[Any, list[str]]:
         """Adapt `trial_step.loss` to the model, in place. Return the trial records' scores, and notes for the user."""
         return settle_loss(trial_step.reader, trial_step.loss, self._users_loss_argument, feed, self._trial_records)
 
@@ -356,8 +370,13 @@ class ShortForm(Form):
         step = DefaultStep(self._reader(model_copy), Loss(loss_copy, self._data), joins_parts=False)
         return step, self.feed(self._data, CPU)
 
-    def _task_of(self, output: Any, trial_labels: torch.Tensor, predict: Predict | None, model_name: str) -> Task:
-        """Check the model's output for the trial records, complete the loss, and return the prediction task."""
+    def _check_output_and_choose_task(
+        self, output: Any, trial_labels: torch.Tensor, predict: Predict | None, model_name: str
+    ) -> Task:
+        """Check the model's output for the trial records, and return the task, which says how outputs predict labels.
+
+        The task depends on the padding label that the loss skips. So this first finds it, and stores it in `_loss`.
+        """
         training_labels = self.feed(self._data, CPU).labels
         check_output_width(output, trial_labels, self._data, model_name, self._loss)
         self._detect_ignored_label(output, training_labels)
@@ -371,44 +390,63 @@ class ShortForm(Form):
             self._loss.detect_ignored_label(output, training_labels[::stride])
 
     def _infer_task(self, output: Any, labels: torch.Tensor, all_labels: torch.Tensor, predict: Predict | None) -> Task:
-        """Return the rule by which outputs predict labels: one-hot labels, classes, or real-valued targets.
+        """Return the task, which says whether the outputs predict classes or real numbers.
 
         `output` and `labels` belong to the trial records, and `all_labels` to all training records. `predict` is the
         user's function from outputs to classes.
         """
         has_one_output_per_label = isinstance(output, torch.Tensor) and output.numel() == labels.numel()
-        predicts_zero_or_one = has_one_output_per_label and _are_zero_or_one(all_labels, self._loss.ignored)
-        # Case 1: one-hot labels.
-        if predicts_zero_or_one and predict is None and self._has_one_hot(output, labels, all_labels):
-            return Task(_with_class_numbers, Classes(axis=1), has_accuracy=not labels.is_floating_point())
-        # With one output per label, integer labels count as real numbers, unless they are all 0 or 1.
-        is_real_valued = labels.is_floating_point() or (has_one_output_per_label and not predicts_zero_or_one)
-        # Case 2: classes, provided that `predict` or the loss shows how to read them from the outputs.
-        if predict is not None or not is_real_valued:
-            task = self._task_with_accuracy(output, labels, predict, is_real_valued)
-            if task is not None:
-                return task
-        # Case 3: no accuracy. Labels 0.0 and 1.0 may still be two classes, as torch's binary losses need real numbers.
-        # So they get a mapping to classes, for scores such as the AUC.
-        if predicts_zero_or_one:
-            outputs_to_classes = classes_of(output, labels.long(), self._loss, predict=None)
-            return Task(self._with_targets, rule=outputs_to_classes, predicts_numbers=is_real_valued)
-        # Case 4: no classes at all.
-        return Task(self._with_targets, predicts_numbers=is_real_valued)
+        if has_one_output_per_label and _are_zero_or_one(all_labels, self._loss.ignored):
+            return self._task_for_zeros_and_ones(output, labels, all_labels, predict)
+
+        # A single output cannot rate several classes, so it predicts even an integer label as a number.
+        is_real_valued = labels.is_floating_point() or has_one_output_per_label
+        classification = self._task_with_accuracy(output, labels, predict, is_real_valued)
+        if classification is not None:
+            return classification
+        return Task(prepare_for_scores=self._with_targets, predicts_numbers=is_real_valued)
+
+    def _task_for_zeros_and_ones(
+        self, output: Any, labels: torch.Tensor, all_labels: torch.Tensor, predict: Predict | None
+    ) -> Task:
+        """Return the task of a model with one output for each label, if every label is 0 or 1.
+
+        Such labels are one-hot, or stand for two classes. `output` and `labels` belong to the trial records, and
+        `all_labels` to all training records. `predict` is the user's function from outputs to classes.
+        """
+        is_real_valued = labels.is_floating_point()
+        if predict is None and self._has_one_hot(output, labels, all_labels):
+            # By default, a run only records the accuracy if the labels are integers.
+            return Task(prepare_for_scores=_with_class_numbers, rule=Classes(axis=1), has_accuracy=not is_real_valued)
+        classification = self._task_with_accuracy(output, labels, predict, is_real_valued)
+        if classification is not None:
+            return classification
+        # The labels 0.0 and 1.0 may be quantities, so a run records no accuracy by default. They may also be classes,
+        # as torch's binary losses need floats. So they get a rule for classes, which metrics such as the AUC need.
+        outputs_to_classes = classes_of(output, labels.long(), self._loss, predict=None)
+        return Task(prepare_for_scores=self._with_targets, rule=outputs_to_classes, predicts_numbers=is_real_valued)
 
     def _task_with_accuracy(
         self, output: Any, labels: torch.Tensor, predict: Predict | None, is_real_valued: bool
     ) -> Task | None:
-        """Return a classification task, or None if neither `predict` nor the loss shows how outputs map to classes.
+        """Return a task that records the accuracy, or None if it is unknown how the outputs map to classes.
 
-        If the labels are real numbers, the scores of regression apply as well.
+        The user's function `predict` gives that mapping. Otherwise it is inferred from the loss, and any doubt about it
+        is added to `notes`. With real-valued labels, the task also allows the metrics of regression.
         """
+        if is_real_valued and predict is None:
+            return None
         outputs_to_classes = classes_of(output, self._loss.targets(labels), self._loss, predict)
         if outputs_to_classes is None:
             return None
         if outputs_to_classes.note:
             self.notes.append(outputs_to_classes.note)
-        return Task(self._with_targets, outputs_to_classes, has_accuracy=True, predicts_numbers=is_real_valued)
+        return Task(
+            prepare_for_scores=self._with_targets,
+            rule=outputs_to_classes,
+            has_accuracy=True,
+            predicts_numbers=is_real_valued,
+        )
 
     def _with_targets(self, outputs: Any, labels: torch.Tensor) -> tuple[Any, torch.Tensor]:
         """Return the outputs, and the labels that the loss compares them with. A column `[m, 1]` becomes `[m]`."""
@@ -440,13 +478,14 @@ class ShortForm(Form):
 
 def _is_independent_of_model(loss_function: Any, model: torch.nn.Module) -> bool:
     """Return whether a loss has no reference to the model."""
-    # A loss module lists its submodules, so it can be asked directly.
+    # This is a quick answer for a loss module that does not contain the model. All other losses take the test below.
     if isinstance(loss_function, torch.nn.Module) and model not in loss_function.modules():
         return True
-    # Other references are found by `copied`: it copies a loss that refers to the model, and returns any other as it is.
-    # `share_frozen` only saves memory.
+    # `copied` copies a loss along with the model only if it refers to the model, for example in a closure. Otherwise it
+    # returns the same object. The copy of the model is discarded, and `share_frozen` only saves memory.
     _, loss_for_copy = copied(model, loss_function, share_frozen=True)
-    return loss_for_copy is loss_function
+    is_left_uncopied = loss_for_copy is loss_function
+    return is_left_uncopied
 
 
 def _are_zero_or_one(labels: torch.Tensor, ignored: int) -> bool:
