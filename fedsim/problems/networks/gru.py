@@ -116,13 +116,15 @@ class _Recurrence(torch.autograd.Function):
 
         The arguments are the inputs to the three gates, the initial state, and the recurrent weights w and biases b.
         """
+        # The saved `states [steps + 1, batch, hidden]` start with the initial state.
         *arguments, states, gates = ctx.saved_tensors
         # With `create_graph=True`, the gradients must be differentiable, too.
         if torch.is_grad_enabled():
             return _differentiable_gradients(arguments, grad_states, ctx.needs_input_grad)
         _inputs, _initial_state, w, _b = arguments
         steps, batch, hidden = grad_states.shape
-        # The kernel fills these three. The products are `state @ w.T + b`, with `hidden` numbers for each gate.
+        # The compiled function `_backward` fills the next three tensors. The products are `state @ w.T + b`, with
+        # `hidden` numbers for each gate.
         grad_inputs = grad_states.new_empty(steps, batch, 3 * hidden)
         grad_products = grad_states.new_empty(steps, batch, 3 * hidden)
         grad_initial_state = grad_states.new_zeros(batch, hidden)
@@ -130,7 +132,8 @@ class _Recurrence(torch.autograd.Function):
         written = grad_inputs, grad_products, grad_initial_state
         _backward(*(tensor.detach().numpy() for tensor in (*read, *written)))
         flat_grad_products = grad_products.view(-1, 3 * hidden)
-        grad_w = flat_grad_products.T @ states[:-1].reshape(-1, hidden)
+        states_before_steps = states[:-1]
+        grad_w = flat_grad_products.T @ states_before_steps.reshape(-1, hidden)
         grad_b = flat_grad_products.sum(dim=0)
         return grad_inputs, grad_initial_state, grad_w, grad_b
 
