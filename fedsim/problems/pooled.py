@@ -18,11 +18,16 @@ GRADIENT_BYTES = 64 << 20  # memory for the gradients of the nodes that are comp
 
 
 def _relative_record_weights(problem: Problem, shares: np.ndarray) -> np.ndarray:
-    """Return the weight of each record divided by the mean weight, for nodes with these shares of the objective."""
-    # A node's amount is its number of records. For a network, a record with ignored labels only counts in part.
+    """Return each record's weight in the objective, relative to the weight that it would have if all were equal.
+
+    `shares` has each node's share of the objective, and adds up to 1. For nodes with 1 and 3 records and equal shares,
+    the result is `[2, 2/3, 2/3, 2/3]`.
+    """
+    # A node's amount of data is its number of records. In a network, a record with ignored labels counts as a
+    # fraction, such as 0.5. The weights here are those of whole records.
     amounts = problem.amounts if isinstance(problem, ModuleProblem) else problem.records.astype(np.float64)
     nonzero_amounts = np.where(amounts > 0, amounts, 1.0)
-    # A record has the weight `share / amount` of its node. The shares add up to 1, so the mean is `1 / amounts.sum()`.
+    # A whole record has the weight `share / amount` of its node. With equal weights, it would have `1 / amounts.sum()`.
     weight_by_node = shares * amounts.sum() / nonzero_amounts
     return np.repeat(weight_by_node, problem.records)
 

@@ -43,10 +43,12 @@ class NodeRecords:
         """
         nodes = np.asarray(nodes)
         sizes = self._sizes[nodes, None]
+        # Without a batch, every row has the indices 0, 1, ... up to the size of the largest node.
         indices = self._columns if batch is None else batch.indices
         exists = indices < sizes  # `[rows, width]`
         indices_in_node = indices * exists  # Padding gets the index 0.
-        # `lists.records` has the records of all nodes one after another. Those of node i start at `lists.ends[i]`.
+        # `lists.records` has the records of all nodes one after another. `lists.ends` has their boundaries, starting
+        # with 0: for the sizes 3 and 2, it is `[0, 3, 5]`. So entry i is where node i begins.
         node_begins = self.lists.ends[nodes, None]
         record_numbers = self.lists.records[node_begins + indices_in_node]
         weights = exists / sizes if batch is None else batch.weights
@@ -56,11 +58,14 @@ class NodeRecords:
 
 
 def _reweighted_by_labels(weights: NDArray[np.float64], labelled_shares: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return weights `[rows, width]` of records that give all positions with a label the same weight.
+    """Return the records' `weights [rows, width]`, changed so that every label counts equally within a row.
 
-    Records without any label keep their weight. Their loss is 0, but models that use batch statistics need them.
+    A record may have many labels, such as one per token. `labelled_shares` has the share of them that are not ignored.
+    The weights `[0.5, 0.5]` and the shares `[1, 0.25]` give `[0.8, 0.2]`.
     """
     label_weights = weights * labelled_shares
-    # This restores the total weight of each row. `tiny` avoids a division by 0 in a row without labels.
+    # The records with labels get the row's whole weight. `tiny` avoids a division by 0 in a row without labels.
     normalisation = weights.sum(axis=1) / np.maximum(label_weights.sum(axis=1), np.finfo(np.float64).tiny)
+    # A record without labels keeps its old weight in addition, which is harmless because its loss is 0. With the weight
+    # 0, it would be dropped as padding, and be missing from the statistics of batch norm.
     return np.where(labelled_shares > 0, label_weights * normalisation[:, None], weights)

@@ -119,7 +119,7 @@ def is_mean_of_records(loop: Loop, record_numbers: torch.Tensor) -> bool:
 
     A record's weight is the share of its positions that have a label. Only one point is tested, so True is no proof.
     """
-    x = _fixed_point_near_initial_model(loop)
+    x = _test_point_near_initial_model(loop)
     weights = loop.step.labelled_shares(loop.feed.labels[record_numbers])
     # The test is `sum of weight * gradient of the record == total weight * gradient of the batch`.
     with seeded(0):
@@ -127,9 +127,10 @@ def is_mean_of_records(loop: Loop, record_numbers: torch.Tensor) -> bool:
             float(weight) * loop.gradient_of_record(x, record)
             for weight, record in zip(weights, record_numbers, strict=True)
         )
-        # `gradient_of_record` has loaded x into the model.
+        # The next call does not load x itself. It relies on `gradient_of_record`, which has left x in the model.
         scaled_batch_gradient = _scaled_gradient_of_batch(loop, x, record_numbers, factor=float(weights.sum()))
-    # The results must share 40% of the digits of the model's least precise type, but never more than four digits.
+    # `epsilon` is the rounding error of the model's least precise type. The tolerance is 1e-4 for float64, and about
+    # 2e-3 for float32.
     tolerance = max(1e-4, loop.effects.epsilon**0.4)
     return close(scaled_batch_gradient, torch.as_tensor(weighted_sum), tolerance)
 
@@ -144,7 +145,7 @@ def _scaled_gradient_of_batch(loop: Loop, x: torch.Tensor, record_numbers: torch
     return gradient
 
 
-def _fixed_point_near_initial_model(loop: Loop) -> torch.Tensor:
+def _test_point_near_initial_model(loop: Loop) -> torch.Tensor:
     """Return the initial parameters `[dim]` plus Gaussian noise, which is the same in every call."""
     layout = loop.layout
     noise = torch.randn(layout.dim, generator=torch.Generator().manual_seed(0))

@@ -172,9 +172,10 @@ class DefaultStep(Step):
         self.loss_needs_forward_pass = loss.needs_more_than_scores
 
     def __call__(self, inputs: Any, labels: Any) -> Outcome:
-        """Pass a batch through the model, and return its loss, scores and labels.
+        """Run the model on a batch. Return its loss, scores and labels, and its weight in an evaluation (`count`).
 
-        `count` is the weight of the batch in an evaluation. None stands for its number of records.
+        If some labels are ignored, the weight is a fractional number of records: a record in which half of the labels
+        count adds 0.5. Otherwise `count` is None, which stands for the number of records.
         """
         count = None
         if self.loss.skips_ignored_labels:
@@ -210,12 +211,19 @@ class DefaultStep(Step):
         return self.reader(inputs, tensors)
 
     def loss_of(self, outputs: Any, labels: Any) -> torch.Tensor:
-        """Return the loss of each record if the batch's loss is their plain mean, and otherwise the batch's loss."""
-        if self.is_mean_over_records and not self.loss.skips_ignored_labels:
+        """Return the loss for the outputs of m records.
+
+        The result is `[m]`, with a loss for each record, if the batch's loss is their mean with equal weights.
+        Otherwise it is the batch's loss, a single number.
+        """
+        has_equal_weights = not self.loss.skips_ignored_labels  # With ignored labels, records count by their labels.
+        if self.is_mean_over_records and has_equal_weights:
             return self.loss.per_record(outputs, labels)
-        # If the model predicts the next label at each position, the labels must be shifted to match its outputs.
-        aligned_labels = self.loss.targets(labels) if self.loss.shifts_labels else labels
-        return self.loss(outputs, aligned_labels)
+        # Only a model that computes its own loss shifts labels, and such a model never takes the branch above.
+        if self.loss.shifts_labels:
+            next_labels = self.loss.targets(labels)  # Each position gets the label of the next one, which it predicts.
+            return self.loss(outputs, next_labels)
+        return self.loss(outputs, labels)
 
     def labelled_shares(self, labels: torch.Tensor) -> torch.Tensor:
         return self.loss.labelled_shares(labels)

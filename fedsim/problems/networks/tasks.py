@@ -37,17 +37,18 @@ class Task:
 
     @property
     def output_kinds(self) -> tuple[str, ...]:
-        """The kinds of outputs that metrics can use: `classes`, `scores` and `numbers`, or else only `loss`.
+        """The kinds of outputs that metrics can use. If none of these applies, the only kind is `loss`.
 
-        A classifier has a `rule` that turns its outputs into predicted classes. `scores` are outputs that rate each
-        class, and `numbers` are predictions of real values.
+        - `classes`: predicted classes, which `rule` computes from the outputs.
+        - `scores`: a rating of each class, such as its logit.
+        - `numbers`: predictions of real values.
         """
         kinds = []
         if self.rule is not None:
             kinds.append("classes")
-            # Outputs that the user's own function must interpret need not be scores.
-            has_custom_predict = self.rule.predict is not None
-            if not has_custom_predict:
+            # fedsim's own rules read the outputs as ratings of classes. With a user's `predict`, they may be anything.
+            is_built_in_rule = self.rule.predict is None
+            if is_built_in_rule:
                 kinds.append("scores")
         if self.predicts_numbers:
             kinds.append("numbers")
@@ -155,10 +156,16 @@ TASK_BY_NAME: dict[str | None, Task] = {
 
 
 class Answers:
-    """Collects the outcomes of a model on some batches, and keeps their outputs only if `with_outputs` is true."""
+    """Collects the results of a model batch by batch, and joins them to one `Predictions`.
+
+    The result of a batch is an `Outcome`, with its loss, the model's raw outputs, and the true labels.
+    """
 
     def __init__(self, task: Task, with_outputs: bool = False) -> None:
-        """Start an empty collection of a model's losses, predicted classes and outputs, with the true labels."""
+        """Start an empty collection. It keeps the raw outputs only if `with_outputs` is true.
+
+        `task` says how the outputs predict classes, if they do.
+        """
         self._task = task
         self._with_outputs = with_outputs
         self._outputs: list[torch.Tensor] = []
@@ -199,8 +206,12 @@ class Answers:
         return self._weighted_loss_sum / self._total_weight if self._total_weight else 0.0
 
     def predictions(self) -> Predictions:
-        """Return the outputs, labels, predicted classes, scores of the classes, and losses of all batches together."""
-        # If no labels were kept, one dummy record carries the loss.
+        """Return the outputs, labels, predicted classes and scores of the classes for all batches together.
+
+        The losses of single records are unknown. So every record gets the mean loss and an equal weight, which gives
+        the right weighted mean.
+        """
+        # The result has one loss for each label. If no labels were kept, a dummy label lets it report the mean loss.
         labels = _joined(self._labels) if self._labels else torch.zeros(1)
         outputs = _joined(self._outputs) if self._outputs else None
         classification_rule = self._task.rule
