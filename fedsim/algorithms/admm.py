@@ -238,10 +238,10 @@ class LTADMM(GradientMethod):
     async def round(self, s: EdgeState, k: int, f: Oracle, rng: Draws) -> EdgeState:
         """Take `local_steps` gradient steps, exchange the models, and update the sums of the edges' variables.
 
-        An edge has an auxiliary variable at each end. `own_sum` adds up those at a node's own ends, and
-        `neighbours_sum` those at the other ends. The class docstring calls these sums s and t.
+        Each edge {i, j} has two auxiliary variables: z_ij at node i, and z_ji at node j. Node i only stores their sums
+        over its neighbours j. `own_sum` adds up the z_ij, and `neighbours_sum` the z_ji.
         """
-        own_sum, neighbours_sum = s.s, s.t
+        own_sum, neighbours_sum = s.s, s.t  # the state's fields are named as in the class docstring
         total_penalty = self.penalty * self._degrees[f.nodes].to(s.x)  # rho times the number of neighbours
         penalty_gradient = total_penalty * s.x - own_sum  # constant during the local steps
 
@@ -255,6 +255,8 @@ class LTADMM(GradientMethod):
 
         # This is rho times the sum of the neighbours' models, because the Laplacian gives `d_i x_i - sum_j x_j`.
         neighbours_models = total_penalty * x - self.penalty * await Mix(x, "laplacian")
+        # Each variable moves with the model at the other end: `z_ij = (1 - a) z_ij - a z_ji + 2 a rho x_j`. So the sum
+        # of the z_ij gets the neighbours' models, and the sum of the z_ji gets x_i once for each neighbour.
         a = self.relaxation
         new_own_sum = (1 - a) * own_sum - a * neighbours_sum + 2 * a * neighbours_models
         new_neighbours_sum = (1 - a) * neighbours_sum - a * own_sum + 2 * a * total_penalty * x

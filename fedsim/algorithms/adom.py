@@ -218,10 +218,11 @@ class ADOMPlus(SyncAlgorithm):
         xg = c.tau1 * s.x + (1 - c.tau1) * s.x_f
         yg = c.sigma1 * s.y + (1 - c.sigma1) * s.y_f
         zg = c.sigma1 * s.z + (1 - c.sigma1) * s.z_f
-        d = f.gradient(xg) - c.nu * xg
-        x, y = _implicit_step(s, xg, yg, zg, d, c)
+        d = f.gradient(xg) - c.nu * xg  # the gradient of `f - (nu / 2) |x|^2`
+        x, y = _implicit_step(s, xg, yg, zg, d, c)  # solves the two coupled equations for the new x and y
 
-        # p is the desired step of z. The part that gossip does not apply stays in m for the next round.
+        # z should descend along p, but gossip only gives `G p`, for a matrix G that acts like the graph's Laplacian.
+        # The error `p - G p` is stored in m and added to the next p (error feedback).
         p = c.gamma / c.nu * (yg + zg) + s.m
         # One message of `2 dim` numbers gives both `G p` and `G (yg + zg)`.
         gossiped = await self._gossip(torch.cat([p, yg + zg], dim=1))

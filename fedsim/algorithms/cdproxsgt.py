@@ -175,8 +175,9 @@ class Compressed(WithUpdateRule):
         """
         packet = compressed(compressor, torch.sub(v, copy, out=empty_rows(v)), rng, name, self._sizes)
         copy = torch.add(copy, packet.dense, out=empty_rows(v))  # `dense` is the difference after decompression
-        # Only the packet counts as traffic, but `Mix` averages the copies themselves. A running sum of the packets
-        # would accumulate rounding errors, so that the mean of the trackers would drift from that of the gradients.
+        # Only the packet counts as traffic, but `Mix` averages the copies themselves. Averaging the packets and adding
+        # up the results over the rounds would be equivalent in exact arithmetic. In floats, that sum would drift away
+        # from the average of the copies.
         return copy, await Mix(packet, copies=copy, name=name)
 
 
@@ -207,13 +208,13 @@ def allowed_gamma(who: Compressor, sizes: Sequence[int]) -> float:
 
     `sizes` are the sizes of the model's tensors. The result 1 means that the compressor sets no limit.
     """
-    compressor = who
-    delta = compressor.quality(sizes).delta  # the contraction factor, or None for an unbiased compressor
-    # Sign compression preserves far more of a typical vector than its delta says, so its typical error decides, too.
-    if delta is None or isinstance(compressor, Sign):
-        typical_relative_error = compressor.usual_omega(sizes) or 0.0  # an unknown error counts as none
-        return 1.0 if typical_relative_error < _MAX_STABLE_ERROR else 0.0
-    gamma_per_delta = _TOP_K_GAMMA_PER_DELTA if isinstance(compressor, TopK) else _OTHER_GAMMA_PER_DELTA
+    delta = who.quality(sizes).delta  # the contraction factor, or None for an unbiased compressor
+    # In two cases, delta is of no use: an unbiased compressor has none, and sign compression preserves far more of a
+    # typical vector than its delta says. The squared relative error for a typical vector then decides alone.
+    if delta is None or isinstance(who, Sign):
+        typical_error = who.usual_omega(sizes) or 0.0  # an unknown error counts as none
+        return 1.0 if typical_error < _MAX_STABLE_ERROR else 0.0
+    gamma_per_delta = _TOP_K_GAMMA_PER_DELTA if isinstance(who, TopK) else _OTHER_GAMMA_PER_DELTA
     return min(1.0, delta * gamma_per_delta)
 
 

@@ -187,13 +187,15 @@ class DIANA(CompressedGradients):
 
     async def round(self, s: KnownState, k: int, f: Oracle, rng: Draws) -> KnownState:
         """Take the server's step, and correct its estimates of the clients' gradients by compressed differences."""
-        estimates = s.known
-        mean_estimate = s.mean
-        compressed_differences = self.news(s, f, rng)  # the gradients minus their estimates
+        estimates = s.known  # h_i
+        mean_estimate = s.mean  # over all clients
+        compressed_differences = self.news(s, f, rng)  # q_i = Q(gradient - h_i)
         alpha = float(self.alpha)
-        correction = await self.mean(compressed_differences, f)
+        mean_difference = await self.mean(compressed_differences, f)  # over the participants
 
-        # The correction only covers the participants, so it counts with their share of all clients.
-        new_mean_estimate = mean_estimate + alpha * self.share(f) * correction
-        x = s.x - self.eta * (mean_estimate + correction)
+        # Only the participants change their h_i. If they have half of the total weight, their share is 0.5, and the
+        # mean of all h_i moves half as far as the mean of theirs.
+        new_mean_estimate = mean_estimate + alpha * self.share(f) * mean_difference
+        # The step needs no such factor, because the participants' mean difference estimates that of all clients.
+        x = s.x - self.eta * (mean_estimate + mean_difference)
         return KnownState(x=x, known=estimates + alpha * compressed_differences.dense, mean=new_mean_estimate)

@@ -53,7 +53,9 @@ class Continuized(DynamicsAlgorithm):
         """
         eta_per_event, gamma, gamma_z, total_rate = _constants(setting)
         eta = eta_per_event * total_rate  # there are `total_rate` events per unit of time
-        # Each vector has one coefficient for y and one for z.
+        # The constants assume rates that add up to 1. Dividing the rates by their sum multiplies resistances by it.
+        normalised_resistances = setting.resistances * total_rate
+        # Vectors of length 2 are `[coefficient of y, coefficient of z]`.
         only_y = np.array([1.0, 0.0])
         only_z = np.array([0.0, 1.0])
         return Dynamics(
@@ -66,8 +68,9 @@ class Continuized(DynamicsAlgorithm):
             # The jump of z is the same on every edge. That of y is multiplied by the edge's resistance R.
             gossip_jump=np.array([0.0, -gamma_z]),
             edge_jump=np.array([-gamma, 0.0]),
-            edge_scale=setting.resistances * total_rate,  # R for rates that add up to 1
-            start=np.zeros((2, 3)),  # the coefficients of x0, its gradient and the mean gradient in y and z
+            edge_scale=normalised_resistances,
+            # The rows are y and z. The columns say how much of x0, its gradient and the mean gradient they start with.
+            start=np.zeros((2, 3)),
             output=only_z,  # the model is the dual gradient at z
             # There are no gradient events.
             node_clocks=False,
@@ -101,16 +104,12 @@ class _Constants(NamedTuple):
 
 
 def _constants(setting: Setting) -> _Constants:
-    """Return the constants of Even et al. (NeurIPS 2021, appendix H), for one event per unit of time.
-
-    The docstring of `Continuized` has the formulas. There, `spectral_gap` is `mu_g`, `largest_resistance` is `Rmax`,
-    and `gamma_z` is `gamma'`.
-    """
+    """Return the constants of Even et al. (NeurIPS 2021, appendix H), for one event per unit of time."""
     assert setting.L is not None
     assert setting.mu is not None
     total_rate = float(setting.rates.sum())
-    # For the actual rates, chi1 is 1 over the spectral gap, and chi2 is half of the largest effective resistance.
-    # Normalising the rates to the sum 1 multiplies both by `total_rate`.
+    # `setting.chi1` is 1 over the spectral gap, and `setting.chi2` is half of the largest effective resistance.
+    # Dividing all rates by their sum divides the gap by that sum, and multiplies the resistances by it.
     spectral_gap = 1 / (setting.chi1 * total_rate)
     largest_resistance = 2 * setting.chi2 * total_rate
     eta = math.sqrt(spectral_gap / largest_resistance * setting.mu / setting.L)

@@ -179,27 +179,34 @@ class DADAO(DynamicsAlgorithm):
 
     def _has_theoretical_value(self, name: str, setting: Setting) -> bool:
         """Return whether the constant `name` equals the result of its formula. False if that cannot be computed."""
-        if setting.L is None:
+        if setting.L is None:  # `theory` cannot be evaluated without L
             return False
-        if name == "nu":  # its formula needs a positive mu
-            return bool(setting.mu) and self.nu == theory(setting, nu="auto")["nu"]
+        if name == "nu":
+            if not setting.mu:  # mu is unknown or 0
+                return False
+            return self.nu == setting.mu / 2
         # The other formulas use the nu of this run, even if the user has set it.
-        return field_values(self)[name] == theory(setting, self.nu)[name]
+        values_by_formula = theory(setting, self.nu)
+        return field_values(self)[name] == values_by_formula[name]
 
     def guarantee(self, setting: Setting) -> Guarantee | None:
         """Return the bound of the paper's Theorem 4, or None unless L and a positive mu are known.
 
         By time t, `E sum_i ||x_i - x*||^2` is at most `factor exp(-rate t)` times its initial value.
+
+        The result lists the assumptions that this run violates as `broken`. If only the option `init` differs from the
+        theorem, the rate is still a guide. With stochastic gradients or changed constants, not even the rate applies,
+        and the result is `void`.
         """
         if setting.L is None or not setting.mu:
             return None
         kappa = setting.L / setting.mu
+        network_slowdown = slowdown(setting)  # c in the class docstring: 1, or more if communication is slow
         # This is the rate of the proof. The theorem states one that is too large by `sqrt 2`.
-        rate = 1.0 / (8 * math.sqrt(2 * kappa) * slowdown(setting))
+        rate = 1.0 / (8 * math.sqrt(2 * kappa) * network_slowdown)
         factor = 4 * (1 + kappa + kappa * kappa)
         source = "JMLR 26(207), Theorem 4, with the rate its proof gives"
         changed_constants = [name for name in FORMULAS if not self._has_theoretical_value(name, setting)]
-        # Stochastic gradients or other constants make the bound void. With another start, the rate is still a guide.
         is_void = self.batch is not None or bool(changed_constants)
         unmet_assumptions = self._unmet_assumptions(changed_constants)
         return Guarantee("distance", rate=rate, prefactor=factor, source=source, broken=unmet_assumptions, void=is_void)
@@ -249,6 +256,7 @@ def theory(setting: Setting, nu: float | Auto = "auto") -> dict[str, float]:
         nu = (setting.mu or 0.0) / 2
     else:
         nu = float(nu)
+    # c is 1 if the nodes communicate often enough. Otherwise, it is the factor by which the method must slow down.
     c = slowdown(setting)
     sqrt_nu_over_L = math.sqrt(nu / L)
     return {

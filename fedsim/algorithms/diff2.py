@@ -185,7 +185,11 @@ class DIFF2GD(PrivateAlgorithm):
         )
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> DIFF2State:
-        """Start without a gradient estimate. Sample the round, from 1 on, whose model `returned: random` outputs."""
+        """Start without a gradient estimate, and sample the round whose model may become the output.
+
+        With the option `returned: random`, the output is the model of a random round. The state keeps the number of
+        that round (from 1) in `chosen`. `candidate` is the starting point until that round replaces it by its model.
+        """
         x = await self.begin(x0)
         output_round = 1 + int(rng.shared("returned").integers(max(1, self._rounds)))
         # A `Shared` field may also hold a plain number, but the type checker only knows it as a tensor.

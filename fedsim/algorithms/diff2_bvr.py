@@ -114,7 +114,8 @@ class DIFF2BVRLSGD(DIFF2GD):
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """Take the local steps from x, with the private gradient v. Return the last iterate and a random one.
 
-        All workers take the steps, but only the one whose turn it is uses its records, and broadcasts its results.
+        Only the worker whose turn it is uses its records, and broadcasts its iterates. The code computes on the rows of
+        all workers at once, so the others get iterates, too. The broadcast discards those.
         """
         random_step = int(rng.shared("local candidate").integers(self.local_steps))  # steps count from 0
         last_iterates, random_iterates = await self._take_local_steps(x, v, k, f, recorded_step=random_step)

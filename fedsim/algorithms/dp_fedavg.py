@@ -88,9 +88,10 @@ class DPFedAvg(PrivateAlgorithm):
     def _without_privacy(self) -> WithEta:
         """Return plain federated averaging with the same options. It takes the local steps and the server's step."""
         names = ("eta", "optimiser", "local_steps", "epochs", "batch", "clip_grad", "server")
+        # `WithEta` is FedAvg whose local steps are set by either `eta` or `optimiser`.
         fedavg = WithEta(**{name: getattr(self, name) for name in names})
-        # `in_round` turns `eta` into an optimiser. During a run, the step sizes of `self` are already those of the
-        # current round, so the number 0 has no effect.
+        # `in_round(k)` evaluates step-size schedules for round k, and turns `eta` into an optimiser. Only the latter is
+        # needed. During a run, the schedules of `self` are already evaluated, so any k gives the same result.
         return fedavg.in_round(0)
 
     def resolve(self, setting: Setting) -> Any:
@@ -153,8 +154,9 @@ class DPFedAvg(PrivateAlgorithm):
         max_norm = radius(self.clip_model)  # infinite without `clip_model`
         if self.clip_model is not None:
             change = _clipped(change, max_norm)
-        # `Release` returns the weighted sum with noise. Dividing by the sampling rate makes it an unbiased estimate of
-        # the mean over all clients. `max_norm` stays undivided, because `Release` divides the radius itself.
+        # `Release` adds up the changes with the clients' weights, and adds noise. All weights add up to 1, but those of
+        # the participants only to `client_rate` on average. So dividing by this rate gives an unbiased mean.
+        # The noise is calibrated for `max_norm / client_rate`. `Release` takes that rate from the charge itself.
         mean_change = await Release(k, change / self.client_rate, charge=self._charge, radius=max_norm)
         target = s.x + self.server_eta * mean_change
         x, moments = await fedavg.advance(s, k, target, f)  # the step of the server's optimiser towards the target

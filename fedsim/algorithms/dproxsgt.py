@@ -151,11 +151,19 @@ class DProxSGT(WithUpdateRule):
         return TrackedState(x=x0, y=zero, g=zero, half=x0, moments=moments, memory=memory)
 
     async def round(self, s: TrackedState, k: int, f: Oracle, rng: Draws) -> TrackedState:
-        """Compute a gradient, take a proximal step, and mix both the models x and the gradient trackers y."""
+        """Compute a gradient, take a proximal step, and mix both the models x and the gradient trackers y.
+
+        The option `order` selects the sequence. Only `atc` steps along the mixed tracker, which needs a second message.
+        The other two orders step along the unmixed tracker, which the class docstring calls h.
+
+        The field `half` of the state keeps the models right after the prox, whose zeros are exact. `_free_fields` and
+        `del` do not affect the result: they free memory, which large models need for the exchanges.
+        """
         g, memory = self.estimator(f, s.x, s.memory, k, self.batch, rng)
         g = clipped(g, self.clip)
         unmixed_y = s.y + g - s.g
-        self._free_fields(s, "y", "g", "half")  # large models need this memory for the exchanges
+        self._free_fields(s, "y", "g", "half")
+
         if self.order == "diging":  # mix x and y in one message, then step
             mixed_x, y = await self._mix_both(s.x, unmixed_y)
             after_prox, moments = self._proximal_step(mixed_x, unmixed_y, s.moments, k, f)

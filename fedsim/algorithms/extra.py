@@ -155,8 +155,8 @@ class ExactDiffusion(BoundedStep):
             )
 
     def largest_step(self, setting: Setting) -> float | None:
-        # The bound does not depend on the eigenvalues, but it only holds for a fixed symmetric matrix. They are None
-        # for all other matrices.
+        """Return the bound `2 / L` on the step size, or None if L is unknown or the bound does not apply."""
+        # The bound needs a fixed symmetric mixing matrix. `mixing_eigenvalues` is only set for such a matrix.
         if setting.L is None or setting.mixing_eigenvalues is None:
             return None
         return 2.0 / setting.L
