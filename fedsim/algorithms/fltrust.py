@@ -126,16 +126,22 @@ class FLTrust(WithEta):
         all_compressed = super().packed(change, f, purpose)
         is_server = torch.from_numpy(f.nodes == 0).to(change.device)
         decoded_changes = torch.where(is_server[:, None], change, all_compressed.dense)
-        # Each row counts with its compressed size in bytes. That of node 0 costs nothing, because it crosses no link.
-        n_shared_parameters = sum(self._sizes)  # personal layers are not sent
-        as_sent = Decoded(decoded_changes[:, :n_shared_parameters].cpu(), all_compressed.lengths())
-        return WrappedPacket(decoded_changes, as_sent)
+        # The packet has two views of the changes. `as_sent` crosses the links: it lacks the personal layers, and each
+        # row costs its compressed size in bytes. `exchange` declares node 0 as the server, whose row costs nothing.
+        n_shared_parameters = sum(self._sizes)
+        as_sent = Decoded(decoded_changes[:, :n_shared_parameters].cpu(), lengths=all_compressed.lengths())
+        # `dense` has the whole rows, for computing with them.
+        return WrappedPacket(dense=decoded_changes, packet=as_sent)
 
     async def exchange(self, s: Any, message: tuple[torch.Tensor, ...], f: Oracle) -> tuple[tuple, dict]:
         """Return `((alpha * trusted mean of the changes,), {})`: the model's step, and no changed state fields."""
 
         def server(changes: torch.Tensor, nodes: Any) -> tuple[torch.Tensor, torch.Tensor]:
-            """Return the mean twice: as the reply to the clients, and as the server's memory."""
+            """Return the trusted mean twice, because `Serve` delivers its two results in different shapes.
+
+            It sends the first one to the clients, which gives a row for each. It returns the second as it is, as one
+            row.
+            """
             mean, _ = trusted_mean(changes, nodes)
             return mean, mean
 
@@ -143,6 +149,7 @@ class FLTrust(WithEta):
         changes = await self.sent(honest_changes, f)  # after attacks and compression
         server_node = 0
         mean_at_each_client, mean_at_server = await Serve(changes, server, at=server_node)
-        # The mean must have as many rows as `s.x`: one with `plays_in_cohorts`, otherwise one for each node.
-        mean = mean_at_server if self.plays_in_cohorts else mean_at_each_client
+        # The mean must have as many rows as `s.x`, which is either the server's model or a copy for each node.
+        state_has_one_model = self.plays_in_cohorts
+        mean = mean_at_server if state_has_one_model else mean_at_each_client
         return (self.alpha * mean,), {}

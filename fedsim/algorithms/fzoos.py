@@ -245,11 +245,14 @@ class FZooS(Federated):
 
     @property
     def per_round(self) -> int:
-        """Number of queries of one client in one round, without those of the safeguard."""
+        """Number of queries of one client in one round, without the two that the option `safeguard` adds."""
+        n_near_client, n_near_server = self.active, self.server_active
         after_steps = self.local_steps  # at the new point of each step
-        between_steps = self.active * (self.local_steps - 1)  # near that point, except after the last step
-        at_server = 1 + self.server_active if self.server_active else 0  # at the server's point, and near it
-        return after_steps + between_steps + at_server + int(self.repeat_query)
+        between_steps = n_near_client * (self.local_steps - 1)  # near that point, except after the last step
+        # The server's point itself is only queried together with points near it.
+        at_server = (1 + n_near_server) if n_near_server else 0
+        at_start = int(self.repeat_query)  # this option queries the round's starting point again
+        return after_steps + between_steps + at_server + at_start
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the function queries and the sent numbers of a client in a round.
@@ -276,24 +279,22 @@ class FZooS(Federated):
         centre = x.double().expand(rows, -1)
         clients = self._clients_after_first_queries(centre, f, rng)
         surrogate_scales = await self._first_scale(centre, clients, f)
+        # Each client also approximates its surrogate by a weighted sum of M random features. These weights start at 0,
+        # so the length scale of the features has no effect yet, and 1 is only a placeholder.
         feature_scales = torch.full_like(surrogate_scales, 1.0 if self.feature_scale is None else self.feature_scale)
-        server_minus_client_weights = torch.zeros((rows, self.features), dtype=torch.float64)
-        client_weights = torch.zeros_like(server_minus_client_weights) if self.gamma == "learned" else None
-        took_part_in_last_round = torch.ones((1, f.n), dtype=torch.bool)
-        n_noise_increases = torch.zeros(rows, dtype=torch.int64)
-        n_stored_queries = torch.from_numpy(clients.counts)[None]
+        zero_weights = torch.zeros((rows, self.features), dtype=torch.float64)
         return FZooSState(
             x=x,
             seed=torch.tensor([int(rng.shared("features").integers(2**62))]),
-            counts=n_stored_queries,
-            here=took_part_in_last_round,
+            counts=torch.from_numpy(clients.counts)[None],  # the number of queries that each client stores
+            here=torch.ones((1, f.n), dtype=torch.bool),  # no client has missed the last round
             points=clients.points,
             values=clients.values,
-            delta=server_minus_client_weights,
-            own=client_weights,
+            delta=zero_weights,  # the server's feature weights minus the client's
+            own=torch.zeros_like(zero_weights) if self.gamma == "learned" else None,  # the client's feature weights
             scale=surrogate_scales,
-            wide=feature_scales,
-            raised=n_noise_increases,
+            wide=feature_scales,  # the length scale of the features
+            raised=torch.zeros(rows, dtype=torch.int64),  # how often a fit needed more noise to stay positive definite
         )
 
     def _clients_after_first_queries(self, centre: torch.Tensor, f: Oracle, rng: Draws) -> Clients:
@@ -345,36 +346,40 @@ class FZooS(Federated):
         return clients
 
     async def round(self, s: FZooSState, k: int, f: Oracle, rng: Draws) -> FZooSState:
-        """Run the local steps, then average the clients' points and the feature weights of their surrogates."""
+        """Run the local steps, then average the clients' points and the feature weights of their surrogates.
+
+        There are two length scales: that of a client's surrogate, and that of the random features that approximate it.
+        """
         await self._count_download_of_returning_clients(s, f)
         clients = self._clients_of_round(s, f)
         x = self._local_steps(s, k, clients, f, rng)
-        n_queries_around_mean = self.server_active
-        if n_queries_around_mean == 0:
+        # The option `server_active` is the number of queries near the mean point. They need that point first.
+        if self.server_active == 0:
             averages, weights, feature_scales = await self._average_in_one_exchange(x, s, clients, f)
         else:
             averages, weights, feature_scales = await self._average_in_two_exchanges(x, s, clients, f, rng)
+        # A client increases the noise of its Gaussian process if a fit is not positive definite. `raised` counts this.
         new_noise_increases = _noise_increases(clients, like=s.raised)
-        server_minus_client_weights = (averages.mean_weights - weights).double()  # gives the next round's correction
-        client_weights = None if s.own is None else weights.double()  # only kept for `gamma: learned`
         return FZooSState(
             x=averages.point,
             seed=s.seed,
-            counts=torch.from_numpy(clients.counts)[None],
-            here=_participation_mask(f),
+            counts=torch.from_numpy(clients.counts)[None],  # the number of queries that each client stores
+            here=_participation_mask(f),  # the clients that took part in this round
             points=clients.points,
             values=clients.values,
-            delta=server_minus_client_weights,
-            own=client_weights,
-            scale=averages.surrogate_scales,
-            wide=feature_scales,
+            delta=(averages.mean_weights - weights).double(),  # gives the next round's correction
+            own=None if s.own is None else weights.double(),  # the client's weights, only kept for `gamma: learned`
+            scale=averages.surrogate_scales,  # the length scale of the surrogate
+            wide=feature_scales,  # the length scale of the features
             raised=s.raised + new_noise_increases,
         )
 
     async def _average_in_one_exchange(
         self, x: torch.Tensor, s: FZooSState, clients: Clients, f: Oracle
     ) -> tuple[_Averages, torch.Tensor, torch.Tensor]:
-        """Fit each client's feature weights near its point x, and average the points and the weights together.
+        """Fit each client's feature weights near its point x. Then average points and weights, sent in one message.
+
+        The features get the length scales of the surrogates, `s.scale`, unless the option `feature_scale` sets another.
 
         Returns:
             The server's averages, the clients' feature weights `[rows, M]`, and the length scales of their features.
@@ -450,12 +455,15 @@ class FZooS(Federated):
     def _add_corrections(
         self, g: torch.Tensor, s: FZooSState, t: int, x: torch.Tensor, clients: Clients, random_features: Features
     ) -> None:
-        """Add `gamma (server's gradient - client's gradient)` to each row of g in place, for local step t.
+        """Add `gamma * correction` to each client's row of g in place, for local step t at the clients' points x.
 
-        Both gradients in the bracket belong to weighted sums of the random features, at the clients' points x. They are
-        linear in the weights, so the difference of the weights gives the difference of the gradients.
+        The server and each client approximate their functions by weighted sums of the same random features. The
+        correction is the gradient of the server's sum minus that of the client's. Gradients are linear in the weights,
+        so it can be computed from the difference of the weights.
+
+        With `gamma: learned`, each client picks the gamma in [0, 1] that brings g nearest to the server's gradient.
         """
-        feature_scales = s.wide
+        feature_scales = s.wide  # the length scales with which the weights were fitted
         server_minus_client_weights = s.delta
         corrections = random_features.gradients(x, feature_scales, server_minus_client_weights)
         if self.gamma == "learned":

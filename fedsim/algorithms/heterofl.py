@@ -45,8 +45,8 @@ def _needed_weights(problem: Problem) -> dict[str, frozenset[str]]:
     """
     needed: dict[str, frozenset[str]] = {}
 
-    def trace(model: Any, inputs: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
-        """Fill `needed` from the backward graph of the loss. The returned 0 is a dummy that `statistic` expects."""
+    def fill_needed(model: Any, inputs: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
+        """Walk the backward graph of the loss, and write each layer's entry into `needed`. Return a dummy 0."""
         # Biases have one dimension, and weights have more.
         weight_names = {id(tensor): name for name, tensor in model.tensors.items() if tensor.dim() > 1}
         graph = _BackwardGraph(weight_names, needed)
@@ -54,9 +54,11 @@ def _needed_weights(problem: Problem) -> dict[str, frozenset[str]]:
             graph.visit(model.loss(model(inputs), labels).grad_fn)
         return torch.zeros(())
 
-    # The problem only gives access to its network in a callback of `statistic`. One record of one node is enough.
+    # The only way to reach the problem's network is `statistic`, which calls a function with it and some records. It is
+    # called just for that, without extra arguments (`given`). Any parameters and a single record show the graph.
     first_node = np.zeros(1, np.int64)
-    problem.statistic(trace, torch.zeros(1, problem.dim, dtype=problem.dtype), first_node, given=(), records=1)
+    any_parameters = torch.zeros(1, problem.dim, dtype=problem.dtype)
+    problem.statistic(fill_needed, any_parameters, first_node, given=(), records=1)
     return needed
 
 
@@ -75,9 +77,9 @@ class _BackwardGraph:
     visited: dict[Any, frozenset[str]] = field(default_factory=dict)
 
     def visit(self, operation: Any) -> frozenset[str]:
-        """Return the names of the weights on which the result of an operation depends.
+        """Return the names of all weights upstream of an operation: those on which its result depends, even indirectly.
 
-        On the way, this fills `needed` from the operations that can be layers.
+        On the way, this fills `needed`, which maps each weight to all weights upstream of the output of its layer.
         """
         if operation is None:  # an input without a gradient
             return frozenset()
@@ -89,7 +91,7 @@ class _BackwardGraph:
         # A layer applies its weight in an operation with several inputs, such as a product.
         can_be_layer = len(weights_by_input) > 1
         if can_be_layer:
-            self._update_needed(weights)
+            self._keep_smallest_sets(weights)
         return weights
 
     def _own_weight(self, operation: Any) -> frozenset[str]:
@@ -98,10 +100,11 @@ class _BackwardGraph:
         name = self.names.get(id(tensor))
         return frozenset([name]) if name else frozenset()
 
-    def _update_needed(self, weights: frozenset[str]) -> None:
-        """Record that these weights meet in an operation. For each weight, `needed` keeps the smallest such set.
+    def _keep_smallest_sets(self, weights: frozenset[str]) -> None:
+        """Given all weights upstream of one operation, store this set in `needed` for those that have no smaller one.
 
-        The smallest set is that of the weight's own layer, because each later layer adds another weight.
+        In a chain of layers a, b and c, the operations have the sets {a}, {a, b} and {a, b, c}. The smallest set with b
+        is {a, b}. So in the end, `needed` has for each weight the weights that the output of its own layer needs.
         """
         for weight in weights:
             if weight not in self.needed or len(weights) < len(self.needed[weight]):
@@ -119,7 +122,8 @@ def factors(shapes: dict[str, list[int]], order: list[str], rate: float) -> torc
     """
     _check_shapes_chain(shapes, order)
     factors_by_tensor = {name: torch.zeros(shape, dtype=torch.float64) for name, shape in shapes.items()}
-    # The record acts as a previous layer with one unit, which is kept. So the first layer keeps all its inputs.
+    # The first layer must keep all its inputs. So the network's input counts as a single kept unit that supplies them
+    # all, which gives `kept_inputs = 1 * (inputs // 1)` below.
     previous_kept_units = previous_units = 1
     for weight_name in order:
         units, inputs, *_ = shapes[weight_name]
@@ -325,7 +329,10 @@ class HeteroFL(WithEta):
         """
 
         def combine(uploads: torch.Tensor, nodes: NDArray[np.int64]) -> tuple[None, torch.Tensor]:
-            """Return None, since the server sends no reply here, and the mean for the server's memory."""
+            """Return the pair that `Serve` expects: (reply to the clients, value that stays at the server).
+
+            The reply is None. The value is the mean change with a robust rule, and otherwise the mean model.
+            """
             is_trained = self.factors_of(nodes, s.x) > 0  # the factor is 0 outside a client's submodel
             if self.robust is not None:
                 return None, self._robust_mean(uploads, is_trained, s, f)

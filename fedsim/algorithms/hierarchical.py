@@ -69,11 +69,12 @@ def totals(received: Routed) -> torch.Tensor:
 
 
 async def answered(received: Routed, v: torch.Tensor) -> torch.Tensor:
-    """Send each row of v back to the nodes from which that row has received an item. Return the replies that arrive."""
+    """Let every node reply to each item that it has received, with its own row of v. Return the replies that arrive."""
     n_items_by_row = np.diff(received.offsets)
-    replying_rows = np.repeat(np.arange(len(v)), n_items_by_row)  # one entry for each received item
-    original_senders = received.source
-    return (await Route(v[replying_rows], original_senders, replying_rows)).values
+    # Each item gets one reply. If three nodes have received 2, 0 and 1 items, the replying rows are [0, 0, 2].
+    replying_rows = np.repeat(np.arange(len(v)), n_items_by_row)
+    replies = await Route(v[replying_rows], to=received.source, source=replying_rows)
+    return replies.values
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -164,13 +165,16 @@ class HierarchicalFedAvg(WithEta):
         return State(shared_start.expand_as(x0).clone(), cloud=cloud_model, moments=initial_moments)
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
-        """Sample the participating clients, and run the common round on a copy that has their mask in `_takes_part`.
+        """Sample the participating clients, and run the round of the base class with them.
 
-        The engine cannot select them through `cohort`, because it only does that for a single server.
+        The engine cannot select them through `cohort`, because it only does that for a single server. Instead, the
+        round runs on a copy of this algorithm, whose `_takes_part` tells all its stages who takes part.
         """
-        chosen = drawn(self.participants, k, f.n, rng, self._base)
+        folder_of_user_code = self._base  # `participants` may name a function in a file
+        chosen = drawn(self.participants, k, f.n, rng, folder_of_user_code)
         takes_part = None if chosen is None else np.isin(np.arange(f.n), checked_members(chosen, f.n))
         with_participants = self.derived(_takes_part=takes_part)
+        # This is `super().round`, but with the copy as `self`.
         return await super(HierarchicalFedAvg, with_participants).round(s, k, f, rng)
 
     def _client_rows(self, f: Oracle) -> NDArray[np.int64]:
@@ -206,16 +210,20 @@ class HierarchicalFedAvg(WithEta):
         return self._sums_of_groups(at_edge_servers, s, f)
 
     def _sums_of_groups(self, received: Routed, s: State, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
-        """Return `((weighted sums of models, total weights), changed fields of the state)` at the edge servers.
+        """Add up the weighted models of each group at its edge server.
 
-        They have received their clients' weighted models or changes. With a robust rule, every client counts as having
-        made the change that the rule returns.
+        `received` has the clients' weighted models or changes. With a robust rule, every client counts as having made
+        the change that the rule returns.
+
+        Returns:
+            The pair (weighted sums of models, total weights), and the changed fields of the state.
         """
         total_weights = self._weights_of_senders(received, s, f)
         if self.robust is not None:
-            robust_changes = self._robust_changes(received, s, f)
-            model_sums = total_weights * (s.x + robust_changes.now)
-            return (model_sums, total_weights), {"change": robust_changes.latest}
+            # The two only differ for a group with too few clients. Its change is 0, and it keeps its older result.
+            changes_of_round, results_for_next_round = self._robust_changes(received, s, f)
+            model_sums = total_weights * (s.x + changes_of_round)
+            return (model_sums, total_weights), {"change": results_for_next_round}
         if self._sends_changes:
             model_sums = totals(received) + total_weights * s.x
         else:
@@ -252,17 +260,18 @@ class HierarchicalFedAvg(WithEta):
         return _RobustResults(now=results_now, latest=latest_results)
 
     def target(self, s: State, received: Parts, f: Oracle) -> tuple[torch.Tensor, dict[str, Any]]:
-        """Return each group's new model and its weighted model for the cloud's mean, stacked as `[rows, 2, dim]`.
+        """Return each group's new model, both plain and multiplied by the group's weight, stacked as `[rows, 2, dim]`.
 
-        Only the rows of the edge servers matter. A group without participants keeps its model. No field of the state
-        changes.
+        The cloud adds up the weighted models for its mean. Only the rows of the edge servers matter. A group without
+        participants keeps its model. The second result, the new values of state fields, is empty.
         """
         weighted_sums, total_weights = received
         models = torch.where(total_weights > 0, weighted_sums / total_weights, s.x)
         # In the cloud, a group counts with the weight of all its nodes, even if only some took part.
         all_take_part = self._takes_part is None
         if all_take_part:
-            weighted_models = weighted_sums  # these are already the models times that weight
+            # `total_weights` is then the weight of the whole group, and `weighted_sums = total_weights * models`.
+            weighted_models = weighted_sums
         else:
             weighted_models = self._weights_of_whole_groups(f).to(s.x) * models
         return torch.stack([models, weighted_models], dim=1), {}
@@ -270,8 +279,10 @@ class HierarchicalFedAvg(WithEta):
     async def server_fields(self, s: State, k: int, to: torch.Tensor, f: Oracle) -> dict[str, Any]:
         """Send the models of the edge servers to their groups, and return the new state fields by name.
 
-        `to` has each group's model and its weighted model, `[rows, 2, dim]`. Once in `self.every` rounds, the cloud
-        first replaces these models by their mean.
+        Once in `self.every` rounds, the cloud first replaces the model of every edge server by the mean of all groups.
+
+        `to` is the result of `target`, `[rows, 2, dim]`. It has each group's model, and that model times the total
+        weight of the group's nodes. Only the cloud's mean needs the latter.
         """
         group_models, weighted_models = to.unbind(dim=1)
         group_size = self.group

@@ -141,7 +141,8 @@ class IFCA(Personalised):
     async def exchange(self, s: ClusterState, message: Parts, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
         """Average the clients' models within each cluster. Return `((new models,), changed fields of the state)`.
 
-        Fields of the state, and results of `Collect`, have a leading axis of length 1.
+        The server works with one row per cluster. The fields of the state and the result have a further leading axis of
+        length 1, which `[0]` removes and `Collect` adds.
         """
         models = s.models[0]  # [clusters, dim + running statistics]
         # A robust rule needs the previous change of each cluster.
@@ -152,13 +153,13 @@ class IFCA(Personalised):
         def server(parts: Parts) -> Parts:
             return (self._cluster_means(parts, models, previous_changes, f),)
 
-        (new_models,) = await Collect(uploads, server)
+        (new_models,) = await Collect(uploads, server)  # [1, clusters, dim + running statistics], like `s.models`
         if not self.aggregates_robustly:
             return (new_models,), {}
 
+        # Store each cluster's change for the next round. A cluster that has not moved keeps its previous change.
         parameter_changes = (new_models - s.models)[..., : f.dim]
-        remembered_for_robust_rule = {"change": _latest_changes(parameter_changes, previous_changes)}
-        return (new_models,), remembered_for_robust_rule
+        return (new_models,), {"change": _latest_changes(parameter_changes, previous_changes)}
 
     def _cluster_means(
         self, uploads: Parts, models: torch.Tensor, previous_changes: torch.Tensor, f: Oracle
@@ -167,15 +168,18 @@ class IFCA(Personalised):
 
         A row of `models` has a cluster's dim parameters, and then its running statistics, such as those of batch norm.
         `previous_changes` has each cluster's last change of parameters, which a robust rule may need.
+
+        Clients upload their parameters, or the changes of these if `_sends_changes` is set, as for a robust rule.
         """
         parameters_or_changes, running_statistics, cluster_of_client = uploads
         client_rows = torch.cat([parameters_or_changes, running_statistics], dim=1)
-        new_models = models.to("cpu", copy=True)
+        new_models = models.to("cpu", copy=True)  # starts with the old models, which the loop replaces one by one
         for cluster in range(len(new_models)):
             member_rows = client_rows[cluster_of_client == cluster]
             if len(member_rows) >= self.min_clients:
-                old_parameters = new_models[cluster, : f.dim]  # this row is not replaced yet
+                old_parameters = new_models[cluster, : f.dim]
                 previous_change = previous_changes[cluster].cpu()
+                # `of_cluster` averages all columns of the rows. If they are changes, it adds the old parameters.
                 new_models[cluster] = self.of_cluster(member_rows, old_parameters, previous_change, f.rng)
         return new_models
 

@@ -111,10 +111,12 @@ class MSDA(SyncAlgorithm):
 
     async def round(self, s: MSDAState, k: int, f: Oracle, rng: Draws) -> MSDAState:
         """Take a step of Nesterov's method on the dual problem, with K mixing steps and one dual gradient per node."""
-        old_dual_point, momentum = s.s, self._m
-        v = old_dual_point - self._eta * (await self._accelerated_gossip(s.theta))
-        dual_point = (1 + momentum) * v - momentum * s.v
-        return MSDAState(theta=f.dual_gradient(dual_point), s=dual_point, v=v)
+        momentum = self._m
+        old_dual_point, old_v = s.s, s.v  # v is the result of a gradient step, before the momentum is added
+        old_dual_gradient = s.theta  # at the old dual point
+        new_v = old_dual_point - self._eta * (await self._accelerated_gossip(old_dual_gradient))
+        new_dual_point = (1 + momentum) * new_v - momentum * old_v
+        return MSDAState(theta=f.dual_gradient(new_dual_point), s=new_dual_point, v=new_v)
 
     def local_model(self, s: MSDAState, f: Oracle) -> torch.Tensor:
         return s.theta
@@ -151,9 +153,14 @@ async def _averaging_step(v: torch.Tensor, step: float) -> torch.Tensor:
 def _coefficients(smallest: float, largest: float, n_edges: int) -> Chebyshev:
     """Return the Chebyshev coefficients from the extreme positive eigenvalues of the Laplacian.
 
-    The names are those of Scaman et al., Algorithm 2, with the gossip matrix `W = Laplacian / n_edges`. K is the number
-    of mixings in a round, and `q = c1^K` measures the disagreement that they leave. c3 is the best step of plain gossip
-    `I - c3 W`, which multiplies a disagreement by at most `1 / c2`.
+    The names are those of Scaman et al., Algorithm 2. The gossip matrix is `W = Laplacian / scale`, where `scale` is
+    the number of edges.
+
+    - g is the ratio of the two eigenvalues, which does not depend on the scale.
+    - K is the number of mixings in a round.
+    - c1 measures the disagreement that one accelerated mixing leaves, and `q = c1^K` that of a whole round.
+    - c2 is the factor by which a plain mixing `I - c3 W` at least divides the disagreement.
+    - c3 is the best step size of that mixing. It multiplies W, so it grows with the scale.
     """
     g = smallest / largest
     are_eigenvalues_equal = g > 1 - 1e-12

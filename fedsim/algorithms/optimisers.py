@@ -247,11 +247,11 @@ class Adam(_Rule):
     def start(self, x: torch.Tensor) -> Moments:
         """Return the means of gradients and squared gradients, which start at 0, `[rows, 2, dim]`.
 
-        If tensors can miss steps for lack of a gradient, the result is `[rows, 4, dim]`. Each parameter then also has
-        its own bias corrections for the two means.
+        In some networks, a layer only gets a gradient in some steps, so parameters differ in their numbers of updates.
+        The result is then `[rows, 4, dim]`, and also has each parameter's own bias corrections for the two means.
         """
-        has_own_corrections = self._counts
-        return x.new_zeros(len(x), 4 if has_own_corrections else 2, x.shape[1])
+        n_moments = 4 if self._counts else 2  # the flag `_counts` is set for such networks
+        return x.new_zeros(len(x), n_moments, x.shape[1])
 
     def _step(
         self, x: torch.Tensor, g: torch.Tensor, moments: Moments, k: Number, step: Any, reuse: bool
