@@ -133,7 +133,10 @@ def _tensor_name(layer: str, tensor: str) -> str:
 
 
 def _linear_layer(problem: Problem, head: str) -> str:
-    """Return the name of the linear layer that gets the features: the head, or the layer after its dropout.
+    """Return the name of the linear layer that gets the features.
+
+    `head` may name this layer itself. It may also name a container, or a dropout layer in front of it. So the search
+    starts at `head`, and skips layers that change no values in an evaluation: dropout, identity and flattening.
 
     Raises:
         InputError: the layer has no trained weight and bias, which `predict: nearest` needs to overwrite.
@@ -141,7 +144,8 @@ def _linear_layer(problem: Problem, head: str) -> str:
     assert problem.module is not None
     name = _first_active_layer(problem.module, head)
     needed = {_tensor_name(name, "weight"), _tensor_name(name, "bias")}
-    if not needed.issubset(problem.tensor_names):
+    trained_tensors = problem.tensor_names
+    if not needed.issubset(trained_tensors):
         raise InputError("algorithm.predict: nearest needs a trained linear head with a bias. Name it as head")
     return name
 

@@ -127,11 +127,15 @@ class AllReduceSGD(Aggregating):
         return mean_change / factor, robust_rule_memory
 
     def _change_per_gradient(self) -> float:
-        """Return the factor that turns a gradient into the change that a node sends. It is never 0."""
-        # Robust rules and compressors depend on the norm, so they get the real step. Attacks only need its direction.
+        """Return the factor that turns a gradient into the change that a node sends.
+
+        The caller divides the aggregate by this factor again, so it must not be 0.
+        """
+        # Robust rules and compressors depend on the norm, so they get the real step.
         length_matters = self.robust is not None or self.compress is not None
         if length_matters and self.eta != 0:
             return -self.eta
+        # Either the step size is 0, or the change is only needed for an attack, for which its direction is enough.
         return -1.0
 
     def _common_step(
@@ -155,15 +159,17 @@ class AllReduceSGD(Aggregating):
     async def _mean_change(
         self, changes: torch.Tensor, s: ModelState, f: Oracle
     ) -> tuple[torch.Tensor, torch.Tensor | None]:
-        """Return the aggregate of the nodes' changes, and a copy for the next round (None without a robust rule).
+        """Return the mean of the nodes' changes, and the next value of `s.change` (None without a robust rule).
 
-        A robust rule such as clipping uses the previous aggregate as its centre. The state keeps the copy as
-        `s.change`, without the personal layers, which are not aggregated.
+        With a robust rule, the mean is a robust one. A rule such as clipping starts from its previous mean, which
+        `s.change` keeps for this purpose.
         """
-        previous_aggregate = changes.new_zeros(1, f.dim) if s.change is None else s.change
-        aggregate = await self.mean(changes, f, previous_aggregate)
-        robust_rule_memory = self.remembered((aggregate,), f) if self.aggregates_robustly else None
-        return aggregate, robust_rule_memory
+        previous_mean = changes.new_zeros(1, f.dim) if s.change is None else s.change
+        mean = await self.mean(changes, f, previous_mean)
+        if not self.aggregates_robustly:
+            return mean, None
+        # `remembered` returns the mean as a single row, with zeros for the personal layers, which are not averaged.
+        return mean, self.remembered((mean,), f)
 
 
 @dataclass

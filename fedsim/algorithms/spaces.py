@@ -152,17 +152,21 @@ def space_of(cls: Any, scales: Scales, name: str = "") -> Space:
 def _default_space(cls: type, scales: Scales, kind: str) -> Space:
     """Return the search space of a class without `search_space`. `kind` names its built-in method or preset.
 
-    The step sizes come first, then the options that are listed for `kind`, and then other required real numbers. A
-    step size that is listed keeps the place and the values that it has in the list.
+    The keys are in this order:
+
+    1. the step sizes for which `kind` has no predefined values;
+    2. the options for which it has some, which may include step sizes;
+    3. all other real-valued options without a default.
     """
     tuned_options = _tuned_options_by_kind(scales).get(kind, {})
     usual_step = Around(1 / scales.L)
     space: dict[str, Any] = {key: usual_step for key in _step_keys(cls) if key not in tuned_options}
     space.update(tuned_options)
-    for key in _required_real_keys(cls):
-        if not space:  # the method has nothing else to tune, so its first such option counts as the step size
-            space[key] = usual_step
-        elif key not in space:
+    required_keys = _required_real_keys(cls)
+    if required_keys and not space:  # the method has nothing else to tune, so the first one counts as its step size
+        space[required_keys[0]] = usual_step
+    for key in required_keys:
+        if key not in space:
             space[key] = Around(0.5)  # nothing is known about its scale
     return space
 

@@ -31,11 +31,14 @@ def alike(rows: torch.Tensor) -> bool:
 
 
 def separate(rows: torch.Tensor) -> torch.Tensor:
-    """Return contiguous rows that are all stored, so that each one can change. See `alike`."""
-    if not alike(rows):
-        return rows.contiguous()
-    # `contiguous` would return a tensor with only one row unchanged, and so keep its row stride of 0.
-    return rows.clone(memory_format=torch.contiguous_format)
+    """Return the rows as a contiguous tensor in which each row has its own memory, so that each one can change.
+
+    The input may be a view that repeats a single stored row, with a row stride of 0. `alike` tests for this.
+    """
+    if alike(rows):
+        # `contiguous` is not enough here. If the view has the length 1, torch would keep its row stride of 0.
+        return rows.clone(memory_format=torch.contiguous_format)
+    return rows.contiguous()
 
 
 def moved(rows: torch.Tensor, device: torch.device | str) -> torch.Tensor:

@@ -65,9 +65,10 @@ class Scales:
 
     @property
     def penalty(self) -> float:
-        """First penalty to try for ADMM: `sqrt(L mu / (lambda_min lambda_max))`, with the values of `laplacian`.
+        """First penalty rho to try for ADMM: `sqrt(L mu / (lambda_min lambda_max))`, with the values of `laplacian`.
 
-        It gives the penalty on the edges the same geometric mean of curvatures as the functions, `sqrt(L mu)`.
+        ADMM's quadratic term on the edges has curvatures from `rho lambda_min` to `rho lambda_max`. The functions have
+        curvatures from mu to L. With this rho, both ranges have the same geometric mean.
         """
         return math.sqrt(self.L * self.mu / math.prod(self.laplacian))
 

@@ -191,10 +191,10 @@ def _has_untried_proofs(case: Case) -> bool:
 
 
 def slope(p: Prepared) -> Guarantee | None:
-    """Return a `Guarantee` that a run's squared distance to the minimiser decreases as `exp(-rate t)`.
+    """Return the proved rate at which a run's squared distance to the minimiser decreases, as a `Guarantee`.
 
-    Its prefactor is unknown, so it only gives the slope in a log plot. The result is None if there is no quick
-    proof, or if the minimiser is no fixed point of the method.
+    The distance is at most `C exp(-rate t)` for an unknown C, so only the slope in a log plot is known. The result is
+    None if there is no quick proof, or if the minimiser is no fixed point of the method.
     """
     quick_proof = try_quick_proof(p)
     if quick_proof is None or quick_proof.speed is None:
@@ -206,6 +206,7 @@ def slope(p: Prepared) -> Guarantee | None:
         rate = -2 * math.log(contraction_per_round)  # the factor 2 is for the square of the distance
     else:  # the speed of an asynchronous method is already this rate
         rate = quick_proof.speed
+    # The prefactor 1 is a placeholder for C. An entry in `broken` marks the result as a slope, and not as a bound.
     return Guarantee("distance", rate, prefactor=1.0, source="fedsim certify", broken=("its prefactor is not known",))
 
 

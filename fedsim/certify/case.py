@@ -294,8 +294,9 @@ class EventCase(Case):
         chi1 is `1 / lambda_2` of the rates' Laplacian, and chi2 is half the largest effective resistance of an edge.
         """
         network = self.inequalities.network
-        n_nodes = 1 / network.one_over_n
-        # This bound of the eigenvalues is twice the busiest node's rate.
+        n_nodes = 1 / network.one_over_n  # an exact fraction, which prints as a whole number
+        # A Laplacian's eigenvalues are at most twice the largest total rate of a node. `eigenvalue_bound` is that
+        # limit, so half of it is the rate of the busiest node.
         busiest_rate = float(network.eigenvalue_bound) / 2
         return (
             f"network of {n_nodes} nodes with chi1 <= {float(network.chi1):.6g}, chi2 <= {float(network.chi2):.6g}"

@@ -100,9 +100,11 @@ def _rounded_down(speed: float, digits: int) -> Fraction:
 def _blocks(inequalities: Inequalities, speed: float) -> list[NDArray[np.float64]]:
     """Return the input of the solver for this speed of convergence: a list of blocks `[unknowns, m, m]`.
 
-    A block demands that `sum_k theta[k] block[k]` is positive definite. The unknowns theta are the coefficients of all
-    multipliers in their bases, one multiplier after the other. There is a block for each inequality, followed by those
-    that constrain a single multiplier, for example to be positive.
+    A block demands that `sum_k theta[k] block[k]` is positive definite, for the vector theta of all unknowns.
+
+    Each multiplier is an unknown matrix: a combination of its `basis` matrices, with a slice of theta as the
+    coefficients. The first blocks are the inequalities, to which the multipliers add terms. The `cone_blocks` follow.
+    Each of them restricts one multiplier to its cone, for example to positive definite matrices.
     """
     multipliers = list(inequalities.multipliers(speed))
     n_unknowns = sum(len(multiplier.basis) for multiplier in multipliers)
@@ -110,6 +112,8 @@ def _blocks(inequalities: Inequalities, speed: float) -> list[NDArray[np.float64
     cone_blocks = []
     for multiplier, its_unknowns in _with_slices_of_theta(multipliers):
         basis = multiplier.basis.astype(float)
+        # A form maps the multiplier linearly to its term in one inequality. So applying it to the stack of basis
+        # matrices gives the term of each unknown.
         for inequality, form in multiplier.forms.items():
             inequality_blocks[inequality][its_unknowns] = form(basis)
         for constraint in _cone_constraints(multiplier.cone, basis):
@@ -157,14 +161,17 @@ def _is_in_cone(value: NDArray, multiplier: Multiplier) -> bool:
 def proves(inequalities: Inequalities, speed: Fraction, theta: NDArray[np.float64]) -> bool:
     """Check in exact arithmetic that the solver's solution `theta` proves this speed of convergence.
 
-    Each multiplier adds a term to the matrices of some inequalities. All these matrices must be positive definite.
+    Each multiplier is a combination of its `basis` matrices, with a slice of theta as the coefficients. A proof needs:
+
+    1. Each multiplier is in its cone, which means that it satisfies its own constraint, such as being positive.
+    2. The matrix of each inequality is positive definite. It is the sum of the terms that the multipliers add to it.
     """
     inequality_matrices = [zeros(size, size) for size in inequalities.sizes]
     for multiplier, its_unknowns in _with_slices_of_theta(inequalities.multipliers(speed)):
         coefficients = exactly(theta[its_unknowns])
         multiplier_value = np.tensordot(coefficients, multiplier.basis, axes=1)
-        for inequality, form in multiplier.forms.items():
-            inequality_matrices[inequality] = inequality_matrices[inequality] + form(multiplier_value)
         if not _is_in_cone(multiplier_value, multiplier):
             return False
+        for inequality, term_of in multiplier.forms.items():
+            inequality_matrices[inequality] = inequality_matrices[inequality] + term_of(multiplier_value)
     return all(map(positive_definite, inequality_matrices))

@@ -4,6 +4,10 @@ A symmetric doubly stochastic matrix preserves the mean. In each direction of di
 one of its other eigenvalues. Both recursions are reduced to their minimal size in exact arithmetic: states that no
 starting point reaches and states that never influence the model are removed. An example of the first type is the
 difference between the sums of all trackers and of all gradients.
+
+An operator is a step such as a gradient, a mixing or a compression error. Its `kind` names that step. The results of
+the operators are the inputs of a recursion. Every quantity is a row of coefficients over the columns (states, inputs).
+This includes an operator's `argument`, and its result, which is called `value`.
 """
 
 from __future__ import annotations
@@ -85,13 +89,14 @@ def split(first: Recursion, later: Recursion, spectrum: dict[str, Interval]) -> 
 
 def _recursion_of_mean(first: Recursion, later: Recursion) -> ExactRecursion:
     """Return the minimal recursion of the nodes' mean, from those of the first and of the later rounds."""
-    factors = {"W": 1, "mean": 1, "laplacian": 0}  # by which each kind of communication multiplies the mean
-    # These masks mark the states that are known to be 0 before and after the rounds. In the mean, there are none.
-    none_is_zero = np.zeros_like(later.is_shared)
-    x0_is_zero = np.array([False])  # x0 is the only state before the first rounds
+    # On the mean, communication only multiplies by a known factor, so these operators can be eliminated.
+    factor_by_kind = {"W": 1, "mean": 1, "laplacian": 0}
+    # The elimination can also drop states that are known to be 0. The mean has none, so both masks are all False.
+    mask_of_x0 = np.array([False])  # x0 is the only state before the first rounds
+    mask_of_states = np.zeros_like(later.is_shared)  # one False for each state of the later rounds
     return _minimal_recursion(
-        _without_known_operators(first, factors, zero_before=x0_is_zero, zero_after=none_is_zero),
-        _without_known_operators(later, factors, zero_before=none_is_zero, zero_after=none_is_zero),
+        _without_known_operators(first, factor_by_kind, zero_before=mask_of_x0, zero_after=mask_of_states),
+        _without_known_operators(later, factor_by_kind, zero_before=mask_of_states, zero_after=mask_of_states),
     )
 
 
@@ -101,15 +106,16 @@ def _recursion_of_disagreement(first: Recursion, later: Recursion, spectrum: dic
     `first` describes the first rounds together, and `later` each round after them. `spectrum` has the interval of the
     eigenvalues of each mixing matrix, by its name.
     """
-    # A matrix with a single eigenvalue multiplies the disagreement by that number.
+    # An operator is known, and can be eliminated, if it only multiplies the disagreement by a number. For a matrix with
+    # a single eigenvalue, that is the eigenvalue. For the operator "mean", which averages over all nodes, it is 0.
     single_eigenvalues = {matrix_name: low for matrix_name, (low, high) in spectrum.items() if low == high}
-    factors = {"mean": 0} | single_eigenvalues  # an average removes all disagreement
-    # A state that is equal on all nodes has the disagreement 0.
-    equal_at_start = first.is_shared
-    equal_between_rounds = later.is_shared
+    factor_by_kind = {"mean": 0} | single_eigenvalues
+    # `is_shared` marks the states that are equal on all nodes when a recursion starts. Their disagreement is 0.
+    zero_at_start = first.is_shared
+    zero_in_between = later.is_shared
     return _minimal_recursion(
-        _without_known_operators(first, factors, zero_before=equal_at_start, zero_after=equal_between_rounds),
-        _without_known_operators(later, factors, zero_before=equal_between_rounds, zero_after=equal_between_rounds),
+        _without_known_operators(first, factor_by_kind, zero_before=zero_at_start, zero_after=zero_in_between),
+        _without_known_operators(later, factor_by_kind, zero_before=zero_in_between, zero_after=zero_in_between),
     )
 
 
@@ -128,11 +134,14 @@ def _without_known_operators(
         zero_after: mask of the states that are 0 after the rounds.
     """
     exact = _in_fractions(recursion)
+    # The rows of the transition are the states after the rounds, and its columns are the quantities before them.
     exact.transition[zero_after] = 0
-    # The new coordinates are the states and the results of the unknown operators.
+    # Only the columns change: from (states, all results) to (states, unknown results). Multiplying a row by
+    # `old_from_new` replaces the known results by their formulas, and the states `zero_before` by 0.
     old_from_new = _substitution(recursion.n_states, exact.operators, factor_by_kind, is_zero_state=zero_before)
-    new_transition = exact.transition @ old_from_new  # [states, states + unknown operators]
+    new_transition = exact.transition @ old_from_new
     unknown_operators = tuple(operator for operator in exact.operators if operator.kind not in factor_by_kind)
+    # `in_coordinates` converts the remaining rows in the same way: those of the output and of the operators.
     return replace(exact, operators=unknown_operators).in_coordinates(old_from_new, new_transition)
 
 
@@ -162,21 +171,24 @@ def _substitution(
     factor_by_kind: Mapping[str, Fraction | int],
     is_zero_state: NDArray[np.bool_],
 ) -> Exact:
-    """Return the matrix that maps (states, unknown results) to (states, results of all operators).
+    """Return a matrix that expresses each state and each operator's result by the states and the unknown results.
 
-    A result is known if its operator's kind is in `factor_by_kind`. It is then this factor times the argument.
+    Its rows are (states, all results), and its columns are (states, unknown results). A result is known if its
+    operator's kind is in `factor_by_kind`. It is then this factor times the operator's argument.
     """
     unknown_places = [place for place, operator in enumerate(operators) if operator.kind not in factor_by_kind]
     matrix = zeros(n_states + len(operators), n_states + len(unknown_places))
     # States and unknown results stay as they are, except for the states that are always 0.
     matrix[:n_states, :n_states] = identity(n_states)
     matrix[np.flatnonzero(is_zero_state)] = 0
-    for new_place, place in enumerate(unknown_places):
-        matrix[n_states + place, n_states + new_place] = 1
-    # An argument depends only on states and earlier results, whose rows of the matrix are already filled.
-    for place, operator in enumerate(operators):
+    for column, place in enumerate(unknown_places, start=n_states):
+        row = n_states + place
+        matrix[row, column] = 1
+    # An argument has a coefficient for each row of the matrix, so `argument @ matrix` expresses it by the columns. It
+    # depends only on states and earlier results, so the rows that are not filled yet have the coefficient 0.
+    for row, operator in enumerate(operators, start=n_states):
         if operator.kind in factor_by_kind:
-            matrix[n_states + place] = factor_by_kind[operator.kind] * (operator.argument @ matrix)
+            matrix[row] = factor_by_kind[operator.kind] * (operator.argument @ matrix)
     return matrix
 
 
@@ -189,20 +201,28 @@ def _minimal_recursion(first: ExactRecursion, later: ExactRecursion) -> ExactRec
     tolerance = max(first.tolerance, later.tolerance)
     first = _without_zero_inputs(first)
     starts = first.transition  # Its columns span the states at which the later rounds can begin.
-    reachable, states_from_reachable = _reachable_part(later, starts, tolerance)
+    # The states shrink in two steps: original -> reachable -> minimal. A matrix `a_from_b` converts b to a.
+    reachable, original_from_reachable = _reachable_part(later, starts, tolerance)
     minimal, minimal_from_reachable = _observable_part(reachable, tolerance)
 
-    # The search for tied pairs needs first rounds that end in the minimal states.
-    reachable_starts = _existing_solution(states_from_reachable, starts, tolerance)  # [reachable states, starts]
-    minimal_first = replace(first, transition=minimal_from_reachable @ reachable_starts)
+    # The search for tied pairs needs the starts in minimal states, so they take the same two steps. The first step
+    # solves `original_from_reachable @ reachable_starts = starts`, which is possible because starts are reachable.
+    reachable_starts = _existing_solution(original_from_reachable, starts, tolerance)
+    minimal_starts = minimal_from_reachable @ reachable_starts
+    minimal_first = replace(first, transition=minimal_starts)
     return replace(minimal, tied_pairs=tuple(_pairs_tied_by_mixing(minimal_first, minimal)))
 
 
 def _without_zero_inputs(first: ExactRecursion) -> ExactRecursion:
-    """Return the recursion of the first rounds without the inputs that are 0 for every x0."""
-    is_nonzero_input = _nonzero_inputs(first, state_basis=identity(1))
-    is_kept_column = np.concatenate([[True], is_nonzero_input])  # The first column belongs to x0, the only state.
+    """Return the recursion of the first rounds without the inputs (results of operators) that are 0 for every x0.
+
+    Its only state is x0, so its columns are `[x0, inputs]`.
+    """
+    any_x0 = identity(1)  # a basis of the whole state space
+    is_nonzero_input = _nonzero_inputs(first, state_basis=any_x0)
+    is_kept_column = np.concatenate([[True], is_nonzero_input])
     column_selection = identity(len(is_kept_column))[:, is_kept_column]
+    # `in_coordinates` selects the columns of the output and the operators, but expects a finished transition.
     return first.in_coordinates(old_from_new=column_selection, transition=first.transition[:, is_kept_column])
 
 
@@ -273,24 +293,32 @@ def _observable_rows(recursion: ExactRecursion, tolerance: Fraction) -> Exact:
 
 
 def _pairs_tied_by_mixing(first: ExactRecursion, later: ExactRecursion) -> Iterator[Operator]:
-    """Yield the pairs of combinations of states u and v that always satisfy `v = W u`, each as an `Operator`.
+    """Yield each pair (u, v) that always satisfies `v = W u`, as an `Operator` with the argument u and the value v.
 
-    This holds if u only accumulates vectors before mixing, and v the same vectors after mixing, as in LEAD. It must be
-    so in the `first` rounds and in each `later` round. W stands for the mixing matrix or the Laplacian.
+    u and v are linear combinations of the states. W stands for the mixing matrix or the Laplacian. For example, a
+    method such as LEAD may add a vector z to u in every round, and `W z` to v.
+
+    The relation follows by induction from two conditions:
+
+    1. After the `first` rounds, u is a combination of arguments of W, and v the same combination of their results.
+    2. The same is true for the changes of u and v in a `later` round.
     """
     n_states, n_states_and_inputs = later.transition.shape
     state_rows = identity(n_states_and_inputs)[:n_states]  # each state as a row over (states, inputs)
     change_in_later_round = later.transition - state_rows
     value_after_first_rounds = first.transition
-    # The columns of `changes`, `arguments` and `values` are `[variables of a later round | of the first rounds]`.
+    # Both conditions are solved at once, with the columns `[condition 2 | condition 1]`. The value after the first
+    # rounds counts as a change from 0.
     changes = np.hstack([change_in_later_round, value_after_first_rounds])
     for kind in ("W", "laplacian"):
         later_arguments, later_values = _rows_of_operators(later, kind)
         if len(later_arguments) == 0:
             continue
         first_arguments, first_values = _rows_of_operators(first, kind)
+        # Each condition has its own uses of W, with their own weights, so these rows only fill its own columns.
         arguments = _block_diagonal(later_arguments, first_arguments)
         values = _block_diagonal(later_values, first_values)
+        # The weights satisfy `u_weights @ changes = c @ arguments` and `v_weights @ changes = c @ values`, for some c.
         for u_weights, v_weights in _matching_combinations(changes, arguments, values, later.tolerance):
             yield Operator(kind, argument=u_weights @ state_rows, value=v_weights @ state_rows)
 
@@ -298,11 +326,13 @@ def _pairs_tied_by_mixing(first: ExactRecursion, later: ExactRecursion) -> Itera
 def _matching_combinations(
     changes: Exact, arguments: Exact, values: Exact, tolerance: Fraction
 ) -> Iterator[tuple[Exact, Exact]]:
-    """Yield a basis of the pairs (a, b) with `a @ changes = c @ arguments` and `b @ changes = c @ values`.
+    """Yield pairs (a, b) of weights of the states, such that the change of combination b is W times that of a.
 
-    `changes` has a row for each state. `arguments` and `values` have a row for each product with a mixing matrix: its
-    input and its result. So the combination a of the states collects inputs, and b their results, with the same weights
-    c. Numbers below `tolerance` count as 0.
+    A row of `changes` says how one state changes. `arguments` and `values` have a row for each use of a mixing matrix
+    W: a vector z, and `W z`. All three have the same columns.
+
+    A pair qualifies if some weights c satisfy `a @ changes = c @ arguments` and `b @ changes = c @ values`. The yielded
+    pairs span all such pairs. Numbers below `tolerance` count as 0.
     """
     n_states = len(changes)
     # Both conditions together are `[a, b, c] @ equations = 0`, with these rows of blocks:
@@ -322,20 +352,21 @@ def _rows_of_operators(recursion: ExactRecursion, kind: str) -> tuple[Exact, Exa
 
 
 def _nonzero_inputs(recursion: ExactRecursion, state_basis: Exact) -> NDArray[np.bool_]:
-    """Return for each operator whether its result can be nonzero, if the state is in the span of `state_basis`.
+    """Return for each input whether it can be nonzero, if the state is in the span of `state_basis`.
 
-    Gradients and compression errors can always be nonzero. Mixing and subgradients need a nonzero argument. For a
-    subgradient, the reason is that nodes with the same input of a prox get the same result.
+    Each input is the result of one operator. Gradients and compression errors can always be nonzero. Mixing and
+    subgradients need a nonzero argument. For a subgradient, think of the disagreement, where 0 means equal on all
+    nodes: nodes that pass the same point to a prox get the same result.
     """
     n_operators = len(recursion.operators)
-    # The new coordinates are the vectors of `state_basis`, which all count, and the operators' results.
-    old_from_new = _block_diagonal(state_basis, identity(n_operators))
-    all_basis_vectors = np.ones(state_basis.shape[1], bool)
+    # This matrix converts a row over (states, inputs) into a row over (basis vectors, inputs).
+    to_basis = _block_diagonal(state_basis, identity(n_operators))
+    is_nonzero_basis_vector = np.ones(state_basis.shape[1], bool)  # the state may contain any of them
     is_nonzero = np.zeros(n_operators, bool)
     for place, operator in enumerate(recursion.operators):
-        # An argument depends only on the state and on earlier results, which are already decided.
-        nonzero_columns = np.concatenate([all_basis_vectors, is_nonzero])
-        argument_coefficients = (operator.argument @ old_from_new)[nonzero_columns]
+        # An argument depends only on the state and on earlier inputs, which are already decided.
+        nonzero_columns = np.concatenate([is_nonzero_basis_vector, is_nonzero])
+        argument_coefficients = (operator.argument @ to_basis)[nonzero_columns]
         has_nonzero_argument = (abs(argument_coefficients) > recursion.tolerance).any()
         is_nonzero[place] = operator.kind in ("gradient", "error") or has_nonzero_argument
     return is_nonzero
@@ -370,9 +401,11 @@ def rests_at_optimum(
 def _mean_stays_at_optimum(mean: ExactRecursion) -> bool:
     """Return whether every optimum is a fixed point of the recursion of the nodes' mean.
 
-    At an optimum, `gradient + subgradient = 0`. The recursion is linear and treats all coordinates alike, so two tests
-    with numbers suffice: the point 1 with both terms 0, and the point 0 with the terms -1 and 1.
+    The recursion treats all coordinates alike, so an optimum is three numbers (point, gradient, subgradient) with
+    `gradient + subgradient = 0`. Each such triple is a combination of (1, 0, 0) and (0, -1, 1). The recursion is
+    linear, so it is enough to test these two. Without a composite term, only the first one occurs.
     """
+    # The recursion of the mean contains no mixing matrices, so it needs no eigenvalues.
     if not _has_fixed_point(mean, point=1, gradient=0, subgradient=0, eigenvalues={}):
         return False
     has_composite = any(operator.kind == "subgradient" for operator in mean.operators)
@@ -382,13 +415,14 @@ def _mean_stays_at_optimum(mean: ExactRecursion) -> bool:
 def _nodes_can_agree(disagreement: ExactRecursion, spectrum: dict[str, Interval], matrices_may_change: bool) -> bool:
     """Return whether there is a fixed point with equal models, although the nodes' gradients differ.
 
-    The recursion describes deviations from the nodes' mean. So equal models are `point=0`, and different gradients are
-    `gradient=1`.
+    The recursion describes deviations from the nodes' mean. Equal models are `point=0`, and equal subgradients of the
+    composite term are `subgradient=0`. The recursion is linear, so `gradient=1` stands for any nonzero deviation.
     """
     if matrices_may_change:  # one fixed point must fit all matrices, so no eigenvalue may be assumed
         return _has_fixed_point(disagreement, point=0, gradient=1, subgradient=0, eigenvalues={})
 
-    # The fixed point may depend on the eigenvalues. It is a rational function of them, so a few samples suffice.
+    # The fixed point may depend on the eigenvalues. It exists if certain polynomials in them are 0. A polynomial is
+    # either 0 everywhere or has few roots, so testing enough samples covers the whole spectrum.
     samples = _sample_eigenvalues(disagreement, spectrum)
     return all(
         _has_fixed_point(disagreement, point=0, gradient=1, subgradient=0, eigenvalues=sample) for sample in samples
@@ -401,9 +435,11 @@ def _sample_eigenvalues(recursion: ExactRecursion, spectrum: dict[str, Interval]
     A fixed point exists if certain determinants are 0. These are polynomials in the eigenvalues. A polynomial that is
     0 at `degree + 1` values is 0 in the whole interval, so a grid with that many values for each matrix is enough.
     """
-    used_kinds = {operator.kind for operator in recursion.operators}
-    matrix_names = [name for name in spectrum if name in used_kinds]
-    # Each operator and each tied pair gives at most one equation with an eigenvalue in it.
+    # The kind of an operator that applies a matrix is the name of this matrix, such as "W".
+    used_names = {operator.kind for operator in recursion.operators}
+    matrix_names = [name for name in spectrum if name in used_names]
+    # Each operator gives at most one equation `value = eigenvalue * argument`. So does each tied pair, which is two
+    # combinations of states with `v = W u`. Each such row raises the degree of a determinant by at most 1.
     max_degree = len(recursion.operators) + len(recursion.tied_pairs)
     n_samples = max_degree + 1
     grids = []
@@ -417,15 +453,17 @@ def _sample_eigenvalues(recursion: ExactRecursion, spectrum: dict[str, Interval]
 def _has_fixed_point(
     recursion: ExactRecursion, point: int, gradient: int, subgradient: int, eigenvalues: dict[str, Fraction]
 ) -> bool:
-    """Return whether a recursion has a fixed point with the model `point`, and this gradient and subgradient.
+    """Return whether a recursion has a fixed point at which the model, gradient and subgradient have given values.
 
-    The recursion treats all coordinates alike, so one number stands for each vector. `eigenvalues` has the number by
-    which a matrix multiplies its argument. Its keys are operator kinds, such as "W".
+    `point`, `gradient` and `subgradient` are these values. The recursion treats all coordinates alike, so one number
+    stands for each vector. `eigenvalues` has the number by which a matrix multiplies its argument. Its keys are
+    operator kinds, such as "W".
     """
     # An equation `(row, value)` means `row @ (states, results of operators) = value`.
     state_changes = recursion.transition - identity(recursion.transition.shape[1])[: recursion.n_states]
     equations: list[tuple[Exact, int]] = [(change, 0) for change in state_changes]
     equations.append((recursion.output, point))
+    # A tied pair is two combinations of states with `v = W u`. It gives the same equation as an operator W.
     for operator in (*recursion.operators, *recursion.tied_pairs):
         if operator.kind in eigenvalues:
             equations.append((operator.value - eigenvalues[operator.kind] * operator.argument, 0))
@@ -433,7 +471,8 @@ def _has_fixed_point(
             equations += [(operator.argument, point), (operator.value, gradient)]
         elif operator.kind == "subgradient":
             equations += [(operator.argument, point), (operator.value, subgradient)]
-        else:  # nothing is known about the operator, except that it maps 0 to 0
+        else:
+            # The operator is only known to map 0 to 0. So demand that case, which is sufficient for a fixed point.
             equations += [(operator.argument, 0), (operator.value, 0)]
     rows = np.stack([row for row, _ in equations])
     values = exactly([value for _, value in equations])

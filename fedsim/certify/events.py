@@ -11,6 +11,13 @@ exchange (at the rate of the edge). The constants of the network bound the quadr
 `chi1` for a gradient event, and by `2 chi2` for an exchange. In a direction of disagreement, `Lam` is a number between
 its extreme eigenvalues. `v / Lam` and `Lam m`, with the message m, are separate variables that satisfy this bound.
 
+The events change a node's state v as follows. `residual` and `message` are linear functions of v.
+
+- A gradient event adds `gradient_jump * e`, where `e = gradient + residual`.
+- An exchange (gossip) adds `gossip_jump * (m_i - m_j)`, where m is the `message` of each of the two nodes.
+
+`v / Lam` is short for `Lam^+ v`, with the pseudo-inverse `Lam^+`.
+
 References: Nabli & Oyallon, JMLR 26(207), 2025, for the events, `chi1` and `chi2`. The inequality was derived for
 fedsim.
 """
@@ -82,15 +89,20 @@ class Table:
 
 
 def split(dynamics: Dynamics, common_start: bool) -> tuple[Table, Table]:
-    """Split a method's coefficients into minimal exact tables for the nodes' mean and for their disagreement.
+    """Return two tables of a method's coefficients: one for the nodes' mean, and one for their disagreement.
+
+    Both are in exact fractions, and have as few variables as possible (a minimal realisation). A direction of the state
+    only stays if the vectors `entering` the state can reach it, and if it affects one of the `readouts`.
 
     Raises:
         Unsupported: the table has features without a known inequality, or the minimiser is not a fixed point.
     """
     _refuse_unsupported_features(dynamics)
     table, start_columns, tolerance = _in_fractions(dynamics)  # numbers below `tolerance` count as 0
-    # Each vector says how much of x0, of the node's gradient, or of the mean gradient the variables start with.
+    # These are coefficients, with one entry for each variable. A node's first state is their combination with its x0,
+    # its own gradient and the mean gradient.
     x0, own_gradient, mean_gradient = start_columns
+    # The method reads its state in these rows: where to take a gradient, what to add to it, and the output model.
     readouts = [table.point, table.residual, table.output]
 
     # Averaged over the nodes, their own gradients are the mean gradient, and exchanges cancel.
@@ -123,13 +135,12 @@ def _refuse_unsupported_features(dynamics: Dynamics) -> None:
 def _check_minimiser_is_fixed_point(mean: Table, disagreement: Table, tolerance: Fraction) -> None:
     """Raise `Unsupported` unless the nodes can stay at the minimiser. Numbers below `tolerance` count as 0.
 
-    The two tables describe the nodes' mean, and their deviations from it. They are linear, so a test with 1 covers
-    every nonzero value. At the minimiser:
-
-    - The mean model may be nonzero, and the mean gradient is 0.
-    - The gradients deviate from their mean, but the models and the messages do not.
+    The two tables describe the nodes' mean, and their deviations from it.
     """
+    # The mean model is the minimiser, and the mean gradient is 0. The tables are linear, so 1 stands for any value.
     mean_stays = _has_fixed_point(mean, point=1, gradient=0, must_be_zero=[], tolerance=tolerance)
+    # The nodes' gradients deviate from their mean, but their models do not. Neither may their messages, or else an
+    # exchange would move the nodes. The mean needs no such condition, because exchanges never change it.
     disagreement_stays = _has_fixed_point(
         disagreement, point=0, gradient=1, must_be_zero=[disagreement.message], tolerance=tolerance
     )
@@ -205,12 +216,16 @@ def _right_inverse(rows: Exact, tolerance: Fraction) -> Exact:
 
 
 def _has_fixed_point(table: Table, point: int, gradient: int, must_be_zero: list[Exact], tolerance: Fraction) -> bool:
-    """Return whether some state v satisfies these linear equations, up to `tolerance`.
+    """Return whether some state v stays at rest, if the model has the value `point`, and its gradient `gradient`.
 
-    - The flow leaves v unchanged: `flow @ v = 0`.
-    - A gradient event leaves v unchanged: `residual @ v = -gradient`.
-    - The point of the gradient and the output both equal `point`.
-    - Each row of `must_be_zero` gives `row @ v = 0`.
+    The table treats all coordinates alike, so one number stands for each of these vectors. The equations must hold up
+    to `tolerance`:
+
+    - `table.flow @ v = 0`, so that the flow leaves v unchanged.
+    - `table.residual @ v = -gradient`. A gradient event jumps by a multiple of `gradient + residual`, which is then 0.
+    - `table.point @ v = point`, so that the gradient is computed at the model.
+    - `table.output @ v = point`.
+    - `row @ v = 0` for each row of `must_be_zero`.
     """
     rows = np.vstack([table.flow, table.residual, table.point, table.output, *must_be_zero])
     values = [0] * len(table.flow) + [-gradient, point, point] + [0] * len(must_be_zero)
@@ -244,7 +259,7 @@ class Network:
 
 # The numbers of the six inequalities: the decrease of `V` and its lower bound, for the mean and for the disagreement,
 # and two scalars for the jumps.
-_MEAN_DECREASE, _DISAGREEMENT_DECREASE, _MEAN_BOUND, _DISAGREEMENT_BOUND, _GRADIENT_JUMP, _EXCHANGE_JUMP = range(6)
+_MEAN_DECREASE, _DISAGREEMENT_DECREASE, _MEAN_BOUND, _DISAGREEMENT_BOUND, _GRADIENT_JUMP, _GOSSIP_JUMP = range(6)
 
 
 class _VariablesByInequality(NamedTuple):
@@ -258,7 +273,15 @@ class _VariablesByInequality(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class EventInequalities:
-    """The inequalities: decrease of `V` for the mean and the disagreement, lower bounds of both, and two scalars."""
+    """The six inequalities of a proof. Each one says that a quadratic form is positive.
+
+    - Two for the decrease, `-(speed V + expected rate of change of V) > 0`: for the mean, and for the disagreement.
+    - Two for the lower bound `V > 0`: for the mean, and for the disagreement.
+    - Two scalar ones, `s - jump' P3 jump > 0` with an unknown s: for the gradient jump, and for the gossip jump.
+
+    Each unknown of the proof is a `Multiplier`. Its `basis` spans the possible values. Its `forms` map the number of an
+    inequality to a function, which takes the unknown's value and returns the term that it adds to this inequality.
+    """
 
     limit: ClassVar[float] = 8.0  # upper limit of the search for a speed
     network: Network
@@ -267,17 +290,17 @@ class EventInequalities:
 
     @property
     def sizes(self) -> tuple[int, ...]:
-        """Sizes of the six matrices, which have a row for each variable of their inequality.
+        """Sizes of the matrices of the six inequalities, which have a row for each of their variables.
 
-        v is the state, u the gradient, m the message, and Lam the Laplacian of the rates.
+        The state v and `v / Lam` have one row for each variable of the table. The gradient u and `Lam m` have one row.
         """
-        p = len(self.mean.flow)
-        q = len(self.disagreement.flow)
-        mean_decrease = mean_bound = p + 1  # v, u
-        disagreement_decrease = 2 * q + 2  # v, u, v / Lam, Lam m
-        disagreement_bound = 2 * q + 1  # v, u, v / Lam
-        gradient_jump = exchange_jump = 1
-        return mean_decrease, disagreement_decrease, mean_bound, disagreement_bound, gradient_jump, exchange_jump
+        n_mean = len(self.mean.flow)
+        n_disagreement = len(self.disagreement.flow)
+        mean_decrease = mean_bound = n_mean + 1  # v, u
+        disagreement_bound = n_disagreement + 1 + n_disagreement  # v, u, v / Lam
+        disagreement_decrease = disagreement_bound + 1  # also Lam m
+        gradient_jump = gossip_jump = 1  # these two inequalities compare numbers
+        return mean_decrease, disagreement_decrease, mean_bound, disagreement_bound, gradient_jump, gossip_jump
 
     def in_floats(self) -> EventInequalities:
         return replace(
@@ -288,66 +311,69 @@ class EventInequalities:
         )
 
     def multipliers(self, speed: Any) -> Iterator[Multiplier]:
-        """Yield the unknowns of a proof that the Lyapunov function V decreases as `exp(-speed t)`.
-
-        Each unknown comes with its terms in six inequalities. V must decrease, and have a lower bound, both for the
-        nodes' mean and for their disagreement. The last two inequalities bound how much a gradient event and
-        an exchange raise the term of V with the inverse Laplacian.
-        """
+        """Yield the unknowns of a proof that the Lyapunov function V decreases as `exp(-speed t)`."""
         sizes = self.sizes
+        # The two scalar inequalities have no variables, so only four of the six appear here.
         variables_of = _VariablesByInequality(
             mean_decrease=_Variables.of(self.mean, sizes[_MEAN_DECREASE]),
             disagreement_decrease=_Variables.of(self.disagreement, sizes[_DISAGREEMENT_DECREASE]),
             mean_bound=_Variables.of(self.mean, sizes[_MEAN_BOUND]),
             disagreement_bound=_Variables.of(self.disagreement, sizes[_DISAGREEMENT_BOUND]),
         )
-        # The matrices of the three quadratic terms of V.
-        yield self._weight_of_mean(speed, variables_of)
-        yield self._weight_of_disagreement(speed, variables_of)
-        yield self._weight_over_laplacian(speed, variables_of)
-        # The weights of the known facts about events, about the nodes' functions, and about the Laplacian.
+        # The first unknowns are the matrices P1, P2 and P3 of V, as in the module's docstring.
+        yield self._multiplier_of_mean(speed, variables_of)
+        yield self._multiplier_of_disagreement(speed, variables_of)
+        yield self._multiplier_over_laplacian(speed, variables_of)
+        # The others bring in known facts about the events, the nodes' functions, and the Laplacian.
         yield from self._bounds_of_jumps(variables_of)
         yield self._convexity_multiplier(speed, variables_of)
         yield from self._laplacian_multipliers(variables_of)
 
-    def _weight_of_mean(self, speed: Any, variables_of: _VariablesByInequality) -> Multiplier:
-        """Return the unknown matrix P of the term `v' P v` of the Lyapunov function, where v is the nodes' mean state.
+    def _multiplier_of_mean(self, speed: Any, variables_of: _VariablesByInequality) -> Multiplier:
+        """Return the `Multiplier` for the matrix P of the term `T = v' P v` of V, where v is the nodes' mean state.
 
-        The result says what P adds to each inequality, as a function of P. A gradient event adds `jump * e` to one
-        node's state, where e is the gradient plus a residual. The square of this change counts with the factor 1/n.
+        T enters the lower bound as it is. It enters the decrease as `-(speed T + expected rate of change of T)`.
         """
         jump = self.mean.gradient_jump
         one_over_n = self.network.one_over_n
 
         def squared_jumps(P: Array, variables: _Variables) -> Array:
+            """Return `(1/n) (jump' P jump) e^2`, the second-order change of T by gradient events.
+
+            An event adds `jump * e` at a single node. The share 1/n of its square belongs to the mean.
+            """
             e = variables.gradient_plus_residual
             return one_over_n * _scaled_product(_squared_jump(P, jump), e, e)
 
-        def mean_decrease(P: Array) -> Array:
+        def decrease(P: Array) -> Array:
             variables = variables_of.mean_decrease
-            first_order_change = variables.drift(P, variables.state, speed)  # includes `speed v' P v`
-            return -first_order_change - squared_jumps(P, variables)
+            drift = variables.drift(P, variables.state, speed)  # `speed T` plus the first-order change of T
+            return -drift - squared_jumps(P, variables)
 
         forms = {
-            _MEAN_DECREASE: mean_decrease,
+            _MEAN_DECREASE: decrease,
             # The squares of e are summed over the nodes, so the disagreement in e counts, too.
             _DISAGREEMENT_DECREASE: lambda P: -squared_jumps(P, variables_of.disagreement_decrease),
             _MEAN_BOUND: lambda P: _bilinear_form(variables_of.mean_bound.state, P, variables_of.mean_bound.state),
         }
         return Multiplier(basis=symmetric_basis(len(jump)), cone="free", forms=forms)
 
-    def _weight_of_disagreement(self, speed: Any, variables_of: _VariablesByInequality) -> Multiplier:
-        """Return the unknown matrix P of the term `v' P v` of the Lyapunov function, for the nodes' disagreement v.
+    def _multiplier_of_disagreement(self, speed: Any, variables_of: _VariablesByInequality) -> Multiplier:
+        """Return the `Multiplier` for the matrix P of the term `T = v' P v` of V, where v is the nodes' disagreement.
 
-        The result says what P adds to each inequality, as a function of P. A gradient event adds `gradient_jump * e` to
-        one node's state, where e is the gradient plus a residual. The square of this change counts with the factor
-        1 - 1/n.
+        T enters the lower bound as it is. It enters the decrease as `-(speed T + expected rate of change of T)`. A jump
+        d changes T by `2 v' P d` (first order) plus `d' P d` (the squared jump).
         """
         gradient_jump = self.disagreement.gradient_jump
         gossip_jump = self.disagreement.gossip_jump
         share_of_other_nodes = 1 - self.network.one_over_n
 
         def squared_gradient_jumps(P: Array, variables: _Variables) -> Array:
+            """Return `(1 - 1/n) (gradient_jump' P gradient_jump) e^2`.
+
+            An event adds `gradient_jump * e` at a single node. The share 1/n of its square belongs to the mean, and the
+            rest to the disagreement.
+            """
             e = variables.gradient_plus_residual
             return share_of_other_nodes * _scaled_product(_squared_jump(P, gradient_jump), e, e)
 
@@ -355,10 +381,12 @@ class EventInequalities:
             """Return `-(speed * T + expected rate of change of T)` for the term `T = v' P v`, as a quadratic form."""
             variables = variables_of.disagreement_decrease
             m, laplacian_m = variables.message, variables.laplacian_times_message
-            drift = variables.drift(P, variables.state, speed)  # includes `speed * T`
+            # This is `speed * T`, plus the first-order change by the flow and by gradient events.
+            drift = variables.drift(P, variables.state, speed)
             without_exchanges = drift + squared_gradient_jumps(P, variables)
+            # Summed over the edges with their rates, the differences `m_i - m_j` give `Lam m`, and their squares give
+            # `m' Lam m`. An exchange moves both of its nodes, so each square counts twice.
             first_order_exchanges = variables.exchange(P, laplacian_m)
-            # An exchange moves both of its nodes, which gives the factor 2.
             squared_exchanges = 2 * _scaled_product(_squared_jump(P, gossip_jump), laplacian_m, m)
             return -(without_exchanges + first_order_exchanges + squared_exchanges)
 
@@ -374,24 +402,24 @@ class EventInequalities:
         }
         return Multiplier(basis=symmetric_basis(len(gradient_jump)), cone="free", forms=forms)
 
-    def _weight_over_laplacian(self, speed: Any, variables_of: _VariablesByInequality) -> Multiplier:
-        """Return the unknown matrix P of the term `v' P Lam^+ v` of the Lyapunov function.
+    def _multiplier_over_laplacian(self, speed: Any, variables_of: _VariablesByInequality) -> Multiplier:
+        """Return the `Multiplier` for the matrix P of the term `T = v' P Lam^+ v` of V, for the nodes' disagreement v.
 
-        v is the nodes' disagreement, and `Lam^+` the pseudo-inverse of the rates' Laplacian. The result says what P
-        adds to each inequality. Two scalar inequalities bound the squares of the jumps at gradient events and
-        exchanges.
+        T enters the lower bound as it is. It enters the decrease as `-(speed T + expected rate of change of T)`, but
+        here only with the first-order changes.
+
+        The squared jumps take a detour through the scalar inequalities `s - jump' P jump > 0`. This multiplier supplies
+        their part `-jump' P jump`. `_bounds_of_jumps` supplies s, and subtracts the squared jumps from the decrease.
         """
         gradient_jump = self.disagreement.gradient_jump
         gossip_jump = self.disagreement.gossip_jump
 
         def decrease(P: Array) -> Array:
-            """Return `-(speed * T + rate of change of T)` for `T = v' P Lam^+ v`, without the squares of the jumps.
-
-            v is the nodes' disagreement, and `Lam^+` the pseudo-inverse of the Laplacian Lam.
-            """
+            """Return `-(speed * T + first-order change of T)`, as a quadratic form."""
             variables = variables_of.disagreement_decrease
-            drift = variables.drift(P, variables.state_over_laplacian, speed)  # includes `speed * T`
-            # An exchange applies Lam to the message, which cancels `Lam^+`.
+            # This is `speed * T`, plus the change by the flow and by gradient events.
+            drift = variables.drift(P, variables.state_over_laplacian, speed)
+            # Exchanges move the state along `Lam m`. In T, `Lam^+` cancels this Lam, which leaves the message m.
             first_order_exchanges = variables.exchange(P, variables.message)
             return -drift - first_order_exchanges
 
@@ -403,37 +431,42 @@ class EventInequalities:
             _DISAGREEMENT_DECREASE: decrease,
             _DISAGREEMENT_BOUND: lower_bound,
             _GRADIENT_JUMP: lambda P: -_squared_jump(P, gradient_jump),
-            _EXCHANGE_JUMP: lambda P: -_squared_jump(P, gossip_jump),
+            _GOSSIP_JUMP: lambda P: -_squared_jump(P, gossip_jump),
         }
         return Multiplier(basis=symmetric_basis(len(gradient_jump)), cone="free", forms=forms)
 
     def _bounds_of_jumps(self, variables_of: _VariablesByInequality) -> Iterator[Multiplier]:
         """Yield two positive unknowns s, one for gradient events and one for exchanges.
 
-        Each s is an upper bound of `jump' P jump`, for the Lyapunov function's term `v' P Lam^+ v`. Lam is the
-        Laplacian of the rates. The squared jumps then raise this term by at most:
+        Each s is an upper bound of `jump' P jump`, for the term `v' P Lam^+ v` of V. The scalar inequality
+        `s - jump' P jump > 0` ensures this. It gets s from here, and the rest from the multiplier of P.
 
-        - `chi1 s e^2` for gradient events, where e is the gradient plus a residual;
-        - `2 chi2 s m Lam m` for exchanges, where m is the message.
+        With the network's constants chi1 and chi2, the squared jumps then raise this term of V by at most:
+
+        - `chi1 s e^2` for gradient events;
+        - `2 chi2 s m' Lam m` for exchanges.
+
+        These amounts are subtracted from the decrease of V.
         """
         mean = variables_of.mean_decrease
         disagreement = variables_of.disagreement_decrease
         chi1, chi2 = self.network.chi1, self.network.chi2
 
-        def cost_of_gradient_events(s: Array, variables: _Variables) -> Array:
+        def minus_gradient_rise(s: Array, variables: _Variables) -> Array:
             e = variables.gradient_plus_residual
             return -chi1 * s * np.outer(e, e)
 
-        def cost_of_exchanges(s: Array) -> Array:
+        def minus_exchange_rise(s: Array) -> Array:
             return -2 * chi2 * _scaled_product(s, disagreement.laplacian_times_message, disagreement.message)
 
+        # The sum of e^2 over the nodes splits into a part for the mean of e, and one for its disagreement.
         gradient_forms = {
-            _MEAN_DECREASE: lambda s: cost_of_gradient_events(s, mean),
-            _DISAGREEMENT_DECREASE: lambda s: cost_of_gradient_events(s, disagreement),
+            _MEAN_DECREASE: lambda s: minus_gradient_rise(s, mean),
+            _DISAGREEMENT_DECREASE: lambda s: minus_gradient_rise(s, disagreement),
             _GRADIENT_JUMP: lambda s: s,
         }
         yield Multiplier(basis=SCALAR_BASIS, cone="positive", forms=gradient_forms)
-        exchange_forms = {_DISAGREEMENT_DECREASE: cost_of_exchanges, _EXCHANGE_JUMP: lambda s: s}
+        exchange_forms = {_DISAGREEMENT_DECREASE: minus_exchange_rise, _GOSSIP_JUMP: lambda s: s}
         yield Multiplier(basis=SCALAR_BASIS, cone="positive", forms=exchange_forms)
 
     def _laplacian_multipliers(self, variables_of: _VariablesByInequality) -> Iterator[Multiplier]:
@@ -465,12 +498,15 @@ class EventInequalities:
         )
 
     def _convexity_multiplier(self, speed: Any, variables_of: _VariablesByInequality) -> Multiplier:
-        """Return the unknown weights of the convexity inequalities, and of the Lyapunov function's values of f.
+        """Return the `Multiplier` that brings in the smoothness and strong convexity of the nodes' functions.
 
-        The weights form one matrix, whose layout `_basis_of_function_weights` describes.
+        Its value is one matrix with the weights of the convexity inequalities, and with the weight a of the term `a F`
+        of V. They are not independent: a quadratic form cannot contain the function value F, so the inequalities must
+        cancel it. In the decrease, F comes with the factor `speed * a`, which is why the basis depends on the speed.
         """
         L = self.network.L
         factors = smooth_convexity(L, self.network.mu)
+        # `factors.linear` is the coefficient of the function values in a convexity inequality.
         basis = _basis_of_function_weights(speed, value_factor=factors.linear)
         forms = {
             _MEAN_DECREASE: _function_terms_in_decrease(variables_of.mean_decrease, factors, L),
@@ -503,10 +539,12 @@ class _Variables:
     def of(cls, table: Table, n_variables: int) -> _Variables:
         """Return each variable of an inequality as a unit row of length `n_variables`.
 
-        The order is: state v, gradient u, v / Lam, Lam m. Lam is the Laplacian, and m the message.
+        The full list is: state v (p rows), gradient u, `v / Lam` (p rows), `Lam m`. Smaller inequalities only have the
+        beginning of this list:
 
-        Only the decrease of the disagreement has all four. The mean has no v / Lam, so these rows are empty. Without
-        Lam m, the last row is a placeholder: the lower bounds never read it, and the mean multiplies it by 0.
+        - `2 p + 2` variables: all of them. This is the inequality for the decrease of V in the nodes' disagreement.
+        - `2 p + 1` variables: no `Lam m`. This is the lower bound of V in the disagreement.
+        - `p + 1` variables: only v and u. These are the two inequalities for the nodes' mean.
         """
         unit_rows = identity(n_variables).astype(table.flow.dtype)
         p = len(table.flow)  # the length of v
@@ -514,7 +552,9 @@ class _Variables:
             table,
             state=unit_rows[:p],
             gradient=unit_rows[p],
-            state_over_laplacian=unit_rows[p + 1 : 2 * p + 1],
+            state_over_laplacian=unit_rows[p + 1 : 2 * p + 1],  # empty if the inequality ends after u
+            # Without `Lam m`, this is the row of another variable. That is harmless: lower bounds do not read it, and
+            # for the mean it is multiplied by a gossip jump of 0.
             laplacian_times_message=unit_rows[-1],
         )
 
@@ -534,17 +574,23 @@ class _Variables:
         return self.table.point @ self.state
 
     def drift(self, P: Array, left: Array, speed: Any) -> Array:
-        """Return `speed * T` plus the first-order change of `T = left' P v` by the flow and by gradient events.
+        """Return `speed * T` plus the first-order change of a term T of V by the flow and by gradient events.
 
-        `left` is the state v, or `v / Lam`. Both factors of T change alike, so T changes by `2 left' P dv`.
+        T is `left' P v`, where `left` is the state v, or `Lam^+ v`. In both cases, T is a symmetric quadratic form in
+        v, because P and `Lam^+` are symmetric. So a change dv of the state changes T by `2 left' P dv`.
         """
+        # Gradient events have the rate 1, and each one adds `gradient_jump * e`.
         dv = self.table.flow @ self.state + np.outer(self.table.gradient_jump, self.gradient_plus_residual)
         return symmetrised(left.T @ P @ (speed * self.state + 2 * dv))
 
     def exchange(self, P: Array, weight: Array) -> Array:
-        """Return `2 v' P gossip_jump weight`, the first-order change of a term of the Lyapunov function by exchanges.
+        """Return the first-order change of a term of V by exchanges, as the symmetric matrix of a quadratic form.
 
-        With the message m, `weight` is `Lam m` for the term `v' P v`, and m for the term `v' P Lam^+ v`.
+        The form is `2 (v' P gossip_jump) w`, and the argument `weight` is the row of the variable w. Exchanges move the
+        state by `gossip_jump * Lam m`, for the message m. So w depends on the term:
+
+        - For `v' P v`, it is `Lam m`.
+        - For `v' P Lam^+ v`, it is m, because `Lam^+` cancels Lam.
         """
         return 2 * symmetrised(self.state.T @ P @ np.outer(self.table.gossip_jump, weight))
 
@@ -556,16 +602,18 @@ class _Variables:
         """
         table = self.table
         gradient = self.gradient
+        # `table.point` is a row. Multiplying it by a change of the state gives the move of the point.
         flow_move = table.point @ table.flow @ self.state
 
-        # A gradient event moves the point by `gradient_step * e`.
+        # A gradient event adds `gradient_jump * e` to the state, so it moves the point by `gradient_step * e`.
         gradient_step = table.point @ table.gradient_jump
         e = self.gradient_plus_residual
         first_order = symmetrised(np.outer(gradient, flow_move + gradient_step * e))
         second_order = L / 2 * gradient_step**2 * np.outer(e, e)
 
-        # An exchange moves the point by `gossip_step` times the difference of two messages m. The sum of both terms
-        # over the edges is `gossip_step <Lam m, gradient> + L gossip_step^2 <Lam m, m>`.
+        # An exchange moves the points of both its nodes, each by `gossip_step` times the difference of their messages
+        # m. So the term with L/2 occurs twice, and the sum over the edges is
+        # `gossip_step <Lam m, gradient> + L gossip_step^2 <Lam m, m>`.
         gossip_step = table.point @ table.gossip_jump
         m, laplacian_m = self.message, self.laplacian_times_message
         exchanges = gossip_step * symmetrised(np.outer(laplacian_m, gradient + L * gossip_step * m))
@@ -573,49 +621,55 @@ class _Variables:
 
 
 # The diagonal blocks of the matrix of `_basis_of_function_weights`.
-_IN_DECREASE = slice(0, 2)
-_IN_BOUND = slice(2, 4)
-_OF_VALUES = slice(4, 5)
+_DECREASE_SLICE = slice(0, 2)
+_BOUND_SLICE = slice(2, 4)
+_VALUE_SLICE = slice(4, 5)
 
 
 def _basis_of_function_weights(speed: Any, value_factor: Any) -> Array:
-    """Return three `[5, 5]` matrices that span the weights of convexity inequalities and of function values f.
+    """Return a basis `[3, 5, 5]` of the weights with which the function value F cancels from the inequalities.
 
-    Each matrix has three diagonal blocks:
+    F is the value at the current point, and is 0 at the optimum. Convexity gives two facts, with quadratic forms Q:
 
-    - 2 x 2 for the decrease of the Lyapunov function V at the rate `speed`;
-    - 2 x 2 for the lower bound of V;
-    - 1 x 1 for the weight a of the term `a f` of V.
+        entry (0, 1):   value_factor F >= Q_01
+        entry (1, 0):  -value_factor F >= Q_10
 
-    In a 2 x 2 block, entry (0, 1) weights the inequality from the current point to the optimum, and (1, 0) the opposite
-    one. These inequalities contain f with the coefficient `value_factor`, and with opposite signs.
+    A matrix of weights has three diagonal blocks:
+
+    - 2 x 2, the weights of these two facts in the decrease of the Lyapunov function V at the rate `speed`;
+    - 2 x 2, their weights in the lower bound of V;
+    - 1 x 1, the weight a of the term `a F` of V.
     """
-    # With equal weights in both directions, f cancels.
+    # With equal weights of both facts, F cancels.
     both_directions = [[0, 1], [1, 0]]
     for_decrease = np.zeros((5, 5), object)
-    for_decrease[_IN_DECREASE, _IN_DECREASE] = both_directions
+    for_decrease[_DECREASE_SLICE, _DECREASE_SLICE] = both_directions
     for_bound = np.zeros((5, 5), object)
-    for_bound[_IN_BOUND, _IN_BOUND] = both_directions
+    for_bound[_BOUND_SLICE, _BOUND_SLICE] = both_directions
 
-    # The term `a f` brings `speed a f` into the decrease, and `a f` into the bound. One direction cancels each.
+    # The third basis matrix has a = 1.
     for_values = np.zeros((5, 5), object)
-    for_values[_OF_VALUES, _OF_VALUES] = 1
-    current_point, optimum = 0, 1
-    for_values[_IN_DECREASE, _IN_DECREASE][optimum, current_point] = speed / value_factor
-    for_values[_IN_BOUND, _IN_BOUND][current_point, optimum] = 1 / value_factor
+    for_values[_VALUE_SLICE, _VALUE_SLICE] = 1
+    # The decrease then contains `-speed F`, which the fact (1, 0) replaces by a quadratic form.
+    for_values[_DECREASE_SLICE, _DECREASE_SLICE] = [[0, 0], [speed / value_factor, 0]]
+    # The lower bound contains `+F`, which the fact (0, 1) replaces.
+    for_values[_BOUND_SLICE, _BOUND_SLICE] = [[0, 1 / value_factor], [0, 0]]
     return np.stack([for_decrease, for_bound, for_values])
 
 
 def _function_terms_in_decrease(variables: _Variables, factors: ConvexityFactors, L: Any) -> Form:
-    """Return the terms that the nodes' functions add to the decrease of V, as a function of the matrix of weights.
+    """Return the `Form` by which the nodes' objectives enter the inequality for the decrease of V.
 
-    These are the convexity inequalities, minus a bound on the change of the function values in V.
+    The form takes a `[..., 5, 5]` matrix of unknown weights, and reads two of its diagonal blocks. It returns the
+    weighted convexity inequalities, minus a bound on the change of the term `a F` of V.
+
+    `factors` are the known coefficients inside a convexity inequality, which follow from L and mu.
     """
     convexity_terms = _convexity_with_optimum(variables, factors)
 
     def form(weights: Array) -> Array:
-        convexity_weights = weights[..., _IN_DECREASE, _IN_DECREASE]
-        weight_of_values = weights[..., _OF_VALUES, _OF_VALUES]
+        convexity_weights = weights[..., _DECREASE_SLICE, _DECREASE_SLICE]  # [..., 2, 2]
+        weight_of_values = weights[..., _VALUE_SLICE, _VALUE_SLICE]  # a, as [..., 1, 1]
         return convexity_terms(convexity_weights) - weight_of_values * variables.bound_on_change_of_values(L)
 
     return form
@@ -624,7 +678,7 @@ def _function_terms_in_decrease(variables: _Variables, factors: ConvexityFactors
 def _function_terms_in_bound(variables: _Variables, factors: ConvexityFactors) -> Form:
     """Return the convexity inequalities in the lower bound of V, as a function of the matrix of weights."""
     convexity_terms = _convexity_with_optimum(variables, factors)
-    return lambda weights: convexity_terms(weights[..., _IN_BOUND, _IN_BOUND])
+    return lambda weights: convexity_terms(weights[..., _BOUND_SLICE, _BOUND_SLICE])
 
 
 def _convexity_with_optimum(variables: _Variables, factors: ConvexityFactors) -> Form:
