@@ -153,19 +153,12 @@ class RowBlocks:
     def total(self, layout: Layout) -> NDArray:
         """Return the sum over the nodes of all ranks, `[d]`, added in pairs along a fixed binary tree.
 
-        Each rank sums the subtrees that cover its rows. Only these sums leave a device.
+        Each rank first sums the subtrees that cover its rows. Only these sums leave a device.
         """
+        # `intervals` splits a rank's range of nodes into whole subtrees.
         subtrees_by_rank = [intervals(lo, hi, layout.n) for lo, hi in pairwise(layout.ranges)]
         own_sums = self._subtree_sums(subtrees_by_rank[layout.rank], first_position=layout.lo)
-        all_subtrees = [subtree for subtrees in subtrees_by_rank for subtree in subtrees]
-
-        def add_up_to_root(sums_of_all_subtrees: Sequence[NDArray] | NDArray) -> NDArray:
-            return finish(all_subtrees, sums_of_all_subtrees, layout.n)
-
-        if layout.size == 1:
-            return add_up_to_root(own_sums)
-        n_subtrees_by_rank = [len(subtrees) for subtrees in subtrees_by_rank]
-        return over_ranks(own_sums, n_subtrees_by_rank, add_up_to_root, layout.transport)
+        return _total_of_subtrees(own_sums, subtrees_by_rank, layout)
 
     def _subtree_sums(self, subtrees: list[tuple[int, int]], first_position: int) -> NDArray:
         """Return one sum of rows for each subtree, `[subtrees, d]`. The subtrees cover all rows, in their order.
@@ -194,6 +187,23 @@ class RowBlocks:
         left_sum = self._sum(begin, middle, cached_sums)
         right_sum = self._sum(middle, end, cached_sums)
         return torch.add(left_sum, right_sum, out=empty_rows(left_sum))
+
+
+def _total_of_subtrees(own_sums: NDArray, subtrees_by_rank: list[list[tuple[int, int]]], layout: Layout) -> NDArray:
+    """Return the sum `[d]` of a whole binary tree over the nodes, from the sums of its subtrees. All ranks call this.
+
+    `own_sums [subtrees, d]` has one row for each subtree of this rank.
+    """
+    all_subtrees = [subtree for subtrees in subtrees_by_rank for subtree in subtrees]
+
+    def add_up_to_root(sums_of_all_subtrees: Sequence[NDArray] | NDArray) -> NDArray:
+        return finish(all_subtrees, sums_of_all_subtrees, layout.n)
+
+    if layout.size == 1:
+        return add_up_to_root(own_sums)
+    # `over_ranks` collects the rows of all ranks, and passes them to `add_up_to_root`.
+    n_rows_by_rank = [len(subtrees) for subtrees in subtrees_by_rank]
+    return over_ranks(own_sums, n_rows_by_rank, add_up_to_root, layout.transport)
 
 
 def _sum_within_block(rows: torch.Tensor, cached_sums: dict[tuple[int, int], torch.Tensor]) -> torch.Tensor:
@@ -238,13 +248,11 @@ def deferred(own: Sequence[torch.Tensor], whole: Callable[[torch.Tensor], torch.
 
 
 def combined(sources: Sequence[RowBlocks], whole: Callable[..., torch.Tensor], row_bytes: int) -> RowBlocks:
-    """Return models that are built from a row of each source when they are read. See `deferred`.
-
-    Nodes for which every source repeats the same stored row share one model.
+    """Return the models `whole(sources[0][i], sources[1][i], ...)` of all nodes i, built only when they are read.
 
     Args:
         sources: rows of the same nodes. Their blocks may have different borders.
-        whole: builds complete models, given the rows of some nodes from each source, on the CPU.
+        whole: a function that builds whole models. It gets the rows of some nodes from each source, on the CPU.
         row_bytes: the size of a complete model.
     """
 
@@ -254,21 +262,25 @@ def combined(sources: Sequence[RowBlocks], whole: Callable[..., torch.Tensor], r
         end = begin + len(row_numbers)
         return whole(*(source.between(begin, end).cpu() for source in sources))
 
-    # `deferred` takes a single source, so it gets row numbers, which `models_of` looks up in all sources.
-    return deferred(_blocks_of_row_numbers(sources), models_of, row_bytes)
+    # Each node is represented by a row number. Nodes that share their stored rows in all sources get the same number.
+    row_numbers_by_block = _blocks_of_row_numbers(sources)
+    # `deferred` calls `models_of` on these numbers when a block is read. For a repeated number, it builds one model
+    # at once, which the nodes share.
+    return deferred(row_numbers_by_block, models_of, row_bytes)
 
 
 def _blocks_of_row_numbers(sources: Sequence[RowBlocks]) -> list[torch.Tensor]:
-    """Return, for each node, the number of the row from which its model is built. A block ends where any source's does.
+    """Return the row numbers 0, 1, 2, ... of the nodes, cut into blocks wherever a block of any source ends.
 
-    Usually this is the node's own row. But nodes for which every source repeats the same stored row all get the number
-    of the first such node, as in the blocks `[0, 0, 0]`, `[3, 4]`, `[0, 0]`.
+    Nodes that share their stored rows in all sources need only one model, so they all get the first one's number. If
+    this holds for nodes 0, 1, 2, 5 and 6, the result is `[0, 0, 0]`, `[3, 4]`, `[0, 0]`.
     """
     row_numbers = torch.arange(len(sources[0]))
     blocks = []
     first_row_by_addresses: dict[tuple[int | None, ...], int] = {}
     borders = sorted({border for source in sources for border in source.ends})
     for begin, end in pairwise(borders):
+        # A source gives the address of the one row that these nodes share, or None if each has a separate row.
         addresses = tuple(source.address_of_shared_row(begin) for source in sources)
         has_distinct_rows = None in addresses
         if has_distinct_rows:
@@ -301,22 +313,24 @@ def selected(candidates: torch.Tensor, choices: Iterable[int]) -> RowBlocks:
 def each_model(models: Models, device_of_shared: str) -> Iterator[torch.Tensor]:
     """Yield the model of one node after another.
 
-    A model that several nodes share is copied to `device_of_shared` once, and is freed after the last of them. The
-    others stay where they are, because that device may not have room for a whole block.
+    A model that several nodes share is copied to `device_of_shared` once, and freed after its last use. Unshared models
+    stay where they are, because that device may not have room for a whole block.
     """
     rows = in_blocks(models)
-    remaining_uses = rows.uses_of_shared_rows()
+    # For each shared model, this is the number of blocks that have yet to use it.
+    n_blocks_left_by_address = rows.uses_of_shared_rows()
     copy_by_address: dict[int, torch.Tensor] = {}
     for block in rows.blocks:
-        if not alike(block):
+        repeats_one_model = alike(block)
+        if not repeats_one_model:
             yield from block
             continue
         address = block.data_ptr()
         if address not in copy_by_address:
             copy_by_address[address] = block[0].to(device_of_shared)
         yield from repeat(copy_by_address[address], len(block))
-        remaining_uses[address] -= 1
-        if remaining_uses[address] <= 0:
+        n_blocks_left_by_address[address] -= 1
+        if n_blocks_left_by_address[address] <= 0:
             del copy_by_address[address]
 
 

@@ -323,39 +323,46 @@ class Ghosts:
     def send_copies(
         self, name: str, own_row_addresses: Ints, like: NDArray, packets: Sequence[Packet], blocks: Sequence[slice]
     ) -> Underway | None:
-        """Start to update this rank's copies of the models of other ranks' nodes. Return None for a single rank.
+        """Start to send this rank's models to other ranks, and to receive theirs into `self.copies[name]`.
 
-        Compressed methods keep a copy of each neighbour's model, and normally send only packets that change it. When a
-        run starts or is resumed, this rank has no copies yet, so whole rows are sent instead.
+        Normally, only the compressed changes (`packets`) are sent, and receivers add them to their stored copies. When
+        a run starts or is resumed, there are no copies yet, so whole models are sent instead.
 
         Args:
             name: the algorithm's name for the copies.
-            own_row_addresses: the memory address of each own node's model, as its neighbours should see it.
+            own_row_addresses: where the whole models are in memory, one address for each node of this rank.
             like: the first of these models. It shows their shape and type.
             packets, blocks: the compressed changes of each block, and the block's range among this rank's rows.
+
+        Returns:
+            A handle to wait for the other ranks' models, or None for a single rank.
 
         Raises:
             RunError: as `Underway.finish`.
         """
         old_copies = self.copies.get(name)
         if old_copies is None:
-            return self._send_whole_models(name, own_row_addresses, first_model=like)
+            return self._send_whole_models(name, own_row_addresses, like)
         return self.send_packed(packets, blocks, previous_copies=old_copies, copies_name=name)
 
-    def _send_whole_models(self, name: str, own_row_addresses: Ints, first_model: NDArray) -> Underway | None:
+    def _send_whole_models(self, name: str, own_row_addresses: Ints, like: NDArray) -> Underway | None:
         """Start to exchange uncompressed models with other ranks. Return a handle to wait, or None for a single rank.
 
-        Once they have arrived, the other ranks' models are stored as `self.copies[name]`.
+        Args:
+            name: the received models are stored as `self.copies[name]`.
+            own_row_addresses: the memory addresses of the models to send.
+            like: the first of these models. It shows the shape and type of all.
         """
-        transfer = self.send(own_row_addresses, first_model)
+        transfer = self.send(own_row_addresses, like)
         if transfer is None:
             return None
         n_remote_models = len(self.positions)
-        remote_models = np.empty((n_remote_models, *first_model.shape), first_model.dtype)
+        # The caller needs the addresses of the received models now, so they are allocated before `finish` fills them.
+        remote_models = np.empty((n_remote_models, *like.shape), like.dtype)
 
         def finish() -> None:
             transfer.finish()
-            copy_rows(transfer.addresses, first_model.nbytes, remote_models.ctypes.data)
+            copy_rows(transfer.addresses, like.nbytes, remote_models.ctypes.data)
             self.copies[name] = remote_models
 
         return Underway(addresses_of(remote_models), finish)

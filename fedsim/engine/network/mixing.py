@@ -133,13 +133,8 @@ def _fence(_context: Any = None) -> Any:
 def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma: no cover - compiled
     """Write rows `first..first + len(out)` of `W v` to `out [count, dim]`.
 
-    The work is divided into passes, each of which covers some columns of all rows. All three modes give the same sums:
-
-    - `prefetches_input`: v exceeds all caches, but one pass of it fits into the second-level cache. Each number is then
-      loaded from memory once, not once per neighbour. The columns of the next pass are loaded in advance.
-    - `bypasses_caches`: otherwise, if `out` exceeds all caches and has long rows. Each sum is formed in a small buffer,
-      and then written directly to memory.
-    - Otherwise: plain passes of `TILE` columns.
+    The work is divided into passes. Each pass computes `pass_width` columns of all rows. Everything that concerns
+    caches only affects the speed, and never the sums.
 
     Args:
         offsets, columns, weights: this process's rows of W in CSR form.
@@ -149,18 +144,23 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
     dim = out.shape[1]
     itemsize = out.itemsize
     out_address = out.ctypes.data
-    # Try the largest multiple of 32 columns for which all rows fit into the cache.
+
+    # Choose one of three modes, each with its own `pass_width`.
+    # Mode 1 is for a v that exceeds all caches. A pass takes the largest multiple of 32 columns for which all rows fit
+    # into the second-level cache. Each number is then loaded from memory once, not once per neighbour.
     pass_width = CACHE // (len(addresses) * itemsize) // 32 * 32
     prefetches_input = pass_width >= MIN_PASS_COLUMNS and len(addresses) * dim * itemsize > BEYOND_CACHE_BYTES
+    # Mode 2 is for an `out` that exceeds all caches. Each sum is formed in a buffer, and written directly to memory.
     bypasses_caches = (
         not prefetches_input and dim >= STREAMED_COLUMNS and out.shape[0] * dim * itemsize > BEYOND_CACHE_BYTES
     )
     if bypasses_caches:
         pass_width = STREAMED_COLUMNS
     elif not prefetches_input:
-        pass_width = TILE
+        pass_width = TILE  # Mode 3 is for all other cases.
     streaming_buffer = np.empty(STREAMED_COLUMNS if bypasses_caches else 1, out.dtype)
-    # For rows of a length within `PREFETCHED_ROW_BYTES`, the output row after the next is prefetched for writing.
+
+    # In any mode, output rows of a medium length are prefetched for writing.
     if PREFETCHED_ROW_BYTES[0] <= dim * itemsize <= PREFETCHED_ROW_BYTES[1]:
         output_prefetch_bytes = dim * itemsize
     else:
@@ -170,15 +170,17 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
         n_columns = min(pass_width, dim - first_column)
         column_offset = first_column * itemsize
         input_base = base + column_offset
-        # The next pass's columns are prefetched. That pass may be narrower, or there may be none.
+        # Mode 1 prefetches the next pass's columns. That pass may be narrower, or there may be none.
         input_prefetch_bytes = min(pass_width, dim - first_column - n_columns) * itemsize if prefetches_input else 0
         for row in range(out.shape[0]):
-            # Ask the CPU for the cache lines (64 bytes each) that will be needed soon. This changes no result.
+            # Prefetch this row of v, from the end of the current `n_columns` on. A cache line has 64 bytes.
             for line in range(0, input_prefetch_bytes, 64):
                 _fetch(input_base + addresses[first + row] + n_columns * itemsize + line)
+            # Prefetch `out[row + 2]`.
             for line in range(0, output_prefetch_bytes, 64):
                 _fetch_for_writing(out_address + (row + 2) * dim * itemsize + line)
 
+            # The rest of the loop computes this row's weighted sum in `total`.
             entry = offsets[first + row]  # the next entry of this row of the matrix
             end = offsets[first + row + 1]
             target_address = out_address + row * dim * itemsize + column_offset
@@ -239,6 +241,7 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
             if bypasses_caches:
                 _stream_to_memory(streaming_buffer, n_columns, target_address)
     if bypasses_caches:
+        # Other threads must see the direct writes to memory before any later write.
         _fence()
 
 

@@ -48,7 +48,8 @@ def answered_together(requests: list[Any], answer: Callable[[list[Any]], list[An
 def _split_answers(requests: list[Any], forms: Sequence[_Form], answer: Callable[[list[Any]], list[Any]]) -> list[Any]:
     """Answer requests whose tensors (parts) were joined into one message, and split each answer into parts again.
 
-    `forms` has the shape and type of each part as it was sent.
+    `forms` has the shape and type of each part as it was sent. For `Sum` and `Mean`, `requests[0]` is replaced in the
+    given list.
     """
     first = requests[0]
     # With `copies`, a message is a compressed change of one model that receivers store. It cannot have several parts.
@@ -59,11 +60,19 @@ def _split_answers(requests: list[Any], forms: Sequence[_Form], answer: Callable
 
     answer_forms = _forms_of_answer(first, forms)
     if isinstance(first, Sum | Mean):
-        # A server sends the result back. A sum is counted in the types that were sent, although its own may be wider.
-        counted_forms = forms if isinstance(first, Sum) else answer_forms
-        # The network only reads `length` of the first request.
-        requests[0] = replace(first, length=_reply_bytes_function(first.length, counted_forms))
+        # A server sends the result back. The network takes the size of that reply from the first request only.
+        requests[0] = _with_reply_size(first, sent_forms=forms, answer_forms=answer_forms)
     return [_split(joined, answer_forms) for joined in answer(requests)]
+
+
+def _with_reply_size(request: Any, sent_forms: Sequence[_Form], answer_forms: Sequence[_Form]) -> Any:
+    """Return a copy of a `Sum` or `Mean` whose field `length` is a function that gives the bytes of the server's reply.
+
+    A sum has the size of the sent parts: int8 values cost one byte each, although their sum is returned as int64. A
+    mean has the size of the answer.
+    """
+    reply_forms = sent_forms if isinstance(request, Sum) else answer_forms
+    return replace(request, length=_reply_bytes_function(request.length, reply_forms))
 
 
 def _forms_of_answer(request: Any, sent_forms: Sequence[_Form]) -> Sequence[_Form]:

@@ -134,16 +134,26 @@ class Routes:
         # Each rank holds one range of the destinations. So rank r gets the sorted items `bounds[r]:bounds[r + 1]`.
         bounds = outgoing.n_items_before(self._layout.ranges)
         if order is None:
-            return self._exchange_sorted(values, bounds, incoming_by_rank)
+            return self._exchange_presorted(values, bounds, incoming_by_rank)
         return self._sort_and_exchange(values, order, bounds, incoming_by_rank)
 
-    def _exchange_sorted(
+    def _exchange_presorted(
         self, items: torch.Tensor, bounds: Ints, incoming_by_rank: list[Groups]
     ) -> tuple[torch.Tensor, Groups]:
-        """Send each rank its range of the items, as they are. Return the received ones in order, with their groups."""
-        item_order, groups = merged(incoming_by_rank)
-        arrived = self._all_to_all(items, np.diff(bounds), [incoming.sizes.sum() for incoming in incoming_by_rank])
-        return (arrived if item_order is None else taken(arrived, item_order)), groups
+        """Exchange items that are already sorted by destination. Return the received items, sorted, and their groups.
+
+        Args:
+            items, bounds: rank r gets `items[bounds[r]:bounds[r + 1]]`.
+            incoming_by_rank: the groups that each rank sends here. A group is all items from one node to another.
+        """
+        # The items arrive rank by rank. `final_order` sorts them by destination and source.
+        final_order, groups = merged(incoming_by_rank)
+        n_sent = np.diff(bounds)
+        n_received = [incoming.sizes.sum() for incoming in incoming_by_rank]
+        arrived = self._all_to_all(items, n_sent, n_received)
+        if final_order is None:  # They have arrived in the right order.
+            return arrived, groups
+        return taken(arrived, final_order), groups
 
     def _sort_and_exchange(
         self, items: torch.Tensor, send_order: Ints, bounds: Ints, incoming_by_rank: list[Groups]

@@ -115,7 +115,7 @@ class Clients:
         """
         sampled = self._sample_clients(algorithm, state, k)
         members = sampled if here is None else sampled[here[sampled]]
-        self._update_idle(n_members=len(members))
+        self._update_idle(n_clients=len(members))
         if len(members) < algorithm.min_clients:
             return state
 
@@ -143,29 +143,30 @@ class Clients:
             self._network.here = self._network.late = None
             self._oracle_of_all.may_overwrite = False
 
-    def _update_idle(self, n_members: int) -> None:
-        """Keep `idle` true for as long as no round has had a client. It is None before the first round."""
-        if n_members:
-            self.idle = False
-        elif self.idle is None:
-            self.idle = True
+    def _update_idle(self, n_clients: int) -> None:
+        """Set `idle` to whether all rounds so far had no client, including this one with `n_clients`."""
+        is_first_round = self.idle is None
+        self.idle = n_clients == 0 and (is_first_round or self.idle)
 
     def _protected_states(
         self, state: Any, cohort: Cohort, needs_old_state: bool, blocks: Sequence[slice]
     ) -> list[Any]:
         """Return the state of each block of clients, as the input of a round.
 
-        A custom algorithm could change its input in place, so it gets copies of the tensors that are needed again. With
-        `needs_old_state`, these are all tensors.
+        A custom algorithm could change its input in place, so it gets copies of the tensors that must stay intact.
+
+        Args:
+            needs_old_state: whether the caller may read `state` after the round, for example to undo it.
         """
 
         def protected(tensor: torch.Tensor) -> torch.Tensor:
-            # A row that is broadcast to several clients is always needed again: all that never took part share it.
-            is_broadcast_row = tensor.dim() > 0 and alike(tensor)
-            is_needed_again = needs_old_state or is_broadcast_row
-            return self._player.cloned_if_custom(tensor) if is_needed_again else tensor
+            # One stored row may stand for many clients, such as all that have not participated yet. A write to it
+            # would change all of them.
+            repeats_one_stored_row = tensor.dim() > 0 and alike(tensor)
+            must_stay_intact = needs_old_state or repeats_one_stored_row
+            return self._player.cloned_if_custom(tensor) if must_stay_intact else tensor
 
-        states_by_block = taken(state, cohort, blocks)
+        states_by_block = taken(state, cohort, blocks)  # Each has only the rows of its block's clients.
         return copies(states_by_block, of_tensor=protected)
 
     def _sample_clients(self, algorithm: SyncAlgorithm, state: Any, k: int) -> NDArray[np.int64]:
@@ -187,7 +188,7 @@ class Clients:
         inputs_by_block: Callable[[Sequence[slice]], list[Any]],
         run_block: Begin,
     ) -> Any:
-        """Run the clients of a cohort, and return the state of all nodes.
+        """Run the clients of a cohort, and return the state of all nodes. `self.played` gets the blocks' new states.
 
         Args:
             before: the state before the round; None: this is the start.
@@ -198,7 +199,7 @@ class Clients:
         Raises:
             TooFewClients: too many clients were late.
         """
-        self.played = _Played()  # This frees the states of the last round.
+        self.played = _Played()  # Free the last round's states before new ones are computed.
         is_start = before is None
         block_bytes = self._block_bytes_at_start(cohort) if is_start else BLOCK_BYTES
         blocks = self._blocks_of(cohort, block_bytes)
@@ -209,14 +210,15 @@ class Clients:
                 for notify_feature in self._network.hooks.end_blocks:
                     notify_feature(oracles, cohort)
         finally:
-            # The blocks' oracles are discarded now. Keep the first one's count of minibatches and its features' data.
+            # The blocks' oracles are temporary, but their counts of minibatches and of queries must be kept. Every
+            # block keeps these counts for the whole run, so the first one suffices.
             self._oracle_of_all.take_over(oracles[0])
 
         self._free_copies_and_old_model(states, oracles)
         self.played = _Played(states, nodes_by_block=[oracle.nodes for oracle in oracles])
-        # Late clients keep the state that they had before the round.
-        has_met_deadline = self._network.rows_in_time(cohort)
-        return merged(states, before, cohort, changes=has_met_deadline)
+        # Only the clients in this mask change their state. Late clients keep the one from before the round.
+        punctual_mask = self._network.rows_in_time(cohort)
+        return merged(states, before, cohort, changes=punctual_mask)
 
     @staticmethod
     def _free_copies_and_old_model(states: list[Any], oracles: Sequence[BlockOracle]) -> None:

@@ -75,11 +75,11 @@ class Outputs:
             name: which of the algorithm's named models, if it has any; None: the one that each node uses.
         """
         models = self._models(blocks, self._run.algorithm._for_output_models(k), name)
-        self._restore_networks()
+        self._undo_changes_to_modules()
         return models
 
-    def _restore_networks(self) -> None:
-        """Undo the changes that an observation's gradients have made to the Python attributes of the networks."""
+    def _undo_changes_to_modules(self) -> None:
+        """Undo the changes that an observation's gradients have made to the Python attributes of torch modules."""
         node_states = self._run.problem.node_states
         if node_states is not None:
             node_states.undo()
@@ -135,19 +135,23 @@ class Outputs:
         return self._trained_models(blocks, compute)
 
     def _models_of_clients(self, rows: list[torch.Tensor], replacements: list[tuple[slice, torch.Tensor]]) -> Models:
-        """Return the clients' models from their stored rows. A call of `local_model` would copy each to the device.
+        """Return the clients' models, built from their stored rows without a copy to the device.
 
         Args:
-            rows: the blocks of a field of the state, with or without buffers.
-            replacements: columns that have other values in the models, the same for all clients.
+            rows: the blocks of a field of the state, with or without buffers (such as running statistics).
+            replacements: pairs (columns, values). These columns get the same values in the models of all clients.
         """
         if not replacements and not self._needs_buffers_or_layers(rows[0]):
             return self._as_models(rows)
         replacements_on_cpu = [(columns, values.cpu()) for columns, values in replacements]
 
-        def whole_models(stored_rows: torch.Tensor, layers_and_buffers: torch.Tensor) -> torch.Tensor:
-            """Append the columns that the stored rows lack, and then apply the replacements."""
-            missing_buffers = layers_and_buffers[:, stored_rows.shape[1] :]
+        def whole_models(stored_rows: torch.Tensor, full_width_rows: torch.Tensor) -> torch.Tensor:
+            """Append any buffers that the stored rows lack, and then apply the replacements.
+
+            `full_width_rows` are as wide as a whole model, `[parameters | buffers]`, and end in the clients' buffers.
+            """
+            n_stored_columns = stored_rows.shape[1]
+            missing_buffers = full_width_rows[:, n_stored_columns:]
             models = torch.cat([stored_rows, missing_buffers], dim=1)
             for columns, values in replacements_on_cpu:
                 models[:, columns] = values
@@ -179,7 +183,8 @@ class Outputs:
     def _trained_models(self, blocks: Sequence[Any], compute_models: Model) -> Models:
         """Return the results of `compute_models` with their buffers, computed for some nodes at a time.
 
-        The function may fine-tune, so its oracle has copies of the nodes' personal layers and buffers.
+        The function may fine-tune, so its oracle has copies of the nodes' personal layers and buffers. If it returns
+        the server's model, all nodes use that model, and no further calls are made.
         """
         parts = []
         layers_and_buffers = self._stored_layers_and_buffers()
@@ -188,16 +193,21 @@ class Outputs:
             oracle = self._fine_tuning_oracle(block_oracle.nodes, stored_rows)
             x = compute_models(state, oracle).detach()
             self._check_model_shape(x, stored_rows)
+            # `state` may only be a view, so the test looks for the server's model in the original state.
             if _is_servers_model(x, blocks[0]):
-                return self._models_of_server(x)  # All other nodes use it too.
-            parts.append(self._on_observing_device(self._whole_trained_models(x, oracle)))
+                return self._models_of_server(x)
+            # Fine-tuning has left its buffers in the oracle.
+            parts.append(self._on_observing_device(self._with_trained_buffers(x, oracle)))
         return self._as_models(parts)
 
-    def _whole_trained_models(self, x: torch.Tensor, oracle: BlockOracle) -> torch.Tensor:
-        """Return a model with buffers for each node of a fine-tuning oracle. x may be one row, and may lack buffers."""
-        lacks_buffers = x.shape[1] == self._run.problem.dim
-        if lacks_buffers:
-            return oracle.whole(x)  # This appends the buffers as fine-tuning has left them.
+    def _with_trained_buffers(self, x: torch.Tensor, oracle: BlockOracle) -> torch.Tensor:
+        """Return one row `[parameters | buffers]` for each node of the oracle. A single row x is repeated for all.
+
+        If x has only parameters, the oracle's buffers are appended, as fine-tuning has left them.
+        """
+        n_parameters = self._run.problem.dim
+        if x.shape[1] == n_parameters:
+            return oracle.whole(x)  # This both repeats and appends.
         return x.expand(len(oracle.nodes), -1)
 
     def _on_observing_device(self, models: torch.Tensor) -> torch.Tensor:
@@ -244,19 +254,24 @@ class Outputs:
             )
 
     def _states_by_range(self, blocks: Sequence[Any]) -> Iterator[tuple[slice, Any, BlockOracle]]:
-        """Yield consecutive ranges of this rank's rows, each with its state and an oracle.
+        """Divide this rank's nodes into consecutive ranges. Return an iterator of (range, its state, its oracle)."""
+        has_server = self._run.algorithm.plays_in_cohorts
+        if has_server and are_large(self._run.layout.rows, self._row_bytes):
+            # A single state holds all clients, and their models together would need too much memory.
+            return self._ranges_of_few_clients(blocks[0])
+        return self._one_range_per_block(blocks)
 
-        Normally, each block is one range. The clients of a server all lie in a single block, so large models are cut
-        into several ranges, which need less memory.
-        """
-        run = self._run
-        if run.algorithm.plays_in_cohorts and are_large(run.layout.rows, self._row_bytes):
-            needs_copies = self._has_custom_algorithm  # It could change the rows in place.
-            for rows, state in pieces_of_clients(blocks[0], run.layout.rows, self._row_bytes, copies=needs_copies):
-                yield rows, state, self._uncounted_oracle(run.layout.nodes[rows])
-            return
+    def _ranges_of_few_clients(self, state_of_all: Any) -> Iterator[tuple[slice, Any, BlockOracle]]:
+        """Cut the state of all clients into small ranges of clients. Yield (range, its state, its oracle)."""
+        layout = self._run.layout
+        needs_copies = self._has_custom_algorithm  # A custom algorithm could change the state in place.
+        for rows, state in pieces_of_clients(state_of_all, layout.rows, self._row_bytes, copies=needs_copies):
+            yield rows, state, self._uncounted_oracle(layout.nodes[rows])
+
+    def _one_range_per_block(self, blocks: Sequence[Any]) -> Iterator[tuple[slice, Any, BlockOracle]]:
+        """Yield (range of rows, state, oracle) for each block of nodes. `blocks` has their states."""
         begin = 0
-        for state, oracle in zip(self._readable_states(blocks), self._uncounted_oracles, strict=True):
+        for state, oracle in zip(self._states_with_tensors(blocks), self._uncounted_oracles, strict=True):
             end = begin + len(oracle.nodes)
             yield slice(begin, end), state, oracle
             begin = end
@@ -305,7 +320,7 @@ class Outputs:
         The messages only serve the observation, so they must neither be counted nor take simulated time.
         """
         run = self._run
-        pairs = zip(self._readable_states(blocks), self._uncounted_oracles, strict=True)
+        pairs = zip(self._states_with_tensors(blocks), self._uncounted_oracles, strict=True)
         with run.costs.only(()):  # The messages are charged to no count.
             models = drive([model(s, f) for s, f in pairs], run.network)
         self._features.call("discard_steps")  # Features forget the messages that they have just recorded.
@@ -316,9 +331,10 @@ class Outputs:
         if not self._has_state_metrics:
             return {}
         algorithm = self._run.algorithm.in_round(k)
-        pairs = zip(self._readable_states(blocks), self._uncounted_oracles, strict=True)
+        pairs = zip(self._states_with_tensors(blocks), self._uncounted_oracles, strict=True)
         by_block = [algorithm.state_metrics(s, f) for s, f in pairs]
-        self._restore_networks()
+        # A metric may have computed gradients, which can change attributes of the problem's torch modules.
+        self._undo_changes_to_modules()
         return {name: self._mean_over_nodes([metrics[name] for metrics in by_block]) for name in by_block[0]}
 
     def _mean_over_nodes(self, by_block: Sequence[torch.Tensor | None]) -> float | None:
@@ -331,7 +347,7 @@ class Outputs:
         column = torch.cat(values).cpu().double()[:, None]
         return float(total(column, self._run.layout)[0]) / self._run.layout.n
 
-    def _readable_states(self, blocks: Sequence[Any]) -> Sequence[Any]:
+    def _states_with_tensors(self, blocks: Sequence[Any]) -> Sequence[Any]:
         """Return the state of each block in a form whose fields are tensors, as algorithms expect.
 
         The engine stores the rows of a server's clients compactly, and not as tensors. A `View` builds the tensor of a

@@ -53,6 +53,8 @@ if TYPE_CHECKING:
 
 # Features that need nothing of a round but its counts and exchanges, which a stack keeps.
 STACKABLE_FEATURES = {"traffic", "budget"}
+# The smallest number of rows per block that "auto" chooses.
+_MIN_AUTO_BLOCK_ROWS = 2
 
 
 class Rounds(Runner):
@@ -161,10 +163,11 @@ class Rounds(Runner):
 
     def _make_blocks(self, problem: Problem, block: int | Literal["auto"]) -> list[slice]:
         """Return the rows of each block, given the wanted number of rows per block."""
-        # Federated methods keep all clients in one block. `Clients` forms the blocks of each round's participants.
-        if self._algorithm.plays_in_cohorts:
+        has_server = self._algorithm.plays_in_cohorts
+        if has_server:
+            # This block only stores the clients. In each round, `Clients` divides up the work of the participants.
             return [slice(0, self._layout.rows)]
-        least_rows = max(2, problem.rows_at_once())
+        least_rows = max(_MIN_AUTO_BLOCK_ROWS, problem.rows_at_once())
         return states.blocks_of(self._layout.rows, self._x0, block, problem.block_bytes, least_rows)
 
     def _make_network(self, matrices: dict[str, Any], links: Links | None, dtype: torch.dtype) -> LocalNetwork:
@@ -195,16 +198,19 @@ class Rounds(Runner):
         """
         is_per_node_by_field = states.state_fields(type(self._states[0]))
         names = [name for name, is_per_node in is_per_node_by_field.items() if is_per_node]
-        # With a server, checkpoints only have rows for the clients that have participated.
-        has_server = bool(self._clients)
-        checkpoint_names = [] if has_server else [f"state.{name}" for name in names]
+        has_server = self._clients is not None
+        if has_server:
+            # A checkpoint omits clients that have never participated, so its arrays do not have one row for each node.
+            return self._features.row_names.union(names)
+        checkpoint_names = [f"state.{name}" for name in names]
         return self._features.row_names.union(names, checkpoint_names)
 
     @property
     def may_run_ahead(self) -> bool:
         """Whether further rounds may run before the metrics of an observation have been computed.
 
-        Those metrics may still make the run fail. So no feature may record facts or logs of the further rounds.
+        If those metrics show a divergence, the result must end at that observation. But the facts and logs of features
+        would already include the further rounds. So the answer is True only if no feature records any.
         """
         return not (self._hooks.facts or self._hooks.logs)
 
@@ -323,11 +329,12 @@ class Rounds(Runner):
         return not is_undone
 
     def _stop_after_interruption(self, interruption: Spent, states_for_undo: list[Any]) -> None:
-        """Discard a round that a limit has interrupted, and record that limit as the reason for the end of the run."""
+        """End the run because a limit has interrupted a round. That round has produced no new state."""
+        # Features forget the steps that they have recorded in the unfinished round.
         self._features.call("discard_steps")
-        # The interrupted round may also have exceeded one of the limits that are checked afterwards.
+        # The costs of the unfinished round stay counted, unless they exceed another limit, such as a budget of bytes.
         self._undo_if_exceeded(states_for_undo)
-        self.reached_limit = interruption.bound
+        self.reached_limit = interruption.bound  # the name of the interrupting limit
         self.reason = interruption.reason
 
     def _copy_or_play_round(self, k: int) -> None:
@@ -353,16 +360,16 @@ class Rounds(Runner):
         assert stack is not None
         run_index = siblings.cell
         begun = time.perf_counter()
-        result = stack.after(k)
+        result = stack.after(k)  # The first run that asks for round k computes it here, for all runs.
         if result is None or not self._can_trust_stack(stack, run_index, k):
             self._siblings = None
             self._is_known_finite = False  # From now on, this run must check its own values.
             return False
         self._adopt_round(result, run_index)
-        # `shared_seconds` corrects the run's measured time. It adds this run's share of the stack's round, and removes
-        # the time of this call, which may include that round for all runs.
-        elapsed_seconds = time.perf_counter() - begun
-        self.shared_seconds += result.seconds - elapsed_seconds
+        # Correct the run's measured time, so that every run pays an equal share of the round, whichever computed it.
+        measured_seconds = time.perf_counter() - begun
+        equal_share_seconds = result.seconds
+        self.shared_seconds += equal_share_seconds - measured_seconds
         return True
 
     def _can_trust_stack(self, stack: Stack, run_index: int, k: int) -> bool:
@@ -383,7 +390,8 @@ class Rounds(Runner):
         """Take over this run's state, costs and messages from a round that was computed for several runs at once."""
         (oracle,) = self._oracles
         self._states = [result.states[run_index]]
-        oracle.draws = result.draws  # This count of minibatches determines the next one, if the run must draw it.
+        # `draws` counts the minibatches so far. If the run later continues alone, its sampling resumes from this count.
+        oracle.draws = result.draws
         self._has_adopted_a_round = True
         self._n_runs_in_stack = len(result.states)
         self._is_known_finite = result.is_finite
@@ -564,14 +572,15 @@ class Rounds(Runner):
 
     def save(self) -> dict[str, NDArray]:
         """Return the arrays of a checkpoint. All ranks call this."""
+        # For a federated method, `saved_fields` calls this function to collect the clients' rows from all ranks.
         gather_clients = partial(states.clients_of_all_ranks, layout=self._layout)
         saved = states.saved_fields(self.fields(), state=self._states[0], saved_clients=gather_clients)
-        n_minibatches = self._oracles[0].draws
-        saved["round"] = np.array([self._round, n_minibatches])  # Both counts share one entry.
+        # The entry "round" is a pair: the numbers of rounds and of sampled minibatches (`draws`, equal in all oracles).
+        saved["round"] = np.array([self._round, self._oracles[0].draws])
 
-        feature_data = self._features.save()
-        findings_of_rule_checks = self.player.save()
-        saved |= feature_data | findings_of_rule_checks
+        saved |= self._features.save()
+        # The player checks whether a custom algorithm follows the engine's rules, and saves its findings.
+        saved |= self.player.save()
         counts_of_all_ranks = reduce_counts(self.counts.as_dict(), self._layout)
         return saved | {f"count.{name}": np.array(count) for name, count in counts_of_all_ranks.items()}
 

@@ -94,19 +94,19 @@ class _StackedOracle(BlockOracle):
     """Samples the minibatch of a node once for all cells."""
 
     def sample(self, sampling: Sampling | None, rng: Draws | None = None) -> Minibatch | None:
-        """Draw one minibatch for each node, and repeat it for all runs of the sweep.
+        """Sample one minibatch for each node, and repeat it for all cells, which are the stacked runs of a sweep.
 
-        As in the base class, the batch depends on the seed and on the count of draws, and not on `rng`.
+        As in the base class, the batch depends on the seed and on a counter of minibatches, and not on `rng`.
         """
         if sampling is None:
             return None
-        # Each node has one row for every run. With two runs, `self.nodes` is 0, 0, 1, 1, ...
-        n_runs = len(self.nodes) // self.n
-        rows_of_first_run = slice(None, None, n_runs)
-        nodes = self.nodes[rows_of_first_run].copy()
-        draw_indices = self.next_draws()
-        batch = draw(sampling, self.streams.seed, nodes, draw_indices[rows_of_first_run], self.problem.records)
-        return Minibatch(batch.indices.repeat(n_runs, axis=0), batch.weights.repeat(n_runs, axis=0), draw_indices)
+        # Each node has one row for every cell. With two cells, `self.nodes` is 0, 0, 1, 1, ...
+        n_cells = len(self.nodes) // self.n
+        rows_of_first_cell = slice(None, None, n_cells)
+        nodes = self.nodes[rows_of_first_cell].copy()
+        batch_counters = self.next_draws()  # one for each row
+        batch = draw(sampling, self.streams.seed, nodes, batch_counters[rows_of_first_cell], self.problem.records)
+        return Minibatch(batch.indices.repeat(n_cells, axis=0), batch.weights.repeat(n_cells, axis=0), batch_counters)
 
 
 class Stack:

@@ -35,29 +35,29 @@ def fields_in_blocks(blocks: Sequence[Any], rows: int) -> dict[str, NDArray | Ke
     return states.fields_of(small_states) | large_fields
 
 
-def _large_fields(blocks: Sequence[Any], n_nodes: int) -> dict[str, RowBlocks]:
-    """Return the fields whose rows are too large to copy, by name. `blocks` has the state of each block of nodes."""
+def _large_fields(state_by_block: Sequence[Any], n_nodes: int) -> dict[str, RowBlocks]:
+    """Return the fields whose rows are too large to copy, by name."""
     large: dict[str, RowBlocks] = {}
-    for name, value, is_per_node in states.parts_of(blocks[0]):
+    for name, value, is_per_node in states.parts_of(state_by_block[0]):
         if isinstance(value, ClientRows) and are_large(n_nodes, value.row_bytes):
-            # `value.blocks()` may have to store the last round's rows. First return the memory that the round has
-            # freed to the system, so that the two do not add up.
+            # Reading the clients' rows may need new memory, to store those of the last round. To keep the peak low,
+            # first return unused memory to the system.
             release_free_memory()
             large[name] = RowBlocks(value.blocks())
         elif is_per_node and isinstance(value, torch.Tensor) and are_large(n_nodes, row_bytes=value[:1].nbytes):
             # Each block's state has a tensor with its own rows.
-            large[name] = RowBlocks([getattr(state, name) for state in blocks])
+            large[name] = RowBlocks([getattr(state, name) for state in state_by_block])
     return large
 
 
 def pieces_of_clients(state: Any, rows: int, row_bytes: int, copies: bool) -> Iterator[tuple[slice, Any]]:
     """Yield consecutive ranges of clients with their state, so that a caller never needs all models at once.
 
-    The first range is a lazy view of the first client alone. It often shows that all clients have the server's model,
-    and the caller then needs no others.
+    The first range is client 0 alone, and loads no rows until they are read. If the algorithm returns the server's
+    model for this client, the caller uses that model for all clients, and stops without loading the others.
 
     Args:
-        rows: the number of clients.
+        rows: the number of clients, each of which has one row.
         row_bytes: the size of a model.
         copies: whether to copy the rows, because the caller may write to them.
     """
@@ -81,12 +81,15 @@ def _ranges_after_first_client(state: Any, n_clients: int, row_bytes: int, copie
 
 
 def _borders_after_first_client(fields: Sequence[RowBlocks], n_clients: int, row_bytes: int) -> list[int]:
-    """Return sorted borders that cut the clients from 1 on into ranges of a limited size.
+    """Return sorted borders that cut the clients into ranges of a limited size, such as `[1, 5, 9]` for 1:5 and 5:9.
+
+    Client 0 is left out, because `pieces_of_clients` yields it separately.
 
     A range also ends wherever a stored block of a field ends. Clients that have never taken part are stored in blocks
     of their own, so no range mixes them with the others.
     """
     borders = {n_clients, *range(1, n_clients, rows_of_piece(row_bytes))}
     for field in fields:
-        borders.update(field.ends[1:])  # `ends` starts with 0, but client 0 is left out.
+        _start_of_first_block, *block_ends = field.ends
+        borders.update(block_ends)
     return sorted(borders)
