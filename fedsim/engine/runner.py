@@ -54,8 +54,8 @@ class Runner(Protocol):
     def may_run_ahead(self) -> bool:
         """Whether the run may continue before the metrics of an observation have been computed.
 
-        These metrics may still make the run fail, and its results must then not show the later steps. So this is only
-        allowed if those steps leave nothing but counts in the results.
+        If these metrics show a divergence, the result must end at that observation. fedsim can reset the counts, since
+        the observation has recorded them. So return True only if counts are all that later steps add to the result.
         """
         return False
 

@@ -240,10 +240,11 @@ class RoundDraws:
     def section(self) -> Iterator[None]:
         """Number the unnamed draws inside this context separately, so that they do not affect later draws.
 
-        An unnamed draw uses a random stream with a generated name, such as "round, request 0, rows 1". Inside a
-        section, the prefix "round" becomes "round, request 0, section 1", and the numbers start again.
+        An unnamed draw gets its random stream from a generated name, which consists of a prefix (`_scope`) and a
+        running number. Each section has a new prefix, under which the numbers start again.
         """
         outer = self._scope
+        # Sections have their own running number, so this call does not affect the numbers of the draws outside.
         self._scope = self._next_numbered_name("section")
         try:
             yield

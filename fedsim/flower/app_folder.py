@@ -64,15 +64,18 @@ class AppFolder:
             return f". The installed flwr lacks this name. Install the oldest flwr that {self.path / PROJECT} allows"
         if error.startswith("ModuleNotFoundError: "):
             return f". Install the dependencies that {self.path / PROJECT} lists"
-        if self._has_missing_file(error):
+        if self._contains_file_that_was_not_found(error):
             return f". The app uses relative paths. Start fedsim in {self.path}"
         is_about_hugging_face_hub = " on the Hub" in error
         if is_about_hugging_face_hub:
             return ". Without a network, save the data set in a folder of the same name"
         return ""
 
-    def _has_missing_file(self, error: str) -> bool:
-        """Return whether the app's folder has the file of an error such as `FileNotFoundError: ...: 'data.csv'`."""
+    def _contains_file_that_was_not_found(self, error: str) -> bool:
+        """Return whether `error` is a `FileNotFoundError` for a path that does exist relative to the app's folder.
+
+        The error's text ends in the quoted path, as in `FileNotFoundError: ...: 'data.csv'`.
+        """
         quoted_path = re.search(r"'([^']+)'$", error)
         if quoted_path is None or not error.startswith("FileNotFoundError: "):
             return False

@@ -90,8 +90,8 @@ class Caller(Protocol):
 
         Args:
             calls: messages of one kind for different clients.
-            first_calls_of_run: the calls that a new process repeats as a warm-up (see `FirstCalls`). These are the
-                run's first call of each kind, followed by substitutes in case it gets no reply.
+            first_calls_of_run: candidates for the warm-up, in which a new process lets the app load its data. Of each
+                kind of message, the process makes the earliest of these calls that gets a reply (see `FirstCalls`).
         """
         ...
 
@@ -123,13 +123,16 @@ class FirstCalls:
     ) -> list[Call]:
         """Return the past calls that this process must repeat as a warm-up before `call`, and record them as made.
 
-        Many apps load their data into global variables in their first call. After the warm-up, every process has the
-        same data. It repeats the run's first call of each kind of message, and then the first calls of this client. The
-        latter are only rehearsals: they end at the first step of an optimiser.
+        Many apps load their data into global variables in their first call. The warm-up gives every process the same
+        data, in two parts:
+
+        1. For the data that all clients share, it repeats the run's first call of each kind of message.
+        2. For the data of `call.client`, it repeats this client's first call of each kind. Such a call is a rehearsal,
+           which ends at the first step of an optimiser.
 
         Args:
             call: the next call.
-            first_calls_of_run: the first call of each kind, followed by substitutes in case it gets no reply.
+            first_calls_of_run: the candidates for part 1, in order. Of each kind, the earliest answered one is used.
             unanswered: the pairs (client, kind) whose calls get no reply. They are not repeated.
         """
         first_of_run_by_kind = _first_answered_by_kind(first_calls_of_run, unanswered)
@@ -150,10 +153,10 @@ class FirstCalls:
     def _take_rehearsals(
         self, call: Call, template_by_kind: Mapping[str, Call], unanswered: Container[tuple[int, str]]
     ) -> list[Call]:
-        """Return a rehearsal for each kind of message that the client has only received in other processes.
+        """Return rehearsals of the client's earlier calls, for the kinds of call that this process has not made for it.
 
-        A rehearsal is a call that ends at the first step of an optimiser, and only lets the client load its data. All
-        the client's kinds of message are then recorded as made in this process.
+        A rehearsal lets the client load its data in this process, and ends at the first step of an optimiser. Each pair
+        (client, kind) is recorded as made, so that it is not rehearsed again.
 
         Args:
             call: the next call of the client.
@@ -161,10 +164,12 @@ class FirstCalls:
             unanswered: the pairs (client, kind) whose calls get no reply. They are not rehearsed.
         """
         rehearsals = []
+        # A client's calls have the positions 0, 1, 2, ...
+        current_position = call.n_earlier_messages
         for kind, first_position in call.first_position_by_kind.items():
             client_and_kind = call.client, kind
-            was_received_before = first_position < call.n_earlier_messages
-            needs_rehearsal = was_received_before and client_and_kind not in self._made_client_kinds
+            had_earlier_call = first_position < current_position
+            needs_rehearsal = had_earlier_call and client_and_kind not in self._made_client_kinds
             can_be_rehearsed = client_and_kind not in unanswered and kind in template_by_kind
             if needs_rehearsal and can_be_rehearsed:
                 rehearsals.append(_rehearsal(template_by_kind[kind], call, first_position))
@@ -173,32 +178,31 @@ class FirstCalls:
 
 
 def _first_answered_by_kind(calls: Sequence[Call], unanswered: Container[tuple[int, str]]) -> dict[str, Call]:
-    """Return the earliest call of each kind whose pair (client, kind) is not in `unanswered`.
-
-    The kinds are ordered by their last answered call, and a process repeats the calls in this order. For example, the
-    calls train 0, evaluate 0, train 1 give evaluate 0, train 0.
-    """
+    """Return the earliest answered call of each kind. `unanswered` has the pairs (client, kind) that get no reply."""
     earliest: dict[str, Call] = {}
     for call in calls:
-        if (call.client, call.kind) not in unanswered:
-            # Removing and inserting a key moves it to the end of the dictionary.
-            earliest_of_kind = earliest.pop(call.kind, call)
-            earliest[call.kind] = earliest_of_kind
+        if (call.client, call.kind) in unanswered:
+            continue
+        # Keep the earliest call, but move its kind to the end. A process repeats the calls in the dictionary's order.
+        earliest_of_kind = earliest.pop(call.kind, call)
+        earliest[call.kind] = earliest_of_kind
     return earliest
 
 
-def _rehearsal(template: Call, call: Call, n_earlier_messages: int) -> Call:
-    """Return a call that lets a client load its data, and ends at the first step of an optimiser.
+def _rehearsal(template: Call, next_call: Call, past_position: int) -> Call:
+    """Return an imitation of a client's past call, which lets the client load its data in this process.
+
+    The past call was not saved, so it is rebuilt from two others. As a rehearsal, the result only runs up to the first
+    step of an optimiser.
 
     Args:
-        template: a call to any client, whose message is reused.
-        call: the client's next call, which gives its number and its state.
-        n_earlier_messages: the position of the rehearsed message among those of the client. It determines the seed.
+        template: a call of the same kind to any client. It provides the message.
+        next_call: the client's next call. It provides the client's number and state.
+        past_position: the index of the past call among the client's calls. It determines the seed.
     """
-    # Before a client's very first message, its state is empty. Otherwise the current state stands in, because earlier
-    # ones are not saved.
-    state = call.state if n_earlier_messages else internals.packed(internals.RecordDict())
-    return template._replace(client=call.client, n_earlier_messages=n_earlier_messages, state=state, rehearsal=True)
+    # At the client's very first call, its state was empty. For any later call, the current state stands in.
+    state = internals.packed(internals.RecordDict()) if past_position == 0 else next_call.state
+    return template._replace(client=next_call.client, n_earlier_messages=past_position, state=state, rehearsal=True)
 
 
 class _EndOfRehearsal(BaseException):
@@ -253,7 +257,11 @@ class ClientCalls(Caller):
             return TracedReply(timed_reply, failure_traceback)
 
     def _reply(self, call: Call) -> TracedReply:
-        """Run the ClientApp on one message, with a seed of its own. If it fails, the reply contains the error."""
+        """Run the ClientApp on one message, with a separate seed. If the app fails, the reply contains the error.
+
+        A rehearsal (`call.rehearsal`) only lets the client load its data. At its first step of an optimiser, a torch
+        hook raises `_EndOfRehearsal` from inside the app. The reply is then empty, and is not used.
+        """
         message = internals.decoded(call.message)
         context = self._context_of(call)
         self._reset_for(call)
@@ -266,12 +274,12 @@ class ClientCalls(Caller):
                 reply_message = self._component.app(message, context)
                 state = internals.packed(context.state)
         except _EndOfRehearsal:
-            # The call was only meant to load the client's data, so `_count_step` has ended it. The reply is not used.
             return TracedReply(Reply(message=b"", state=b"", size=0, steps=0, samples=0, error=""))
         except (Exception, SystemExit) as failure:
             # The error becomes the reply. Flower passes it to the strategy, which continues without this client.
             error = f"{type(failure).__name__}: {failure}"
             failure_traceback = traceback.format_exc()
+            # The error reply is created as bytes, but `_encode_reply` below expects a message object.
             reply_message = internals.decoded(internals.encoded_error_reply(message, error))
         finally:
             internals.act_as(internals.SERVER)

@@ -15,7 +15,7 @@ from fedsim.flower.client_calls import Reply
 from fedsim.flower.grid import Exchange
 
 
-def _end_of_round() -> Step:
+def _round_boundary() -> Step:
     """Return the step that separates two rounds. It involves no nodes."""
     nothing = np.zeros(0, np.int64)
     return Step(ROUND, nodes=nothing, count=nothing, size=nothing)
@@ -57,15 +57,15 @@ class AppClock:
 
         The app continues without the late replies.
         """
-        # Exchanges that the app has sent together all begin at one time, so the server's clock may be rewound here.
-        server_time_before = self._clocks.server_time
+        end_of_earlier_exchanges = self._clocks.server_time
+        # An exchange that was sent together with the previous one runs in parallel to it, so the clock is rewound.
         self._set_server_to_sending_time(was_sent_with_previous=exchange.is_sent_with_previous)
         arrivals = self._simulate(exchange, replies)
         is_late = self._apply_timeout(arrivals, exchange.timeout)
-        # The server continues when the slowest of these exchanges has ended.
-        self._clocks.server_time = max(self._clocks.server_time, server_time_before)
-        if exchange.is_polled:
-            # The app could use an early reply at once, but it gets all replies together. A note reports this.
+        # The server continues when both this exchange and the earlier ones have ended.
+        self._clocks.server_time = max(self._clocks.server_time, end_of_earlier_exchanges)
+        if exchange.is_polled:  # The app wants to fetch each reply as soon as it arrives.
+            # fedsim only delivers all replies together. If this delays some, the flag adds a note to the result.
             arrive_at_different_times = bool(np.ptp(arrivals))
             self.has_held_back_replies |= arrive_at_different_times
         return is_late
@@ -90,7 +90,10 @@ class AppClock:
         return is_late
 
     def _simulate(self, exchange: Exchange, replies: Sequence[Reply]) -> NDArray[np.float64]:
-        """Advance the clocks through download, training and upload. Return when each reply arrives, `[messages]`."""
+        """Simulate an exchange as a new round of the clocks: download, training and upload.
+
+        Return when each reply arrives, `[messages]`. If the training takes no time, set `has_trained_in_no_time`.
+        """
         clients = np.array([call.client for call in exchange.calls], np.int64)
         # The clocks need the clients in ascending order.
         order = np.argsort(clients)
@@ -101,7 +104,7 @@ class AppClock:
         if exchange.trains and computation is None:
             self.has_trained_in_no_time = True  # A note tells the user that the training took no simulated time.
 
-        self._clocks.play(_end_of_round())
+        self._clocks.play(_round_boundary())  # This ends the clocks' previous round, and starts the new one.
         self._clocks.play(_transfer(DOWN, sorted_clients, download_bytes))
         if computation is not None:
             self._clocks.play(computation)

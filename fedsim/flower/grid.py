@@ -92,10 +92,12 @@ class SimulatedGrid(internals.Grid):
     """
 
     def __init__(self, clients: int, answer: Callable[[Exchange], Sequence[Reply]], results: Sequence[Any]) -> None:
+        """Set up the grid before the app's first message. The class docstring describes the arguments."""
         self._answer = answer
-        # The list grows by one object with metrics whenever the app starts a strategy.
+
+        # The app's strategies. Whenever one starts, the object that collects its metrics is appended to this list.
         self._strategy_results = results
-        self._n_started_strategies = 0  # its length at the last message
+        self._n_started_strategies = 0  # as counted when the app last sent a message
 
         # The clients. Flower's node ids start at `FIRST_NODE_ID`.
         self._client_by_node_id = {FIRST_NODE_ID + client: client for client in range(clients)}
@@ -121,11 +123,13 @@ class SimulatedGrid(internals.Grid):
         self._batch = []
         self._batch_replies = {}
 
-        # Hashes of all messages and replies. That for the result omits the random keys of secure aggregation.
-        self._full_hash = hashlib.sha256()
-        self.result_hash = hashlib.sha256()
+        # Two hashes of the messages and replies.
+        self._full_hash = hashlib.sha256()  # covers all of them
+        self.result_hash = hashlib.sha256()  # for the run's digest; omits secure aggregation, whose keys are random
+
+        # Summaries of the clients' replies.
         self.averages: dict[str, float] = {}  # the latest metrics of the clients, by column name
-        self.has_result_by_kind: dict[str, bool] = {}  # by type of message: whether any client has returned a result
+        self.has_result_by_kind: dict[str, bool] = {}  # by type of message: whether any client has succeeded
 
     def set_run(self, run: Any) -> None:
         """Do nothing; there is a single run."""

@@ -98,10 +98,11 @@ class Ranks(Caller):
             if not isinstance(content, _CallsAnnouncement):
                 return content
 
-            # Every process repeats these past calls, so that the app loads its data.
+            # Rank 0 only sends the warm-up calls if they have changed. Otherwise, the stored ones still apply.
             if content.new_warm_up_calls is not None:
                 self._warm_up_calls = content.new_warm_up_calls
             calls = self._receive_calls(n_bytes=content.lengths[self._transport.rank])
+            # If the app has yet to load its data in this process, the warm-up calls are made before `calls`.
             self._send_answer(self._replies_or_error(calls, self._warm_up_calls))
 
     def _receive_calls(self, n_bytes: int) -> list[Call]:
@@ -111,9 +112,10 @@ class Ranks(Caller):
         return pickle.loads(pickled_calls.data)
 
     def _send_answer(self, answer: list[TracedReply] | FedsimError) -> None:
-        """Send this rank's replies, or its error, to rank 0."""
+        """Send this rank's replies, or its error, to rank 0. All other ranks call this while rank 0 is receiving."""
         pickled_answer = pickled(answer)
-        # Only rank 0 uses the gathered lengths, to allocate its buffers.
+        # This gather tells rank 0 the length, so that `_receive_answers` can allocate a buffer. It also returns the
+        # lengths of all ranks, which are not needed here.
         self._transport.gather_objects(len(pickled_answer))
         self._transport.exchange(sends={0: pickled_answer}, receives={})
 

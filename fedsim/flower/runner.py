@@ -422,14 +422,17 @@ class AppRunner(Runner):
         self.counts.failures += sum(bool(reply.error) for reply in replies)
 
     def _warm_up_candidates(self, calls: Sequence[Call]) -> list[Call]:
-        """Return the calls from which each process chooses its warm-up calls.
+        """Return the calls from which each process chooses its warm-up, given the `calls` that are about to be made.
 
-        A warm-up call repeats the run's first answered call of a kind of message, so that the app loads its data. For a
-        new kind, it is not yet known which client will answer, so all its `calls` are candidates.
+        To let the app load its data, each process makes one warm-up call for each kind of message. The candidates are:
+
+        - for a kind that a client has already answered, the first answered call;
+        - for a new kind, all `calls` of this kind, because it is not yet known which client will answer.
         """
         candidates = list(self._first_call_by_kind.values())
         calls_of_new_kinds = [call for call in calls if call.kind not in self._first_call_by_kind]
-        # The candidates of a kind share the first one's message, so that it is sent to other processes only once.
+        # The reply to a warm-up call is not used. So the candidates of a kind can all carry the first one's message,
+        # which is then sent to other processes only once.
         shared_message_by_kind: dict[str, bytes] = {}
         for call in calls_of_new_kinds:
             shared_message = shared_message_by_kind.setdefault(call.kind, call.message)
@@ -464,25 +467,24 @@ class AppRunner(Runner):
 
     def _metrics_of_strategy(self) -> dict[str, Any]:
         """Return the metrics of this round from the newest strategy that has some."""
-        for result in reversed(self._results_started_by_this_round()):
+        for result in reversed(self._strategy_results_up_to_this_round()):
             # A strategy files its metrics under its own number of the round, which may differ from fedsim's.
             if row := internals.metrics_of(result, self._app_round):
                 return row
         return {}
 
-    def _results_started_by_this_round(self) -> list[Any]:
-        """Return the metrics object of each strategy that the app has started, except for strategies of later rounds.
+    def _strategy_results_up_to_this_round(self) -> list[Any]:
+        """Return the objects in which the app's strategies collect metrics, without strategies of later rounds.
 
         A round only ends when the app sends the messages of the next one. By then, the app may have started another
         strategy, which must not count yet.
         """
-        if self.reason:  # The run has stopped, so there is no later round.
-            return self._strategy_results
-        if self._round == 0:  # A strategy files the metrics of round 0 before it sends its first training message.
-            return self._strategy_results
-        if self._n_strategies_at_last_exchange == 0:  # No strategy has sent a message yet.
-            return self._strategy_results
-        return self._strategy_results[: self._n_strategies_at_last_exchange]
+        has_later_round = not self.reason  # `reason` says why the run has stopped.
+        # Before any training, all strategies count: they file the metrics of round 0 without having sent a message.
+        is_training_underway = self._round != 0 and self._n_strategies_at_last_exchange != 0
+        if has_later_round and is_training_underway:
+            return self._strategy_results[: self._n_strategies_at_last_exchange]
+        return self._strategy_results
 
     def _take_client_averages(self) -> dict[str, float]:
         """Return and forget the averaged metrics of the clients, for an app without a strategy."""
@@ -548,9 +550,13 @@ class AppRunner(Runner):
         return f"the app has ended without a round. {cause} (see {LOG})"
 
     def _refuse_incomplete_installation(self, replies: Sequence[Reply]) -> None:
-        """Raise an error if all clients lack a package, a file or a data set. The app would continue without them."""
+        """Raise an error if the run's first replies are all failures, and a package, a file or a data set is missing.
+
+        Flower itself would continue the run without any working client. Only the first client's error is examined for
+        the cause.
+        """
         first_error = replies[0].error
         advice = self._app.advice(first_error)  # It is empty unless the error is about something missing.
-        has_earlier_replies = bool(self._first_call_by_kind)
-        if advice and not has_earlier_replies and all(reply.error for reply in replies):
+        are_first_replies = not self._first_call_by_kind  # This dictionary is empty until a call has been answered.
+        if advice and are_first_replies and all(reply.error for reply in replies):
             raise RunError(f"problem.app: all clients failed (see {LOG}). {first_error}{advice}")

@@ -176,9 +176,12 @@ class _Worker:
         return TracedReply(_reply_in_place_of_client(call, error))
 
     def _end_failed_process(self, failure: Exception, client: int, timeout: float | None) -> str:
-        """Clean up after a process that gave no reply, and return the reason.
+        """Clean up after a process that has ended without a reply, and return the reason as a text.
 
-        The process has already exited, or was killed at its timeout. Raise a RunError if the system has killed it.
+        Either fedsim has ended the process at its timeout, or the process has crashed.
+
+        Raises:
+            RunError: the operating system has killed the process, probably for lack of memory.
         """
         exit_code = self._child.process.wait()
         self._child.end()

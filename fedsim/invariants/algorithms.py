@@ -194,8 +194,8 @@ def check_algorithm(load: Load, length: int, starts: Sequence[str | None]) -> Re
     Args:
         load: takes a dictionary of overrides, and returns the scenario with them.
         length: rounds, or units of time.
-        starts: values of `start.kind` to try in order, until the algorithm accepts one without diverging. None keeps
-            the scenario's value. The last value usually starts all nodes at one point, a case that gets an extra check.
+        starts: values of `start.kind`, where None keeps the scenario's value. The checks use the first one that the
+            algorithm accepts without diverging.
     """
     trials = _Trials(load)
     prepared = trials.prepared
@@ -203,16 +203,18 @@ def check_algorithm(load: Load, length: int, starts: Sequence[str | None]) -> Re
     if not prepared.kind.has_models:
         raise InputError("testing.check: a Flower app has no rules to check. Use fedsim.check")
     with no_global_generators(seed=1):
-        reference = trials.choose_start_and_run(starts, length)
+        reference_states = trials.choose_start_and_run(starts, length)
     report = Report(f"algorithm {algorithm.called} on {prepared.problem.kind}", notes=list(trials.notes))
     unit = "rounds" if prepared.kind.in_rounds else "units of time"
-    completed_length = len(reference) - 1  # The first state is the start.
+    completed_length = len(reference_states) - 1  # The first state is the start.
     _report_if_diverged(report, completed_length, length, unit)
     report.subject += f", {completed_length} {unit}"
 
-    _check_ways_to_compute(prepared, trials, reference, report, completed_length, extra_start_kind=starts[-1])
-    _check_global_generators(trials, reference, report, completed_length)
-    _check_observing_and_resuming(trials, reference[-1], report, completed_length)
+    # The last of `starts` usually puts all nodes at one point. Algorithms may treat that specially, so check it too.
+    extra_start_kind = starts[-1]
+    _check_ways_to_compute(prepared, trials, reference_states, report, completed_length, extra_start_kind)
+    _check_global_generators(trials, reference_states, report, completed_length)
+    _check_observing_and_resuming(trials, reference_states[-1], report, completed_length)
     report.certificate = _quick_certificate(trials.prepared)
     return report
 
@@ -225,7 +227,9 @@ def _check_ways_to_compute(
     length: int,
     extra_start_kind: str | None,
 ) -> None:
-    """Check that all the ways in which the engine can compute this kind of algorithm give the same results.
+    """Check that the results do not depend on the block size or, for built-in gossip loops, on the choice of loop.
+
+    Algorithms that match none of the three cases below get no such check.
 
     Args:
         reference: the states of a run with the default options, which has `length` rounds or units of time.
@@ -235,11 +239,13 @@ def _check_ways_to_compute(
     algorithm = prepared.algorithm
     if isinstance(algorithm, SyncAlgorithm):
         _check_blocks(trials, reference, report, length, extra_start_kind)
+        # Those runs have also watched for changes to the inputs of rounds, and would have raised an error.
         _report_unchanged_inputs(report)
-    elif isinstance(algorithm, EventAlgorithm):
+    elif isinstance(algorithm, EventAlgorithm):  # an asynchronous method that is defined by functions
         _check_event_functions(algorithm, prepared.problem, prepared.scenario.seed, report)
     elif prepared.kind.gossips and prepared.platform is None:
-        # Gossip without a simulated cluster has two implementations ("players"), a plain and a fast one.
+        # This asynchronous method is defined by a table of coefficients. Without a simulated cluster (`platform`), the
+        # engine has two loops ("players") for it, a plain and a fast one.
         _check_players(trials, reference, report, length, extra_start_kind)
 
 
@@ -303,40 +309,47 @@ def _check_observing_and_resuming(trials: _Trials, final: State, report: Report,
 def _check_blocks(
     trials: _Trials, reference: list[State], report: Report, length: int, extra_start_kind: str | None
 ) -> None:
-    """Check that computing a few nodes at a time gives the `reference` states, which computed all at once.
+    """Check that computing a few nodes at a time gives the same states as computing all at once.
 
-    Each run has `length` rounds. The first rounds are also compared with `start.kind` set to `extra_start_kind`, where
-    None keeps the scenario's value.
+    Args:
+        reference: the states of a run that has computed all nodes at once for `length` rounds.
+        extra_start_kind: a second value of `start.kind`, or None for the scenario's value. A short comparison is
+            repeated with these starting points.
     """
     for block in BLOCKS:
         end_of_error_message = f"in blocks of {block} rows than in one of all rows{HINT}"
         _assert_same_states(trials, reference, trials.run(length, block=block), end_of_error_message)
-    _compare_from_start(extra_start_kind, trials, length, how=f"in blocks of 1 row{HINT}", block=1)
+    _compare_short_runs(extra_start_kind, trials, length, how=f"in blocks of 1 row{HINT}", block=1)
     report.held.append(f"blocks of {', '.join(map(str, BLOCKS))} and all rows give identical results and counts")
 
 
 def _check_players(
     trials: _Trials, reference: list[State], report: Report, length: int, extra_start_kind: str | None
 ) -> None:
-    """Check that the plain gossip loop (`engine.player`) gives the `reference` states of the fast loop.
+    """Check that the engine's two gossip loops, the plain one and the fast one, give the same states.
 
-    Each run takes `length` units of time. The first steps are also compared with `start.kind` set to
-    `extra_start_kind`.
+    The option `engine.player` selects the loop. Texts for the user also call the fast loop "player" or "runner".
+
+    Args:
+        reference: the states of a run of the fast loop for `length` units of time.
+        extra_start_kind: a second value of `start.kind`, or None for the scenario's value. A short comparison is
+            repeated with these starting points.
     """
     end_of_error_message = "by the plain loop than by the fast player"
     _assert_same_states(trials, reference, trials.run(length, player="plain"), end_of_error_message)
-    _compare_from_start(extra_start_kind, trials, length, end_of_error_message, player="plain")
+    _compare_short_runs(extra_start_kind, trials, length, end_of_error_message, player="plain")
     report.held.append("the plain loop and the fast runner give identical results and counts")
 
 
-def _compare_from_start(start_kind: str | None, trials: _Trials, length: int, how: str, **engine: Any) -> None:
-    """Check that the `engine` options do not change the first steps from another kind of starting points.
+def _compare_short_runs(start_kind: str | None, trials: _Trials, length: int, how: str, **engine: Any) -> None:
+    """Make two short runs with other starting points, with and without the `engine` options, and compare their states.
 
-    Some algorithms skip an exchange if all nodes start at one point. The usual random points would not test that case.
+    The main comparison usually starts each node at a different point. It then misses cases such as an algorithm that
+    skips an exchange if all nodes are equal. So `start_kind` is usually one that starts all nodes at one point.
 
     Args:
-        start_kind: the value of `start.kind`, or None for the scenario's own.
-        length: the largest number of steps to compare.
+        start_kind: the value of `start.kind` for both runs, or None for the scenario's own.
+        length: the runs have this number of steps, but at most `FIRST_STEPS`.
         how: the end of the error message, which describes the options.
     """
     main_start_kind = trials.start_kind

@@ -201,10 +201,12 @@ class Gossip:
     def _accept(self, row: int, offer: Frame) -> None:
         """Complete the exchange at the node that has received an offer, and send its message as the answer."""
         edge = offer.edge
+        # The two nodes of an edge are its sides 0 and 1. The node that starts an exchange makes the offer.
         offering_side = self._starting_side[edge]
         with self._lock:
             t = self._now()
             message = self._outgoing_buffer(row, edge)
+            # The depth is the length of the longest chain of exchanges that led to the message.
             depth = self._moves.write_message(row, t, message)
             self._finish_exchange(row, t, own_side=1 - offering_side, sent=message, received=offer)
             self._log.add(int(self._nodes[row]), ACCEPT, t, edge, offer.number)

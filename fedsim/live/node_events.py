@@ -78,14 +78,14 @@ class Moves:
     def finish_exchange(
         self, row: int, t: float, edge: int, first: bool, own: NDArray, theirs: NDArray, depth: int
     ) -> bool:
-        """Update a row to the time t, and complete an exchange. Return whether it is finite.
+        """Update a row to the time t, and complete an exchange. Return whether the change of the row is finite.
 
         Args:
             row, t: the row and the time.
             edge: number of the edge.
             first: whether the row is the first node of the edge.
             own, theirs: messages of the row and of the other node, `[dim]`.
-            depth: depth of the other node when it sent its message.
+            depth: length of the longest chain of exchanges that led to the other node's message.
         """
         return _finish_exchange(self.state, self.table, self.scratch, row, t, edge, first, own, theirs, depth)
 

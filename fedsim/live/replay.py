@@ -134,17 +134,17 @@ def _causal_order(trace: Trace, n_nodes: int, n_edges: int) -> Ints:
 
 
 def _move_table(trace: Trace, order: Ints, row_of_node: Ints, ends: Ints) -> MoveTable:
-    """Return the events of a trace in this order, as a table. `ends [m, 2]` has the two nodes of each edge.
+    """Return a table with one move for each entry of a trace, in this order. `ends [m, 2]` has the nodes of each edge.
 
-    An event, or move, is one node's step in a gradient or in an exchange.
+    A gradient has the moves READ and APPLY. In an exchange, the starting node makes OFFER and ANSWER, and the other
+    node makes ACCEPT. For READ and APPLY, the table's `edge` and `is_first_end` have no meaning.
     """
     node = trace.node[order]
     kind = trace.kind[order].astype(np.int64)
-    # Gradients have no edge. They get edge 0, so that they can be used as indices.
+    # READ and APPLY have no edge. Edge 0 stands in, to give a valid index into `ends`.
     edge = np.maximum(trace.edge[order], 0).astype(np.int64)
     is_first_end = ends[edge, 0] == node
     other_end = np.where(is_first_end, ends[edge, 1], ends[edge, 0])
-    # Only in an ACCEPT has the other end started the exchange.
     starter = np.where(kind == ACCEPT, other_end, node)
     starter_row = row_of_node[starter]  # where both messages of the exchange are stored
     return MoveTable(
@@ -158,21 +158,25 @@ def _move_table(trace: Trace, order: Ints, row_of_node: Ints, ends: Ints) -> Mov
 
 
 def _play_table(move_table: MoveTable, nodes: Moves, gradients: RowGradients, n_rows: int) -> None:
-    """Replay all moves of the table, which changes `nodes.state`.
+    """Replay all moves of `move_table`, which changes `nodes.state`.
 
-    The compiled loop `play_on` pauses at a move that needs a gradient. Python computes it, and the loop resumes at the
-    same move.
+    `nodes` holds the state of all rows, and the algorithm's coefficients. The compiled loop `play_on` makes the moves,
+    and pauses in two cases:
+
+    - after a move whose result is not finite. The replay continues, as a live run does until its next observation.
+    - before a move that needs a gradient. Python computes it, and the loop resumes at that move.
     """
     dim = len(nodes.scratch.x)
+    coefficients = nodes.table
+    # Every row may start an exchange, so each needs room for the messages of one.
     underway = Underway.empty(rows=n_rows, n_starters=n_rows, dim=dim, dtype=nodes.state.v.dtype)
     # The loop writes a row's point into this view, and expects the gradient at that point in its place.
     point_or_gradient = underway.gradients.reshape(-1, dim)
     n_moves = len(move_table.time)
     resume_at = 0
     while resume_at < n_moves:
-        stopped_at, is_finite = play_on(nodes.state, nodes.table, nodes.scratch, underway, move_table, resume_at)
+        stopped_at, is_finite = play_on(nodes.state, coefficients, nodes.scratch, underway, move_table, resume_at)
         if not is_finite:
-            # The move has been made. A live run continues until its next observation, so the replay continues too.
             resume_at = stopped_at + 1
             continue
         if stopped_at >= n_moves:
@@ -280,19 +284,21 @@ def play_on(state, coefficients, scratch, underway, moves, move_index):  # pragm
 
     Args:
         state, coefficients, scratch: the state of the rows, the algorithm's coefficients, and working memory.
-        underway: the gradients and exchanges that have started and not ended.
+        underway: the gradients and exchanges that have started and not ended. While `underway.known[row]` is False,
+            the row's part of `underway.gradients` holds a point. The caller replaces it with the gradient there.
     """
     dim = len(scratch.x)
     while move_index < len(moves.time):
         row = moves.row[move_index]
         if moves.kind[move_index] == READ:
             read(state, coefficients, scratch, row, moves.time[move_index])
-            # Store the point `scratch.x` in the place of the gradient. The caller replaces it with the gradient there.
+            # `read` has written the point to `scratch.x`. Keep it for the caller.
             underway.known[row] = False
             for c in range(dim):
                 underway.gradients[row * dim + c] = scratch.x[c]
         elif moves.kind[move_index] == APPLY and not underway.known[row]:
             return move_index, True
+        # This call makes any other move, and returns whether the result is finite.
         elif not _apply_or_exchange(state, coefficients, scratch, underway, moves, move_index):
             return move_index, False
         move_index += 1
@@ -308,15 +314,17 @@ def _apply_or_exchange(state, coefficients, scratch, underway, moves, move_index
     - ACCEPT: the other end stores its message in `underway.answers`, and updates itself from both messages.
     - ANSWER: the node that started updates itself from both messages.
 
-    `underway.offered` and `underway.answered` store the senders' depths, that is, their longest chains of exchanges.
+    Each message comes with its depth, the length of the longest chain of exchanges that led to it.
     """
     dim = len(scratch.x)
     row = moves.row[move_index]
     t = moves.time[move_index]
     edge = moves.edge[move_index]
+    # Both messages of an exchange are stored under the row of the node that has started it.
     starter_row = moves.buffer_row[move_index]
     # Offers and answers are flat arrays, in which the message of this exchange starts at `offset`.
     offset = starter_row * dim
+    # Both nodes compute the first end's message minus the second end's. The sign turns this into own minus other.
     sign = 1.0 if moves.is_first_end[move_index] else -1.0
     if moves.kind[move_index] == APPLY:
         advance_row_to_time(state, coefficients, scratch, row, t)
@@ -326,12 +334,11 @@ def _apply_or_exchange(state, coefficients, scratch, underway, moves, move_index
         return apply(state, coefficients, scratch, row)
     if moves.kind[move_index] == OFFER:
         start_remote_exchange(state, coefficients, scratch, row, t, underway.offers, offset)
-        underway.offered[starter_row] = state.depth[row]
+        underway.offered[starter_row] = state.depth[row]  # the depth of the offer
         return True
     if moves.kind[move_index] == ACCEPT:
         start_remote_exchange(state, coefficients, scratch, row, t, underway.answers, offset)
-        underway.answered[starter_row] = state.depth[row]
-        # The node's own message comes first, followed by the other end's message and depth.
+        underway.answered[starter_row] = state.depth[row]  # the depth of the answer
         return finish_remote_exchange(
             state,
             coefficients,
@@ -339,13 +346,13 @@ def _apply_or_exchange(state, coefficients, scratch, underway, moves, move_index
             row,
             edge,
             sign,
-            underway.answers,
+            underway.answers,  # own message
             offset,
-            underway.offers,
+            underway.offers,  # received message
             offset,
-            underway.offered[starter_row],
+            underway.offered[starter_row],  # depth of the received message
         )
-    # The move is an ANSWER. Here, the node's own message is the offer.
+    # The move is an ANSWER. The call is that of ACCEPT, with the roles of offer and answer swapped.
     advance_row_to_time(state, coefficients, scratch, row, t)
     return finish_remote_exchange(
         state,
@@ -354,11 +361,11 @@ def _apply_or_exchange(state, coefficients, scratch, underway, moves, move_index
         row,
         edge,
         sign,
-        underway.offers,
+        underway.offers,  # own message
         offset,
-        underway.answers,
+        underway.answers,  # received message
         offset,
-        underway.answered[starter_row],
+        underway.answered[starter_row],  # depth of the received message
     )
 
 

@@ -153,9 +153,10 @@ class LiveEvents(Events):
         return {int(peer): edges[peer_of_edge == peer].tolist() for peer in np.unique(peer_of_edge)}
 
     def _choose_unit(self) -> None:
-        """Choose the real seconds of one unit of time, unless the scenario gives them.
+        """Measure the speed of the ranks, and set `_unit`, the real seconds of one unit of time, and `total_stretch`.
 
-        A unit is as long as one gradient of every node takes on an average rank, or longer if gossip needs more time.
+        In one unit, a rank should compute one gradient for each of its nodes. The unit is the mean time that the ranks
+        need for this, or longer if gossip needs more. If the scenario gives the unit, only `total_stretch` is set.
         """
         computing_by_rank, gossiping_by_rank = self._measure_seconds_per_unit()
         needed_for_gradients = float(computing_by_rank.mean()) or _UNIT_SECONDS_WITHOUT_GRADIENTS
@@ -334,7 +335,12 @@ class LiveEvents(Events):
         self._n_trace_parts += 1
 
     def save(self) -> dict[str, np.ndarray]:
-        """Return the state for a resume, with the parts of the trace, the exchanges of all ranks, and the stretch."""
+        """Return the arrays of a checkpoint. All ranks call this. A live run adds three entries:
+
+        - trace_parts: the number of trace files that have been written.
+        - exchanges_by_edge: the completed exchanges, added up over the ranks.
+        - stretch: the unit of time, divided by the time that the gradients alone would need.
+        """
         return {
             **super().save(),
             "trace_parts": np.array(self._n_trace_parts),
@@ -343,22 +349,27 @@ class LiveEvents(Events):
         }
 
     def load(self, saved: dict[str, np.ndarray]) -> None:
-        """Restore the state that `save` returned. Later parts of the trace will be overwritten."""
+        """Restore the state that `save` returned."""
         super().load(saved)
+        # Trace files are numbered by this counter, so files from after the checkpoint will be overwritten.
         self._n_trace_parts = int(saved["trace_parts"])
-        if "exchanges_by_edge" not in saved:  # Older checkpoints have neither the exchanges nor the stretch.
+        if "exchanges_by_edge" not in saved:  # Older checkpoints lack both of the following entries.
             return
         # The saved exchanges are totals over all ranks. Only rank 0 restores them, so that later sums count them once.
         if self._layout.rank == 0:
             self._exchanges_by_edge = np.array(saved["exchanges_by_edge"])
+        # The run may have lengthened its unit of time so that gossip could keep up. Keep at least that factor.
         self._stretch_unit_to(float(saved["stretch"]))
 
     def _stretch_unit_to(self, stretch: float) -> None:
-        """Lengthen a measured unit to at least `stretch` times the time of the gradients.
+        """Lengthen the unit of time, if necessary, so that `total_stretch` is at least `stretch`.
 
-        A checkpoint stores this factor, and not the seconds, since a run may resume on other ranks or machines.
+        `total_stretch` is the unit divided by the measured time that the gradients alone would need. A checkpoint
+        stores this factor, and not the seconds, since a run may resume on other ranks or machines.
         """
-        if not self._is_unit_given and stretch > self.total_stretch:
+        if self._is_unit_given:
+            return  # A unit from the scenario never changes.
+        if stretch > self.total_stretch:
             self._unit *= stretch / self.total_stretch
             self.total_stretch = stretch
 
