@@ -131,7 +131,10 @@ class Host:
         self._residual = model.combined(residual_leaf, gates_leaf, slots, results_leaf)
 
     def backpropagate_loss(self, share: float) -> float:
-        """Return the unweighted loss in nats, and backpropagate it as far as the last results of experts.
+        """Start the backward pass from `share` times the loss. Return the loss in nats, without that factor.
+
+        Autograd stops at the detached leaves from which the last layer continued after its experts' results returned.
+        `backward_experts` and `backward_router` continue from there.
 
         Args:
             share: weight of this micro-batch in the gradients.
@@ -152,11 +155,14 @@ class Host:
         The forward pass continued from detached copies (leaves) of the residual and the gates. Their gradients are
         known by now, and are passed to the originals.
 
+        Losses that balance the experts enter in two ways: as a finished gradient, or as `losses` to compute here.
+
         Args:
             sent_gradient: gradient of the tokens that were sent to the experts.
-            mean_score_gradient: gradient of the auxiliary loss by each expert's mean router score, `[E]`.
-            losses: balancing losses of this host's tokens.
-            share: weight of this micro-batch in the balancing losses. The other gradients already include it.
+            mean_score_gradient: the finished gradient, with respect to each expert's mean router score, `[E]`. It is
+                0 if the caller has differentiated no such loss.
+            losses: the coefficients of the losses to compute here.
+            share: weight of this micro-batch. It only multiplies `losses`, since all given gradients include it.
         """
         cut = self._cuts[layer]  # the tensors that the forward pass has kept
         # Collect every output of this part of the layer with its gradient, for a single call of autograd.
@@ -166,7 +172,7 @@ class Host:
             (cut.gating.gates, _gradient_or_zeros(cut.gates_leaf)),
         ]
 
-        if bool(mean_score_gradient.any()):  # It is 0 without an auxiliary loss, or if `losses` includes that loss.
+        if bool(mean_score_gradient.any()):
             mean_scores = cut.gating.mean
             outputs_with_gradients.append((mean_scores, mean_score_gradient.to(mean_scores)))
 

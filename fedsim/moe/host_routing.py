@@ -50,6 +50,9 @@ class HostRouting:
     def _select(self, n_earlier_tokens: int) -> Selected:
         """Return each token's experts under the balancing rule, with their loads and total scores.
 
+        The totals must refer to the true scores, but `problem.select` adds up whichever values it gets. So rules that
+        select by other values only keep the experts, and `_with_unbiased_totals` computes their totals.
+
         Args:
             n_earlier_tokens: the number of tokens on earlier hosts. Only the rule `force_balanced` uses it.
         """
@@ -123,18 +126,16 @@ class HostRouting:
 
         - score, biased: the selected scores, without and with the biases.
         - gate: the weights with which the outputs of the selected experts count.
-        - dropped, kept: the number of selections that full experts drop, and the score of the remaining ones.
+        - dropped: the number of selections that are dropped because they exceed their expert's capacity.
+        - kept: the score of the selections that are not dropped.
         - aux: the auxiliary loss.
-        - regret: against `best_bias [layers, E]`, the best fixed bias, unless that is None.
+        - regret: the dual value at the current bias, minus that at `best_bias [layers, E]`, unless this is None.
         """
         selected = self.selected
-        sums = {
-            "score": selected.score,
-            "biased": selected.biased_score,
-            "kept": selected.score,
-            "gate": self._gate_sum(),
-        }
-        if self.rule.capacity_factor is not None:
+        sums = {"score": selected.score, "biased": selected.biased_score, "gate": self._gate_sum()}
+        if self.rule.capacity_factor is None:
+            sums["kept"] = selected.score
+        else:
             sums["dropped"], sums["kept"] = self._dropped_count_and_kept_score(self.rule.capacity_factor)
         if self.rule.bias_rule == "aux_loss":
             mean_loss, _ = rules.aux_loss(self._scores_of_biased_logits(), selected.loads, self.problem.top_k)

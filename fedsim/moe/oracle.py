@@ -115,7 +115,8 @@ def _subgradient_biases(scores: Floats, top_k: int, rounds: int) -> Floats:
     """Return biases `[E]` that nearly balance the loads for the `scores [T, E]`.
 
     A subgradient method minimises the dual value: the sum of the selected biased scores, minus the target load times
-    the sum of the biases. Step n has the size `0.5 std(scores) / sqrt(n)`. The best point is returned.
+    the sum of the biases. Step n adds `0.5 std(scores) / sqrt(n)` times each expert's relative shortfall of tokens.
+    The best point is returned.
     """
     bias = np.zeros(scores.shape[1])
     best_bias = np.zeros(scores.shape[1])
@@ -130,7 +131,9 @@ def _subgradient_biases(scores: Floats, top_k: int, rounds: int) -> Floats:
             lowest_value = value
         if (selected.loads == target_load).all():
             break
-        bias = bias + step / n**0.5 * (target_load - selected.loads) / max(target_load, 1.0)
+        # The shortfall is relative to the target load, or to one token if the target is smaller.
+        shortfall = target_load - selected.loads
+        bias = bias + step / n**0.5 * shortfall / max(target_load, 1.0)
     return best_bias
 
 
@@ -177,9 +180,11 @@ def _edge_cost(cost, has_permit, start, end):  # pragma: no cover - compiled
     """
     pool = len(has_permit)
     if start == pool:
-        return 0.0 if has_permit[end] else np.inf  # The expert gives up its permit, and so gets a surplus token.
+        # Expert `end` hands in its permit, if it has one. It may then hold one token less than before.
+        return 0.0 if has_permit[end] else np.inf
     if end == pool:
-        return np.inf if has_permit[start] else 0.0  # The expert takes a permit, and so keeps its surplus token.
+        # Expert `start` takes a permit, unless it has one already. It may then hold one token more than before.
+        return np.inf if has_permit[start] else 0.0
     return cost[start, end]  # the score that is lost by moving a token between two experts
 
 
@@ -208,8 +213,14 @@ def _relax_edges(cost, has_permit, distance, predecessor):  # pragma: no cover -
 def _write_shortest_paths(cost, has_permit, sources, distance, predecessor):  # pragma: no cover - compiled
     """Write each node's shortest distance from the sources, and its predecessor or -1 (Bellman-Ford).
 
-    The graph has a node for each expert, and `cost` is the score that is lost by moving a token between two of them.
-    `has_permit` marks the experts that may take one extra token. A last node passes these permits between experts.
+    The graph has E + 1 nodes: the E experts, and a pool. If the mean load is no whole number, some experts hold a
+    permit for one extra token. A path through the pool passes such a permit from one expert to another.
+
+    Args:
+        cost: `[E, E]`, the score that is lost by moving a token between two experts.
+        has_permit: bool `[E]`.
+        sources: bool `[E + 1]`, the nodes at which paths may start.
+        distance, predecessor: the outputs, `[E + 1]` each.
     """
     for node in range(len(distance)):
         distance[node] = 0.0 if sources[node] else np.inf

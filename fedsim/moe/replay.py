@@ -53,14 +53,15 @@ class ReplayState:
 def _switching_benefit(new_biased_total: float, bias: torch.Tensor, last: ReplayState, row: int, layer: int) -> float:
     """Return the biased score that one host's tokens gain in one layer by switching experts under a new `bias [E]`.
 
-    Had the tokens kept their last experts, their biased total would be their last score plus those experts' new biases.
-    The gain is `new_biased_total` minus this value.
+    The gain is `new_biased_total`, minus the total of `score + bias` that the tokens would have with their last
+    experts. `row` is the host's row in the `last` state.
     """
-    last_loads = last.own[row, layer]
+    last_loads = last.own[row, layer]  # the number of this host's tokens that selected each expert
+    # Each of these tokens would get the new bias of that expert.
     new_bias_of_last_experts = float((bias * last_loads).sum())
     last_totals = last.sums[row].reshape(len(SUM_NAMES), -1)  # `[SUM_NAMES, layers]`
-    last_score = float(last_totals[SUM_NAMES.index("score"), layer])
-    return new_biased_total - new_bias_of_last_experts - last_score
+    last_unbiased_total = float(last_totals[SUM_NAMES.index("score"), layer])
+    return new_biased_total - new_bias_of_last_experts - last_unbiased_total
 
 
 def _biases_in_own_places(biases: torch.Tensor, hosts: NDArray[np.int64], n_hosts: int) -> torch.Tensor:
@@ -171,15 +172,15 @@ class RouterReplay(Balancing, SyncAlgorithm):
             )
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
-        """Return the theoretical values for this problem, each with a text for the user.
-
-        Each of T tokens selects K of E experts, and MaxVio is `max load / mean load - 1`. In the texts, p* is the best
-        fixed bias, and kappa_E is the expected maximum of E standard normals.
-        """
+        """Return the theoretical values for this problem, each with a text for the user."""
         problem = self._problem
+        # Each of T tokens selects K of E experts, which gives the mean load L.
+        mean_load = problem.tokens * problem.top_k / problem.experts
+        # Even at the best fixed bias p*, random batches have an imbalance, MaxVio = `max load / L - 1`. Its mean is
+        # `kappa_E * sqrt(((1 - K/E) / L) * (E / (E - 1)))`, with kappa_E the expected maximum of E standard normals.
         floor = theory.sampling_floor(problem.tokens, problem.experts, problem.top_k)
         constants = [
-            Constant("L", problem.tokens * problem.top_k / problem.experts, "K T / E, tokens per expert"),
+            Constant("L", mean_load, "K T / E, tokens per expert"),
             Constant("maxvio_floor", floor, "kappa_E sqrt((1 - K/E)/L E/(E - 1)), mean MaxVio of i.i.d. batches at p*"),
         ]
         if self._is_curvature_known:
@@ -203,19 +204,17 @@ class RouterReplay(Balancing, SyncAlgorithm):
         return Constant("regret", float(value or 0.0), f"predicted growth per {growth.law}")
 
     def _curvature_constants(self) -> list[Constant]:
-        """Return the extreme curvatures of the dual function, the stable rate, and the range of the optimal biases.
-
-        The curvature measures how fast tokens switch experts when the biases change. In the texts for the user, u is
-        `bias_update_rate`. The rule `prop` takes steps of u times the load error, and oscillates above `prop_limit`.
-        The rule `sign` takes steps of exactly u.
-        """
+        """Return the constants that help to choose `bias_update_rate`, which the texts call u."""
         bias_and_curvature_by_layer = self._problem.bias_and_curvatures
         smallest = min(curvature.smallest for _, curvature in bias_and_curvature_by_layer)
         spread = max(float(np.ptp(optimal_bias)) for optimal_bias, _ in bias_and_curvature_by_layer)
         return [
+            # This Laplacian is the curvature: a matrix that says how fast tokens switch experts when the biases change.
             Constant("lambda_2", smallest, "smallest positive eigenvalue of the tie-density Laplacian (estimate)"),
             Constant("lambda_max", self._largest_curvature, "its largest eigenvalue (estimate)"),
+            # The rule `prop` takes steps of u times the load error. It is stable up to this u, and oscillates above it.
             Constant("prop_limit", self._stable_rate, self._text_of_stable_rate()),
+            # The rule `sign` takes steps of exactly u, which must add up to this range.
             Constant("spread", spread, "range of the optimal biases; sign needs u >= spread/steps"),
         ]
 
@@ -338,22 +337,24 @@ class RouterReplay(Balancing, SyncAlgorithm):
         has_new_batches_of_one_distribution = not problem.repeats_one_batch and not problem.distribution_changes
         # The dual function only describes a selection by `scores + bias`, with the same bias on all hosts.
         dual_applies = self._selects_by_common_added_bias
-        # These rules keep their bias between steps (`none` never changes it), so it can be tried on other tokens.
+        # These rules store an additive or multiplicative bias between steps. "qb" is quantile balancing.
         keeps_one_global_bias = self.bias_rule in ("none", "qb", *rules.LOAD_BASED_RULES) and self.bias_sync == "global"
         return {
             "score_ratio": self._has_optimum,
             "gap": dual_applies and self._has_optimum,
             "lagrangian": dual_applies,
+            # On the same batch, a step changes the Lagrangian by `benefit` (tokens switch experts) minus `penalty`.
             "benefit": dual_applies and problem.repeats_one_batch,
             "penalty": dual_applies and problem.repeats_one_batch,
             "bias_spread": True,
             "bias_range": True,
             "maxvio_floor": not problem.repeats_one_batch,  # the imbalance that random sampling alone causes
             "dropped": self.capacity_factor is not None,
-            "gate": True,
+            "gate": True,  # the weights with which tokens use the outputs of their experts
             "aux": self.bias_rule == "aux_loss",
             "regret": self.regret,
-            "maxvio_global": keeps_one_global_bias and has_new_batches_of_one_distribution,  # on held-out tokens
+            # This metric tries the stored bias on held-out tokens of the same distribution.
+            "maxvio_global": keeps_one_global_bias and has_new_batches_of_one_distribution,
         }
 
     def _metric(self, name: str, mean: torch.Tensor) -> float:
@@ -432,20 +433,22 @@ class RouterReplay(Balancing, SyncAlgorithm):
         `bias [rows, layers, E]` has one row for each local host. `velocity`, its momentum, is only passed on.
         """
         problem: RouterScores = self._problem
-        loads_by_host, proposal, totals = self._route_on_hosts(batch, bias, last, f.nodes)
-        global_loads = (await Sum(loads_by_host.flatten(1))).reshape(1, problem.layers, problem.experts)
-        load_history = self._load_history(last, loads_by_host, global_loads)
+        # Each host gets the loads of its own tokens, its input to the next update of the bias (`proposal`), and sums
+        # over its tokens for the metrics, such as their total score.
+        own_loads, proposal, sums = self._route_on_hosts(batch, bias, last, f.nodes)
+        global_loads = (await Sum(own_loads.flatten(1))).reshape(1, problem.layers, problem.experts)
+        known_loads = self._load_history(last, own_loads, global_loads)  # those of the last few steps
         if last is not None:
-            self._add_terms_of_last_step(totals, last, bias)
+            self._write_penalty_and_total_regret(sums, last, bias)  # This changes `sums` in place.
         # Without an optimum, 0 is only a placeholder. The metrics that need it are then left out.
         best_balanced_score = problem.optimum_of(batch) if self._has_optimum else 0.0
         return ReplayState(
             bias=bias,
             velocity=velocity,
             proposal=proposal,
-            own=loads_by_host,
-            known=load_history,
-            sums=totals.flatten(1),
+            own=own_loads,
+            known=known_loads,
+            sums=sums.flatten(1),
             loads=global_loads,
             optimum=bias.new_full((1, 1), best_balanced_score),
         )
@@ -491,7 +494,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
             totals.numpy()[row, :, layer] = [total_by_name.get(name, 0.0) for name in SUM_NAMES]
         return loads, proposal, totals
 
-    def _add_terms_of_last_step(self, totals: torch.Tensor, last: ReplayState, bias: torch.Tensor) -> None:
+    def _write_penalty_and_total_regret(self, totals: torch.Tensor, last: ReplayState, bias: torch.Tensor) -> None:
         """Complete `totals [rows, SUM_NAMES, layers]` in place: set the penalty, and add the regret of earlier steps.
 
         The penalty is the sum over the experts of `(new bias - last bias) * (target load - last load)`.

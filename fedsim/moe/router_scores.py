@@ -276,11 +276,14 @@ class RouterScores(Problem):
         n_needed = math.ceil(n_wanted / batch_size)
         if not self.distribution_changes:
             return n_needed
-        if self.p.fresh:
-            # Every batch has new noise. Even a small sample must cover the period over which the distribution changes.
-            return max(n_needed, min(self.p.period, _MIN_STEPS_OF_PERIOD))
-        # All batches have the same noise, so there are only `period` different ones.
-        return min(n_needed, self.p.period)
+        # The distribution repeats after `period` steps, and the caller spreads the batches evenly over one period.
+        period = self.p.period
+        if self.p.fresh:  # Every step samples new tokens.
+            # Even a small sample must have batches from many steps of the period.
+            n_steps_to_represent_period = min(period, _MIN_STEPS_OF_PERIOD)
+            return max(n_needed, n_steps_to_represent_period)
+        # All steps reuse the same random numbers, so there are only `period` different batches.
+        return min(n_needed, period)
 
     @cached_property
     def held_out(self) -> NDArray:

@@ -256,12 +256,15 @@ def predicted_regret(
 
 
 def _regret_of_prop(schedule: str, step: float, total_variance: float, curvature: Curvature) -> Growth | None:
-    """Return the growth of the regret over N updates of the bias by `step` times the load error.
+    """Return the growth of the regret over N updates by the rule `prop`, or None if the loads oscillate.
 
-    In update n, the schedule keeps the step (`const`), or divides it by sqrt(n) (`inv_sqrt`) or by n (`inv_n`). Near
-    the optimum, this is stochastic gradient descent on a quadratic. Each eigenvector of the curvature is a separate
-    problem in one dimension, and their regrets add up. `total_variance` is the variance of a token's selection, summed
-    over these directions. The formulas are asymptotic, and were derived for fedsim.
+    This rule changes the bias in proportion to the load error. Near the optimum, that is stochastic gradient descent on
+    a quadratic. Each eigenvector of the curvature is a separate problem in one dimension, and their regrets add up. The
+    formulas are asymptotic, and were derived for fedsim.
+
+    Args:
+        schedule, step: update n has the step size `step` (const), `step / sqrt(n)` (inv_sqrt) or `step / n` (inv_n).
+        total_variance: the exact value of `sum(curvature.variances)`, whose terms are only estimates.
     """
     eigenvalues = curvature.eigenvalues
     variance_by_direction = curvature.variances
@@ -287,7 +290,8 @@ def _regret_of_sign(schedule: str, step_size: float, tokens: int, share: float, 
     load errors.
     """
     n_directions = len(curvature.eigenvalues)  # one less than the experts
-    deviation = math.sqrt(share * (1 - share))  # of one token's choice of one expert
+    # This is the standard deviation of the indicator, 0 or 1, of whether a token selects a given expert.
+    deviation = math.sqrt(share * (1 - share))
     regret_per_step = _regret_of_one_sign_step(step_size, tokens, n_directions, deviation)
     # The regret of an update is proportional to its step size. Over N updates, the schedule's factors 1, 1 / sqrt(n)
     # and 1 / n add up to N, 2 sqrt(N) and ln(N).
@@ -296,9 +300,11 @@ def _regret_of_sign(schedule: str, step_size: float, tokens: int, share: float, 
     if schedule == "inv_sqrt":
         return Growth(law="sqrt N", rate=2 * regret_per_step)
 
-    # The schedule is `inv_n`. The squared distance from the optimum that remains from the start shrinks as `n^-decay`.
-    # Its sum only converges if decay > 1.
-    decay = 2 * _gradient_step_like_sign(step_size, tokens, deviation) * curvature.smallest
+    # The schedule is `inv_n`. Near the optimum, the rule acts like gradient descent with the steps `gradient_step / n`.
+    gradient_step = _equivalent_gradient_step_size(step_size, tokens, deviation)
+    # The initial error adds a regret in proportion to `n^-decay` in update n. If decay > 1, the sum over n is bounded.
+    # Otherwise, it grows as `N^(1 - decay)`.
+    decay = 2 * gradient_step * curvature.smallest
     if decay <= 1:
         return Growth(law="N^power", rate=None, power=1 - decay)
     return Growth(law="ln N", rate=regret_per_step)
@@ -307,19 +313,30 @@ def _regret_of_sign(schedule: str, step_size: float, tokens: int, share: float, 
 def _regret_of_one_sign_step(step_size: float, tokens: int, n_directions: int, deviation: float) -> float:
     """Return the asymptotic regret of one update by the rule `sign`.
 
-    `n_directions` is one less than the number of experts. `deviation` is that of one token's choice of one expert.
+    Near the optimum, the rule acts like stochastic gradient descent, whose regret is `eta * variance / 4` in each
+    direction. The result is this formula, simplified, with
+
+        eta = step_size * sqrt(2 / pi * tokens) / deviation
+        variance = pi / 2 * deviation^2 * (1 - correlation of the signs of two experts' load errors)
+
+    Args:
+        n_directions: one less than the number of experts.
+        deviation: the standard deviation of the indicator, 0 or 1, of whether a token selects a given expert.
     """
-    # Two experts' errors have the correlation -1 / n_directions, which the arcsine converts to that of their signs.
+    # Two load errors have the correlation `-1 / n_directions`, so their signs have `-(2 / pi) asin(1 / n_directions)`.
+    # This factor is 1 minus the latter.
     correlation_factor = 1 + (2 / math.pi) * math.asin(1 / n_directions)
     step_times_noise = step_size * math.sqrt(tokens) * n_directions * deviation
-    # The constant with pi comes from the mean absolute value of a normal error, which is sqrt(2 / pi) deviations.
     return step_times_noise * math.sqrt(math.pi / 2) / 4 * correlation_factor
 
 
-def _gradient_step_like_sign(step_size: float, tokens: int, deviation: float) -> float:
+def _equivalent_gradient_step_size(step_size: float, tokens: int, deviation: float) -> float:
     """Return the step size of the gradient descent that acts like the rule `sign` near the optimum.
 
-    There, the mean sign of a normal load error is linear in the error. `deviation` is that of one token's choice of one
-    expert.
+    The gradient g is the expected load error per token. A batch measures it with normal noise of the standard deviation
+    `sigma = deviation / sqrt(tokens)`. For a small g, the mean sign is linear in g: `sqrt(2 / pi) * g / sigma`.
+
+    Args:
+        deviation: the standard deviation of the indicator, 0 or 1, of whether a token selects a given expert.
     """
     return step_size * math.sqrt(2 / math.pi * tokens) / deviation

@@ -174,23 +174,24 @@ class MoETraining(Step, SyncAlgorithm):
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the number of parameters, the target load L, the imbalance from sampling, and the traffic.
 
-        The formulas in the texts use T tokens, K experts per token, E experts and n hosts. A token has d numbers of
-        `width` bytes each.
+        The formulas in the texts use K experts per token, E experts and n hosts.
         """
         problem = self._problem
         shape = problem.shape
         tokens_per_step = self.tokens(problem)
         tokens_per_exchange = tokens_per_step / self.accumulation  # Each micro-batch has its own exchanges.
-        bytes_per_number = 4 if problem.p.dtype == "float32" else 8
-        bytes_per_token = shape.d * bytes_per_number
+        width = 4 if problem.p.dtype == "float32" else 8  # the bytes of one number
+        bytes_per_token = shape.d * width
         share_to_other_hosts = 1 - 1 / problem.n  # with balanced loads
         crossing_bytes = tokens_per_exchange * shape.top_k * bytes_per_token * share_to_other_hosts
         # Even independent tokens give uneven loads. This is their expected `max load / L - 1`.
         maxvio_floor = theory.sampling_floor(tokens_per_step, shape.experts, shape.top_k)
         return (
             Constant("parameters", problem.dim, "common weights and all experts"),
+            # In this text, T is `tokens_per_step`.
             Constant("L", tokens_per_step * shape.top_k / shape.experts, "K T / E, tokens per expert and step"),
             Constant("maxvio_floor", maxvio_floor, "of a batch, i.i.d. tokens"),
+            # In this text, T is `tokens_per_exchange`.
             Constant("bytes_per_route", crossing_bytes, "T K d width (1 - 1/n), one all-to-all of balanced rows"),
         )
 
@@ -240,10 +241,12 @@ class MoETraining(Step, SyncAlgorithm):
             s.experts, s.m_experts, s.v_experts, expert_gradients * scale, k, shape.expert_sizes()
         )
 
-        selected_loads = torch.from_numpy(np.stack([host.loads for host in hosts]))
-        load_history = await self._with_newest_loads(s.known, selected_loads)  # `[hosts, age, layers, experts]`
-        bias, velocity = self._next_biases(s, load_history, k)
-        loads_after_dropping = torch.from_numpy(np.stack([host.sent for host in hosts]))
+        # A host's own loads count how often its tokens have selected each expert.
+        own_loads = torch.from_numpy(np.stack([host.loads for host in hosts]))
+        known_loads = await self._with_newest_loads(s.known, own_loads)  # a history, `[hosts, age, layers, experts]`
+        bias, velocity = self._next_biases(s, known_loads, k)
+        # The sent loads omit the selections that exceeded an expert's capacity.
+        sent_loads = torch.from_numpy(np.stack([host.sent for host in hosts]))
         return TrainingState(
             weights=weights,
             m=m,
@@ -253,9 +256,9 @@ class MoETraining(Step, SyncAlgorithm):
             v_experts=v_experts,
             bias=bias,
             velocity=velocity,
-            own=selected_loads,
-            sent=loads_after_dropping,
-            known=load_history,
+            own=own_loads,
+            sent=sent_loads,
+            known=known_loads,
             loss=torch.from_numpy(losses)[:, None],
         )
 
@@ -273,14 +276,15 @@ class MoETraining(Step, SyncAlgorithm):
         """Run all micro-batches of a step, whose gradients add up in the hosts. Return each host's mean loss."""
         problem: ByteLanguage = self._problem
         sequence_starts = rng.integers("sequences", self.sequences * self.accumulation, problem.records[f.nodes])
-        losses = np.zeros(len(hosts))
+        mean_losses = np.zeros(len(hosts))
         for micro_batch in range(self.accumulation):
             part = slice(micro_batch * self.sequences, (micro_batch + 1) * self.sequences)
             for host, node, host_starts in zip(hosts, f.nodes, sequence_starts, strict=True):
                 host.begin(problem.sequences(int(node), host_starts[part]))
-            losses += await self._run_micro_batch(hosts, f)
+            # These losses already have the weight `1 / accumulation`, so their sum is the mean.
+            mean_losses += await self._run_micro_batch(hosts, f)
         f.charge(gradients=len(hosts) * self.accumulation, samples=sequence_starts.numel())
-        return losses
+        return mean_losses
 
     async def _mean_gradients(self, hosts: list[Host]) -> tuple[torch.Tensor, torch.Tensor]:
         """Return the gradients of the mean loss of all hosts: for the common weights, and for each host's experts."""
@@ -301,14 +305,14 @@ class MoETraining(Step, SyncAlgorithm):
     def local_model(self, s: TrainingState, f: Oracle) -> torch.Tensor:
         """Return one vector for each host. The metrics only see the mean of these vectors; `TrainingView` unpacks it.
 
-        Experts, biases and loads must not be averaged. They are padded, so that the mean lists those of every host.
+        Experts, biases and loads must not be averaged. So each of the n hosts writes n times its values into a separate
+        slot, and zeros elsewhere. For example, `[2a, 0]` and `[0, 2b]` have the mean `[a, b]`.
         """
         n_local_hosts = len(s.experts)
         device = s.experts.device
         common_weights = s.weights.expand(n_local_hosts, -1).double()
-        selected_loads = s.own
-        loads_after_dropping = s.sent
-        values_of_hosts = s.experts, s.bias, selected_loads, loads_after_dropping
+        # `own` counts a host's selections of each expert, and `sent` those of them within the expert's capacity.
+        values_of_hosts = s.experts, s.bias, s.own, s.sent
         padded = [_padded_for_gathering(values, f, device) for values in values_of_hosts]
         return torch.cat([common_weights, *padded, s.loss.to(device)], dim=1)
 

@@ -149,10 +149,12 @@ class TrainingView:
         return TOKEN_EXCHANGES * n_tokens * self._bytes_per_row * self.settings.seconds_per_byte
 
     def _computing_seconds(self) -> float:
-        """Return the time in which the host that gets the most tokens in each layer runs its experts."""
+        """Return the time for running the experts. Each layer waits for its busiest host, and the layers add up."""
         shape = self.problem.shape
-        tokens_by_layer_and_host = self._rows_between_hosts().sum(axis=1)
-        n_tokens = tokens_by_layer_and_host.max(axis=1).sum()
+        sent_tokens = self._rows_between_hosts()  # numbers of tokens, `[layer, sender, receiver]`
+        received_tokens = sent_tokens.sum(axis=1)  # `[layer, receiver]`
+        most_received_by_layer = received_tokens.max(axis=1)
+        n_tokens = most_received_by_layer.sum()
         expert_width = shape.expert
         weights_per_expert = MATRICES_PER_EXPERT * shape.d * expert_width
         return FLOPS_PER_WEIGHT * weights_per_expert * n_tokens * self.settings.seconds_per_flop

@@ -250,21 +250,29 @@ class Watch:
         self._end_job(f"{peer.name} has exited (it was killed, or its host is down)", culprit=peer)
 
     def _record_heartbeat(self, peer: _Peer, heartbeat: _Heartbeat) -> None:
-        """Store what a peer's heartbeat reports, and restart the timeouts for the failures that this rules out."""
+        """Store what a peer's heartbeat reports, and when it has arrived."""
         now = time.monotonic()
-        counts_as_progress = heartbeat.progress != peer.progress or not self.checks_progress
-        # A peer is not stuck if it makes progress, or waits for others.
-        if counts_as_progress or heartbeat.is_waiting:
-            peer.last_progress_at = now
-        # The job is not deadlocked if a peer makes progress, or does not wait.
-        if counts_as_progress or not heartbeat.is_waiting:
-            self._last_activity = now
-
+        self._restart_progress_timeouts(peer, heartbeat, now)
         if heartbeat.kind == ALIVE:
             peer.request = heartbeat.text
         peer.progress = heartbeat.progress
         peer.last_heartbeat_at = now
         peer.said_bye = heartbeat.kind == BYE
+
+    def _restart_progress_timeouts(self, peer: _Peer, heartbeat: _Heartbeat, now: float) -> None:
+        """Restart one or both of two timeouts, depending on a peer's new heartbeat.
+
+        `peer.last_progress_at` detects that this peer is stuck. `_last_activity` detects that all ranks wait for each
+        other (a deadlock).
+        """
+        is_stalled = self.checks_progress and heartbeat.progress == peer.progress
+        if not is_stalled:
+            peer.last_progress_at = now
+            self._last_activity = now
+        elif heartbeat.is_waiting:
+            peer.last_progress_at = now  # The peer waits for others, so only a deadlock is possible.
+        else:
+            self._last_activity = now  # The peer is computing, so it can only be stuck itself.
 
     def _end_job_if_requests_differ(self, peer: _Peer, peer_status: str) -> None:
         """On rank 0, end the job if a waiting peer is in another communication than rank 0, since both would hang.

@@ -54,9 +54,10 @@ def meet(transport: Transport, peers: Collection[int]) -> dict[int, Peer]:
         contacts = transport.gather_objects(_Contact(os.getpid(), host, port, addresses))
         contacts_of_lower_ranks = {rank: contacts[rank] for rank in peers if rank < transport.rank}
         higher_ranks = {rank for rank in peers if rank > transport.rank}
-        connections = _call_all(contacts_of_lower_ranks, hello=HELLO.pack(token, transport.rank))
+        connections = _connect_to_ranks(contacts_of_lower_ranks, hello=HELLO.pack(token, transport.rank))
         connections |= _accept_ranks(server, higher_ranks, token)
-    # Wait until all have stopped listening. Otherwise, a process that continues early would find the others silent.
+    # Some ranks may still wait for a connection, for up to `REACH` seconds. All must return together, because the
+    # caller may start a timeout for messages from its peers.
     transport.barrier()
     for connection in connections.values():
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -77,7 +78,7 @@ def _listen_on_free_port(loopback_only: bool, backlog: int) -> socket.socket:
     return socket.create_server((address, any_free_port), backlog=backlog)
 
 
-def _call_all(contacts: dict[int, _Contact], hello: bytes) -> dict[int, socket.socket]:
+def _connect_to_ranks(contacts: dict[int, _Contact], hello: bytes) -> dict[int, socket.socket]:
     """Connect to these ranks and greet them. Return the connections to those that can be reached."""
     attempts = {rank: _call(hello, contact.host, contact.port, contact.addresses) for rank, contact in contacts.items()}
     return {rank: connection for rank, connection in attempts.items() if connection is not None}

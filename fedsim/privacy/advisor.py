@@ -30,7 +30,7 @@ class Advice:
     why: str
 
 
-_DEFAULT_SHARE = 0.8  # of the budget for refreshes, as in the paper
+_SHARE_IN_PAPER = 0.8  # of the budget for refreshes, as in the paper
 _MIN_SHARE = 0.5  # smallest recommended share for refreshes
 _MAX_SHARE = 0.95  # largest recommended share for refreshes
 _N_FIXED_POINT_STEPS = 20
@@ -57,13 +57,15 @@ class _NoiseModel:
     def stable_period(self, refresh_share: float) -> float:
         """Return the period `T = 1 / kappa`, from which on the noise of differences amplifies itself.
 
-        `kappa = dim (relative_noise z)^2`, where z is the noise multiplier of a difference. With one difference in
-        every round, `z^2 = rounds / difference_budget`.
+        kappa is the expected squared norm of one difference's noise, relative to that of the gradient g.
         """
-        # Noise of a difference, divided by its noise multiplier and the norm of the gradient.
-        relative_noise = self.eta * self.sensitivity_in_radii * self.clip_diff * self.unit_weight
+        # A step has the length `eta |g|`, so a difference is clipped to the radius `clip_diff eta |g|`.
+        # Its sensitivity is `relative_sensitivity |g|`.
+        relative_sensitivity = self.eta * self.sensitivity_in_radii * self.clip_diff * self.unit_weight
         difference_budget = (1 - refresh_share) * self.mu**2
-        return difference_budget / (self.dim * self.rounds * relative_noise**2)
+        # With a difference in every round, the squared noise multiplier is `rounds / difference_budget`.
+        # So `kappa = dim * (rounds / difference_budget) * relative_sensitivity^2`.
+        return difference_budget / (self.dim * self.rounds * relative_sensitivity**2)
 
     def recommended_period(self, refresh_share: float) -> int:
         """Return half of the stable period, but at most a tenth of the rounds, and at least 1."""
@@ -76,25 +78,28 @@ class _NoiseModel:
         A refresh is a round with a full gradient, and the period is the number of rounds from one to the next. Share
         and period depend on each other, so a fixed-point iteration finds them.
         """
-        share = _DEFAULT_SHARE
+        share = _SHARE_IN_PAPER
         for _ in range(_N_FIXED_POINT_STEPS):
             share = self._balanced_share(share, self.recommended_period(share))
         return share
 
     def _balanced_share(self, share: float, period: int) -> float:
-        """Return a better share of the privacy budget for refreshes, given the current `share` and `period`.
+        """Return the next share of the privacy budget for refreshes, as one step of a fixed-point iteration.
 
-        With the share s, the error is proportional to `A / s + B / (1 - s)`. A comes from the refreshes (full
-        gradients), and B from the differences of gradients. The best s is `sqrt(A) / (sqrt(A) + sqrt(B))`.
+        With the share s, the error is proportional to `A / s + B / (1 - s)`, which is smallest at
+        `s = sqrt(A) / (sqrt(A) + sqrt(B))`. A comes from the refreshes (full gradients), and B from the differences of
+        gradients. B itself depends on the share, and is evaluated at the current one.
         """
         n_refreshes = math.ceil(self.rounds / period)
         n_differences = self.rounds - n_refreshes
         if n_differences == 0:
-            return _DEFAULT_SHARE
-        root_a = math.sqrt(n_refreshes * self.clip_grad**2)
+            return _SHARE_IN_PAPER
+        a = n_refreshes * self.clip_grad**2
         # The noise of a difference grows with the squared length of a step, estimated as `eta^2 * refresh_noise`.
         refresh_noise = self._squared_norm_of_refresh_noise(share, n_refreshes)
-        root_b = math.sqrt(period / 2 * n_differences * self.clip_diff**2 * self.eta**2 * refresh_noise)
+        # The noise of differences accumulates from one refresh to the next: on average, over half a period.
+        b = period / 2 * n_differences * self.clip_diff**2 * self.eta**2 * refresh_noise
+        root_a, root_b = math.sqrt(a), math.sqrt(b)
         return min(_MAX_SHARE, max(_MIN_SHARE, root_a / (root_a + root_b)))
 
     def _squared_norm_of_refresh_noise(self, share: float, n_refreshes: int) -> float:
@@ -157,11 +162,16 @@ def _advice_for_given_share(noise_model: _NoiseModel, refresh_share: float) -> A
 
 
 def _advice_with_best_share(noise_model: _NoiseModel) -> Advice:
-    """Recommend both the period and the share of the budget for refreshes."""
+    """Recommend both the share of the budget for refreshes (full gradients), and the period between two of them.
+
+    The advice also reports the stable period: the longest one before the noise of differences amplifies itself.
+    """
     best_share = noise_model.best_share()
     period = noise_model.recommended_period(best_share)
-    # If every round is a refresh, there is no budget to divide. The stable period is then that of the paper's share.
-    stable_period = noise_model.stable_period(_DEFAULT_SHARE if period == 1 else best_share)
+    # With a period of 1, there are no differences against which the share could be balanced. The stable period is
+    # then reported for a fixed share.
+    share_for_stable_period = _SHARE_IN_PAPER if period == 1 else best_share
+    stable_period = noise_model.stable_period(share_for_stable_period)
     return _explained(stable_period, period, best_share, noise_model.rounds)
 
 

@@ -72,6 +72,10 @@ class Entry:
 class Ledger:
     """The releases of a run, and their total privacy cost for each worker.
 
+    An interrupted run resumes from its last checkpoint, and repeats the releases that it had made after it. While it
+    is catching up, the ledger keeps two totals. `epsilon` covers all releases ever made. `epsilon_so_far` uses the
+    "totals so far", which omit the releases that have yet to be repeated.
+
     Args:
         delta, relation: delta and neighbouring relation of the privacy guarantee.
         exposure: sensitivity of a unit of each worker, relative to the most exposed one, `[n]` in (0, 1].
@@ -101,7 +105,8 @@ class Ledger:
 
         # Releases that an interrupted process made after its last checkpoint. The resumed run has yet to repeat them.
         self._entries_to_repeat: dict[_SchedulePlace, Entry] = {}
-        # The totals without those releases. `merge` sets them, and they are only valid while there are some to repeat.
+        # The totals so far are only used while `_entries_to_repeat` is not empty. These two values are placeholders,
+        # which `merge` replaces when it fills that dictionary.
         self._counts_so_far = self._counts_by_kind
         self._mu_squared_so_far = self._mu_squared_by_worker
 
@@ -111,19 +116,19 @@ class Ledger:
         self._lock: BaseFileLock | None = None
 
         # These save calls of the slow accountant when the budget is checked.
-        self.promised: Events | None = None  # the releases of the calibrated schedule, which fit into the budget
-        self._known_to_fit: list[Counter[_ReleaseKind]] = []
+        self.promised: Events | None = None  # the planned releases, for which the noise was calibrated to the budget
+        self._known_to_fit: list[Counter[_ReleaseKind]] = []  # counts of releases that the accountant has approved
         self._n_repetitions_to_test = 64  # how far the accountant looks ahead at first; halved as the budget runs out
 
     def planned(self, entries: Iterable[Entry]) -> list[Entry]:
-        """Return those of the run's next releases that must be written to the ledger.
+        """Return those of the run's next releases that must be written to the ledger, and mark repetitions as done.
 
-        A resumed run repeats releases that the ledger already has at the same place in the schedule. They now count as
-        reached (see `epsilon_so_far`), and are only returned if they reveal something new.
+        A resumed run repeats releases that the ledger already has. Each such repetition moves the old release into the
+        totals so far. It is only returned if its noise or its cost differs, because an identical one reveals nothing.
         """
         new = []
         for entry in entries:
-            self._catch_up_with(entry)
+            self._mark_as_repeated(entry.place)
             earlier = self._latest_by_place.get(entry.place)
             if earlier is None:
                 new.append(entry)
@@ -135,23 +140,23 @@ class Ledger:
         """Return whether a repeated release counts again, because it has fresh noise, another cost or another key."""
         return self._has_fresh_noise or (earlier.release_kind, earlier.key) != (repeated.release_kind, repeated.key)
 
-    def _catch_up_with(self, entry: Entry) -> None:
-        """If a release at this entry's place is waiting to be repeated, add that release to the totals so far."""
-        if entry.place in self._entries_to_repeat:
-            self._count_as_reached(self._entries_to_repeat.pop(entry.place))
+    def _mark_as_repeated(self, place: _SchedulePlace) -> None:
+        """If a release at this place in the schedule is waiting to be repeated, move it into the totals so far."""
+        if place in self._entries_to_repeat:
+            self._add_to_totals_so_far(self._entries_to_repeat.pop(place))
 
     def write(self, entries: Iterable[Entry]) -> None:
         """Add releases: first to the file, if there is one, and then to the totals."""
         new = [(entry, _line(entry)) for entry in entries]
         if self._file is not None and new:
-            # If the noise cannot be reproduced, a line that a power failure loses would hide a release.
+            # Fresh noise cannot be reproduced, so a lost line would hide a release. `durable` forces it onto the disk.
             self._append("".join(line for _, line in new), durable=self._has_fresh_noise)
-        # While a resumed run repeats earlier releases, `epsilon_so_far` has separate totals. New releases count there.
+        # While a resumed run is catching up, there are two totals, and a new release belongs to both.
         is_catching_up = bool(self._entries_to_repeat)
         for entry, line in new:
             self._add(entry, line)
             if is_catching_up:
-                self._count_as_reached(entry)
+                self._add_to_totals_so_far(entry)
 
     def _add(self, entry: Entry, line: str) -> None:
         """Add a release to the hash of all entries and to the totals in memory. `line` is its text in the file."""
@@ -163,16 +168,22 @@ class Ledger:
         if entry.rate == 1:
             self._mu_squared_by_worker = self._mu_squared_by_worker + self._mu_squared_increase(entry)
 
-    def _count_as_reached(self, entry: Entry) -> None:
+    def _add_to_totals_so_far(self, entry: Entry) -> None:
         """Add a release to the totals of those that the resumed run has reached so far."""
         self._counts_so_far[entry.release_kind] += 1
         if entry.rate == 1:
             self._mu_squared_so_far = self._mu_squared_so_far + self._mu_squared_increase(entry)
 
     def _mu_squared_increase(self, entry: Entry) -> NDArray[np.float64]:
-        """Return the increase of mu^2 that a release causes for each worker, `[n]`."""
-        if entry.worker is None:
+        """Return the privacy cost of a release for each worker, `[n]`, as mu^2 of Gaussian differential privacy.
+
+        The cost is `1 / z^2`, where the noise multiplier z is the noise divided by the sensitivity.
+        """
+        uses_all_workers = entry.worker is None
+        if uses_all_workers:
+            # `entry.z` is that of the most exposed worker. Each worker has the share `exposure` of that sensitivity.
             return self._exposure_squared / entry.z**2
+        # The release uses the data of one worker, and `entry.z` already refers to this worker's sensitivity.
         is_affected = np.arange(len(self.exposure)) == entry.worker
         return np.where(is_affected, entry.z**-2, 0.0)
 
@@ -195,10 +206,11 @@ class Ledger:
         The numbers of releases are rounded up by at most a tenth, so that many rounds share one cached result.
 
         Args:
-            growth: largest factor by which a count is rounded up. Use it to stay within the run's final counts.
-            so_far: whether to bound `epsilon_so_far`, instead of `epsilon`.
+            growth: an optional tighter limit on this rounding, as a factor: 1.02 allows only 2%. Use it to stay within
+                the run's final counts.
+            so_far: whether to omit the releases that a resumed run has yet to repeat, as `epsilon_so_far` does.
         """
-        is_catching_up = bool(self._entries_to_repeat)  # Only then does `epsilon_so_far` have separate totals.
+        is_catching_up = bool(self._entries_to_repeat)  # whether there are any such releases
         counts = self._counts_so_far if so_far and is_catching_up else self._counts_by_kind
         if all(sampling_rate == 1 for _noise, sampling_rate, _worker in counts):
             # Without sampling, the exact value is cheap.
@@ -294,8 +306,9 @@ class Ledger:
     def _most_exposed_workers(self, counts_by_kind: Counter[_ReleaseKind]) -> list[int]:
         """Return the workers that may have the largest epsilon, given the number of releases of each kind.
 
-        Workers with equal individual releases form a group. They differ only in their sensitivity (`exposure`) in the
-        releases that use the data of all workers. So the most exposed worker of a group has its largest epsilon.
+        A release is either individual (it uses one worker's data) or joint (it uses the data of all). Workers with
+        equal individual releases form a group. Within a group, only the joint releases make a difference, and they cost
+        most for the worker with the largest `exposure`. So one worker of each group is returned.
         """
         individual_releases = _individual_releases_by_worker(counts_by_kind)
         most_exposed_by_group = {}
@@ -322,10 +335,10 @@ class Ledger:
         return _as_one_gaussian_event(largest_mu_squared) + sampled_events
 
     def _events_of_worker(self, counts_by_kind: Counter[_ReleaseKind], worker: int) -> Events:
-        """Return the releases that use a worker's data, as (noise multiplier, sampling rate, count).
+        """Return the releases that use a worker's data as `Events`: triples (noise multiplier z, sampling rate, count).
 
-        Gaussian releases without sampling compose exactly: together they equal one release with
-        `1 / z^2 = mu^2 = sum(count / z^2)`.
+        Releases without sampling become a single triple. Each has the privacy cost `mu^2 = 1 / z^2`, and these costs
+        add up exactly. So together they equal one release with the noise multiplier `1 / sqrt(mu_squared)`.
         """
         mu_squared = 0.0
         sampled = Counter[tuple[float, float]]()
@@ -409,15 +422,15 @@ class Ledger:
     def merge(self, text: str, least: int = 0, seal: bytes = b"", reached: int | None = None) -> None:
         """Load the releases of a run before its interruption. All of them use the budget.
 
-        The run resumes from a checkpoint, so it will repeat the releases made after that. Until then, `epsilon_so_far`
-        leaves them out.
+        The checkpoint gives two counts, which are usually equal. They differ after a second interruption. For example,
+        a run makes 100 releases, resumes from release 60, and saves a checkpoint at release 80. Then `least` is 100,
+        and `reached` is 80.
 
         Args:
             text: text of the ledger file.
-            least: number of releases in the file at the last checkpoint. It must still have at least as many.
+            least: length of the ledger at the checkpoint. The file must still have at least this many releases.
             seal: the SHA-256 of these `least` releases, as stored in the checkpoint.
-            reached: number of releases that the run will not repeat, by default `least`. It is smaller if the
-                checkpoint was saved while an already resumed run was still repeating releases.
+            reached: position of the run at the checkpoint, by default `least`. It will repeat all later releases.
 
         Raises:
             RunError: releases are missing or different, or a line is invalid.
@@ -432,27 +445,32 @@ class Ledger:
         self._restore_all(entries, n_reached=n_reached, n_sealed=least, seal=seal)
 
     def _restore_all(self, entries: list[Entry], n_reached: int, n_sealed: int, seal: bytes) -> None:
-        """Add the entries of the file to the totals. Those after the first `n_reached` wait to be repeated.
+        """Add the entries of the file to the totals, for a run that resumes from a checkpoint.
 
-        If `seal` is not empty, it must be the hash of the first `n_sealed` entries.
+        Args:
+            n_reached: the number of entries before the checkpoint. The run will repeat `entries[n_reached:]`.
+            n_sealed, seal: unless `seal` is empty, it must be the hash of `entries[:n_sealed]`.
         """
-        for n_before, entry in enumerate(entries):
-            if n_before == n_reached:
-                self._separate_totals_so_far()
-            self._restore(entry, is_yet_to_be_repeated=n_before >= n_reached)
-            if seal and n_before + 1 == n_sealed:
+        for index, entry in enumerate(entries):
+            if index == n_reached:
+                self._snapshot_totals_so_far()  # The totals so far must omit this entry and all later ones.
+            self._restore(entry, is_yet_to_be_repeated=index >= n_reached)
+
+            # The ledger only has a running hash, so the seal must be checked right after the last entry that it covers.
+            n_restored = index + 1
+            if seal and n_restored == n_sealed:
                 self._check_seal(seal, n_sealed)
 
     def _restore(self, entry: Entry, is_yet_to_be_repeated: bool) -> None:
         """Add an entry from the file to the totals, and note if the resumed run has yet to repeat it."""
-        # The file may have several attempts at one place in the schedule. Only the last one waits to be repeated, so an
-        # earlier one counts as reached now.
-        self._catch_up_with(entry)
+        # A place is a release's round, name, step and worker. If the file has an older entry with the same place, then
+        # `entry` is its repetition, so the older one no longer waits.
+        self._mark_as_repeated(entry.place)
         self._add(entry, _line(entry))
         if is_yet_to_be_repeated:
             self._entries_to_repeat[entry.place] = entry
 
-    def _separate_totals_so_far(self) -> None:
+    def _snapshot_totals_so_far(self) -> None:
         """Take a snapshot of the totals for `epsilon_so_far`, before the releases to be repeated are added to them."""
         self._counts_so_far = self._counts_by_kind.copy()
         # The array needs no copy, because it is never changed in place.
@@ -519,10 +537,12 @@ def _individual_releases_by_worker(counts_by_kind: Counter[_ReleaseKind]) -> dic
 
 
 def _bound_for_any_worker(counts_by_kind: Mapping[_ReleaseKind, int]) -> Events:
-    """Return a fast upper bound for the releases of any worker, as (noise multiplier z, sampling rate, count).
+    """Return a list of releases that reveals at least as much as those of any single worker. It is fast to compute.
 
-    For each z and rate, the count is that of the releases common to all workers, plus the largest count of any single
-    worker. A common release's z is its worst case over the workers, so it is safe for each of them.
+    The list has triples (noise multiplier z, sampling rate, count). For each z and rate, the count is that of the
+    releases common to all workers, plus the largest count of any single worker.
+
+    The z of a common release was recorded for the most exposed worker, so it is valid for all workers as it is.
     """
     n_common = Counter[tuple[float, float]]()
     most_of_one_worker = dict[tuple[float, float], int]()
