@@ -403,19 +403,27 @@ def _refuse_asynchronous_statistics(
         raise InputError(f"{mistake}. Use group or layer norm, or a synchronous method")
 
 
-def refuse_local_layers(problem: Problem, algorithm: Algorithm, virtual: bool, is_private: bool = False) -> None:
-    """Raise an error if the model has local layers, which must stay on their nodes, but the run sends them.
+def _supports_local_layers(algorithm: Algorithm, uses_virtual_time: bool, is_private: bool) -> bool:
+    """Return whether fedsim can keep some layers of a model on their nodes in such a run."""
+    if is_private:
+        return False  # fedsim has no local layers for private methods.
+    if not isinstance(algorithm, SyncAlgorithm):
+        # Asynchronous methods have them with Poisson clocks or a trace, but not on a cluster or in real time.
+        return uses_virtual_time
+    selects_clients = algorithm.plays_in_cohorts
+    if selects_clients:
+        # Such a method must itself restore a client's layers at the start of a round, and store them at its end.
+        return algorithm.keeps_layers
+    return True
 
-    `virtual` says whether asynchronous events are timed by Poisson clocks or a trace, and not by a cluster or real
-    time.
+
+def refuse_local_layers(problem: Problem, algorithm: Algorithm, virtual: bool, is_private: bool = False) -> None:
+    """Raise an error if the model has local layers, which must stay on their nodes, but the run would send them.
+
+    `virtual` is true if asynchronous events are timed by Poisson clocks or a trace.
     """
-    if isinstance(algorithm, SyncAlgorithm):
-        # A method that selects clients in each round must store their local layers between rounds.
-        selects_clients = algorithm.plays_in_cohorts
-        sends_whole_models = is_private or (selects_clients and not algorithm.keeps_layers)
-    else:
-        sends_whole_models = is_private or not virtual
-    if problem.local_dim and sends_whole_models:
+    supports_local_layers = _supports_local_layers(algorithm, uses_virtual_time=virtual, is_private=is_private)
+    if problem.local_dim and not supports_local_layers:
         raise InputError(
             f"problem.local: {algorithm.called} always sends whole models. Local layers work with federated "
             "averaging (fedavg, scaffold, ...), synchronous decentralised methods "

@@ -16,11 +16,13 @@ KEYS_AFFECTING_WEIGHTS = ("algorithm", "algorithm.kind", "algorithm.robust", "pr
 
 
 def default_weights(parts: Sequence[Variant], base: Path) -> str:
-    """Return `samples` if all variants are federated averaging, in which all records have the same weight.
+    """Return the default of `problem.weights` for a study with the variants `parts`.
 
-    Otherwise, all nodes have the same weight (`uniform`), so that all variants minimise the same objective.
+    Federated averaging prefers `samples`: a node's weight is proportional to its number of records. Other methods
+    prefer `uniform`: all nodes have the same weight. All variants must minimise the same objective, so if their
+    preferences differ, all get `uniform`.
     """
-    if all(weighs_samples(part.sections, base) for part in parts):
+    if all(weighs_samples(variant.sections, base) for variant in parts):
         return "samples"
     return "uniform"
 

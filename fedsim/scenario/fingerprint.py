@@ -83,9 +83,11 @@ def _installed_function_content(function: FunctionType, closure: list[Any]) -> t
     """Return the values that identify a function of an installed package, given the values in its closure."""
     name = function.__module__, function.__qualname__
     if not _is_found_by_name(function):
-        # The functions that calls such as `package.make(0.1)` return all have the same name, but different values.
+        # A factory may have made this function. The results of `make(0.1)` and `make(0.2)` have the same name, and
+        # only their values tell them apart.
         return *name, function.__code__, closure, function.__defaults__, function.__kwdefaults__
-    # The name suffices, unless the function wraps the user's code.
+    # The name identifies the installed code. But that code may wrap a function of the user, so all functions in the
+    # closure are hashed, too.
     wrapped_functions = [value for value in closure if isinstance(value, FunctionType)]
     return *name, wrapped_functions
 

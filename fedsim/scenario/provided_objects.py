@@ -91,9 +91,9 @@ def objects_in(sections: Mapping[str, Any], base: Path) -> ProvidedObjects:
     algorithm = sections.get("algorithm")
     problem = sections.get("problem")
     if isinstance(algorithm, Mapping) and any(isinstance(value, Provided) for value in algorithm.values()):
-        objects["algorithm"] = build("algorithm", _unwrapped(algorithm), base)
+        objects["algorithm"] = build("algorithm", _without_wrappers(algorithm), base)
     if isinstance(problem, Mapping) and isinstance(problem.get("data"), Provided):
-        objects["problem"] = _problem_on_arrays(_unwrapped(problem))
+        objects["problem"] = _problem_on_arrays(_without_wrappers(problem))
     return ProvidedObjects(**objects)
 
 
@@ -122,8 +122,8 @@ def _with_swept_keys(name: str, given: Provided, base: Path) -> Any:
     from fedsim.problems.network import Network
 
     if isinstance(given.value, Network):  # This problem has its own method to change keys.
-        return given.value.with_keys(_unwrapped(given.changes))
-    return with_keys(given.value, _unwrapped(given.changes), base, (name,))
+        return given.value.with_keys(_without_wrappers(given.changes))
+    return with_keys(given.value, _without_wrappers(given.changes), base, (name,))
 
 
 def content_of(value: Any) -> Any:
@@ -151,20 +151,27 @@ def plain_section(value: Any) -> Any:
 
 
 def with_objects_as_names(sections: Mapping[str, Any]) -> dict[str, Any]:
-    """Return sections as plain data, with names in place of the functions and custom objects inside of them."""
-    converted = as_data(_unwrapped(sections), lambda value: fingerprint(value)[:_HASH_DIGITS])
+    """Return sections as plain data, with names in place of the functions and custom objects inside of them.
+
+    Each name is generated, and ends with a hash of the object's content. The registry finds the object by this name.
+    """
+    converted = as_data(_without_wrappers(sections), mark=_short_hash)
     # Keep the original dictionary if nothing in it has changed. `SharedSections` compares sections by identity, and
     # would check an equal copy again for every run.
     return {key: original if converted[key] == original else converted[key] for key, original in sections.items()}
 
 
-def _unwrapped(section: Any) -> Any:
+def _short_hash(value: Any) -> str:
+    return fingerprint(value)[:_HASH_DIGITS]
+
+
+def _without_wrappers(section: Any) -> Any:
     """Return a section in which each `Provided` wrapper is replaced by the object inside it, at any depth."""
     if isinstance(section, Provided):
         return section.value
     if isinstance(section, Mapping):
-        return {key: _unwrapped(value) for key, value in section.items()}
-    return [_unwrapped(value) for value in section] if isinstance(section, list) else section
+        return {key: _without_wrappers(value) for key, value in section.items()}
+    return [_without_wrappers(value) for value in section] if isinstance(section, list) else section
 
 
 def wrap_if_object(name: str, given: Any) -> Provided | None:

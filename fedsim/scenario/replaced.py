@@ -21,20 +21,21 @@ def section_at(merged: Mapping[str, Any], path: tuple[str, ...]) -> Mapping[str,
 
 
 def settings_worth_warning(old_section: Mapping[str, Any], new_section: Any, base: Path) -> dict[str, Any]:
-    """Return the settings that the user may miss after `new_section` has replaced the algorithm's `old_section`.
+    """Return the settings of the algorithm's `old_section` that the user may miss under the method in `new_section`.
 
-    These are the old settings that the new method has, too, but with another default. The old "kind" is also included.
+    A setting counts if the new method has the same key, and its default differs from the old value. The old "kind" is
+    always included. `warnings_on_dropped_keys` later skips the keys that the user has set again.
     """
     cls = algorithm_class(new_section, base)
     new_defaults = {field.name: field.default for field in fields(cls)} if cls else {}
-    lost = {"kind": old_section.get("kind")}
+    settings = {"kind": old_section.get("kind")}
     for key, old_value in old_section.items():
         # The default `auto` does not count, because every method computes such a value differently.
         if key not in new_defaults or new_defaults[key] == "auto":
             continue
         if new_defaults[key] != old_value:
-            lost[key] = old_value
-    return lost
+            settings[key] = old_value
+    return settings
 
 
 def warnings_on_dropped_keys(merged: Mapping[str, Any], origin: Origin, base: Path) -> Iterator[str]:
@@ -58,9 +59,13 @@ def warnings_on_dropped_keys(merged: Mapping[str, Any], origin: Origin, base: Pa
 
 
 def _obsolete_step_keys(old_section: Mapping[str, Any], new_section: Mapping[str, Any], base: Path) -> set[str]:
-    """Return the keys that held the old method's step size if `new_section` sets a step size, and else an empty set.
+    """Return the keys that held the old method's step size. They may be dropped without a warning.
 
-    Their loss needs no warning. They are `lr`, the old method's name for it, and an `optimiser` that is plain SGD.
+    The set is empty unless `new_section` sets a step size. It has up to three keys:
+
+    - `lr`;
+    - the old method's key for its step size, such as `gamma`;
+    - `optimiser`, if it is plain SGD with nothing but a step size.
     """
     old_class = algorithm_class(old_section, base)
     new_class = algorithm_class(new_section, base)
@@ -80,24 +85,26 @@ def _obsolete_step_keys(old_section: Mapping[str, Any], new_section: Mapping[str
 
 
 def warnings_on_swept_overrides(merged: Mapping[str, Any], origin: Origin, axes: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a warning for each override that has no effect, because the sweep replaces its value.
-
-    An override of the swept key itself only counts here if it is in the block `short`. On the command line, it narrows
-    the axis instead, and in a variant, `warnings_on_sweep_losses` reports it.
-    """
+    """Yield a warning for each override that has no effect, because the sweep replaces its value."""
     for path, change in origin.changed.items():
         changed_key = ".".join(path)
+        place_of_override = change.block  # such as ("short",) or ("variants", "fast")
         for swept_key, swept_values in axes.items():
+            # For example, `topology.n` is overridden, but the whole `topology` is swept.
             is_inside_swept_section = changed_key.startswith(f"{swept_key}.")
             if is_inside_swept_section:
                 reason = f"since the sweep replaces {swept_key}"
-                yield f"{'.'.join(change.block)}: {changed_key} has no effect, {reason}. Set it on that axis"
-            elif changed_key == swept_key and change.block == ("short",):
+                yield f"{'.'.join(place_of_override)}: {changed_key} has no effect, {reason}. Set it on that axis"
+            elif changed_key == swept_key and place_of_override == ("short",):
+                # Only `short` needs this warning. Variants have their own, and the command line narrows the axis.
                 yield from _replaced_in_short(merged, path, swept_values)
 
 
 def _replaced_in_short(merged: Mapping[str, Any], path: tuple[str, ...], swept_values: Any) -> Iterator[str]:
-    """Yield a warning if the block `short` sets the swept key at `path`, unless the axis has only that same value."""
+    """Yield a warning that the sweep replaces a value of the block `short`, unless it sweeps just that one value.
+
+    The caller has found that `short` sets the key at `path`, so the `merged` sections have the value from `short`.
+    """
     short_value = section_at(merged, path[:-1]).get(path[-1])
     axis_keeps_value = swept_values == (short_value,)
     if not axis_keeps_value:
@@ -108,7 +115,7 @@ def _replaced_in_short(merged: Mapping[str, Any], path: tuple[str, ...], swept_v
 def warnings_on_sweep_losses(
     variant: str, changes: Mapping[str, Any], common_axes: Any, merged: Mapping[str, Any], base: Path
 ) -> Iterator[str]:
-    """Yield warnings if a variant's sweep replaces common axes, or a common axis replaces a variant's value.
+    """Yield warnings about settings that are lost when a variant is combined with the section `sweep` of the file.
 
     Args:
         variant: name of the variant.
@@ -117,31 +124,31 @@ def warnings_on_sweep_losses(
         merged: all sections of the variant.
         base: folder for relative file names.
     """
-    variant_axes = merged.get("sweep")
-    if not isinstance(common_axes, Mapping) or not isinstance(variant_axes, Mapping) or not variant_axes:
+    axes_in_effect = merged.get("sweep")
+    if not isinstance(common_axes, Mapping) or not isinstance(axes_in_effect, Mapping) or not axes_in_effect:
         return
     algorithm = merged.get("algorithm")
     has_own_sweep = "sweep" in changes
     if has_own_sweep:
-        _, lost_axes = _swept_and_unswept(common_axes, variant_axes, algorithm, base)
-        yield from _warning_on_lost_axes(variant, lost_axes, variant_axes)
+        # The variant's sweep replaces the common one. The common axes that it does not repeat are lost.
+        is_still_swept = _is_swept_by_key(common_axes, axes_in_effect, algorithm, base)
+        lost_axes = [axis for axis in is_still_swept if not is_still_swept[axis]]
+        yield from _warning_on_lost_axes(variant, lost_axes, axes_in_effect)
     else:
-        replaced_keys, _ = _swept_and_unswept(changes, variant_axes, algorithm, base)
+        # The common sweep applies. The variant's values of swept keys are lost.
+        is_swept = _is_swept_by_key(changes, axes_in_effect, algorithm, base)
+        replaced_keys = [key for key in is_swept if is_swept[key]]
         yield from _warnings_on_replaced_values(variant, replaced_keys)
 
 
-def _swept_and_unswept(
-    keys: Iterable[str], axes: Iterable[str], algorithm: Any, base: Path
-) -> tuple[list[str], list[str]]:
-    """Split dotted keys into those that are among the swept `axes`, and the others.
+def _is_swept_by_key(keys: Iterable[str], axes: Iterable[str], algorithm: Any, base: Path) -> dict[str, bool]:
+    """Return for each dotted key whether it is among the swept `axes`.
 
-    `lr` and the algorithm's own name for its step size count as one key. Without a step size, `lr` is in neither list.
+    `lr` and the algorithm's own name for its step size count as one key. Without a step size, `lr` is left out.
     """
     real_key_by_key = {key: resolve_lr_key(key, algorithm, base) for key in keys}
     real_axes = {resolve_lr_key(axis, algorithm, base) for axis in axes}
-    swept = [key for key, real_key in real_key_by_key.items() if real_key and real_key in real_axes]
-    unswept = [key for key, real_key in real_key_by_key.items() if real_key and real_key not in real_axes]
-    return swept, unswept
+    return {key: real_key in real_axes for key, real_key in real_key_by_key.items() if real_key}
 
 
 def _warning_on_lost_axes(variant: str, lost_axes: list[str], variant_axes: Mapping[str, Any]) -> Iterator[str]:

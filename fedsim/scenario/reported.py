@@ -59,7 +59,10 @@ class Variant:
 
 
 def reported_keys(parts: Sequence[Variant]) -> str:
-    """Return the keys of the reported axis, with commas between them; empty if there is none."""
+    """Return the keys of the section `report` as one text, such as "topology.n,problem.dim", or else an empty text.
+
+    `parts` are the variants of a study. All must have the same section `report`, so the first one is read.
+    """
     section = parts[0].sections.get("report")
     if not isinstance(section, Mapping):
         return ""
@@ -106,9 +109,10 @@ def _axes(section: Any, variants: Sequence[Variant], base: Path) -> dict[str, di
         raise InputError(f"got {quoted(section)}. Give keys with lists of values, such as topology.n: [8, 16]")
     axes = {}
     for key, given in section.items():
-        # Titles omit swept keys: if `topology.n` is swept, the title of {kind: ring, n: 8} does not mention n.
-        remove_swept_keys = partial(_without_swept_keys, str(key), variants, base)
-        axes[str(key)] = _values_by_title(str(key), given, remove_swept_keys)
+        # A value may be a whole section, in which the section `sweep` replaces some keys. Its title must not show these
+        # keys, so this function takes one value and returns it without them.
+        value_without_swept_keys = partial(_without_swept_keys, str(key), variants, base)
+        axes[str(key)] = _values_by_title(str(key), given, value_without_swept_keys)
     count = math.prod(map(len, axes.values())) * len(variants)
     if count > MOST_RUNS:
         raise InputError(f"got {count:,} variants times values. Use at most {MOST_RUNS:,}")
@@ -213,20 +217,27 @@ def _without_swept_keys(key: str, variants: Sequence[Variant], base: Path, value
     Take the key `topology` with the value `{kind: ring, n: 8}`. If `topology.n` is swept, the result is `{kind: ring}`.
     If `topology.kind` is swept, the result is None, because a new kind replaces its whole section.
     """
-    remaining = value
     for variant in variants:
-        # The method decides which parameter a swept `lr` means. If `report` lists methods, the value is that method.
-        algorithm = remaining if key == "algorithm" else variant.sections.get("algorithm")
+        # The algorithm decides which parameter a swept `lr` means. `report` may list algorithms itself.
+        algorithm = value if key == "algorithm" else variant.sections.get("algorithm")
         for swept_key in _swept_keys(variant, algorithm, base):
             if swept_key == f"{key}.kind":
                 return None
-            # Likewise, a swept `problem.data.kind` replaces all of `problem.data`.
-            replaced_key = swept_key.removesuffix(".kind")
-            lies_in_value = replaced_key.startswith(f"{key}.")
-            if lies_in_value:
-                inner_key = replaced_key.removeprefix(f"{key}.")
-                remaining = _without_key(remaining, inner_key)
-    return remaining
+            value = _without_part_replaced_by(swept_key, section=value, section_key=key)
+    return value
+
+
+def _without_part_replaced_by(swept_key: str, section: Any, section_key: str) -> Any:
+    """Return a section without the part that a sweep over `swept_key` replaces, if it has such a part.
+
+    If `section_key` is `problem`, a swept `problem.dim` removes `dim`. A swept `problem.data.kind` removes all of
+    `data`, because a new kind replaces its whole section.
+    """
+    replaced_part = swept_key.removesuffix(".kind")
+    prefix = f"{section_key}."
+    if not replaced_part.startswith(prefix):
+        return section
+    return _without_key(section, replaced_part.removeprefix(prefix))
 
 
 def _swept_keys(part: Variant, algorithm: Any, base: Path) -> list[str]:

@@ -131,13 +131,20 @@ class Scenario:
             return self.original_digest
         excluded = NOT_IN_DIGEST if self.depends_on_cluster else (*NOT_IN_DIGEST, "cluster")
         relevant = {key: value for key, value in self._content().items() if key not in excluded}
-        # Python objects only count by the names of their sections, and by the variant, which may have its own objects.
-        object_names = self.objects
-        if object_names and self.variant:
-            object_names = (*object_names, self.variant)
-        # Renaming the key "live" would change all digests.
-        hashed = {**relevant, "sources": dict(self.sources), "live": object_names}
+        # The name "live" has no meaning here, but another one would change all digests.
+        hashed = {**relevant, "sources": dict(self.sources), "live": self._label_of_python_objects()}
         return hashlib.sha256(json.dumps(hashed, sort_keys=True, default=str).encode()).hexdigest()
+
+    def _label_of_python_objects(self) -> tuple[str, ...]:
+        """Return the names that stand for a script's Python objects in the digest, which ignores their content.
+
+        These are the sections that the objects replace, and then the variant, since each may have other objects. An
+        example is `("problem", "fedavg")`. Without Python objects, the tuple is empty.
+        """
+        section_names = self.objects
+        if section_names and self.variant:
+            return (*section_names, self.variant)
+        return section_names
 
     @property
     def depends_on_cluster(self) -> bool:
@@ -195,13 +202,13 @@ class Scenario:
         """
         engine_options = {name: value for name, value in (self.engine or {}).items() if name not in NOT_IN_KEY}
         parts = [self.digest(), dict(self.record or {}), engine_options, self._file_hashes(), __version__]
-        # The metric that the run is tuned on only counts if it is a score, such as an accuracy.
+        # If the tuning compares a score, such as an accuracy, the run records further columns for it.
         tuned_score = self.tuned_on if score_in(self.tuned_on) else None
         optional_parts = [self.cluster, tuned_score, self.keep, dict(self.modules), self.app_code()]
         parts += [part for part in optional_parts if part]
         python_objects = self.given
         if python_objects:
-            # No section shows their content, or the default weights of the nodes.
+            # The weights of the nodes are usually in the section `problem`, but an object may have replaced it.
             parts += [content_of(python_objects), self.weights]
         return hashlib.sha256(json.dumps(parts, sort_keys=True, default=str).encode()).hexdigest()
 

@@ -164,26 +164,25 @@ class Select:
         return int(min(count_cells(axes), self.trials or math.inf))
 
     def _check_goal(self) -> None:
-        """Check the key `to`, a target such as `distance=1e-10`, which `goal` parses into a metric and a value.
+        """Raise an error if the goal in the key `to`, such as `distance=1e-10`, is invalid.
 
-        A target needs a known `cost`, and excludes the keys `metric`, `best` and `at`.
+        A goal needs a known `cost`, and excludes the keys `metric`, `best` and `at`.
         """
         for key in ("metric", "best"):
             if field_values(self)[key] is not None:
-                raise refusal([((key,), "does not go with to, which names the metric itself. Remove one of them")])
+                raise _error_in(key, "does not go with to, which names the metric itself. Remove one of them")
         if self.at != "end":
-            raise refusal([(("at",), "does not go with to, which compares costs. Remove one of them")])
-        if self.goal is None:
-            text = f"got {self.to!r}. Give one metric and its value, such as distance=1e-10"
-            raise refusal([(("to",), text)])
+            raise _error_in("at", "does not go with to, which compares costs. Remove one of them")
+        if self.goal is None:  # `to` cannot be parsed.
+            raise _error_in("to", f"got {self.to!r}. Give one metric and its value, such as distance=1e-10")
         name = self.goal.metric
-        if name in COSTS_OF_SELECTION:
-            raise refusal([(("to",), f"{name} is a cost. Name a metric here, and the cost under cost")])
+        if name in COSTS_OF_SELECTION:  # as in `to: round=100`
+            raise _error_in("to", f"{name} is a cost. Name a metric here, and the cost under cost")
         if self.cost is None:
-            raise refusal([(("cost",), f"missing. Choose one of {KNOWN_COSTS}")])
+            raise _error_in("cost", f"missing. Choose one of {KNOWN_COSTS}")
         if self.cost not in COSTS_OF_SELECTION:
             hint = did_you_mean(self.cost, COSTS_OF_SELECTION)
-            raise refusal([(("cost",), f"got {self.cost!r}{hint}. Choose one of {KNOWN_COSTS}")])
+            raise _error_in("cost", f"got {self.cost!r}{hint}. Choose one of {KNOWN_COSTS}")
 
     @property
     def goal(self) -> Goal | None:
@@ -218,6 +217,12 @@ class Select:
         twin = copy(self)
         vars(twin)["_directions"] = score_directions(record)  # An ordinary assignment fails on a frozen dataclass.
         return twin
+
+
+def _error_in(key: str, text: str) -> InputError:
+    """Return an error about one key of the section `select`."""
+    path = (key,)
+    return refusal([(path, text)])
 
 
 def _is_one_cost_with_increasing_amounts(halving: Mapping[str, list[float]]) -> bool:

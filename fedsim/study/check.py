@@ -207,23 +207,30 @@ def _warnings_on_problem(p: Prepared) -> list[str]:
     warnings = []
     if p.setting.mu == 0:
         warnings.append("mu = 0: the theory guarantees no linear convergence for this problem")
-    warning_on_intercept = p.problem.intercept  # The attribute is a text, and not a coefficient.
+    warning_on_intercept = p.problem.intercept  # a sentence about the penalty on the model's intercept, or empty
     if warning_on_intercept:
         warnings.append(warning_on_intercept)
     if rho := p.problem.weak_convexity:
         warnings.append(
             f"problem.composite is weakly convex, rho = {rho:g}: its prox needs steps below 1/rho = {1 / rho:g}"
         )
-    network_cannot_batch_nodes = p.problem.module is not None and p.problem.rows_alone
-    if network_cannot_batch_nodes:
-        manner_of_computing = p.problem.facts()["rows"]
-        warnings.append(f"nodes' models are computed {manner_of_computing}")
+    warnings += _warning_on_unbatched_network(p)
     is_flower_app = not p.kind.has_models
     if is_flower_app:
         warnings.append("the costs and the simulated time of an app are only known after its run")
     elif p.setting.L is None:
         warnings.append("L is unknown, so fedsim cannot check the step sizes")
     return warnings
+
+
+def _warning_on_unbatched_network(p: Prepared) -> list[str]:
+    """Return a warning such as "nodes' models are computed one after another: REASON", if this holds for a network."""
+    is_network = p.problem.module is not None
+    # A problem calls the model of one node a row. With `rows_alone`, it cannot compute several in one batch.
+    if is_network and p.problem.rows_alone:
+        one_after_another_with_reason = p.problem.facts()["rows"]
+        return [f"nodes' models are computed {one_after_another_with_reason}"]
+    return []
 
 
 def _averaging_speed_text(gap: float, rounds_to_exact_average: int | None) -> str:

@@ -206,7 +206,7 @@ def _remove_and_report_ended(waiting: list[Path], until: Until | None, on_ended:
 
 
 def _untried_first(folders: Sequence[Path]) -> list[Path]:
-    """Put the runs that were tried before last, so that one that kills its worker does not hold up the rest."""
+    """Return the untried runs first. A run that was already tried may kill its worker again, and hold up the rest."""
 
     def was_tried(folder: Path) -> bool:
         return RunFolder(folder).read_run()["status"] != "waiting"

@@ -95,17 +95,21 @@ def _reason_not_to_extend(run: Result, scenario: Scenario) -> str:
 
 
 def _refuse_other_parameters(run: Result, old_scenario: Scenario, new_scenario: Scenario) -> None:
-    """Check that the algorithm has the same derived parameters and step sizes with the old and the new horizon."""
+    """Raise an error if the finished `run` has used other parameters than the longer one would.
+
+    Schedules and derived parameters must not depend on the horizon. The parameters must also still equal those that
+    the run has recorded.
+    """
     object_cache: dict[str, Any] = {}
     old = prepare(old_scenario, object_cache)
     new = prepare(new_scenario, object_cache)
     if old.kind.in_rounds:
-        horizon_to_compare = old_scenario.schedule["horizon"]
+        n_steps_to_compare = math.ceil(old_scenario.schedule["horizon"])
     else:
-        # Fast asynchronous nodes have already made steps beyond the old horizon, with the last planned step size.
-        # The new schedule must therefore agree with the old one there, too.
-        horizon_to_compare = new_scenario.schedule["horizon"]
-    _check_same_schedules(old.algorithm, new.algorithm, steps=math.ceil(horizon_to_compare))
+        # An asynchronous schedule plans one step per unit of time, but a fast node makes more. The finished run may
+        # thus have used any step of the new schedule, so all of them are compared.
+        n_steps_to_compare = math.ceil(new_scenario.schedule["horizon"])
+    _check_same_schedules(old.algorithm, new.algorithm, steps=n_steps_to_compare)
     _check_same_derived_values(old.algorithm, new.algorithm)
     _check_recorded_parameters(run, old.algorithm)
 
@@ -218,11 +222,12 @@ def _usable_checkpoints(finished: Result, longer: Scenario, files: RunFolder) ->
 
 
 def _observes_at(scenario: Scenario, time: float) -> bool:
-    """Return whether a run is sure to record all its metrics at this round or time before its horizon."""
+    """Return whether a run makes a regular observation of all its metrics at this round or time."""
     n_periods = time / scenario.record["every"]
     is_regular_observation = abs(n_periods - round(n_periods)) < 1e-9
-    records_some_metrics_rarely = bool(scenario.record.get("intervals"))
-    return is_regular_observation and not records_some_metrics_rarely
+    # With `record.intervals`, an observation may skip some metrics.
+    always_records_all_metrics = not scenario.record.get("intervals")
+    return is_regular_observation and always_records_all_metrics
 
 
 def _swap(folder: Path, copy: Path) -> None:

@@ -53,11 +53,11 @@ def note_failure(folder: Path, error: Exception) -> None:
         # With this status, a later command continues the run.
         facts |= {"status": "interrupted", "error": error_text}
     else:
-        # A run that fails after its start has already written the status "failed" itself.
-        had_started = facts["status"] == "failed"
-        was_rejected_before_start = isinstance(error, InputError) and not had_started
-        # The scenario is to blame, so this failure is the run's result (`is_result`), and the run is not missing.
-        facts |= {"status": "failed", "error": error_text, "is_result": True, "refused": was_rejected_before_start}
+        # A run that fails after its start writes the status "failed" itself. With any other status, it never started.
+        never_started = facts["status"] != "failed"
+        was_refused = isinstance(error, InputError) and never_started
+        # The machine is not to blame, so the study accepts the failure as the result of this run (`is_result`).
+        facts |= {"status": "failed", "error": error_text, "is_result": True, "refused": was_refused}
     if is_unexpected:
         facts["traceback"] = traceback.format_exception(error)
     files.write_run(facts)

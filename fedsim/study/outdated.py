@@ -30,16 +30,25 @@ def reset_outdated_runs(runs: Sequence[Scenario], root: Path) -> None:
     runs = [run for run in runs if run.named_files or run.modules or run.needs_script]
     if not runs or not (root / STUDY).exists():
         return
-    facts_of_replaced_runs = _facts_of_replaced_runs(runs, root)
+    facts_in_old_folders = _facts_of_replaced_runs(runs, root)
     changed_files_by_run: list[Sequence[str]] = []
     for run in runs:
         folder = root / run.folder
         has_new_folder = not (folder / RUN).exists()
         if has_new_folder:
-            earlier_facts = facts_of_replaced_runs.get((run.variant, run.seed), {})
-            changed_files_by_run.append(_changed_since(earlier_facts, run))
+            # A named file may have changed. The run's old folder, if any, has the old hashes in its `run.json`.
+            old_facts = facts_in_old_folders.get((run.variant, run.seed), {})
+            changed_files = _changed_since(old_facts, run)
         else:
-            changed_files_by_run.append(_reset_if_outdated(run, folder))
+            changed_files = _changed_loaded_files(run, folder)
+            if changed_files:
+                reset_run(run, folder)
+        changed_files_by_run.append(changed_files)
+    _announce_repeated_runs(changed_files_by_run)
+
+
+def _announce_repeated_runs(changed_files_by_run: Sequence[Sequence[str]]) -> None:
+    """Print which files have changed, and how many runs are therefore repeated. Print nothing if there are none."""
     n_repeated = sum(1 for files in changed_files_by_run if files)
     if n_repeated > 0:
         names = few(dict.fromkeys(name for files in changed_files_by_run for name in files))
@@ -53,14 +62,10 @@ def _facts_of_replaced_runs(runs: Sequence[Scenario], root: Path) -> dict[tuple[
     return {(facts["variant"], facts["seed"]): facts for facts in replaced}
 
 
-def _reset_if_outdated(run: Scenario, folder: Path) -> Sequence[str]:
-    """Remove the results in a run's existing folder if some of its files have changed, and return their names."""
-    # The folder's name has a hash of the named files, so only files that the user's code loads itself can differ.
+def _changed_loaded_files(run: Scenario, folder: Path) -> Sequence[str]:
+    """Return the files that the user's code has loaded in the run in `folder`, and that have changed since."""
     hashes_of_loaded_files = RunFolder(folder).read_run().get("loaded", {})
-    changed_files = user_code.changed(hashes_of_loaded_files, run.base)
-    if changed_files:
-        reset_run(run, folder)
-    return changed_files
+    return user_code.changed(hashes_of_loaded_files, run.base)
 
 
 def _changed_since(facts: Mapping[str, Any], run: Scenario) -> list[str]:

@@ -184,7 +184,7 @@ def _fingerprints_as_stored(scenario: Scenario) -> dict[str, Any]:
 
 
 def _with_facts_of_study(scenario: Scenario, facts: Mapping[str, Any]) -> Scenario:
-    """Return a run's scenario with the fields that its study has set. `run.json` has them, but not `scenario.yaml`."""
+    """Return a run's scenario with the fields that its study has set, which are only stored in `run.json` (`facts`)."""
     return replace(
         scenario,
         variant=facts["variant"],
@@ -194,29 +194,32 @@ def _with_facts_of_study(scenario: Scenario, facts: Mapping[str, Any]) -> Scenar
         reported_as=facts.get("reported_as", {}),  # its titles in tables, such as {"method": ..., "value": "n = 8"}
         is_tuning=facts.get("is_tuning", False),
         tuned_on=facts.get("tuned_on", ""),
-        # The default weights of the nodes depend on all variants. They are recorded for runs with Python objects.
+        # The default weights of the nodes depend on all variants. They are usually saved in the section `problem`, but
+        # a Python object may have replaced that section.
         weights=facts.get("weights", scenario.weights),
     )
 
 
 def _accept_earlier_version_or_raise(scenario: Scenario, folder: Path, facts: Mapping[str, Any]) -> Scenario:
-    """Return a scenario that does not match its `run.json` (`facts`), if only an update of fedsim explains this.
+    """Handle a scenario that differs from its `run.json` (`facts`). Return the scenario with which the run continues.
 
-    An earlier version may have had fewer defaults, or recorded fewer files. New defaults change the scenario's digest
-    but not its results, so such a run keeps its old digest.
+    Two differences are harmless, since an update of fedsim causes them without changing the results:
+
+    - The new version adds defaults to the sections, which changes their digest. The run keeps its old digest.
+    - The old version has recorded fewer files, or fewer entries in `run.json`.
 
     Raises:
-        Unavailable: the run has really changed.
+        Unavailable: there is another difference.
     """
     without_new_defaults = _with_sections_as_written(scenario, folder)
     old_style_digest = without_new_defaults.digest()
-    files = _files_to_compare(scenario, facts)
+    compared_files = _files_to_compare(scenario, facts)
     is_explained_by_new_defaults = old_style_digest == facts.get("scenario_digest")
+    compared_scenario = without_new_defaults if is_explained_by_new_defaults else scenario
+    # This check skips the files and entries that the old version has not recorded.
+    _check_unchanged_since_start(compared_scenario, compared_files, folder, facts)
     if is_explained_by_new_defaults:
-        _check_unchanged_since_start(without_new_defaults, files, folder, facts)
         return replace(scenario, original_digest=old_style_digest)
-    # Any other mismatch is only harmless if it concerns facts that were not recorded.
-    _check_unchanged_since_start(scenario, files, folder, facts)
     return scenario
 
 
@@ -227,16 +230,20 @@ def _with_sections_as_written(scenario: Scenario, folder: Path) -> Scenario:
     return replace(scenario, sections=sections)
 
 
-def _check_unchanged_since_start(scenario: Scenario, files: set[str], folder: Path, facts: Mapping[str, Any]) -> None:
+def _check_unchanged_since_start(
+    scenario: Scenario, compared_files: set[str], folder: Path, facts: Mapping[str, Any]
+) -> None:
     """Raise an error if the scenario's digest, file hashes or metrics differ from those in `run.json` (`facts`).
 
-    The hashes of files outside of `files` are ignored, since an earlier version may not have recorded them.
+    An earlier version of fedsim may have recorded less. So this only compares the entries that `run.json` has, and
+    among the scenario's files only those whose names are in `compared_files`.
     """
-    fingerprints = _fingerprints_as_stored(scenario)
-    fingerprints["files"] = {name: hashed for name, hashed in fingerprints["files"].items() if name in files}
-    for name, current_value in fingerprints.items():
-        if name in facts and facts[name] != current_value:
-            raise _error_on_change(folder, _changed_part(name, facts[name], current_value))
+    current_facts = _fingerprints_as_stored(scenario)
+    hash_by_file = current_facts["files"]
+    current_facts["files"] = {file: hashed for file, hashed in hash_by_file.items() if file in compared_files}
+    for entry, current_value in current_facts.items():
+        if entry in facts and facts[entry] != current_value:
+            raise _error_on_change(folder, _changed_part(entry, facts[entry], current_value))
 
 
 def _files_to_compare(scenario: Scenario, facts: Mapping[str, Any]) -> set[str]:
