@@ -42,12 +42,12 @@ _ASSUMED_CONDITION_NUMBER = 10_000  # L / mu for the search spaces of a problem 
 def fitted_to_problem(study: Study) -> Study:
     """Return the study with search spaces that fit its problem, and without the baselines that do not apply.
 
+    A baseline is a variant that fedsim adds for comparison.
+
     Raises:
-        InputError: the problem cannot be built, no method applies, or a baseline named by the user does not apply.
+        InputError: the problem cannot be built, no variant remains, or a baseline named by the user does not apply.
     """
-    # `source` has the arguments of `load_study`. `_reloaded` adds the argument "survey" to them.
-    is_fitted_already = "survey" in study.source
-    if not study.baselines or is_fitted_already:
+    if not study.baselines or _is_fitted(study):
         return study
     object_cache: dict[str, Any] = {}
     constants = _constants_by_variant(study, object_cache)
@@ -55,10 +55,17 @@ def fitted_to_problem(study: Study) -> Study:
     # Baselines can only be tried with their search spaces, which depend on the constants of the problems.
     study_with_spaces = _reloaded(study, constants, left_out)
     left_out.update(_unsuitable_baselines(study_with_spaces, object_cache))
-    has_remaining_methods = bool(study_with_spaces.axes.keys() - left_out.keys())
-    refuse_left_out(study_with_spaces.baselines["asked"], left_out, has_remaining_methods)
+    axes_by_variant = study_with_spaces.axes
+    has_remaining_variants = any(variant not in left_out for variant in axes_by_variant)
+    refuse_left_out(study_with_spaces.baselines["asked"], left_out, has_remaining_variants)
     remaining_constants = {variant: values for variant, values in constants.items() if variant not in left_out}
     return _reloaded(study_with_spaces, remaining_constants, left_out)
+
+
+def _is_fitted(study: Study) -> bool:
+    """Return whether a study was loaded with a "survey": the constants of its problems, and the baselines left out."""
+    arguments_of_load_study = study.source
+    return "survey" in arguments_of_load_study
 
 
 def _constants_by_variant(study: Study, object_cache: dict[str, Any]) -> dict[str | None, Any]:

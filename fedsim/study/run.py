@@ -8,6 +8,7 @@ import threading
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
+from functools import partial
 from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -175,7 +176,10 @@ def _openmp_thread_limit() -> int:
 
 
 def _refuse_missing_ranks(study: Study, size: int) -> None:
-    """Check that the job has all ranks that the scenario slows down. A resumed job may have fewer."""
+    """Raise an error if `engine.slow`, which slows down single ranks, names one that a job of this `size` lacks.
+
+    Only new runs are checked, because a run may be resumed with fewer processes.
+    """
     for scenario in (*study.tuning, *study.runs):
         with scenario.origin.with_source_location("engine", "slow"):
             for rank in scenario.engine.get("slow") or {}:
@@ -189,7 +193,7 @@ def _refuse_missing_ranks(study: Study, size: int) -> None:
 def _changed_study_and_old_runs(
     folder: Path, overrides: dict[str, Any], short: bool
 ) -> tuple[Study, dict[str, Result]]:
-    """Return the study of a result folder with overrides, and all its old runs by the names of their folders.
+    """Apply overrides to the runs of a result folder. Return them as a new study, and the old runs by folder name.
 
     `short` is the option `--short`, and is passed on to `load_study`.
 
@@ -202,15 +206,16 @@ def _changed_study_and_old_runs(
             f"{folder}: this folder contains results. To compute them for another cluster, add a "
             "setting such as cluster.file=phones; to continue, use `fedsim resume`"
         )
+    # With `plays`, the check also covers the custom code that a simulation of these runs would execute.
     refuse_unsafe_folder(folder, plays=True)
     results = load(folder)
     if not results.runs:
         command = f"fedsim resume {shell_word(folder)}"
         raise InputError(f"{folder}: the tuning has not selected any cells yet. Continue with `{command}`")
     runs = tuple(_changed_scenario(result, overrides, short, folder) for result in results.runs)
-    # The new figures and tables are to be split by the same keys, and to compare the same metric, as the old ones.
-    keys_of_report = results.facts.get("reported") or ""
-    study = Study(runs[0].name, runs, runs[0].claim, reported=keys_of_report, question=_question_of(results))
+    # The new study keeps the section `report` and the compared metric, so that its figures match the old ones.
+    reported = results.facts.get("reported") or ""  # the keys of that section as one text, such as "topology.n"
+    study = Study(runs[0].name, runs, runs[0].claim, reported=reported, question=_question_of(results))
     return study, {result.folder.name: result for result in results.runs}
 
 
@@ -235,14 +240,14 @@ def _changed_scenario(result: Result, overrides: dict[str, Any], short: bool, ro
 
 
 def _question_of(results: Result | StudyResult) -> dict[str, Any]:
-    """Return the criterion by which finished results compare methods, such as a metric, or {} if they have none."""
-    # A tuned study has recorded its criterion under "select". A study without tuning has it under "question".
-    recorded = results.facts.get("select") or results.facts.get("question") or {}
-    criterion = {key: recorded[key] for key in ("metric", "best", "at", "to", "cost") if key in recorded}
-    # Reports show a score on test records in place of the one on validation records.
-    if reported_question := stated_question([results]):
-        criterion["metric"] = reported_question.metric
-    return criterion
+    """Return the question by which finished results compare methods, such as the lowest loss, or {} without one."""
+    # `study.json` stores the question under "select" if the study was tuned, and otherwise under "question".
+    stored = results.facts.get("select") or results.facts.get("question") or {}
+    question = {key: stored[key] for key in ("metric", "best", "at", "to", "cost") if key in stored}
+    # A study that is tuned on `validation_accuracy` reports `test_accuracy`. `stated_question` makes this swap.
+    if question_in_reports := stated_question([results]):
+        question["metric"] = question_in_reports.metric
+    return question
 
 
 @user_code.pinning()
@@ -294,19 +299,22 @@ def _resume(
     progress: Progress | None,
 ) -> Result | StudyResult:
     """Resume a folder: extend its runs if there are `changes`, or else continue its sweep or its unfinished runs."""
-    # A rank that cannot see the folder reads a temporary copy.
-    with attach_folder_to_errors(root, removes_if_rejected=False), readable_everywhere(root, connected()) as readable:
+    # Errors learn the folder's path. The folder has results, so it is not removed if the input is rejected.
+    with (
+        attach_folder_to_errors(root, removes_if_rejected=False),
+        readable_everywhere(root, connected()) as readable,  # `root`, or a temporary copy if this rank cannot see it
+    ):
         saved = _load_saved_runs(root, readable, changes, common_objects, variant_objects)
         if changes:
             return saved.extend(changes, progress)
         if saved.is_single_run and saved.results.status == "finished":
             return Result(root)
-        sweep_arguments = saved.sweep_source()  # None unless the folder holds a sweep
-        waiting = [] if sweep_arguments else saved.pending()
-    # The runs continue in the real folder, after the temporary copy has been removed.
-    if sweep_arguments:
-        return continue_sweep(sweep_arguments, root, progress)
-    return _continue_runs(waiting, root, progress, is_single_run=saved.is_single_run)
+        if sweep_arguments := saved.sweep_source():
+            simulate_rest = partial(continue_sweep, sweep_arguments, root, progress)
+        else:
+            simulate_rest = partial(_continue_runs, saved.pending(), root, progress, saved.is_single_run)
+    # All scenarios have been read, so this needs no temporary copy.
+    return simulate_rest()
 
 
 def _load_saved_runs(

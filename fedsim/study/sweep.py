@@ -44,7 +44,8 @@ def sweep(
     """Run all cells of a scenario's `sweep`. With `select`, then run the selected cells on the reporting seeds.
 
     A cell is one combination of the swept values. The reporting seeds are those of the final results, after the tuning.
-    Without a `sweep` section, variants and seeds are the cells. A later call with more of them only runs the new ones.
+    A scenario without a `sweep` section is accepted, too, if it has several variants or seeds. If you add values,
+    variants or seeds and repeat the call, only the new runs are simulated.
 
     Args:
         scenario: as for `run`.
@@ -52,9 +53,9 @@ def sweep(
         short: as for `run`.
         folder: folder for the results (default `runs/NAME`). Results of earlier calls in it are reused.
         cell: run only the cell with this number (see `numbered`).
-        progress: function that is called after every cell, as `progress("cells", n_ended, n_cells, details)`. The
-            dictionary `details` has the key `failed`. Its key `best` has the best cell of each variant so far, with
-            its value of `metric`.
+        progress: function that is called after every cell, as `progress("cells", n_ended, n_cells, details)`. In
+            `details`, "failed" is the number of failed runs, and "metric" names the compared metric. "best" maps each
+            variant to its best cell so far and to this cell's value of the metric.
         executor: runs the cells, such as a `ProcessPoolExecutor`, a Dask `Client` or an executor of submitit. Its
             workers need the same fedsim, and access to the folder. By default, cells run in parallel on this machine,
             or, if the scenario has Python objects, in this process.
@@ -72,7 +73,8 @@ def sweep(
     workers = None if executor is None else Workers(executor, jobs)
     study = _load_as_sweep(scenario, sections, overrides, short)
     refuse_disagreement((*study.tuning, *study.runs), connected())
-    if not study.is_sweep:
+    has_only_one_run = not study.is_sweep  # `_load_as_sweep` turns any study with several runs into a sweep.
+    if has_only_one_run:
         raise InputError(
             "there is nothing to sweep. Give KEY=a,b,c or a sweep section in the scenario, or use `fedsim run`"
         )
@@ -136,33 +138,33 @@ def _restricting_copied_code(study: Study, folder: Path) -> AbstractContextManag
     if runs:
         allowed_code.update(named_by_user(study.source, runs[0].base))
     # The first process of a job decides for all processes.
-    needs_restriction = on_root(lambda: _needs_code_restriction(folder, allowed_code))
+    needs_restriction = on_root(lambda: _check_copies_if_unrestricted(folder, allowed_code))
     return guarded(folder, allowed_code, is_trusted=not needs_restriction)
 
 
-def _needs_code_restriction(folder: Path, allowed_code: set[Any]) -> bool:
-    """Return whether the code that may be loaded from `folder` must now be limited to `allowed_code`.
+def _check_copies_if_unrestricted(root: Path, allowed_code: set[Any]) -> bool:
+    """Check the results in `root` that were copied from elsewhere. Return whether they need a new restriction.
 
-    This is needed if the folder has results that were copied from elsewhere, and no limit is active yet.
+    A restriction lets fedsim load only the `allowed_code` from these results.
 
     Raises:
-        InputError: such results are unsafe, for example because their files name other code.
+        InputError: a copied run would execute code that is not allowed, or has a link that leads out of its folder.
     """
     is_already_restricted = is_distrusting()  # The caller has loaded the study from this folder, and restricts it.
     if is_already_restricted:
         return False
-    copied_folders = _checked_copies(folder, allowed_code)
+    copied_folders = _copied_folders(root)
+    for folder in copied_folders:
+        # With `plays`, the check also covers the custom code that a simulation would execute.
+        refuse_unsafe_folder(folder, plays=True, allowed=allowed_code)
     return bool(copied_folders)
 
 
-def _checked_copies(root: Path, allowed_code: set[Any]) -> list[Path]:
-    """Return the folders of results in `root` that this user did not create there. Raise an error if one is unsafe."""
-    # A study is checked as a whole. Without a `study.json`, each run below `root` is checked separately.
+def _copied_folders(root: Path) -> list[Path]:
+    """Return the folders of results in `root` that were copied from elsewhere, or that another user has created."""
+    # A study counts as a whole. Without a `study.json`, each run below `root` counts separately.
     folders = [root] if (root / STUDY).exists() else [file.parent for file in root.rglob(RUN)]
-    copies = [folder for folder in folders if not is_own(load(folder))]
-    for folder in copies:
-        refuse_unsafe_folder(folder, plays=True, allowed=allowed_code)
-    return copies
+    return [folder for folder in folders if not is_own(load(folder))]
 
 
 def continue_sweep(source: Mapping[str, Any], root: Path, progress: Progress | None) -> StudyResult:

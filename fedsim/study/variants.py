@@ -146,14 +146,13 @@ def _recorded_metrics(prepared: Prepared) -> Sequence[str]:
 
 
 def _check_metric_is_recorded(question: Question, prepared: Prepared) -> None:
-    """Raise an error if the question is about a built-in metric that the run does not record.
+    """Raise an error if the study compares a built-in metric that the run does not record.
 
-    The check only covers metrics that every problem has. Algorithms and problems can add others.
+    Metrics that an algorithm or a problem adds are not checked.
     """
-
     recorded = _recorded_metrics(prepared)
-    # Only the columns of built-in metrics have an `of`, which computes them.
-    is_built_in = column_of(question.metric).of is not None
+    built_in_function = column_of(question.metric).of  # fedsim's function that computes this metric, or None
+    is_built_in = built_in_function is not None
     if is_built_in and question.metric not in recorded:
         # The user has named the metric in `select.to` if there is a target value, and otherwise in `select.metric`.
         key = "metric" if question.target is None else "to"

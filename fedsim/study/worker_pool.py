@@ -140,26 +140,32 @@ def _play_in_parallel(
 ) -> list[Path]:
     """Simulate the runs in worker processes, and return the folders of those that were left without a result.
 
-    `on_ended` is not called for these, since they get another attempt. With `is_last_attempt`, it is called for all
-    runs, and there is only one worker.
+    Args:
+        on_ended: called with the folder of each run that needs no further attempt.
+        until: the budget at which the runs pause, if any.
+        families: for each run, the similar runs whose rounds can be computed together with it.
+        is_last_attempt: whether the runs get no further attempt. There is then only one worker.
+        existing_pool: workers that stay alive after this call. By default, new ones are started and stopped.
     """
     if not folders:
         return []
     gpus = _gpus_for(folders)
     n_workers = 1 if is_last_attempt else min(_most_workers(gpus), len(folders))
     message = "stopped by a signal, after a checkpoint of every active run"
+    # `nullcontext` leaves an existing pool open at the end, whereas a new one is closed.
+    pool_context = nullcontext(existing_pool) if existing_pool else Pool()
     with (
         stopped_on_sigterm(message),
         shipped(folders[0].parent, objects={}) as code,  # a file with the user's code, for the workers
-        nullcontext(existing_pool) if existing_pool else Pool() as pool,
+        pool_context as pool,
     ):
         n_missing_workers = n_workers - len(pool.idle)
         pool.idle += [pool.start_worker(gpus) for _ in range(n_missing_workers)]
         dispatcher = _Dispatcher(Waiting(folders), pool, gpus, families, until, code)
         with _terminate_workers_on_error(dispatcher.busy):
             for folder in dispatcher.attempted_runs():
-                will_be_retried = not is_last_attempt and folder in dispatcher.lost
-                if on_ended and not will_be_retried:
+                has_result = folder not in dispatcher.lost
+                if on_ended and (has_result or is_last_attempt):
                     on_ended(folder)
     return dispatcher.lost
 
@@ -216,10 +222,11 @@ class _Dispatcher:
                 worker, state, computes_runs_together = self.answers.get(timeout=1.0)
             except Empty:
                 continue
-            # Similar runs stay reserved for a worker only while it computes them together.
+            # `_assign_run` has reserved similar runs for this worker, in case it can compute them in one batch. If it
+            # does not, other workers may have them.
             if not computes_runs_together:
                 del self.reserved[worker]
-            folder = self._take_back_run(worker, state)
+            folder = self._take_back_run(worker, state)  # This puts a locked run back into `waiting`.
             if state is not State.HELD_BY_OTHER:
                 yield folder
 
@@ -241,9 +248,13 @@ class _Dispatcher:
         threading.Thread(target=_ask, args=(worker, request, self.answers), daemon=True).start()
 
     def _take_back_run(self, worker: Worker, state: State) -> Path:
-        """Handle a worker's answer `state`, and return the folder of its run. A dead worker is replaced.
+        """Make a worker idle again after its answer, or replace it if it has died. Return the folder of its run.
 
-        A run that was attempted without a result is added to `lost`. One that another command has locked waits again.
+        `state` says what happened when the worker tried to lock the run:
+
+        - `ACQUIRED`: it has attempted the run. If there is no result, the run is added to `lost`.
+        - `HELD_BY_OTHER`: another command holds the lock, so the run returns to `waiting`.
+        - `ENDED`: the run had ended before.
         """
         folder = self.busy.pop(worker)
         has_died = worker.returncode is not None
@@ -253,7 +264,8 @@ class _Dispatcher:
         else:
             idle_worker = worker
         was_attempted = state is State.ACQUIRED
-        if was_attempted and not is_settled(folder, self.until):
+        was_left_without_result = was_attempted and not is_settled(folder, self.until)
+        if was_left_without_result:
             self.lost.append(folder)
         self.pool.idle.append(idle_worker)
         self.waiting.requeue_if_held(folder, state)
@@ -289,13 +301,15 @@ def _terminate_workers_on_error(busy: Mapping[Worker, Path]) -> Iterator[None]:
 def main() -> None:
     """Run a worker: for each `_Request` on standard input, simulate its run, and print one line as the answer.
 
-    The line has two integers: the `State` of the run, and whether the worker computes the run's family together.
+    A request also names the run's family: similar runs that may be computed in one batch. The answer has two integers:
+    the `State` of the run, and 1 if the worker uses such a batch, or else 0.
     """
-    # `requests` is a duplicate of the standard input. Windows cannot load libraries while a thread reads the original.
+    # `_lines_of_parent` reads `requests` in a thread. This is a duplicate of the standard input, because Windows cannot
+    # load libraries while a thread reads the original.
     requests, answers = pipes_to_parent()
     cached_objects = dict[str, Any]()
-    family = Family([], cached_objects)  # the runs that this worker may compute together, so far none
-    prepare()
+    family = Family([], cached_objects)  # empty until the first request
+    prepare()  # This fixes the settings of the process, such as its number of threads.
     for line in _lines_of_parent(requests):
         if len(cached_objects) > MOST_CACHED_OBJECTS:
             cached_objects.clear()  # The worker keeps only a few problems, topologies and rates for its next runs.
@@ -407,8 +421,9 @@ def _ask(worker: Worker, request: _Request, answers: SimpleQueue[Answer]) -> Non
 
 
 def _parse_answer(worker: Worker, line: bytes) -> Answer:
-    """Return the answer in a line that `main` has printed. With an empty line, the run counts as attempted."""
+    """Return the answer in a line that `main` has printed. The line is empty if the worker has died."""
     if not line.strip():
+        # Answer as if the worker had locked and attempted the run. The dispatcher then checks whether it has a result.
         return Answer(worker, State.ACQUIRED, computes_runs_together=False)
     state, computes_runs_together = map(int, line.split())
     return Answer(worker, State(state), bool(computes_runs_together))

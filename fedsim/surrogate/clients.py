@@ -55,22 +55,23 @@ class Clients:
         """Copy the clients' stored queries into larger buffers, with room for the queries of this round.
 
         Args:
-            f: the clients' functions. `f.nodes` are the clients of this process, which have one row each.
-            points: the stored query points, `[rows, capacity, dim]`.
-            values: their function values, `[rows, capacity]`.
-            counts: the number of stored queries of each node before this round, for all processes.
+            f: the clients' functions. This process has one row for each client in `f.nodes`.
+            points: the query points of earlier rounds, `[rows, kept, dim]`.
+            values: their function values, `[rows, kept]`.
+            counts: the number of these queries, `[n]`. It covers all processes, so its index is a node, not a row.
             n_new_queries: the number of new queries per client in this round.
             memory: the most queries that a client stores, or None. The oldest ones are dropped.
             make_history: creates one client's history from its points, its values and their number.
         """
         self._f = f
-        counts_kept, self.counts = _kept_and_final_counts(f, counts, n_new_queries, memory)
-        capacity = int(self.counts.max())
+        counts_after_dropping, counts_after_round = _kept_and_final_counts(f, counts, n_new_queries, memory)
+        self.counts = counts_after_round
+        capacity = int(counts_after_round.max())
         self.points = points.new_zeros((len(f.nodes), capacity, points.shape[2]))
         self.values = values.new_zeros((len(f.nodes), capacity))
         self.histories: list[History] = []
         for row, node in enumerate(f.nodes):
-            n_kept_queries = int(counts_kept[node])
+            n_kept_queries = int(counts_after_dropping[node])
             newest = slice(counts[node] - n_kept_queries, counts[node])
             self.points[row, :n_kept_queries] = points[row, newest]
             self.values[row, :n_kept_queries] = values[row, newest]

@@ -42,9 +42,10 @@ class History:
         self.count = count  # the number of filled rows in the buffers `points` and `values`
         self.kernel = Kernel("se", 1.0)  # squared exponential, until the caller sets another kernel
         self.n_noise_increases = 0  # how often a failed factorisation has multiplied the noise by ten
-        self._n_nearest_queries = window
-        self._scaled_noise_variance = noise
-        self._function_noise_std = noise_level
+        self._n_nearest_queries = window  # A fit only uses this many queries, or all for None.
+        # A fit scales the function values to [0, 1]. Its noise is the sum of two parts.
+        self._scaled_noise_variance = noise  # a fixed variance, in the scaled units
+        self._function_noise_std = noise_level  # a standard deviation, in the function's own units
         self._has_missing_values = bool((values[:count] == MISSING_VALUE).any())
         self._posterior: Posterior | None = None
         self._last_query_indices = torch.empty(0, dtype=torch.int64)

@@ -95,9 +95,13 @@ class Posterior:
         return torch.cholesky_solve(values[:, None], self.factor)[:, 0]
 
     def gradient(self, alpha: torch.Tensor) -> torch.Tensor:
-        """Return the gradient `[dim]` of the posterior mean at the point x of `condition`, given the `weights` alpha.
+        """Return the gradient `[dim]` of the posterior mean at x, the point that was last passed to `self.condition`.
 
-        It is `sum_t alpha_t q_t (x_t - x)`, where q_t is the kernel's slope between x and the data point x_t.
+        That call has stored the differences `x_t - x` to the data points x_t, and their squared norms. The gradient is
+        `sum_t alpha_t q_t (x_t - x)`, where q_t is the kernel's slope between x and x_t.
+
+        Args:
+            alpha: the result of `self.weights(values)`, `[n]`.
         """
         return (self.kernel.slope(self._squared_norms) * alpha) @ self._relative_points
 

@@ -157,11 +157,12 @@ class _Cache(caching.FunctionCache):
 
 
 def is_saved(function: Any) -> bool:
-    """Return whether the cache has current machine code of a compiled function, for arguments of any type."""
+    """Return whether the cache has current machine code of a compiled function, for at least one signature."""
     if not _cache_is_known():
-        return False
+        return False  # fedsim does not know the cache of this version of numba, and saves nothing in it.
     # The first part of a key is the signature. The others identify the machine and the code.
-    key_without_signature = function._cache._index_key(None, function.targetctx.codegen())[1:]
+    dummy_signature = None
+    key_without_signature = function._cache._index_key(dummy_signature, function.targetctx.codegen())[1:]
     with suppress(OSError):
         saved_keys = function._cache._cache_file._load_index()
         return any(key[1:] == key_without_signature for key in saved_keys)

@@ -162,8 +162,10 @@ def is_abandoned(folder: Path) -> bool:
     if not (folder / LOCK).exists():
         return True
     try:
-        # Another process may ask the same question at this moment.
+        # Test the lock by taking it. The wait is for other processes that hold it briefly for the same test.
         with FileLock(folder / LOCK, timeout=2 * POLL_SECONDS):
             return True
-    except (OSError, NotImplementedError):
+    except Timeout:  # Another process holds the lock.
+        return False
+    except (OSError, NotImplementedError):  # The lock cannot be tested.
         return False

@@ -29,25 +29,27 @@ def fit_memory_to(model_bytes: int, nodes: int = 1) -> None:
     """Configure glibc's `malloc` to return the freed memory of large models to the system, but keep that of small ones.
 
     On the heap, freed large blocks leave holes that later blocks do not fit into. A process would then take several
-    times the memory that it uses. The time for new pages is short compared with a gradient of a large model.
+    times the memory that it uses. Memory that was returned must be requested again later, but this takes little time
+    compared with a gradient of a large model.
 
     Args:
         model_bytes: the size of one model.
         nodes: the number of models that every round replaces.
     """
-    # A block with a separate memory mapping is not on the heap, and returns to the system as soon as it is freed.
     if model_bytes >= LARGE_MODEL:
-        _map_blocks_from(min(model_bytes, LARGE_BLOCK))
+        # A single model is large. The threshold is low enough to cover its block.
+        _return_freed_blocks(min_bytes=min(model_bytes, LARGE_BLOCK))
     elif nodes * model_bytes >= LARGE_STATE:
-        _map_blocks_from(LARGE_BLOCK)
+        # The models are only large when all nodes are taken together.
+        _return_freed_blocks(min_bytes=LARGE_BLOCK)
     else:
         # No block gets a memory mapping of its own, so all stay on the heap and are reused.
         set_allocator({M_MMAP_MAX: 0})
 
 
-def _map_blocks_from(n_bytes: int) -> None:
+def _return_freed_blocks(min_bytes: int) -> None:
     """Give each block of at least this size a mapping of its own, which is returned when the block is freed."""
-    set_allocator({M_MMAP_MAX: 1 << 16, M_MMAP_THRESHOLD: n_bytes})  # 2^16 mappings are glibc's default limit.
+    set_allocator({M_MMAP_MAX: 1 << 16, M_MMAP_THRESHOLD: min_bytes})  # 2^16 mappings are glibc's default limit.
     release_free_memory()
 
 

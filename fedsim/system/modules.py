@@ -23,14 +23,15 @@ FOREIGN = "torch.nn", "torch.jit", "torch.fx", "torch._", "logging", "threading"
 def copied(model: torch.nn.Module, loss: Any = None, *, share_frozen: bool = False) -> tuple[torch.nn.Module, Any]:
     """Return deep copies of a module and of its loss.
 
-    Whatever refers to the module is copied too. For example, the copy of a loss that reads `model.weight` reads the
-    copied weight, but still shares any unrelated variable with the original. Unlike `deepcopy`, this keeps the hooks of
-    parameters, and supports weights that are computed from others, as with pruning.
+    If the loss reads `model.weight`, its copy reads the copied weight. Variables that do not lead to the module stay
+    shared with the original. Unlike `deepcopy`, this keeps the hooks of parameters, and supports weights that are
+    computed from others, as with pruning.
 
     Args:
-        share_frozen: whether the original and the copy of a frozen parameter share memory until one is written.
+        share_frozen: whether a frozen dense parameter and its copy share memory until one is written.
     """
     # For an object whose id is in `memo`, `deepcopy` uses that entry instead of making a copy.
+    # Frozen sparse parameters always get an entry, but it is an ordinary clone, which shares no memory.
     memo = _lazy_copies_of_frozen(model, include_dense=share_frozen)
     # `deepcopy` drops the hooks of parameters, so they are copied separately and attached at the end.
     hooks = [_hooks_of(parameter) for parameter in model.parameters()]

@@ -189,20 +189,21 @@ class NodeStates:
                 self._note_omission((path, name))
         return entries
 
-    def _encoded_hooks_only(self, state: State, paths: dict[int, str]) -> list[Any]:
-        """Encode a state whose hooks have changed. All entries other than hooks are left out, and noted for the user.
+    def _encoded_hooks_only(self, state: State, paths_by_id: dict[int, str]) -> list[Any]:
+        """Encode a state whose hooks have changed. Return only those of its hook entries that have an encoding.
 
-        A library may install hooks, and set a flag to remember this. New hooks cannot be encoded, and a receiver that
-        got only the flag would never install them.
+        A library may install a new hook, and set a flag in an ordinary attribute to remember this. A new hook has no
+        encoding, and a receiver that got only the flag would never install the hook. Any attribute could be this flag,
+        so all of them are left out, and noted for the user.
         """
         entries = []
-        for (path, name), value in state.items():
-            if path.endswith(HOOKS):
+        for (owner_path, name), value in state.items():
+            if owner_path.endswith(HOOKS):
                 # A hook without an encoding needs no note, since the library installs it again.
                 with suppress(TypeError):
-                    entries.append([path, name, encoded(value, paths)])
+                    entries.append([owner_path, name, encoded(value, paths_by_id)])
             else:
-                self._note_omission((path, name))
+                self._note_omission((owner_path, name))
         return entries
 
     def _note_omission(self, key: tuple[str, str]) -> None:

@@ -36,7 +36,7 @@ class SharedState:
     """Watches the variables that some functions and objects can reach through the user's code.
 
     Args:
-        own: the objects of which every node has separate values, by their paths.
+        own: the objects inside the model, by their paths. Every node has separate values of these.
         functions: further functions, or None in their place.
         datasets: Datasets. They may keep caches, so only their random generators count.
 
@@ -52,8 +52,9 @@ class SharedState:
         """
         self.trial_notes: list[str] = []  # notes on what the trial steps before the run have changed
         self._iterator_paths = [path for path, value in own.items() if isinstance(value, Iterator)]
-        # Only the random generators of data sets matter, so none of their arrays is watched.
+        # Inside data sets, only random generators matter. A limit of 0 bytes avoids snapshots of their arrays.
         self._datasets = Attributes({"dataset": list(datasets)}, largest_array=0)
+        # The code of a data set may still use variables outside of it, which are watched like any others.
         objects_in_datasets = self._datasets.objects.values()
         self._watch_reassignments([*own.values(), *functions, *objects_in_datasets])
         self._watch_changes_in_place(ids_in_model=set(map(id, own.values())))

@@ -136,12 +136,13 @@ def audit_run(folder: Path, trials: int = 10_000, seed: int = 0) -> Verdict:
 
 
 def _with_saved_ledger(verdict: Verdict, ledger_epsilon: float, ledger_error: str | None) -> Verdict:
-    """Return an attack's verdict with the epsilon of the run's saved ledger as the claim.
+    """Return an attack's verdict, judged against the epsilon that the real run has claimed in its saved ledger.
 
-    The attack has only repeated the releases, so its own epsilon is not what the run has claimed. If there are several
-    reasons to reject the claim, the first one is reported.
+    So far, `verdict.claimed` is the epsilon of the audit's own simulation, and `ledger_epsilon` replaces it.
+    `ledger_error` describes an inconsistency of the ledger, if there is one.
     """
-    failure_reason = verdict.broken or ledger_error
+    reason_from_attack = verdict.broken  # a text, or None if the attack has found nothing
+    failure_reason = reason_from_attack or ledger_error
     proven_lower_bound = verdict.certified
     if proven_lower_bound > ledger_epsilon and not failure_reason:
         failure_reason = "certified epsilon above the ledger's"
@@ -189,10 +190,14 @@ def _plan(p: Prepared) -> tuple[Planned, ...]:
 
 
 def audit(prepared: Prepared, trials: int = 10_000, seed: int = 0, rounds: int | None = None) -> Verdict:
-    """Test the privacy guarantee of a prepared run by planting `trials` records with the worst possible gradient.
+    """Test the privacy guarantee of a prepared run on `trials` planted records with the worst possible gradient.
 
-    If the guarantee protects users, whole workers are planted instead. Otherwise, the influence of real records is
-    measured, too. The worst result counts. `rounds` defaults to the run's schedule.
+    The test depends on what the guarantee protects:
+
+    - Single records: the audit plants records, and also measures how far real records change the releases.
+    - Users, each of which is one worker: the audit plants whole workers.
+
+    The verdict has the worst result of all attacks. `rounds` defaults to the run's schedule.
     """
     privacy = prepared.setting.privacy
     rounds = prepared.setting.rounds if rounds is None else rounds
@@ -207,48 +212,49 @@ def audit(prepared: Prepared, trials: int = 10_000, seed: int = 0, rounds: int |
         _attack(prepared, noise_multipliers, position, trials_per_attack, seed, rounds)
         for position in planted_positions
     ]
-    own_reach = {} if protects_workers else reach_of_own_records(prepared, noise_multipliers, rounds, seed)
-    return _verdict(attacks, own_reach, privacy, seed)
+    change_by_real_records = {} if protects_workers else reach_of_own_records(prepared, noise_multipliers, rounds, seed)
+    return _verdict(attacks, change_by_real_records, privacy, seed)
 
 
-def _verdict(attacks: list[_Attack], own_reach: dict[str, float], privacy: Privacy, seed: int) -> Verdict:
+def _verdict(attacks: list[_Attack], real_reach: dict[str, float], privacy: Privacy, seed: int) -> Verdict:
     """Combine the attacks into a verdict: their worst measurements, and all that contradicts the guarantee.
 
     A "reach" is the largest change of a release by one record, divided by the sensitivity that the noise covers. It
-    must not exceed 1. The attacks measure it for planted records, and `own_reach` has it for real ones.
+    must not exceed 1. The attacks measure it for planted records (canaries), and `real_reach` has it for real ones.
     """
     ledger = attacks[0].ledger
     claimed_epsilon = ledger.epsilon()
     certified = _lower_bound_of_epsilon(attacks, privacy.delta)
-    # How far does a planted record move the releases without sampling (mu), and those with sampling (shift)?
-    mu = _largest_distance(attacks, "plain")
-    shift = _largest_distance(attacks, "sampled")
+    # How far does a planted record move the releases? Each result has a claimed and a measured distance.
+    without_sampling = _largest_distance(attacks, kind="plain")
+    with_sampling = _largest_distance(attacks, kind="sampled")
     planted_reach = {kind: max(attack.reach[kind] for attack in attacks) for kind in attacks[0].reach}
     noises = NoiseStatistics()
     for attack in attacks:
         noises += attack.noises
     findings = [
         *_sensitivity_findings(planted_reach, "record", _ROUNDING_SLACK),
-        *_sensitivity_findings(own_reach, "record of the data", OWN_SLACK),
+        *_sensitivity_findings(real_reach, "record of the data", OWN_SLACK),
         *_noise_size_findings(noises),
         *_correlation_findings(noises),
         *_accounting_findings(ledger, privacy, seed),
         *_epsilon_findings(certified, claimed_epsilon),
-        *_distance_findings("mu", mu),
-        *_distance_findings("the shift of sampled releases", shift),
+        *_distance_findings("mu", without_sampling),
+        *_distance_findings("the shift of sampled releases", with_sampling),
     ]
+    description_of_errors = "; ".join(findings) or None
     return Verdict(
         claimed=claimed_epsilon,
         certified=certified,
-        mu_claimed=mu.claimed,
-        mu_measured=mu.measured,
-        shift_claimed=shift.claimed,
-        shift_measured=shift.measured,
+        mu_claimed=without_sampling.claimed,
+        mu_measured=without_sampling.measured,
+        shift_claimed=with_sampling.claimed,
+        shift_measured=with_sampling.measured,
         trials=sum(len(attack.is_present) for attack in attacks),
         delta=privacy.delta,
-        broken="; ".join(findings) or None,
+        broken=description_of_errors,
         reach=planted_reach,
-        own_reach=own_reach,
+        own_reach=real_reach,
         noise={kind: estimate.value for kind, estimate in noises.deviations().items()},
         correlation={sources: estimate.value for sources, estimate in noises.correlations().items()},
     )
@@ -388,26 +394,34 @@ def _distance(attack: _Attack, kind: str) -> _Distance:
 def _plain_distance(
     statistic: NDArray[np.float64], claimed_shifts: NDArray[np.float64], is_present: NDArray[np.bool_]
 ) -> _Distance:
-    """Return mu, the shift of the releases without sampling. Each array has one entry per planted record."""
-    # This is the standard error of the difference between the means of two halves, each with variance 1.
-    error = 2 / math.sqrt(len(is_present))
-    return _Distance(claimed=float(claimed_shifts.mean()), measured=separation(statistic, is_present), error=error)
+    """Return the claimed and the measured distance between present and absent records, in unsampled releases.
+
+    Each array has one entry per planted record. `statistic` is the observer's evidence that the record is present, and
+    `claimed_shifts` is how far its presence should move that evidence, in standard deviations.
+    """
+    # About half of the n records are present. Each statistic has variance 1, so the difference between the means of
+    # the present and the absent ones has the variance 2/n + 2/n.
+    standard_error = 2 / math.sqrt(len(is_present))
+    return _Distance(
+        claimed=float(claimed_shifts.mean()), measured=separation(statistic, is_present), error=standard_error
+    )
 
 
 def _sampled_distance(
     statistic: NDArray[np.float64], claimed_shifts: NDArray[np.float64], is_present: NDArray[np.bool_]
 ) -> _Distance:
-    """Return the shift of the sampled releases by a planted record, in standard deviations of their noise.
+    """Return the distance between present and absent records, in releases that use a random sample of the records.
 
-    Each array has one entry per planted record. `statistic` is the observer's evidence that the record is present, and
-    `claimed_shifts` is how far its presence should move that evidence.
+    Each array has one entry per test record, which is either present in the data or absent. `statistic` is the
+    observer's evidence that it is present, and `claimed_shifts` is how far its presence should move that evidence.
     """
     is_absent = ~is_present
-    # Records occur in different numbers of releases, so their statistics are scaled to the mean claimed shift.
+    # Records occur in different numbers of releases, so their claimed shifts differ. Scaling gives all the same one.
     scaled = statistic / claimed_shifts * claimed_shifts.mean()
     present = scaled[is_present]
     absent = scaled[is_absent]
-    # The absent records show the size of the noise. Only their unscaled statistics all have the same variance.
+    # The statistic of an absent record shows the noise. Scaling would give each record another variance, so the size of
+    # the noise is estimated from the unscaled values.
     noise_std = float(statistic[is_absent].std(ddof=1))
     shift = (present.mean() - absent.mean()) / noise_std
 
@@ -458,10 +472,11 @@ def _attack(
     noises = NoiseStatistics()
     for run in runs:
         noises += run.noises
+    # A tally sums up what the observer has seen of each record. Releases with and without sampling have one each.
     tallies = {kind: Tally.joined(run.tallies[kind] for run in runs) for kind in runs[0].tallies}
-    statistic = _standardised_statistic(tallies)
-    is_present = np.concatenate([run.is_present for run in runs])  # false for a record that is left out or replaced
-    # A run without noise shows exactly how far one record changes each kind of release: its "reach".
+    statistic = _standardised_statistic(tallies)  # the evidence that each record is present, with variance 1
+    is_present = np.concatenate([run.is_present for run in runs])  # the truth that the observer tries to guess
+    # A `silent` run adds no noise, so it shows exactly how far one record changes each kind of release: its "reach".
     noiseless_run = CanaryRun(prepared, noise_multipliers, group, seed, rounds, silent=True)
     return _Attack(statistic, tallies, is_present, ledger=runs[0].ledger, reach=noiseless_run.reach, noises=noises)
 
@@ -469,12 +484,19 @@ def _attack(
 def _enough_canary_runs(
     prepared: Prepared, noise_multipliers: dict[str, float], group: str, trials: int, seed: int, rounds: int
 ) -> list[CanaryRun]:
-    """Run the mechanism with new seeds until the runs have `trials` planted records in total, and at least once."""
+    """Run the mechanism with new seeds until the runs have `trials` planted records in total, and at least once.
+
+    `group` says what is planted: the `first` or the `last` records of the workers, or whole workers (`all`).
+    """
+    # An audit attacks both "first" and "last". One uses even offsets and the other odd ones, so they share no seed.
+    seed_offset = 1 if group == "last" else 0
     runs: list[CanaryRun] = []
-    while not runs or sum(len(run.is_present) for run in runs) < trials:
-        # The offsets are 0, 1000, 2000, ..., or 1, 1001, ... for "last", so that the attacks of an audit share no seed.
-        seed_offset = 1000 * len(runs) + (1 if group == "last" else 0)
-        runs.append(CanaryRun(prepared, noise_multipliers, group, seed + seed_offset, rounds))
+    n_planted = 0
+    while not runs or n_planted < trials:
+        run = CanaryRun(prepared, noise_multipliers, group, seed + seed_offset, rounds)
+        runs.append(run)
+        n_planted += len(run.is_present)  # This array has one entry per planted record, present or not.
+        seed_offset += 1000
     return runs
 
 
