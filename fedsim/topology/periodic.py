@@ -21,7 +21,7 @@ def refined_contraction(matrices: Sequence[Sparse], estimate: float) -> float:
     """Return the factor per round by which p mixing matrices, used in turn, shrink the deviation from the mean.
 
     The factor is the p-th root of the spectral radius of their product, without the eigenvalue 1. `estimate` is a
-    positive approximation from power iteration. It is returned if no eigenvalue converges.
+    positive approximation from power iteration, which the Arnoldi method refines.
     """
     period = len(matrices)
 
@@ -34,8 +34,9 @@ def refined_contraction(matrices: Sequence[Sparse], estimate: float) -> float:
     scaled_eigenvalues = _largest_eigenvalues(mix_for_one_period, n=matrices[0].shape[0], count=1)
     if len(scaled_eigenvalues):
         return estimate * float(np.abs(scaled_eigenvalues).max()) ** (1 / period)
-    # The Arnoldi method has not converged. The estimate is good enough unless the mixing is slow.
-    if estimate < SLOW_CONTRACTION:
+    # The Arnoldi method has not converged. Fast mixing can do with the estimate, but slow mixing needs another method.
+    mixes_fast = estimate < SLOW_CONTRACTION
+    if mixes_fast:
         return estimate
     return _contraction_by_factorisation(matrices, estimate)
 

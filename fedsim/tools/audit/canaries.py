@@ -17,10 +17,10 @@ HUGE, OFFSET = 1e12, 1e6
 class Canaries(Problem):
     """`m` canaries in one run of a mechanism, with the workers, sizes and weights of the audited run.
 
-    Canary i is a record of its worker (or a whole worker) whose gradient is `side_i HUGE (OFFSET + x_i) e_i`. Clipping
-    reduces it to the radius, with the sign side_i in a refresh, and the sign side_i sign(x_i - x'_i) in a difference.
-    Observers know this sign. Since every record is clipped separately, canaries in different coordinates are
-    independent attacks on one mechanism. All other records have the gradient 0.
+    Canary i is a record of its worker whose gradient is `side_i HUGE (OFFSET + x_i) e_i`. Clipping reduces it to the
+    radius, with the sign side_i in a refresh, and the sign side_i sign(x_i - x'_i) in a difference. Since every record
+    is clipped separately, canaries in different coordinates are independent attacks on one mechanism. All other records
+    have the gradient 0. A canary can also be a whole worker, with the constant gradient `side_i HUGE e_i`.
 
     Args:
         records, shares: of the audited problem.
@@ -58,8 +58,8 @@ class Canaries(Problem):
         self.side = torch.from_numpy(side)
         self.owners = owners
         self.at_end = at_end
-        # The mechanism clips a record's gradient, or a difference of two gradients. `sign` is the sign of the latest
-        # such value for each canary, before its factor `side`. The attacker may know `sign`, and must guess `side`.
+        # `side` is the secret that the attacker must guess, whereas `sign` is public. A canary's clipped term points in
+        # the direction `side * sign`. `sign` is +1 for a gradient, and is updated for each difference of gradients.
         self.sign = torch.ones(self.dim, dtype=torch.float64)
 
     def unsigned_gradients(self, x: torch.Tensor) -> torch.Tensor:
@@ -67,9 +67,10 @@ class Canaries(Problem):
         return HUGE * (OFFSET + x)
 
     def gradient(self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None) -> torch.Tensor:
-        """Return each worker's gradient, `[rows, m]`: `side * HUGE` at its canaries' coordinates, and otherwise 0.
+        """Return the gradients of whole workers, `[rows, m]`: `side * HUGE` at a worker's canaries, and otherwise 0.
 
-        It does not depend on x, so that its sign stays the same during local steps.
+        They are constant on purpose, so that their signs stay the same during local steps. Only the gradients of single
+        records, which `per_record` gives, depend on x.
         """
         is_owner = torch.from_numpy(self.owners[None] == np.asarray(nodes)[:, None])
         return is_owner * self.side * HUGE
@@ -95,12 +96,13 @@ class CanaryRecords:
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> OneCoordinateEach:
         """Return the gradients of these records: a huge entry for a planted record (canary), and 0 for any other.
 
-        This also resets the problem's `sign`, which tells the attacker the direction of the latest gradients, to +1.
+        This also updates `problem.sign`, the direction in which the attacker looks for each canary.
         """
         is_canary, coordinates = self._coordinates_of(node, records)
-        sides = self._problem.side  # +1 if a canary is present, -1 if it is replaced, and 0 if it is left out
-        value_by_coordinate = sides * self._problem.unsigned_gradients(x)
+        # The secret `side` is +1 for the canary itself, -1 for a record with the opposite gradient, and 0 for none.
+        value_by_coordinate = self._problem.side * self._problem.unsigned_gradients(x)
         value_by_record = torch.where(is_canary, value_by_coordinate[coordinates], 0.0)
+        # The public `sign` must not reveal `side`. It is the sign of the unsigned gradients, which are positive.
         self._problem.sign = torch.ones_like(x)
         return OneCoordinateEach(value_by_record, coordinates, self._problem, x)
 

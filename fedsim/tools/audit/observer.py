@@ -86,15 +86,14 @@ class NoiseStatistics:
         self.squares_by_kind[kind] = _plus(self.squares_by_kind.get(kind, (0.0, 0)), (sum_of_squares, n_values))
 
     def _add_to_coordinate_correlation(self, noise: NDArray[np.float64]) -> None:
-        """Add `noise [rows, coordinates]` to the two totals that show whether its coordinates are correlated.
+        """Add `noise [rows, coordinates]` to the totals from which the correlation of coordinates is estimated.
 
-        Correlated coordinates change the variance of a row's sum. So each row is one group for `_excess_variance`,
-        which needs the squares of the groups' sums and of their sizes.
+        If k coordinates are independent, the square of their sum is k on average. Positive correlation makes it larger.
         """
         n_rows, n_coordinates = noise.shape
         row_sums = noise.sum(axis=1)
         squared_row_sums = float(row_sums @ row_sums)
-        squared_row_sizes = n_rows * n_coordinates**2
+        squared_row_sizes = n_rows * n_coordinates**2  # only needed for the standard error of the estimate
         self.coordinate_totals = _plus(self.coordinate_totals, (squared_row_sums, squared_row_sizes))
 
     def _add_to_worker_correlation(self, noise: NDArray[np.float64]) -> None:
@@ -122,18 +121,19 @@ class NoiseStatistics:
     def correlations(self) -> dict[str, Estimate]:
         """Return measures of the noise's correlation between rounds, coordinates and workers, with standard errors.
 
-        Each is 0 for independent noise.
+        Each is 0 for independent noise. For rounds and coordinates, the measure is the relative excess variance of sums
+        of noise values: correlated values have a sum whose variance differs from the sum of their variances.
         """
         squares_and_counts = self.squares_by_kind.values()  # of the noise values in each kind of release
         total_square = sum(square for square, _ in squares_and_counts)
         n_values = sum(count for _, count in squares_and_counts)
         if not total_square:
             return {}
-        # For "rounds", a group is one coordinate in all releases. For "coordinates", it is one row of a release.
-        group_totals = {"rounds": self.round_totals, "coordinates": self.coordinate_totals}
         correlations = {
-            sources: _excess_variance(squared_group_sums, squared_group_sizes, total_square, n_values)
-            for sources, (squared_group_sums, squared_group_sizes) in group_totals.items()
+            # These totals are of sums over all rounds, one for each coordinate.
+            "rounds": _excess_variance(*self.round_totals, total_square, n_values),
+            # These totals are of sums over all coordinates, one for each row of a release.
+            "coordinates": _excess_variance(*self.coordinate_totals, total_square, n_values),
         }
         sum_of_products, n_products = self.worker_totals  # products of the noise of two workers in the same release
         if n_products:
@@ -177,7 +177,7 @@ class ZeroNoise(Noise):
 
 
 class CanaryRun:
-    """One run of the mechanism, with canaries on random sides. An observer sees every release.
+    """One run of the mechanism, in which each canary is present or absent at random. An observer sees every release.
 
     Args:
         group: `first` or `last`: the canaries are the first or last records of their workers; `all`: they are whole
@@ -211,39 +211,53 @@ class CanaryRun:
 
         privacy = prepared.setting.privacy
         assert privacy is not None
+        self._has_local_trust = privacy.trust == "local"
+        self._noise_multipliers = noise_multipliers  # by kind of release, the noise's deviation over the sensitivity
+        self._sensitivity_factor = privacy.factor  # the sensitivity in clipping radii: 1 or 2
+        self._plant_canaries(prepared, privacy, group, seed, probability_of_presence=1.0 if silent else 0.5)
+        layout = Layout(prepared.topology)
+        self._guard = self._observed_guard(privacy, layout, seed, silent)
+        self._start_statistics(n_workers=prepared.topology.n)
+
+        self._run_rounds(prepared.algorithm, layout, seed, rounds)  # Each release is added to the statistics.
+
+        assert self._guard.ledger is not None
+        self.ledger = self._guard.ledger
+        self._store_round_totals()
+
+    def _plant_canaries(
+        self, prepared: Prepared, privacy: Privacy, group: str, seed: int, probability_of_presence: float
+    ) -> None:
+        """Assign the test records (canaries) to workers, draw which are present, and build the problem with them."""
         self._owners = _owners(prepared, privacy)  # the worker that holds each canary
         self._owner_rows = prepared.topology.position[self._owners]  # the row of each canary's worker
-        self._has_local_trust = privacy.trust == "local"
-        self._noise_multipliers = noise_multipliers
         self._n_canaries = len(self._owners)
-        self._sensitivity_factor = privacy.factor
-        probability_of_presence = 1.0 if silent else 0.5
         self.is_present = np.random.default_rng(seed).random(self._n_canaries) < probability_of_presence
         self._problem = self._canary_problem(prepared, privacy, group)
 
-        # The guard adds the noise to each release, and then passes the release to `_record_release`.
-        layout = Layout(prepared.topology)
-        self._guard = Guard(privacy, noise_multipliers, self._problem, layout, seed)
-        if silent:
-            self._guard.noise = ZeroNoise(layout, seed)
-        self._guard.audit_callbacks.append(self._record_release)
+    def _observed_guard(self, privacy: Privacy, layout: Any, seed: int, silent: bool) -> Guard:
+        """Return the guard, which adds the noise to each release, and then passes the release to `_record_release`.
 
-        self._start_statistics(n_workers=prepared.topology.n)
-        self._run_rounds(prepared.algorithm, layout, seed, rounds)
-        assert self._guard.ledger is not None
-        self.ledger = self._guard.ledger
-        self._store_correlation_between_rounds()
+        With `silent`, its noise is 0.
+        """
+        guard = Guard(privacy, self._noise_multipliers, self._problem, layout, seed)
+        if silent:
+            guard.noise = ZeroNoise(layout, seed)
+        guard.audit_callbacks.append(self._record_release)
+        return guard
 
     def _start_statistics(self, n_workers: int) -> None:
         """Create the empty statistics to which `_record_release` adds each release."""
-        # A tally sums the evidence on each planted record: one for releases without sampling, one for those with it.
+        # A tally sums the evidence on the canaries. Releases without sampling ("plain") are tallied separately.
         self.tallies = {
             kind: Tally(weighted_sum=np.zeros(self._n_canaries), squared_weights=np.zeros(self._n_canaries))
             for kind in ("plain", "sampled")
         }
-        self.reach: dict[str, float] = {}  # by kind of release, the largest change by one record / the sensitivity
-        self.noises = NoiseStatistics()
-        # Sums of the noise over all releases, and their numbers of terms: in row 0 the server's, then each worker's.
+        # By kind of release, this is the largest change by one canary, divided by the sensitivity.
+        self.reach: dict[str, float] = {}
+        self.noises = NoiseStatistics()  # the variance and the correlations of the noise
+        # The correlation between rounds needs each coordinate's noise summed over the whole run, so it only enters
+        # `noises` at the end. Row 0 is for the server's noise, and the other rows are for the workers' noise.
         self._noise_sums = np.zeros((1 + n_workers, N_NOISE_COORDINATES))
         self._n_summed_releases = np.zeros(1 + n_workers, np.int64)
 
@@ -256,15 +270,17 @@ class CanaryRun:
         runner.start()
         runner.advance(rounds)
 
-    def _store_correlation_between_rounds(self) -> None:
+    def _store_round_totals(self) -> None:
         """Store the totals from which `NoiseStatistics.correlations` estimates the correlation between rounds.
 
-        Each entry of `_noise_sums` is the sum of one coordinate's noise over all releases. The totals add up the
-        squares of these sums, and the squares of their numbers of terms.
+        Each entry of `_noise_sums [sources, coordinates]` is the noise of one source (the server or a worker), summed
+        over its k releases. For independent noise, its square is k on average. Positive correlation makes it larger.
         """
         squared_sums = float(np.square(self._noise_sums).sum())
-        squared_term_counts = N_NOISE_COORDINATES * int(self._n_summed_releases @ self._n_summed_releases)
-        self.noises.round_totals = squared_sums, squared_term_counts
+        # The standard error of the estimate needs the total of k^2 over all entries.
+        k_by_source = self._n_summed_releases
+        total_of_squared_k = N_NOISE_COORDINATES * int(k_by_source @ k_by_source)
+        self.noises.round_totals = squared_sums, total_of_squared_k
 
     def _canary_problem(self, prepared: Prepared, privacy: Privacy, group: str) -> Canaries:
         """Return a problem with a coordinate for each planted record (canary), and further ones for pure noise.
@@ -288,17 +304,19 @@ class CanaryRun:
         noise.
         """
         deviations = self._guard.deviations(request)  # the standard deviation of the claimed noise in each row
+        # Express each row in standard deviations of its noise. A row without noise has no such unit, and is kept.
         divisors = np.where(deviations > 0, deviations, 1.0)
-        in_noise_units = released / divisors[:, None]
-        self._tally_canaries(request, in_noise_units)
+        scaled = released / divisors[:, None]
+        # Every release can reveal the canaries, but only one with noise can enter the statistics of the noise.
+        self._tally_canaries(request, scaled)
         if not deviations.any():
             return
         if _is_of_one_worker(request):
-            released_rows = np.flatnonzero(deviations)  # Only this worker's row has noise.
+            noisy_rows = np.flatnonzero(deviations)  # Only this worker's row has noise.
         else:
-            released_rows = np.arange(len(released))
-        pure_noise = in_noise_units[released_rows, self._n_canaries :]
-        self._tally_noise(request, released_rows, pure_noise)
+            noisy_rows = np.arange(len(released))
+        pure_noise = scaled[noisy_rows, self._n_canaries :]
+        self._tally_noise(request, noisy_rows, pure_noise)
 
     def _tally_canaries(self, request: Release | Perturb, values: NDArray[np.float64]) -> None:
         """Record what one release, a noisy output of the algorithm, reveals about each planted record (canary).
@@ -352,18 +370,19 @@ class CanaryRun:
         self.reach[kind] = max(self.reach.get(kind, 0.0), relative_change)
 
     def _tally_noise(self, request: Release | Perturb, rows: NDArray[np.int64], noise: NDArray[np.float64]) -> None:
-        """Add the noise of a release to the statistics, and to the sums over all releases.
+        """Add the noise of one release to the statistics `noises`, and to the running sums `_noise_sums`.
 
-        `noise` has the coordinates that no record changes, for the given `rows` of the release. These are the rows of
-        workers if each adds its own noise, and otherwise the server's single row 0.
+        Args:
+            request: the request for the release.
+            rows: the rows of the workers that have added noise, or `[0]` if the server has added it.
+            noise: `[rows, coordinates]`, the release in the coordinates without a canary, where it is pure noise.
         """
         self.noises.add(request.charge.name, noise)
-        # Row 0 of the sums belongs to the server, and the later ones to the workers.
+        # The running sums have one row for each source of noise: 0 for the server, and 1 + r for the worker in row r.
         is_from_workers = isinstance(request, Perturb) or self._has_local_trust
-        first_sum_row = 1 if is_from_workers else 0
-        sum_rows = first_sum_row + rows
-        self._noise_sums[sum_rows] += noise
-        self._n_summed_releases[sum_rows] += 1
+        sources = 1 + rows if is_from_workers else rows
+        self._noise_sums[sources] += noise
+        self._n_summed_releases[sources] += 1
 
 
 def _is_of_one_worker(request: Release | Perturb) -> bool:

@@ -169,8 +169,11 @@ def _run_without_noise(
 ) -> _RunLog:
     """Run the algorithm without noise, with the gradient of one record multiplied by a factor.
 
-    Return two logs of the private outputs: `releases` as an observer sees them, and `answers` in the form that the
-    algorithm receives. Given the `replayed_answers` of an earlier run, the algorithm receives those instead.
+    Return the private outputs (releases) that this run has computed, in two forms: as an observer sees them, and as
+    answers to the algorithm. If `replayed_answers` of an earlier run are given, the algorithm continues with those,
+    but the result still has the newly computed ones.
+
+    `noise_multipliers` only serve to find the sensitivity of each release, from the noise that it would have had.
     """
     from fedsim.engine.rounds.run import Rounds
     from fedsim.parallel.layout import Layout
@@ -181,7 +184,7 @@ def _run_without_noise(
     guard = ReplayingGuard(prepared.setting.privacy, noise_multipliers, problem, layout, seed)
     guard.noise = ZeroNoiseFullSamples(layout, seed)
     guard.answers_to_replay = replayed_answers
-    guard.answers = []
+    guard.answers = []  # The guard appends each answer that it computes.
     releases = _record_releases(guard, noise_multipliers)  # The rounds below fill this list.
     algorithm: Any = prepared.algorithm
     x0 = start_rows(prepared.scenario, problem, layout)

@@ -80,18 +80,24 @@ class Rates:
 
     @property
     def slowdown(self) -> float:
-        """Factor, at least 1, by which the nodes must slow their gradients so that the exchanges fit the set.
+        """Factor, at least 1, by which the nodes must slow their gradients to stay within the communication budget.
 
-        With one gradient per unit of time, convergence needs the rates multiplied by `sqrt(2 chi1 chi2)`.
+        With one gradient per unit of time, convergence needs the rates multiplied by `sqrt(2 chi1 chi2)`. The rates
+        already use the whole budget, so the gradients must become slower by this factor instead.
         """
-        return max(1.0, self.chi.communications)
+        needed_factor = self.chi.communications  # sqrt(2 chi1 chi2)
+        return max(1.0, needed_factor)
 
     @property
     def gap(self) -> float | None:
-        """Certified bound on the relative distance of `sqrt(2 chi1 chi2)` from its minimum (None: no bound)."""
+        """The largest share of `sqrt(2 chi1 chi2)` that optimal rates could save, or None if this is unknown.
+
+        For example, if these rates achieve 10, and it is proven that no rates get below 9, the gap is 0.1.
+        """
         if self.bound is None:
             return None
-        return max(0.0, 1 - self.bound / self.chi.communications)
+        achieved = self.chi.communications  # sqrt(2 chi1 chi2), of which `self.bound` is a lower bound
+        return max(0.0, 1 - self.bound / achieved)
 
     def as_plain(self) -> dict[str, Any]:
         """Return the rates as plain values and lists. `from_plain` restores them exactly."""

@@ -2,9 +2,9 @@
 
 Let `Q` be positive semidefinite with trace 1 and `Q 1 = 0`, let `p` be probabilities of the edges, and `P` the
 pseudo-inverse of any Laplacian. Define `a_e = b_e^T Q b_e`, `d_e = b_e^T P Lap(p) P b_e` and
-`rho = sum_f p_f b_f^T P b_f`. Then all rates `w` in the set satisfy `lambda_2(w) <= a . w` and, after scaling,
-`max_e R_e(w) >= 2 rho - d . w`. Therefore, `sqrt(2 chi1 chi2) >= 2 rho / h(s a + d / s)` for every `s > 0`, with the
-support function `h` of the set. The bound is valid even if the solver that computed `Q`, `p` and `P` is inaccurate.
+`rho = sum_f p_f b_f^T P b_f`. Then all rates `w` satisfy `lambda_2(w) <= a . w` and `max_e R_e(w) >= 2 rho - d . w`.
+Therefore, `sqrt(2 chi1 chi2) >= 2 rho / h(s a + d / s)` for all rates in the set and every `s > 0`, with the support
+function `h` of the set. The bound is valid even if the solver that computed `Q`, `p` and `P` is inaccurate.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ def weighted_laplacian(weights: Vector, topology: Topology) -> Matrix:
 def lower_bound(topology: Topology, constraints: RateSet, q: Matrix, p: Vector, inverse: Matrix) -> float:
     """Return a lower bound of `sqrt(2 chi1 chi2)`, the communication that any rates in a constraint set need.
 
-    chi1 is `1 / lambda_2`, and chi2 is half the largest effective resistance. The bound follows from a candidate `q`,
-    `p`, `inverse` for the dual problem. It is valid for every candidate, and tight for the optimal one.
+    `2 chi1 chi2` equals `R / lambda_2`, where R is the largest effective resistance. The bound follows from a candidate
+    `q`, `p`, `inverse` for the dual problem. It is valid for every candidate, and tight for the optimal one.
 
     Args:
         topology: the graph.
@@ -53,19 +53,19 @@ def lower_bound(topology: Topology, constraints: RateSet, q: Matrix, p: Vector, 
         p: nonnegative weights of the edges `[m]`. They are normalised.
         inverse: pseudo-inverse of any Laplacian `[n, n]`.
     """
-    # All edge rates w satisfy `lambda_2(w) <= connectivity_slopes . w`.
-    connectivity_slopes = _connectivity_slopes(topology, q)
-    # After scaling, they also satisfy `largest resistance(w) >= 2 mean_resistance - resistance_slopes . w`.
-    mean_resistance, resistance_slopes = _mean_resistance_and_slopes(topology, p, inverse)
+    # All edge rates w satisfy `lambda_2 <= a . w`.
+    a = _connectivity_slopes(topology, q)
+    # They also satisfy `R >= 2 rho - d . w`. Applied to the best multiple of w, this gives `R >= rho^2 / (d . w)`.
+    rho, d = _mean_resistance_and_slopes(topology, p, inverse)
 
-    def denominator(balance: float) -> float:
-        # `support(v)` is the largest `v . w` over the rates w in the set.
-        return constraints.support(balance * connectivity_slopes + resistance_slopes / balance)
+    # So `sqrt(R / lambda_2) >= rho / sqrt((a . w) (d . w))`. A geometric mean is at most the arithmetic one, so this is
+    # at least `2 rho / ((s a + d / s) . w)` for every s > 0. The best s gives the smallest denominator.
+    def denominator(s: float) -> float:
+        """Return the largest `(s a + d / s) . w` over all rates w in the constraint set."""
+        return constraints.support(s * a + d / s)
 
-    # Add the two inequalities with the weights `balance` and `1 / balance`, and choose the best scale of w. This gives
-    # `sqrt(largest resistance / lambda_2) >= 2 mean_resistance / denominator(balance)` for every balance > 0.
-    first_balance = np.sqrt(resistance_slopes.max() / connectivity_slopes.max())
-    return 2 * mean_resistance / _golden_section_minimum(denominator, near=first_balance)
+    first_guess_of_s = np.sqrt(d.max() / a.max())
+    return 2 * rho / _golden_section_minimum(denominator, near=first_guess_of_s)
 
 
 def _connectivity_slopes(topology: Topology, matrix: Matrix) -> Vector:

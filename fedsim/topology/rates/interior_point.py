@@ -230,10 +230,12 @@ class _Point:
 
     def step(self) -> float:
         """Move towards the central path; return the smaller of the primal and dual step lengths."""
-        # Each scalar constraint has one product `slack * dual`. That on lambda_2 is a matrix of rank n - 1.
+        # Count the products `slack * dual`. A scalar constraint has one. The slack of `lambda_2 >= threshold` is a
+        # matrix of rank n - 1, and counts as n - 1 products.
         n_spectral_products = self.topology.n - 1
         n_products = n_spectral_products + len(self.resistance_dual) + len(self.rate_dual) + len(self.cap_dual)
-        # The target `mu` of all products is 10 % to 80 % of their current mean: the more, the shorter the last step.
+        # The step aims at the value `mu` for every product, which is 10 % to 80 % of their current mean. After a short
+        # step, the target is cautious (80 %). After a full step, it is ambitious (10 %).
         centring = min(0.8, max(0.1, 1 - self.last_step_length))
         mu = centring * self.complementarity / n_products
         direction = _Direction(self, mu)
@@ -312,35 +314,48 @@ class _EdgeChange(NamedTuple):
 def _eliminate_arcs(point: _Point, mu: float) -> _EliminatedArcs:
     """Eliminate the arc rates from Newton's system, and return the terms that they leave in the other equations.
 
-    This is cheap, because their block is diagonal, with the entries `1 / arc_scales`. An edge has one or two arcs,
-    whose rates add up. `mu` is the weight of the barrier that keeps the rates positive.
+    An edge has one or two arcs, whose rates add up. The rates cause loads, and each load has a cap. Newton's equations
+    of the arcs determine how an edge's change is split among its arcs. With this split, the loads change by
+
+        caps_pull + loads_per_edge @ (change of the edge rates) - caps_block @ (new dual variables of the caps).
+
+    `mu` is the weight of the barrier that keeps the rates positive.
     """
     arcs_to_loads, arcs_to_edges = point.constraints.arcs_to_loads, point.constraints.arcs_to_edges
+    # An arc's scale says how strongly its rate reacts: it is the inverse of its diagonal entry in Newton's matrix.
     arc_scales = point.arc_rates / point.rate_dual  # `[arcs]`
     edge_scales = arcs_to_edges @ arc_scales  # `[edges]`
     loads_per_edge, caps_block = _load_terms(point.constraints, arc_scales, edge_scales)
-    # A "pull" is the term that the barrier adds to the right side.
+    # The barrier alone would raise each arc's rate by `arc_scale * mu / rate`. A "pull" is the effect of these rises.
     edge_pull = arcs_to_edges @ (arc_scales * (mu / point.arc_rates))
-    caps_pull = arcs_to_loads @ (arc_scales * mu / point.arc_rates) - loads_per_edge @ edge_pull
+    pull_on_loads = arcs_to_loads @ (arc_scales * mu / point.arc_rates)
+    # The change of the edge rates already contains `edge_pull`, whose loads must not count twice.
+    caps_pull = pull_on_loads - loads_per_edge @ edge_pull
     return _EliminatedArcs(arc_scales, edge_scales, loads_per_edge, caps_block, edge_pull, caps_pull)
 
 
 def _load_terms(constraints: RateSet, arc_scales: Vector, edge_scales: Vector) -> tuple[Matrix, Matrix]:
-    """Return the terms `loads_per_edge [caps, edges]` and `caps_block [caps, caps]` of `_EliminatedArcs`.
+    """Return `loads_per_edge [caps, edges]` and `caps_block [caps, caps]`, two blocks of Newton's system.
 
-    The first is the load of an edge's rate, if it is split among the edge's arcs in proportion to their scales. The
-    second is the Schur complement for the limits on the loads.
+    Let A map the arc rates to the loads, and E to the edge rates. `D = diag(arc_scales)` has each arc's rate divided by
+    its dual variable. `edge_scales` are their sums by edge, so that `E D E' = diag(edge_scales)`. Then
+
+        loads_per_edge = A D E' (E D E')^-1
+        caps_block     = A D A' - A D E' (E D E')^-1 E D A'     (a Schur complement)
     """
-    scaled_loads = constraints.arcs_to_loads * arc_scales  # sparse `[caps, arcs]`
+    scaled_loads = constraints.arcs_to_loads * arc_scales  # A D, sparse
     loads_per_edge = (scaled_loads @ constraints.arcs_to_edges.T) / edge_scales  # sparse
-    coupling_by_arcs = (scaled_loads @ constraints.arcs_to_loads.T).toarray()
-    coupling_by_edges = (loads_per_edge * edge_scales) @ loads_per_edge.T
+    coupling_by_arcs = (scaled_loads @ constraints.arcs_to_loads.T).toarray()  # A D A'
+    coupling_by_edges = (loads_per_edge * edge_scales) @ loads_per_edge.T  # A D E' (E D E')^-1 E D A'
     caps_block = coupling_by_arcs - coupling_by_edges
     return loads_per_edge.toarray(), caps_block
 
 
 class _Direction:
-    """Newton's direction for complementarity products equal to `mu`."""
+    """Newton's direction for complementarity products equal to `mu`.
+
+    An attribute with the name of a variable is its change: `self.threshold` is the change of `point.threshold`.
+    """
 
     def __init__(self, point: _Point, mu: float) -> None:
         """Compute Newton's change of each variable and slack of `point`, which aims at `slack * dual = mu`.
@@ -353,7 +368,7 @@ class _Direction:
         self.resistance_slopes = transfer_resistances**2  # how fast each resistance falls with each edge's rate
         # `_solve_for_primal_changes` reads these three parts of Newton's system.
         self.threshold_column, self.threshold_diagonal = self._threshold_coefficients()
-        self.right_side = self._right_side_of_edges()
+        self.right_side = self._barrier_gradient()  # for the equations of the edges
         self._solve_for_primal_changes(self._newton_matrix(transfer_resistances))
         self._set_slack_and_dual_changes()
 
@@ -371,75 +386,92 @@ class _Direction:
         column = spectral_column - self.resistance_slopes @ resistance_ratios
         return column, diagonal
 
-    def _right_side_of_edges(self) -> Vector:
-        """Return the right side `[edges]` from the barriers of `resistances <= threshold <= lambda_2`."""
+    def _barrier_gradient(self) -> Vector:
+        """Return the gradient of `mu * (log det(spectral_slack) + sum(log(resistance_slack)))` in the edge rates.
+
+        This barrier belongs to the constraints `lambda_2 >= threshold` and `resistances <= threshold`.
+        """
         point = self.point
+        # `inverse_slack` is the pseudo-inverse X of `spectral_slack`. The edge (u, v) gets `X_uu + X_vv - 2 X_uv`.
         spectral_part = edge_quadratic_forms(point.inverse_slack, point.topology)
+        # `resistance_slopes [edges, edges]` says how fast each slack grows with each edge's rate.
         resistance_part = self.resistance_slopes @ (1 / point.resistance_slack)
         return self.mu * (spectral_part + resistance_part)
 
     def _newton_matrix(self, transfer_resistances: Matrix) -> Matrix:
-        """Return the matrix `[edges, edges]` of Newton's system. The argument is overwritten.
+        """Return the matrix H `[edges, edges]` of Newton's system, in the notation of the module's docstring.
 
-        Two of its three terms come from the constraints `resistances <= threshold`, and one from
-        `lambda_2 >= threshold`. The sum is built in place to save memory.
+        `_edge_pair_forms(A)` is `K_A = B^T A B`, with the incidence matrix B. The argument `transfer_resistances` is
+        `K_P`. The three terms of H are computed in place to save memory, which overwrites the argument.
         """
         point = self.point
-        # The first term is `slopes diag(dual / slack) slopes`, for the constraints on the resistances. Its upper
-        # triangle is all that the Cholesky factorisation reads.
+        # `S diag(p/s) S` comes from the slopes S of the resistances. Only its upper triangle is computed, because the
+        # Cholesky factorisation reads no more.
         scales = np.sqrt(point.resistance_dual / point.resistance_slack)
         matrix = _upper_gram_matrix(self.resistance_slopes * scales)
-        # The second term has the second derivatives of the resistances, weighted by their dual variables.
+        # `2 K_P o (B^T P Lap(p) P B)` comes from the second derivatives of the resistances.
         inverse = point.laplacian_inverse
-        curvature_term = transfer_resistances  # This reuses the argument's memory.
+        curvature_term = transfer_resistances  # the first factor, K_P
         curvature_term *= 2 * _edge_pair_forms(
             inverse @ weighted_laplacian(point.resistance_dual, point.topology) @ inverse, point
         )
         matrix += curvature_term
-        # The third term belongs to the constraint on lambda_2.
+        # `K_X o K_Y` comes from the constraint on lambda_2.
         spectral_term = _edge_pair_forms(point.inverse_slack, point)
         spectral_term *= _edge_pair_forms(point.spectral_dual, point)
         matrix += spectral_term
         return matrix
 
     def _solve_for_primal_changes(self, newton_matrix: Matrix) -> None:
-        """Solve Newton's system for the changes of the primal variables and of the caps' dual variables.
+        """Solve Newton's system by block elimination, and store the changes of the primal variables and of `cap_dual`.
 
-        The arc rates are eliminated first, and then the edge rates. This leaves a small system, from whose solution
-        both are recovered. `newton_matrix` is overwritten.
+        `cap_dual` has the dual variables of `loads <= cap_multiple * caps`. `newton_matrix` is overwritten.
         """
         point = self.point
+        # Eliminate the arc rates, and then the edge rates. This leaves a small system for the other unknowns.
         arcs = _eliminate_arcs(point, self.mu)
         edges = self._eliminate_edges(newton_matrix, arcs)
-        # The attributes of `self` are changes of the variables with the same names in `point`.
-        new_cap_dual, self.threshold, self.cap_multiple = self._solve_reduced_system(arcs, edges)
-        self.edge_rates = edges.constant - edges.per_cap_dual @ new_cap_dual + self.threshold * edges.per_threshold
-        self.arc_rates = self._change_of_arc_rates(arcs, new_cap_dual)
-        self.cap_dual = new_cap_dual - point.cap_dual
+        new_cap_dual, threshold_change, cap_multiple_change = self._solve_reduced_system(arcs, edges)
 
-    def _change_of_arc_rates(self, arcs: _EliminatedArcs, new_cap_dual: Vector) -> Vector:
-        """Divide the change of each edge's rate, `self.edge_rates`, among the edge's one or two arcs.
+        # Substitute back. `edges` has the change of the edge rates as an affine function of this solution.
+        edge_changes = edges.constant - edges.per_cap_dual @ new_cap_dual + threshold_change * edges.per_threshold
+        self.threshold = threshold_change
+        self.cap_multiple = cap_multiple_change
+        self.edge_rates = edge_changes
+        self.arc_rates = self._change_of_arc_rates(edge_changes, arcs, new_cap_dual)
+        self.cap_dual = new_cap_dual - point.cap_dual  # The system gives the new value, and not its change.
 
-        The change of an arc is `arc_scale * (mu / rate - price + multiplier)`. Its price is the cost of its loads, at
-        the dual variables `new_cap_dual`. The multiplier of an edge makes the changes of its arcs add up correctly.
+    def _change_of_arc_rates(self, edge_changes: Vector, arcs: _EliminatedArcs, new_cap_dual: Vector) -> Vector:
+        """Split the change of each edge's rate among its one or two arcs, and return the arcs' changes.
+
+        By Newton's equation, an arc changes by `arc_scale * (mu / rate - price + multiplier)`. Its price is the cost of
+        its loads at the dual variables `new_cap_dual`. The multiplier is the same for the arcs of an edge.
         """
         point = self.point
         arcs_to_loads, arcs_to_edges = point.constraints.arcs_to_loads, point.constraints.arcs_to_edges
         arc_prices = arcs_to_loads.T @ new_cap_dual
-        missing_change = self.edge_rates - arcs.edge_pull + arcs_to_edges @ (arcs.arc_scales * arc_prices)
-        edge_multipliers = missing_change / arcs.edge_scales
+        # Summing the equation over the arcs of an edge gives, term by term,
+        # `edge_change = edge_pull - price_terms + edge_scale * multiplier`. Solve this for the multiplier.
+        price_terms = arcs_to_edges @ (arcs.arc_scales * arc_prices)
+        edge_multipliers = (edge_changes - arcs.edge_pull + price_terms) / arcs.edge_scales
         return arcs.arc_scales * (self.mu / point.arc_rates - arc_prices + arcs_to_edges.T @ edge_multipliers)
 
     def _eliminate_edges(self, newton_matrix: Matrix, arcs: _EliminatedArcs) -> _EdgeChange:
-        """Express the change of the edge rates by the other unknowns of Newton's system. The rows of the edges are
+        """Express the change of the edge rates by the other unknowns of Newton's system.
 
-            M @ change = constant_side + threshold_column * change_of_threshold - loads_per_edge.T @ new_cap_dual
+        These are the change dt of the threshold, and the new dual variables y of the caps. The edges' equations are
 
-        M is `newton_matrix` plus a diagonal from the eliminated arcs. The result has one solution for each of the three
-        terms on the right. `newton_matrix` is overwritten by the Cholesky factor of M.
+            M @ change = constant_side + threshold_column * dt - loads_per_edge.T @ y.
+
+        Solving with M for each of the three coefficients on the right gives the fields of the result:
+
+            change = constant + per_threshold * dt - per_cap_dual @ y.
+
+        `newton_matrix` is overwritten by the Cholesky factor of M.
         """
         from scipy.linalg import cho_factor, cho_solve
 
+        # The eliminated arcs leave two terms: a diagonal that turns `newton_matrix` into M, and one in `constant_side`.
         newton_matrix[np.diag_indices(len(newton_matrix))] += 1 / arcs.edge_scales
         factor = cho_factor(newton_matrix, lower=False, overwrite_a=True, check_finite=False)
         constant_side = arcs.edge_pull / arcs.edge_scales + self.right_side
@@ -448,22 +480,33 @@ class _Direction:
         return _EdgeChange(constant=solved[:, 0], per_threshold=solved[:, 1], per_cap_dual=solved[:, 2:])
 
     def _solve_reduced_system(self, arcs: _EliminatedArcs, edges: _EdgeChange) -> tuple[Vector, float, float]:
-        """Solve the part of Newton's system that remains after the rates are eliminated (see `_reduced_matrix`).
+        """Solve the part of Newton's system that remains after the rates are eliminated, and return y, dt and dg.
 
-        Return the new dual variables of the caps, the change of `threshold`, and the change of `cap_multiple`.
+        y has the new dual variables of the caps. dt and dg are the changes of `threshold` and `cap_multiple`. With the
+        change dw of the edge rates, the remaining equations are
+
+            (1)  (diag(cap_slack / cap_dual) + caps_block) y - loads_per_edge dw + caps dg = mu / cap_dual + caps_pull
+            (2)  threshold_column . dw - threshold_diagonal dt = threshold_pull
+            (3)  caps . y = 1
+
+        (1) linearises `cap_slack * cap_dual = mu`. (2) and (3) are the optimality conditions of t and g. The code
+        substitutes `dw = edges.constant + edges.per_threshold dt - edges.per_cap_dual y`, and collects the terms.
         """
         point = self.point
         loads_per_edge = arcs.loads_per_edge
         matrix = self._reduced_matrix(
+            # the coefficient of y in (1)
             block=np.diag(point.cap_slack / point.cap_dual) + arcs.caps_block + loads_per_edge @ edges.per_cap_dual,
+            # the coefficient of dt in (1), and by symmetry that of y in (2)
             border=-(loads_per_edge @ edges.per_threshold),
+            # the coefficient of dt in (2)
             corner=float(self.threshold_column @ edges.per_threshold - self.threshold_diagonal),
         )
-        # The right side has one part for each of the three unknowns. A "pull" is the term of a barrier in it.
-        side_of_caps = self.mu / point.cap_dual + arcs.caps_pull + loads_per_edge @ edges.constant
+        # `threshold_pull` is the derivative of the logarithmic barriers in the threshold.
         threshold_pull = self.mu * (np.trace(point.inverse_slack) - (1 / point.resistance_slack).sum())
-        side_of_threshold = threshold_pull - self.threshold_column @ edges.constant
-        side_of_cap_multiple = 1.0  # At the optimum, `caps . cap_dual = 1`.
+        side_of_caps = self.mu / point.cap_dual + arcs.caps_pull + loads_per_edge @ edges.constant  # (1)
+        side_of_threshold = threshold_pull - self.threshold_column @ edges.constant  # (2)
+        side_of_cap_multiple = 1.0  # (3)
         right_side = np.concatenate([side_of_caps, [side_of_threshold, side_of_cap_multiple]])
         solution = np.asarray(np.linalg.solve(matrix, right_side), np.float64)
         new_cap_dual = solution[:-2]
@@ -492,25 +535,31 @@ class _Direction:
     def _set_slack_and_dual_changes(self) -> None:
         """Compute the changes of the slacks and dual variables from the changes of the primal variables.
 
-        `now.x` is the current value of a variable x, and `self.x` is its change. Each dual variable follows from the
-        linearised equation `slack * dual = mu`.
+        Each block handles one constraint. The dual's change follows from the linearised equation `slack * dual = mu`.
         """
         now = self.point
         mu = self.mu
         n = now.topology.n
+        # `now.x` is the current value of a variable x, and `self.x` is its change.
+        edge_changes, arc_changes = self.edge_rates, self.arc_rates
+        threshold_change, cap_multiple_change = self.threshold, self.cap_multiple
+
         # lambda_2 >= threshold
-        self.spectral_slack = weighted_laplacian(self.edge_rates, now.topology) - self.threshold * (np.eye(n) - 1 / n)
+        self.spectral_slack = weighted_laplacian(edge_changes, now.topology) - threshold_change * (np.eye(n) - 1 / n)
         effect_of_slack = now.inverse_slack @ self.spectral_slack @ now.spectral_dual
         self.spectral_dual = mu * now.inverse_slack - now.spectral_dual - 0.5 * (effect_of_slack + effect_of_slack.T)
+
         # resistances <= threshold
-        fall_of_resistances = self.resistance_slopes @ self.edge_rates  # Higher rates lower the resistances.
-        self.resistance_slack = self.threshold + fall_of_resistances
+        fall_of_resistances = self.resistance_slopes @ edge_changes  # Higher rates lower the resistances.
+        self.resistance_slack = threshold_change + fall_of_resistances
         self.resistance_dual = _dual_change(now.resistance_dual, now.resistance_slack, self.resistance_slack, mu)
+
         # arc_rates >= 0, so the rates are their own slack
-        self.rate_dual = _dual_change(now.rate_dual, now.arc_rates, self.arc_rates, mu)
-        # loads <= cap_multiple * caps
-        change_of_loads = now.constraints.arcs_to_loads @ self.arc_rates
-        self.cap_slack = self.cap_multiple * now.constraints.caps - change_of_loads
+        self.rate_dual = _dual_change(now.rate_dual, now.arc_rates, arc_changes, mu)
+
+        # loads <= cap_multiple * caps. Its dual's change is already known, from `_solve_for_primal_changes`.
+        change_of_loads = now.constraints.arcs_to_loads @ arc_changes
+        self.cap_slack = cap_multiple_change * now.constraints.caps - change_of_loads
 
 
 def _upper_gram_matrix(factor: Matrix) -> Matrix:
@@ -541,11 +590,15 @@ def _longest_step(x: Vector, dx: Vector) -> float:
 
 
 def _longest_psd_step(matrix: Matrix, change: Matrix) -> float:
-    """Return the largest t for which `matrix + t * change` is positive semidefinite on vectors with sum 0."""
+    """Return the largest t for which `matrix + t * change` is positive semidefinite on vectors with sum 0.
+
+    Like Laplacians, both matrices map the vector of ones to 0. On vectors with sum 0, `matrix` is positive definite.
+    """
     from scipy.linalg import cholesky, eigh, solve_triangular
 
     n = len(matrix)
-    # Adding a constant to all entries makes the matrix positive definite, and does not affect vectors with sum 0.
+    # Cholesky needs a positive definite matrix. Adding `shift` to all entries only changes the eigenvalue of the vector
+    # of ones: from 0 to `n * shift`, which is the mean of the eigenvalues.
     shift = np.trace(matrix) / n / n
     factor = cholesky(matrix + shift, lower=True, check_finite=False)
     # With `relative_change = factor^-1 change factor^-T`, the condition becomes `I + t * relative_change >= 0`.

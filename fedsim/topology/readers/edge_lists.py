@@ -143,22 +143,25 @@ def of_table(
 def _of_list(
     file: str, rows: list[Row], header_setting: bool | None, *, is_konect_file: bool, bipartite: bool
 ) -> ListedGraph:
-    """Return the graph of a table that is no matrix: lists of neighbours if they fit, or else a list of edges.
+    """Return the graph of a table that is no matrix. Each row is a node with its neighbours, or else one edge.
 
     `header_setting` is the user's answer to whether there is a header, or None to detect it.
     """
-    rows = _with_name_above_row_labels(rows)
+    rows = _with_missing_corner_cell(rows)  # In files from R, the header has no cell above the row numbers.
     found_header = _detect_header(file, rows, header_setting)
     header_cells = [fields for _, fields in rows[: found_header.n_rows]]
-    # Unless the user has announced a header, a note reports any rows that were read as one.
-    notes = () if header_setting else _header_note(file, header_cells)
+    is_header_guessed = header_setting is None
+    notes = _header_note(file, header_cells) if is_header_guessed else ()
     data_rows = rows[found_header.n_rows :]
-    has_column_names = bool(found_header.columns)  # Lists of neighbours have none.
-    graph = None if has_column_names else _try_as_neighbour_lists(file, data_rows)
-    if graph is None:
-        graph = _of_edge_rows(
-            file, data_rows, found_header, header_setting, is_konect_file=is_konect_file, bipartite=bipartite
-        )
+
+    may_list_neighbours = not found_header.columns  # Only lists of edges have column names.
+    if may_list_neighbours:
+        graph = _try_as_neighbour_lists(file, data_rows)
+        if graph is not None:
+            return replace(graph, notes=notes)
+    graph = _of_edge_rows(
+        file, data_rows, found_header, header_setting, is_konect_file=is_konect_file, bipartite=bipartite
+    )
     return replace(graph, notes=notes)
 
 
@@ -196,13 +199,16 @@ def _of_edge_rows(
 def _default_cost_attribute(
     body: list[Row], columns: Sequence[str], attributes: Container[str], is_konect_file: bool
 ) -> str:
-    """Return the name of the edge attribute that is the cost by default. It is usually "cost".
+    """Return the name of the attribute from which the edges take their costs by default: "cost" or "weight".
 
-    In a list with at most three unnamed columns, the third can only be meant as the cost, and is called "weight". The
-    exception is a file of the KONECT collection, whose further columns are no costs.
+    It is "weight" for plain rows such as `a b 2.5`, because an unnamed third column gets this name.
     """
-    third_column_is_cost = not columns and not is_konect_file and all(len(fields) <= 3 for _, fields in body)
-    return "weight" if third_column_is_cost and "cost" not in attributes else "cost"
+    has_column_names = bool(columns)
+    # In files of the KONECT collection, the columns after the two nodes are no costs.
+    if has_column_names or is_konect_file or "cost" in attributes:
+        return "cost"
+    has_at_most_three_columns = all(len(fields) <= 3 for _, fields in body)
+    return "weight" if has_at_most_three_columns else "cost"
 
 
 def _refuse_uneven_rows(file: str, table: Sequence[Row], columns: Sequence[str], last_node_column: int) -> None:
@@ -238,7 +244,7 @@ def without_empty_ends(table: Iterable[Row]) -> list[Row]:
     return [(number, cells[:n_used_columns]) for number, cells in filled_rows]
 
 
-def _with_name_above_row_labels(table: list[Row]) -> list[Row]:
+def _with_missing_corner_cell(table: list[Row]) -> list[Row]:
     """Return the table with an empty cell above the row numbers, if it lacks this cell as files from R do.
 
     For example, the header `from to` above the rows `1 a b` and `2 b c` becomes `"" from to`.
@@ -262,8 +268,12 @@ def _detect_matrix(
 ) -> matrices.TextMatrix | None:
     """Return the adjacency matrix in a table, or None if the table is a list of edges.
 
-    `all_rows` is the whole table, and `trimmed_rows` lacks its empty rows and last columns. The two settings are the
-    user's options `header` and `matrix` (None: detect it).
+    Args:
+        file: name of the file in messages.
+        all_rows: the whole table.
+        trimmed_rows: the table without empty rows, and without empty columns at its right end.
+        header_setting: the user's option `header` (None: detect it).
+        matrix_setting: True if the user demands a matrix, or None to detect it. With False, this is not called.
 
     Raises:
         InputError: the table could be either, or the user sets `matrix: true` and the table is not a matrix.
@@ -326,9 +336,12 @@ def _is_rather_matrix(file: str, square: matrices.TextMatrix, table: list[Row], 
     values = square.values
     n = len(values)
     is_narrow = n <= 3  # like most lists of edges
-    if not _first_columns_may_be_edges(square, table):
-        # A narrow table may still be a list, for example with repeated edges. So it must be a typical matrix.
-        return not is_narrow or matrices.is_typical(values)
+    rows_would_be_valid_edges = _first_columns_may_be_edges(square, table)
+    if not rows_would_be_valid_edges:
+        if is_narrow:
+            # It may still be a list, for example with repeated edges. Only typical values show that it is a matrix.
+            return matrices.is_typical(values)
+        return True
 
     # The rows would be valid edges, so both readings are possible.
     looks_like_list = is_narrow or _has_fractions_only_after_two_columns(values)
@@ -345,17 +358,21 @@ def _is_rather_matrix(file: str, square: matrices.TextMatrix, table: list[Row], 
 
 
 def _first_columns_may_be_edges(square: matrices.TextMatrix, table: list[Row]) -> bool:
-    """Return whether the first two columns of numbers would form a simple, connected graph as a list of edges.
+    """Return whether a table that looks like a matrix would give a simple, connected graph if each row were an edge.
 
-    `table` has all rows of the file. `square` is its square block of numbers, without any headings and row labels.
+    `table` has all rows of the file. `square` is its block of n x n numbers, without any headings and row labels.
     """
     n = len(square.values)
-    has_row_above_numbers = len(table) > n
-    body = table[1:] if square.names and has_row_above_numbers else table
-    _, first_cells = table[0]
-    has_row_labels = has_row_above_numbers and len(first_cells) > n
-    first_column = 1 if has_row_labels else 0
-    return _form_simple_connected_graph([fields for _, fields in body], (first_column, first_column + 1))
+    rows = [cells for _, cells in table]
+    has_row_above_numbers = len(rows) > n
+    if not has_row_above_numbers:
+        return _form_simple_connected_graph(rows, ends=(0, 1))
+
+    # If the matrix has names, the first row is taken as its headings. Otherwise, it is a title.
+    edge_rows = rows[1:] if square.names else rows
+    # Headings such as `"", a, b, c` above three columns of numbers have an extra cell for a column of row labels.
+    has_row_labels = len(rows[0]) > n
+    return _form_simple_connected_graph(edge_rows, ends=(1, 2) if has_row_labels else (0, 1))
 
 
 def _has_fractions_only_after_two_columns(values: NDArray[np.float64]) -> bool:
@@ -455,9 +472,10 @@ def _row_lengths_suggest_edges(lengths: set[int], is_mutual: bool) -> bool:
     too_uneven_for_edges = len(lengths) > 1 and (min(lengths) == 1 or max(lengths) > 3)
     if too_uneven_for_edges:
         return False
-    # If the further cells were weights, they would hardly match the other rows as mutual neighbours.
-    further_cells_are_neighbours = is_mutual and max(lengths) > 2
-    return not further_cells_are_neighbours
+    if max(lengths) <= 2:
+        return True
+    # A third cell is a weight or a neighbour. If all nodes list each other, this is hardly chance: it is a neighbour.
+    return not is_mutual
 
 
 def _refuse_other_tables(file: str, table: Sequence[Row], head: _Header, is_konect_file: bool) -> None:
@@ -487,7 +505,7 @@ def _check_unnamed_columns(file: str, table: Sequence[Row], is_konect_file: bool
     is_unusually_wide = width > 3 and not is_konect_file
     if any(len(fields) != width for _, fields in table):
         _refuse_several_widths(file, table)
-    elif is_unusually_wide and not _may_be_ends([fields[:2] for _, fields in table]):
+    elif is_unusually_wide and not _may_be_node_pairs([fields[:2] for _, fields in table]):
         raise InputError(
             f"topology {file!r}: a table of {width} columns without names is no known graph format. Add a"
             " first line that names the columns, with source and target for the two ends of an edge"
@@ -509,10 +527,14 @@ def _refuse_several_widths(file: str, table: Sequence[Row]) -> None:
 
 def _has_optional_weights(rows: Sequence[Sequence[str]]) -> bool:
     """Return whether the rows are edges of which only some have a third cell, which is a number."""
-    # If every cell also begins a row, the third cells may be nodes instead of weights.
-    has_only_nodes = {fields[0] for fields in rows}.issuperset(chain.from_iterable(rows))
+    row_starts = {fields[0] for fields in rows}
+    all_cells = chain.from_iterable(rows)
+    # In lists of neighbours, every cell is a node that starts its own row. A third cell is then no weight.
+    may_be_neighbour_lists = row_starts.issuperset(all_cells)
+    if may_be_neighbour_lists:
+        return False
     third_cells = [fields[2] for fields in rows if len(fields) > 2]
-    return set(map(len, rows)) == {2, 3} and not has_only_nodes and _are_numbers(third_cells)
+    return set(map(len, rows)) == {2, 3} and _are_numbers(third_cells)
 
 
 def _advice_on_uneven_rows(rows: Sequence[Sequence[str]]) -> str:
@@ -523,7 +545,7 @@ def _advice_on_uneven_rows(rows: Sequence[Sequence[str]]) -> str:
     return "Write two nodes on each line, and put double quotes around names with blanks"
 
 
-def _may_be_ends(pairs: Sequence[Sequence[str]]) -> bool:
+def _may_be_node_pairs(pairs: Sequence[Sequence[str]]) -> bool:
     """Return whether pairs of cells can be the two nodes of edges.
 
     They cannot if a column has fractional numbers, or if one column has only numbers and the other one has words.
@@ -623,7 +645,7 @@ def _guessed_node_columns(
     all_rows_have_both_columns = width > target
     if not is_header_set and all_rows_have_both_columns:
         pairs = [[fields[source], fields[target]] for fields in rows]
-        _refuse_doubtful_ends(file, pairs, has_unknown_column_names=bool(columns))
+        _refuse_doubtful_node_pairs(file, pairs, has_unknown_column_names=bool(columns))
     if not columns and width == 3 and _has_relations_in_middle(rows):
         raise InputError(
             f"topology {file!r}: the second column seems to name relations ({rows[0][1]!r}), not nodes. Add a first"
@@ -640,13 +662,14 @@ def _has_edge_id_column(columns: Sequence[str], rows: Sequence[Sequence[str]]) -
     return len(set(labels)) == len(labels) and all(map(str.isdecimal, labels))
 
 
-def _refuse_doubtful_ends(file: str, pairs: Sequence[Sequence[str]], has_unknown_column_names: bool) -> None:
-    """Raise an error if pairs of cells do not look like the two nodes of edges.
+def _refuse_doubtful_node_pairs(file: str, pairs: Sequence[Sequence[str]], has_unknown_column_names: bool) -> None:
+    """Raise an error if the two cells that should be the nodes of each edge look like other data.
 
-    Pairs are only tested if the table is already suspect: its column names are unknown, or its cells are fractions.
+    Nodes are implausible if a column has numbers such as 0.5, or if one column has numbers and the other one words.
     """
-    is_suspect = has_unknown_column_names or _are_fractional(chain(*pairs))
-    if is_suspect and not _may_be_ends(pairs):
+    # The test needs a first sign of other data: unknown column names, or only numbers, of which some are not whole.
+    needs_test = has_unknown_column_names or _are_fractional(chain(*pairs))
+    if needs_test and not _may_be_node_pairs(pairs):
         first_pair = pairs[0]
         raise InputError(
             f"topology {file!r}: {first_pair[0]!r} and {first_pair[1]!r} are no two nodes of one edge, so this is no"
@@ -790,24 +813,24 @@ def _are_numbers(cells: Iterable[str]) -> bool:
 
 
 def _is_row_of_counts(file: str, first: list[str], rest: list[list[str]]) -> bool:
-    """Return whether a row of two numbers contains the numbers of nodes and edges, and is not an edge.
+    """Return whether the `first` row of two numbers counts the nodes and edges of the `rest`, and is not an edge.
 
     Raises:
         InputError: both are possible.
     """
-    nodes_below = {end for fields in rest for end in fields[:2]}
-    edges_below = {frozenset(fields[:2]) for fields in rest}
-    # These would be the node numbers if the first row were an edge.
-    numbers = {int(name) for name in (*nodes_below, *first) if name.isdecimal()}
-    are_consecutive = max(numbers) - min(numbers) + 1 == len(numbers)
+    listed_nodes = {end for fields in rest for end in fields[:2]}
+    listed_edges = {frozenset(fields[:2]) for fields in rest}
+    # Nodes are usually numbered without gaps. If the first row would leave a gap as an edge, it is probably none.
+    ids_with_first_row = {int(name) for name in (*listed_nodes, *first) if name.isdecimal()}
+    n_ids_in_range = max(ids_with_first_row) - min(ids_with_first_row) + 1
     return _decide_whether_counts(
         file,
         (int(first[0]), int(first[1])),
-        n_nodes=len(nodes_below),
+        n_nodes=len(listed_nodes),
         n_edges=len(rest),
-        pair_occurs_below=frozenset(first) in edges_below,
-        would_leave_gap=not are_consecutive,
-        both_are_nodes=nodes_below.issuperset(first),
+        pair_occurs_below=frozenset(first) in listed_edges,
+        would_leave_gap=n_ids_in_range > len(ids_with_first_row),
+        both_are_nodes=listed_nodes.issuperset(first),
     )
 
 
@@ -838,43 +861,53 @@ def _decide_whether_counts(
         InputError: the first row could also be an edge.
     """
     stated_nodes, stated_edges = first
-    # Some files list every edge in both directions.
-    counts_fit = stated_nodes >= n_nodes and n_edges in (stated_edges, 2 * stated_edges)
+    edge_count_fits = n_edges in (stated_edges, 2 * stated_edges)  # A file may have a row for each direction.
+    counts_fit = stated_nodes >= n_nodes and edge_count_fits
     if pair_occurs_below:
-        # A file hardly lists an edge twice, so it is enough that the counts fit.
+        # As an edge, the first row would be a duplicate, which is unlikely. So it is enough that the counts fit.
         return counts_fit
 
-    # An edge may fit the counts by chance, so the row must also be unlikely as an edge.
     node_count_is_exact = stated_nodes == n_nodes
-    is_unlikely_edge = would_leave_gap or (node_count_is_exact and not both_are_nodes)
-    if counts_fit and is_unlikely_edge:
-        return True
+    if counts_fit:
+        # An edge may fit the counts by chance, so the row must also be unlikely as an edge.
+        is_unlikely_edge = would_leave_gap or (node_count_is_exact and not both_are_nodes)
+        if is_unlikely_edge:
+            return True
+        raise _edge_or_counts_error(file, first, n_nodes, n_edges)
 
-    # The signs conflict if the counts fit but the row is a plausible edge, or if only the count of edges is wrong.
-    is_ambiguous = counts_fit or (node_count_is_exact and would_leave_gap)
-    if is_ambiguous:
-        raise InputError(
-            f"{file}: its first line, {stated_nodes} {stated_edges}, may be an edge, or count nodes and edges"
-            f" ({n_nodes} and {n_edges} follow): say header: false or header: true"
-        )
+    # The counts do not fit. If that of the nodes is exact, the row may still be a header with a wrong count of edges.
+    if node_count_is_exact and would_leave_gap:
+        raise _edge_or_counts_error(file, first, n_nodes, n_edges)
     return False
 
 
-def _of_numbers(file: str, table: NumberTable, header: bool | None, is_konect_file: bool) -> ListedGraph | None:
+def _edge_or_counts_error(file: str, first: tuple[int, int], n_nodes: int, n_edges: int) -> InputError:
+    """Return the error for a `first` row that may be an edge, or may count the nodes and edges of the other rows."""
+    stated_nodes, stated_edges = first
+    return InputError(
+        f"{file}: its first line, {stated_nodes} {stated_edges}, may be an edge, or count nodes and edges"
+        f" ({n_nodes} and {n_edges} follow): say header: false or header: true"
+    )
+
+
+def _of_numbers(file: str, table: NumberTable, header_setting: bool | None, is_konect_file: bool) -> ListedGraph | None:
     """Return the graph of a large list of whole numbers, with the same result as `of_table`.
 
-    The result is None in unclear cases, which `of_table` must decide. `header` is the user's setting.
+    The result is None in unclear cases, which `of_table` must decide. `header_setting` is the user's answer to whether
+    there is a header, or None to detect it.
     """
-    found_header = _header_of_numbers(table, header)
-    if found_header is None or _may_start_with_row_numbers(table, found_header.columns):
+    # A header is either in the lines above the rows of numbers (`table.above`), or it is the first of these rows.
+    header_above = _header_of_numbers(table, header_setting)
+    if header_above is None or _may_start_with_row_numbers(table, header_above.columns):
         return None
-    column_names = found_header.columns
-    n_nodes = found_header.n_nodes
-    if _begins_with_counts(file, table, header):
-        # A first row such as `10 15` states the numbers of nodes and edges.
+    column_names = header_above.columns
+    n_nodes = header_above.n_nodes
+    if _begins_with_counts(file, table, header_setting):
+        # A first row such as `10 15` counts the nodes and edges. It moves to `table.above`.
         n_nodes = int(table.columns[0][0])
         table = _with_first_row_as_header(table)
-    notes = () if header else _header_note(file, table.above)
+    is_header_guessed = header_setting is None  # A wrong guess would drop an edge, so a note reports it.
+    notes = _header_note(file, table.above) if is_header_guessed else ()
     return _of_number_columns(file, table, column_names, n_nodes, is_konect_file=is_konect_file, notes=notes)
 
 
@@ -900,14 +933,15 @@ def _of_number_columns(
         if place not in (source, target):
             name = column_names[place] if column_names else "weight"
             attributes[name] = values
-    # A third column without a name is the cost, except in files of the KONECT collection.
-    unnamed_weight_is_cost = not column_names and not is_konect_file
+    # `cost_attribute` names the attribute that gives the costs by default. If the file lacks it, all edges cost
+    # the same. So an unnamed third column gives the costs, except in files of the KONECT collection.
+    cost_attribute = "cost" if column_names or is_konect_file else "weight"
     return ListedGraph(
         file,
         ids,
         edges,
         attributes=attributes,
-        usual_cost="weight" if unnamed_weight_is_cost else "cost",
+        usual_cost=cost_attribute,
         lines=range(table.line, table.line + len(edges)),
         notes=notes,
         form=_describe_format(column_names, source, target),
@@ -997,25 +1031,25 @@ def _is_number(cell: str) -> bool:
 
 
 def _is_pair_of_counts(file: str, first: tuple[int, int], rest: Sequence[NDArray[np.int64]]) -> bool:
-    """Return whether the first row has the numbers of nodes and edges, given the two columns of the other rows."""
+    """Return whether the `first` row counts the nodes and edges. `rest` has the two columns of the other rows."""
     a, b = first
     sources, targets = rest
-    nodes_below = distinct_numbers(rest)  # in ascending order
+    listed_ids = distinct_numbers(rest)  # the nodes of the other rows, sorted
     is_same = (sources == a) & (targets == b)
     is_reversed = (sources == b) & (targets == a)
 
-    # If the first row were an edge, it would add these nodes, and the node numbers would cover this range.
-    n_new_nodes = len({a, b}) - int(np.isin(nodes_below, first).sum())
-    lowest = min(a, b, int(nodes_below[0]))
-    highest = max(a, b, int(nodes_below[-1]))
-    n_numbers_in_range = highest - lowest + 1
+    # If the first row were an edge, it would add this many nodes, and the ids of all nodes would cover this range.
+    n_new_nodes = len({a, b}) - int(np.isin(listed_ids, first).sum())
+    lowest_id = min(a, b, int(listed_ids[0]))
+    highest_id = max(a, b, int(listed_ids[-1]))
+    n_ids_in_range = highest_id - lowest_id + 1
     return _decide_whether_counts(
         file,
         first,
-        n_nodes=len(nodes_below),
+        n_nodes=len(listed_ids),
         n_edges=len(sources),
         pair_occurs_below=bool((is_same | is_reversed).any()),
-        would_leave_gap=n_numbers_in_range > len(nodes_below) + n_new_nodes,
+        would_leave_gap=n_ids_in_range > len(listed_ids) + n_new_nodes,
         both_are_nodes=n_new_nodes == 0,
     )
 
