@@ -83,9 +83,10 @@ class _LoopEvents(LiveEvents):
     """The live runner of one node, whose gradients and unit of time come from outside."""
 
     def _choose_unit(self) -> None:
-        """Only set up a stopped clock. Here, each call of `gossip` says how many seconds a unit of virtual time lasts.
+        """Skip the base class's measurement of the unit of time, and start with a stopped clock.
 
-        A live run finds this by timing gradients, but only the user's loop can compute them.
+        The base class would time some gradients, but only the user's loop can compute them. Instead, each call of
+        `gossip` says how many seconds a unit lasts.
         """
         self._stop_clock()
 
@@ -197,6 +198,7 @@ class GossipDriver:
         self._latest_table_by_lr: dict[float, kernel.Table] = {}  # a cache with at most one entry
         self._thread: threading.Thread | None = None
         self._error: BaseException | None = None
+        self.wire_bytes = 0
         self._init_progress()
         self._starts_with_gradient = _start_needs_gradient(dynamics)
         self.request = GradientRequest(self._x0, statistics=None, batch=None)
@@ -208,14 +210,13 @@ class GossipDriver:
         """Create the records of the ranks' progress, from which the pace of the gossip and the warnings follow."""
         self._step_durations = deque[float](maxlen=TIMED_STEPS)
         self._last_step_time: float | None = None
-        self.wire_bytes = 0
         self._own_finished_epochs = 0
         self._epochs_finished_by_all = 0
         self._progress_by_rank: list[_Progress] = []
         # A meeting is a call that all ranks make together, such as "optimizer.eval()".
         self._awaited_meeting: str | None = None
-        # The steps of all ranks at the time when the first one reached the next meeting.
-        self._steps_at_first_arrival: int | None = None
+        # When the first rank arrives at a meeting, this gets the sum of the step counts of all ranks.
+        self._total_steps_at_first_arrival: int | None = None
         self._has_warned_of_few_exchanges = False
         self._has_warned_of_late_steps = False
 
@@ -332,24 +333,31 @@ class GossipDriver:
             self._thread.start()
 
     def _gossip_until_all_arrive(self, call_name: str) -> None:
-        """Wait until all ranks have reached a call such as "optimizer.eval()", and then stop the gossip.
+        """Keep gossiping until all ranks have reached a common call (a meeting), such as "optimizer.eval()".
 
-        The others may still need this node, so its gossip thread runs until then, and ends by itself.
+        Slower ranks may still need this node. Afterwards, report errors and warnings about the gossip.
         """
         has_started = self._runner is not None
         if not has_started:
             return
-        self._awaited_meeting = call_name  # The thread shares this, and ends when every rank awaits a call.
+        self._wait_for_end_of_gossip(call_name)
+        self._raise_error_of_gossip()
+        self._warn_of_few_exchanges()
+        self._warn_of_late_steps()
+        self._total_steps_at_first_arrival = None  # The warning about late steps counts anew for the next meeting.
+
+    def _wait_for_end_of_gossip(self, call_name: str) -> None:
+        """Announce that this rank waits at the call `call_name`, and wait until the gossip thread has ended.
+
+        The thread passes the announcement to the other ranks. It ends once all ranks wait, or after an error.
+        """
+        self._awaited_meeting = call_name
         self._ensure_gossip_runs()
         assert self._thread is not None
         self._thread.join()
         self._thread = None
         self._awaited_meeting = None
         self._last_step_time = None  # The wait must not count as the duration of a step.
-        self._raise_error_of_gossip()
-        self._warn_of_few_exchanges()
-        self._warn_of_late_steps()
-        self._steps_at_first_arrival = None
 
     def _warn_of_few_exchanges(self) -> None:
         """Warn once if the gossip is far behind the steps, which never wait for it."""
@@ -371,9 +379,10 @@ class GossipDriver:
         )
 
     def _warn_of_late_steps(self) -> None:
-        """Warn once if ranks took many steps after the first one had left its loop and arrived at this call."""
-        assert self._steps_at_first_arrival is not None
-        late_steps = sum(rank.steps for rank in self._progress_by_rank) - self._steps_at_first_arrival
+        """Warn once if slow ranks took many steps while another rank already waited at a call like `optimizer.eval`."""
+        assert self._total_steps_at_first_arrival is not None
+        total_steps = sum(rank.steps for rank in self._progress_by_rank)
+        late_steps = total_steps - self._total_steps_at_first_arrival  # taken since the first rank began to wait
         n_ranks = len(self._progress_by_rank)
         if self._has_warned_of_late_steps or late_steps <= LATE_STEPS * n_ranks:
             return
@@ -425,8 +434,8 @@ class GossipDriver:
         training_ranks = [rank for rank in ranks if rank.awaited_meeting is None]
         self._epochs_finished_by_all = min((rank.epochs for rank in training_ranks), default=self._own_finished_epochs)
         some_rank_waits = len(training_ranks) < len(ranks)
-        if some_rank_waits and self._steps_at_first_arrival is None:
-            self._steps_at_first_arrival = sum(rank.steps for rank in ranks)
+        if some_rank_waits and self._total_steps_at_first_arrival is None:
+            self._total_steps_at_first_arrival = sum(rank.steps for rank in ranks)
 
     def _own_progress(self, runner: _LoopEvents) -> _Progress:
         """Return this rank's report to the others. While it waits for them, it reports no duration of steps."""

@@ -50,25 +50,25 @@ class Groups:
     def __init__(self, algorithm: Algorithm, model: LoopModel) -> None:
         """Prepare to pass `lr` and `weight_decay` from torch's parameter groups to the method.
 
-        The method's own step size and weight decay become the `defaults` of the groups.
+        `lr` is torch's name for the step size. The method's own values become the `defaults` of the groups.
         """
-        algorithm, step_size_field = _with_replaceable_step_size(algorithm)
-        self._algorithm = algorithm
+        # `key` names the method's step size, such as "optimiser.step". It is None if there is no single one.
+        self._algorithm, key = _with_replaceable_step_size(algorithm)
         self._range_by_parameter_id = _ranges_by_parameter_id(model)
-        optimiser = getattr(algorithm, "optimiser", None)
+        optimiser = getattr(self._algorithm, "optimiser", None)
         self._optimiser = optimiser if isinstance(optimiser, SGD | Adam | Muon) else None
-        step_size = _value_at(algorithm, step_size_field)
+        step_size = _value_at(self._algorithm, key)
         if isinstance(step_size, int | float):
-            self.step_key = step_size_field
+            self.step_key = key
             self.lr = float(step_size)
         else:
-            # `lr` can only replace a step size that is a plain number, so here it is a placeholder.
+            # The method has no number that `lr` could replace. The groups get a dummy `lr`, which must not change.
             self.step_key = None
             self.lr = 1.0
         self.defaults = {"lr": self.lr, "weight_decay": self._optimiser.weight_decay if self._optimiser else 0.0}
         self.pinned_step_size: float | None = None
         self._was_step_size_read = False
-        self._step_may_vary_in_round = _lets_step_vary_in_round(algorithm)
+        self._step_may_vary_in_round = _lets_step_vary_in_round(self._algorithm)
         self._decays: list[_Decay] | None = None
 
     def update_from(self, groups: Sequence[dict[str, Any]]) -> None:
@@ -85,19 +85,20 @@ class Groups:
 
     def _common_lr(self, groups: Sequence[dict[str, Any]]) -> float:
         """Return the `lr` of the groups. Raise an error if they differ, or if the method cannot use it."""
-        name = self._algorithm.called
+        method_name = self._algorithm.called
         lrs = sorted({float(group["lr"]) for group in groups})
         if len(lrs) > 1:
             raise InputError(f"lr: got {lrs}, but a method has one step size. Give all groups the same lr")
         lr = lrs[0]
-        can_change_lr = self.step_key is not None
-        if lr != self.lr and not can_change_lr:
+        previous_lr = self.lr
+        is_step_size_fixed = self.step_key is None  # The method has no parameter that `lr` could replace.
+        if lr != previous_lr and is_step_size_fixed:
             raise InputError(
-                f"lr: got {lr:g}, but {name} has its own schedule, or no single field of the type StepSize."
+                f"lr: got {lr:g}, but {method_name} has its own schedule, or no single field of the type StepSize."
                 " Remove the scheduler"
             )
         if lr == 0 and self._algorithm.divides_by_step:
-            raise InputError(f"lr: got 0, but {name} divides by its step size. Start the warm-up above 0")
+            raise InputError(f"lr: got 0, but {method_name} divides by its step size. Start the warm-up above 0")
         return lr
 
     def _decays_of(self, groups: Sequence[dict[str, Any]]) -> list[_Decay] | None:
@@ -117,13 +118,15 @@ class Groups:
         return decays
 
     def _check_decay_may_differ_by_group(self) -> None:
-        """Raise an error if the method's optimiser cannot use a separate weight decay for each parameter group.
+        """Raise an error if the method cannot use a separate weight decay for each parameter group.
 
-        It cannot if a parameter of the algorithm follows a schedule, or if the optimiser has `decay_biases: false`.
+        An optimiser of the method cannot combine this with schedules in the algorithm, or with `decay_biases: false`.
         """
+        if self._optimiser is None:
+            return  # `add_decay` then adds each group's decay to the gradient, which always works.
         has_schedules = bool(self._algorithm._changing)
-        exempts_biases = not getattr(self._optimiser, "decay_biases", True)
-        if self._optimiser and (has_schedules or exempts_biases):
+        decays_biases = getattr(self._optimiser, "decay_biases", True)  # Without this option, all tensors decay.
+        if has_schedules or not decays_biases:
             raise InputError(
                 "weight_decay: groups with their own value exclude decay_biases: false, and schedules in the algorithm."
                 " Remove that key, or use a scheduler of torch"
@@ -164,8 +167,12 @@ class Groups:
         return _with_class_attributes(algorithm, self._method_overrides())
 
     def _method_overrides(self) -> dict[str, Any]:
-        """Return the attributes that `with_live_lr` overrides in the method's class, by name."""
-        # `work` returns None so that clients are not moved between ranks to balance the load: their data cannot move.
+        """Return the attributes that are overridden in the method's class for a training loop, by name.
+
+        They switch off load balancing, and make the step size follow torch's `lr`.
+        """
+        # The engine moves clients between ranks to even out the costs that `Algorithm.work` estimates. A loop's data
+        # cannot move, so `work` returns None, which means "no estimate".
         overrides: dict[str, Any] = {"work": lambda _self, _records: None}
         # A step size inside the optimiser is left to `_optimiser_overrides`.
         if self.step_key and self.step_key != "optimiser.step":
@@ -173,13 +180,13 @@ class Groups:
         return overrides
 
     def _optimiser_overrides(self) -> dict[str, Any]:
-        """Return the attributes that `with_live_lr` overrides in the class of the method's optimiser, by name.
-
-        The step size `step` then follows `lr`, and the update rule `_step` follows the groups' `weight_decay`.
-        """
+        """Return the attributes that `with_live_lr` overrides in the class of the method's optimiser, by name."""
         overrides: dict[str, Any] = {}
+        # The attribute `step` is the step size. It follows torch's `lr`.
         if self.step_key == "optimiser.step":
             overrides["step"] = self._step_property()
+        # The function `_step` is the update rule. It applies each group's `weight_decay`. An algorithm with schedules
+        # needs no such rule, because `_check_decay_may_differ_by_group` rejects groups with their own decay for it.
         has_schedules = bool(self._algorithm._changing)
         if self._optimiser and not has_schedules:
             update_rule = type(self._optimiser)._step
@@ -257,7 +264,8 @@ def _with_replaceable_step_size(algorithm: Algorithm) -> tuple[Algorithm, str | 
     has_own_schedules = bool(algorithm._changing)
     key = None if has_own_schedules else step_key(type(algorithm))
     if isinstance(algorithm, WithEta) and key == "eta":
-        # eta cannot follow `lr`: it is copied into the optimiser before a round, before the scheduler sets `lr`.
+        # The method's own optimiser already has the value of `eta`. If `eta` stayed, the start of every round would
+        # copy it there again, which is too early to see the scheduler's next `lr`.
         return algorithm.derived(eta=None), "optimiser.step"
     return algorithm, key
 

@@ -59,20 +59,26 @@ class LoopModel:
         self.layout = ModelLayout(module, _names_of_running_statistics(module), local)
         self.dtype = torch.promote_types(self.layout.initial.dtype, torch.float32)
         self.device = self.layout.initial.device
-        # `layout.initial` is a copy of all parameters, of which only the type is needed. An empty tensor frees it.
-        self.layout.initial = torch.empty(0, dtype=self.dtype, device=self.device)
+        self._free_copy_of_parameters()
         self.parameter_ranges = list(pairwise(accumulate(self.layout.sizes, initial=0)))
         self._frozen = [(name, p) for name, p in module.named_parameters() if not p.requires_grad]
 
-        # A point is a flat vector of all parameters. `write` loads one into the module, and `gradient` releases it.
+        # `_loaded_point` is the flat vector of parameters at which the method waits for a gradient. If there is none,
+        # it is the empty tensor `_no_point`.
         self._no_point = torch.empty(0, dtype=self.dtype, device=self.device)
         self._loaded_point = self._no_point
         # An evaluation overwrites the module's running statistics. Meanwhile, those of the training are kept here.
         self._statistics_before_evaluation: torch.Tensor | None = None
         self.recycler = Recycler()  # reuses the memory of gradients
+        self._suspend_ddp_averaging()
 
-        # While this object lives, no DistributedDataParallel around the parameters averages their gradients.
-        self._ddp_wrappers = Wrappers(self.layout.trained)
+    def _free_copy_of_parameters(self) -> None:
+        """Replace `layout.initial`, a copy of all parameters, by an empty tensor. Only its type is still needed."""
+        self.layout.initial = torch.empty(0, dtype=self.dtype, device=self.device)
+
+    def _suspend_ddp_averaging(self) -> None:
+        """Stop torch's DistributedDataParallel from averaging the parameters' gradients while this object lives."""
+        self._ddp_wrappers = Wrappers(self.layout.trained)  # This switches the averaging off until `close` is called.
         finaliser = weakref.finalize(self, self._ddp_wrappers.close)  # runs when this object is garbage-collected
         finaliser.atexit = False
 
@@ -115,10 +121,14 @@ class LoopModel:
         return self._statistics_before_evaluation is not None
 
     def load_for_evaluation(self, row: torch.Tensor) -> None:
-        """Load a whole model `[dim + buffers]` for an evaluation, until the next call of `write`."""
+        """Load a whole model for an evaluation: `row` has its `dim` parameters, and then its running statistics.
+
+        The running statistics of the training are set aside, so that `statistics` still returns them.
+        """
         training_statistics = self.statistics()
         self.write(point=row[: self.layout.dim], statistics=row[self.layout.dim :])
-        self._loaded_point = self._no_point  # The method has not asked for a gradient at these parameters.
+        # `write` has marked the module as training, with a gradient due at this point. Mark it as evaluating instead.
+        self._loaded_point = self._no_point
         self._statistics_before_evaluation = training_statistics
 
     @torch.no_grad()

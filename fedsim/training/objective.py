@@ -57,7 +57,7 @@ class LoopProblem(Problem):
     Args:
         model: the user's model.
         records: int64 `[n]`, number of records of each node.
-        is_weighted: whether all records have the same weight, instead of all nodes.
+        is_weighted: whether each node's loss is weighted by its number of records.
         L, mu: smoothness and strong convexity of every node's objective, or None.
 
     Attributes:
@@ -92,14 +92,15 @@ class LoopProblem(Problem):
         self.buffers = n_running_statistics
         self.local_dim = model.layout.local_dim
         self.local_buffers = model.layout.local_buffers
-        self.trains = has_running_statistics  # tells the engine to pass the statistics to each call of `gradient`
+        # For the engine, `trains` means that `gradient` needs a `Training`, the object that carries the statistics.
+        self.trains = has_running_statistics
         self.initial_buffers = model.statistics() if has_running_statistics else None
         if is_weighted:
             self.scale = self.n * records / records.sum()
         self.L = None if L is None else np.full(self.n, float(L))
         self.mu = None if mu is None else np.full(self.n, float(mu))
         self.is_sampled = False  # It is set later, if the method has a `batch`.
-        self.batches = 0
+        self.batches = 0  # how many batches the method has sampled so far
         self._last_pass = Pass()  # which tensors got no gradient in the last backward pass
 
     @property
@@ -168,7 +169,10 @@ class LoopProblem(Problem):
 
 
 class LoopOracle(BlockOracle):
-    """The oracle of the single node of a process. A batch is only a number, which stands for one of the loader."""
+    """The oracle of the single node of a process.
+
+    The user's loader has the data. So the method only gets a serial number in place of each batch.
+    """
 
     problem: LoopProblem  # pyright: ignore[reportIncompatibleVariableOverride]
 
@@ -185,6 +189,11 @@ class LoopOracle(BlockOracle):
         rows: NDArray[np.bool_] | None = None,
         **loss: Any,
     ) -> torch.Tensor:
+        """Return the node's gradient at x, as the base class does.
+
+        `rows` is a mask of the nodes that should compute (None: all). A training loop cannot skip a gradient, so a mask
+        that leaves this node idle raises an error.
+        """
         if rows is not None and not rows.all():
             raise cannot_give(IDLE_NODES)
         return super().gradient(x, batch, rng, **loss)

@@ -135,13 +135,14 @@ class Optimizer(torch.optim.Optimizer):
         return [parameter for group in self.param_groups for parameter in group["params"]]
 
     def _fill_in_group_defaults(self) -> None:
-        """Complete torch's `param_groups` with the method's `lr` and `weight_decay`, and pass them to the method."""
-        defaults_of_method = self._group_settings.defaults
-        self.defaults.update(defaults_of_method)
+        """Give each parameter group the method's `lr` and `weight_decay`, unless the group has its own."""
+        settings = self._group_settings  # the link between torch's groups and the method
+        self.defaults.update(settings.defaults)  # torch expects the defaults of all groups in `self.defaults`.
         for group in self.param_groups:
             for key, default in self.defaults.items():
                 group.setdefault(key, default)
-        self._group_settings.update_from(self.param_groups)
+        # The method must learn of the values that the user has set.
+        settings.update_from(self.param_groups)
 
     def _driver_of(self, method: Method) -> Driver:
         if isinstance(method.algorithm, SyncAlgorithm):
@@ -233,8 +234,9 @@ class Optimizer(torch.optim.Optimizer):
             own: load the model of this node, instead of the mean of all nodes or the server's model. Personal layers
                 are always those of this node.
         """
-        # Wait for all ranks. If one is elsewhere, the error quotes this text, with advice on the usual cause.
-        self._job.meet(f"optimizer.eval({'own=True' if own else ''}) ({UNEQUAL_LOADERS})")
+        call = "optimizer.eval(own=True)" if own else "optimizer.eval()"
+        # Wait for all ranks. If one makes a different call, the error shows this label, with advice on the usual cause.
+        self._job.meet(f"{call} ({UNEQUAL_LOADERS})")
         flat_model = self._driver.output() if own else self._common_model()
         self._model.load_for_evaluation(flat_model)
 

@@ -222,7 +222,10 @@ class RoundsDriver:
         raise cannot_give(IDLE_NODES)
 
     def _wait_for_gradient(self, request: GradientRequest) -> Gradient:
-        """Suspend the method until the user's loop has computed the gradient that `request` describes."""
+        """Suspend the method until the user's loop has computed the gradient that `request` describes.
+
+        For checkpoints, this also notes the round's step size and counts its gradients.
+        """
         if self._is_loading_checkpoint:
             return _zero_gradient(request)  # The checkpoint replaces whatever the method computes from it.
         assert self._method_thread is not None
@@ -232,7 +235,8 @@ class RoundsDriver:
                 "optimizer.eval: this model needs further training, such as fine-tuning. Call eval() for the common"
                 " model, and train a copy of it"
             )
-        # A step size that the round has read before its first gradient is saved, so that a resumed round uses it too.
+        # The round may have read its step size already (`pinned_step_size`, otherwise None). A checkpoint taken now
+        # must store that value, because a scheduler may have changed `lr` by the time the round is resumed.
         is_first_gradient = self._round_start.n_gradients_in_round == 0
         if is_first_gradient:
             self._round_start.step_size_before_gradients = self._groups.pinned_step_size
@@ -342,15 +346,16 @@ class RoundsDriver:
         """Return the fields of the method's state, with the running statistics of the round's start."""
         with self._round_start.statistics_restored():
             fields = self._runner.fields()
-        return saved_fields(fields, self._runner.first_state, self._own_clients)
+        return saved_fields(fields, self._runner.first_state, self._client_to_save)
 
-    def _own_clients(self, field: Kept) -> tuple[NDArray, NDArray]:
-        """Return the positions among all nodes, and the rows, that a checkpoint saves of a field of the clients' state.
+    def _client_to_save(self, field: Kept) -> tuple[NDArray, NDArray]:
+        """Return the position of this rank's client among all nodes, and its value of one field of the clients' state.
 
-        This rank has one client, so both arrays have one entry. They are empty until the client has participated.
+        A checkpoint saves both. They are arrays of length 1, or of length 0 until the client has participated.
         """
+        position_in_rank = field.at
         first_position_of_rank = self._method.layout.lo
-        return field.at + first_position_of_rank, field.rows
+        return position_in_rank + first_position_of_rank, field.rows
 
     def load(self, saved: dict[str, NDArray]) -> None:
         """Continue from the result of `save`."""

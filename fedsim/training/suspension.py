@@ -49,31 +49,37 @@ class Suspended:
         return self._wait_for_answer()
 
     def resume(self, answer: list[Any]) -> Any:
-        """Wake the suspended second thread with an answer, wait until it asks again, and return its new request.
+        """Give the suspended function its answer, let it run until it asks again, and return its new request.
+
+        The user's thread calls this. The function, which is the optimisation method, runs on the method thread.
 
         Args:
-            answer: a list with one item. The second thread removes it, so that only that thread keeps it in memory.
+            answer: a list with one item. The method thread removes it, so that only that thread keeps it in memory.
 
         Raises:
-            BaseException: the error with which the second thread has ended.
+            BaseException: the error with which the function has ended.
         """
         if not self._is_usable:
             raise RunError("optimizer: an earlier step has failed or was interrupted. Create a new optimiser")
-        # This stays False if the call fails or is interrupted. A later call could then get the request of a wrong step.
+        # Only a complete call sets this back. After a failure, a later call could get the request of a wrong step.
         self._is_usable = False
-        # The two threads may use different CUDA streams, which must then wait for each other at each handover.
         user_stream = _current_stream(self._device)
         method_stream = self._stream
+
+        # Hand over to the method thread. If it has another CUDA stream, that must wait for the user's computations.
         if user_stream != method_stream:
             method_stream.wait_stream(user_stream)
         self._to_method_thread.put(answer)
-        request = self._to_user_thread.get()
-        if isinstance(request, BaseException):
-            raise request
+
+        # Take over again when the method thread sends its next request, or its error.
+        request_or_error = self._to_user_thread.get()
+        if isinstance(request_or_error, BaseException):
+            raise request_or_error
         if user_stream != method_stream:
             user_stream.wait_stream(method_stream)
+
         self._is_usable = True
-        return request
+        return request_or_error
 
     def cancel(self) -> None:
         """End the suspended function: its current or next wait for an answer raises `_Cancelled`.

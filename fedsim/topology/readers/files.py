@@ -49,8 +49,8 @@ def read(options: GraphFile, base: Path, is_order_given: bool = False) -> Topolo
     - `.yaml`: either `kind` with its parameters (random graphs without `seed` use seed 0), or `nodes` or `n` with
       `edges` and optionally `positions` and `costs`.
 
-    A YAML file may also have `name` and `order`. `options.name` overrides the file's name, whereas the file's order
-    overrides `options.order`. If the user has set another order (`is_order_given`), a note reports the conflict.
+    A YAML file may also have `name` and `order`. `options.name` overrides the file's name. `options.order` only applies
+    if the user has set it (`is_order_given`) and the file has no order. If both set different orders, a note says so.
 
     All formats except YAML can be compressed (`.gz .bz2 .xz .zip`).
 
@@ -67,12 +67,18 @@ def read(options: GraphFile, base: Path, is_order_given: bool = False) -> Topolo
             f"{_hint_on_similar_files(options.file, base)}"
         )
     if path.suffix.lower() in (".yaml", ".yml"):
-        only_supported_keys = GraphFile(file=options.file, name=options.name, order=options.order)
-        if options != only_supported_keys:
-            raise InputError(f"topology {path.name!r}: graph files in YAML only support the keys file, name and order")
-        return _topology_of_yaml(path, options.name, options.order if is_order_given else None)
+        _refuse_keys_unsupported_in_yaml(path, options)
+        users_order = options.order if is_order_given else None
+        return _topology_of_yaml(path, options.name, users_order)
     file, data = _name_and_content(path)
     return as_topology(_read(file, data, options), options.name or PurePath(file).stem, options)
+
+
+def _refuse_keys_unsupported_in_yaml(path: Path, options: GraphFile) -> None:
+    """Raise an error if any option except `file`, `name` and `order` differs from its default."""
+    with_other_keys_at_defaults = GraphFile(file=options.file, name=options.name, order=options.order)
+    if options != with_other_keys_at_defaults:
+        raise InputError(f"topology {path.name!r}: graph files in YAML only support the keys file, name and order")
 
 
 def listed(path: Path) -> ListedGraph:

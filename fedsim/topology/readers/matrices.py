@@ -93,8 +93,8 @@ def _may_be_title(row: Sequence[str]) -> bool:
 def _matrix_with_or_without_names(file: str, cells: Cells, header: bool | None, accepts_2x2: bool) -> TextMatrix | None:
     """Return the matrix in a table, or None. Try names on both sides, then no names, and then names on one side.
 
-    `header` says whether the first row has names (None: unknown). With `accepts_2x2`, even a 2 x 2 table of whole
-    numbers is a matrix.
+    `header` says whether the first row has names (None: unknown). A 2 x 2 table of whole numbers may also be a list of
+    two edges, so it only counts as a matrix with `accepts_2x2`.
     """
     width = len(cells[-1])
     has_room_for_row_names = width > 2  # a column of names, and at least two nodes
@@ -104,20 +104,21 @@ def _matrix_with_or_without_names(file: str, cells: Cells, header: bool | None, 
     if any(len(row) != width for row in cells):
         return None
 
-    may_have_header = header is not False
+    may_have_header = header in (True, None)
     if may_have_header and has_room_for_row_names:
         named = _named_on_both_sides(file, cells, header)
         if named is not None:
             return named
 
-    may_lack_header = header is not True
+    may_lack_header = header in (False, None)
     is_square = len(cells) == width
-    values_without_names = _as_numbers(cells) if is_square and may_lack_header else None
-    if values_without_names is None:
-        return _named_on_one_side(cells, header)
-    if not accepts_2x2 and _may_be_two_edges(values_without_names):
-        return None
-    return TextMatrix(values_without_names)
+    if may_lack_header and is_square:
+        values = _as_numbers(cells)  # None if the cells are no numbers
+        if values is not None:
+            is_ambiguous = not accepts_2x2 and _may_be_two_edges(values)
+            return None if is_ambiguous else TextMatrix(values)
+
+    return _named_on_one_side(cells, header)
 
 
 def _may_be_two_edges(values: NDArray[np.float64]) -> bool:
@@ -210,12 +211,18 @@ def _no_numbers_error(file: str, text_cells: list[str]) -> InputError:
 
 
 def _is_meant_as_matrix(row_names: list[str], column_names: list[str], n_text_cells: int) -> bool:
-    """Return whether a table with similar names on both sides is meant as a matrix, so that its faults are errors."""
+    """Return whether a table is meant as a matrix, so that its faults are errors.
+
+    The caller has found that the rows and columns share some names, but perhaps not all. `n_text_cells` counts the
+    other cells that have unknown text instead of a number.
+    """
     is_mostly_text = 2 * n_text_cells > len(column_names) * len(row_names)
     if is_mostly_text:
         return False  # The table is a list of edges between names that occur in the first row and column.
-    # With only two columns, different names are too little evidence of a faulty matrix.
-    return {*column_names} == {*row_names} or len(column_names) >= 3
+    if {*column_names} == {*row_names}:
+        return True
+    # Some names differ. A table with at least three named columns still counts as a matrix, with faulty names.
+    return len(column_names) >= 3
 
 
 def _refuse_names_like_weights(file: str, corner: str, names: list[str], values: NDArray[np.float64]) -> None:
@@ -292,13 +299,18 @@ def _refuse_other_names(file: str, rows: list[str], columns: list[str]) -> None:
 
 
 def _may_be_weights(names: list[str], values: NDArray[np.float64]) -> bool:
-    """Return whether the `names` above a small matrix of `values` could instead be the weights of one more node.
+    """Return whether the `names` in the first row and column could instead be the weights of one more node.
 
-    They could if they are numbers that do not simply count from 0 or 1, and the diagonal of the matrix is empty.
+    `values` is the rest of the table. For example, this is either a matrix of the nodes "5" and "7", or a matrix of
+    three unnamed nodes. The second reading is plausible because the whole diagonal is empty, like the corner.
+
+        -  5  7
+        5  -  2
+        7  2  -
     """
     if _are_consecutive(names):
-        return False
-    is_small = len(names) < MAX_EDGE_LIST_WIDTH
+        return False  # Numbers that count from 0 or 1 are names.
+    is_small = len(names) < MAX_EDGE_LIST_WIDTH  # The limit for ambiguous tables is the same as for lists of edges.
     return is_small and _are_numbers(names) and bool(np.isnan(values.diagonal()).all())
 
 

@@ -134,14 +134,17 @@ def _int64_array(column: Any) -> NDArray[np.int64]:
 def _is_written_plainly(body: bytes, columns: list[NDArray[np.int64]]) -> bool:
     """Return whether `body`, the text of these columns, has no leading zeros, signs, blanks or empty lines.
 
-    Each of them would make the text longer than its digits, separators and line ends.
+    The test computes how long the text would be if the parsed values were written plainly. For example, the row (7, 12)
+    needs 5 bytes with its separator and line end. If the file has `007,12`, it is longer.
     """
+    if any(column.min() < 0 for column in columns):
+        return False  # `_count_digits` is only right for values that are not negative.
     n_rows = len(columns[0])
     n_digits = sum(map(_count_digits, columns))
     separators_per_row = len(columns) - 1
     line_end_length = 2 if b"\r\n" in body[:1000] else 1  # The start of the text shows which line ends it uses.
     plain_length = n_digits + n_rows * (separators_per_row + line_end_length)
-    return all(column.min() >= 0 for column in columns) and plain_length == len(body)
+    return plain_length == len(body)
 
 
 def _columns_between_blanks(body: bytes, width: int) -> list[NDArray[np.int64]] | None:
