@@ -62,14 +62,16 @@ class RunFolder:
     def write_pending(self, scenario: Scenario, **facts: Any) -> None:
         """Write `scenario.yaml` and `run.json` of a run that has not started, so that it can be read and resumed.
 
-        There are three steps: write `scenario.yaml` under a temporary name, write `run.json`, and rename the first
-        file. If the process is killed before the last step, `finish_pending` can make up for it.
+        Such a pending run has the status "waiting". The order of the three steps ensures that the scenario is complete
+        whenever `run.json` exists. If the process is killed before the last step, `finish_pending` does that step.
         """
+        # `whole` opens a file under a temporary name, and gives it the final name when the block ends.
         with whole(self.path / SCENARIO) as file:
+            # 1. Write the scenario to the temporary file, and force it to disk.
             file.write(scenario.to_yaml().encode())
             file.flush()
             os.fsync(file.fileno())
-            # This must be inside the block, since `whole` renames the temporary file when the block ends.
+            # 2. Write `run.json`. Leaving the block is step 3, which renames the temporary file to `scenario.yaml`.
             self.write_run({"status": "waiting", **scenario.identity(), **scenario.resume_fingerprints(), **facts})
 
     def finish_pending(self) -> None:

@@ -64,7 +64,12 @@ def named_by_user(sections: Any, base: Path) -> list[Code]:
 
 
 def refuse_unsafe_folder(folder: str | Path, plays: bool = False, allowed: Iterable[Code] = ()) -> None:
-    """Raise an error if `reason_unsafe` finds a reason not to use the folder.
+    """Raise an error if a copied or foreign folder has links to other places, or would run code without consent.
+
+    Args:
+        folder: the folder of a run or a study.
+        plays: whether the caller will load or simulate the folder's scenarios. Only then is their code checked.
+        allowed: code that the user has named, and that may therefore run.
 
     Raises:
         InputError: contains the reason, and the command to trust the folder.
@@ -113,8 +118,9 @@ def saved_scenario(run: Result) -> Scenario:
     from fedsim.scenario.load import load_study
 
     refuse_objects(run.folder, run.facts)
-    # Loading a scenario may import its code. `guarded` blocks any code that the first check has missed.
+    # Loading a scenario may import its code. With `plays`, this check also looks for such code, and not only for links.
     refuse_unsafe_folder(run.folder, plays=True)
+    # `guarded` blocks any code that `refuse_unsafe_folder` has missed.
     with guarded(run.folder):
         return load_study(run.folder / SCENARIO, base=run.base).runs[0]
 
@@ -187,15 +193,21 @@ def _complaint_about_objects(
     needed = list(dict.fromkeys(section for sections in sections_by_variant.values() for section in sections))
     passed = {*for_all, *(section for objects in by_variant.values() for section in objects)}
     unneeded = passed - set(needed)
-    has_unknown_variant = not by_variant.keys() <= set(map(str, sections_by_variant))
-    if not (has_missing or unneeded or has_unknown_variant):
-        return ""
-    if unneeded and not has_missing:
+    unknown_variants = by_variant.keys() - set(map(str, sections_by_variant))
+    if has_missing:
+        return _description_of_needed_objects(needed)
+    if unneeded:
         return f"{' and '.join(sorted(unneeded))} was not an object. Remove it"
-    # An object is missing, or the user has named an unknown variant. Both get a description of the original run.
-    if not needed:
+    if unknown_variants:
+        return _description_of_needed_objects(needed)
+    return ""
+
+
+def _description_of_needed_objects(sections: Sequence[str]) -> str:
+    """Say that these sections of the original scenario were Python objects, or that none was."""
+    if not sections:
         return "no section was an object"
-    return f"{_were_objects_phrase(needed)}, which the folder does not contain"
+    return f"{_were_objects_phrase(sections)}, which the folder does not contain"
 
 
 def resume_call_text(folder: str, objects: Mapping[str | None, Sequence[str]]) -> str:

@@ -141,7 +141,11 @@ class Result(_Folder):
         return column in self._columns
 
     def _add_if_derivable(self, column: str) -> None:
-        """Add a missing column if it is a recorded count divided by the number of nodes, or the number of tokens."""
+        """Add a missing column if it can be computed from the recorded ones. There are two such kinds.
+
+        - A count per node, such as `gradients_per_node`, is the total count divided by the number of nodes.
+        - `tokens` is the number of samples times the tokens per sample, if the problem has recorded that length.
+        """
         columns = self._columns
         total_name = count_of(str(column))  # `gradients` for `gradients_per_node`, or None
         if total_name in columns:
@@ -164,11 +168,12 @@ class Result(_Folder):
         has_lost_process = is_on_this_host and is_abandoned(self.folder)
         if not has_lost_process:
             return "running"
-        status_on_disk = RunFolder(self.folder).read_run()["status"]
-        if status_on_disk == "running":
-            return "interrupted"
-        # The run has ended after `facts` was cached. This object lacks the final results, so it keeps the old status.
-        return "running"
+        # The process is gone. It was killed, or it has ended normally since `facts` was cached. Only in the second case
+        # has it written a new status to disk.
+        has_recorded_its_end = RunFolder(self.folder).read_run()["status"] != "running"
+        if has_recorded_its_end:
+            return status  # This object lacks the final results, so it keeps its cached status.
+        return "interrupted"
 
     @property
     def outcome(self) -> str:
@@ -406,15 +411,17 @@ class Subset(StudyResult):
 def with_runs(
     result: Result | StudyResult, choose: Callable[[Result], Result] = lambda run: run
 ) -> Result | StudyResult:
-    """Return the same result with cached runs and tuning runs, so that their files are read only once.
+    """Return the same result, but with fixed objects for its runs and tuning runs, so that files are read only once.
 
-    `choose` may replace each run by an equal one that has already read its files. No run is left out.
+    Every run is passed through `choose`, which returns the object to use for it: the run itself, or an equal one from
+    the caller's cache.
     """
     if isinstance(result, Result):
         return choose(result)
     tuning = result.tuning
-    cached_tuning = _with_fixed_runs(tuning, choose, tuned_by=None) if tuning else None
-    return _with_fixed_runs(result, choose, tuned_by=cached_tuning)
+    # The tuning is a study too, which has no tuning of its own.
+    fixed_tuning = _with_fixed_runs(tuning, choose, tuned_by=None) if tuning else None
+    return _with_fixed_runs(result, choose, tuned_by=fixed_tuning)
 
 
 def _with_fixed_runs(study: StudyResult, choose: Callable[[Result], Result], tuned_by: StudyResult | None) -> Subset:

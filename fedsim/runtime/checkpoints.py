@@ -24,17 +24,18 @@ class Checkpoints:
     def __init__(self, section: Mapping[str, Any] | None, now: float) -> None:
         """Plan the checkpoints from the scenario's section `checkpoint`, starting at round or simulated time `now`.
 
-        `every` is an interval in rounds or simulated time, and `minutes` one in real time. If the user has not set
-        `minutes`, a checkpoint is postponed while saving would take too large a share of the real time.
+        `every` is an interval in rounds or simulated time, and `minutes` one in real time. Without either key, the
+        interval is `MINUTES`, but a checkpoint is postponed while saving would take too large a share of the real time.
         """
         keys = section or {}
         self._every = float(keys.get("every") or math.inf)
         minutes = keys.get("minutes")
         self._limits_time_spent_saving = minutes is None
         self._interval_seconds = _seconds_between_checkpoints(minutes, self._every)
-        has_interval = min(self._every, self._interval_seconds) < math.inf
-        # The default checkpoints, without a section, only serve to resume an interrupted run.
-        self.saves_end = section is not None and has_interval
+        # The final state is only saved if the user has asked for checkpoints, by writing the section. The exception is
+        # `minutes: 0` without `every`, which switches checkpoints off.
+        is_switched_on = min(self._every, self._interval_seconds) < math.inf
+        self.saves_end = section is not None and is_switched_on
         self._started_at = self._last_saved_at = monotonic()  # in real seconds
         self._seconds_spent_saving = self._seconds_of_last_save = 0.0
         self.next = _next_multiple(self._every, now)  # in rounds or simulated time

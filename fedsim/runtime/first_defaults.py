@@ -29,9 +29,11 @@ def _is_lead_with_changed_defaults(scenario: Sections, facts: Sections) -> bool:
     keys_left_to_default = {"gamma", "alpha", "compress"} - algorithm.keys()
     if algorithm["kind"] != "lead" or not keys_left_to_default:
         return False
-    if "compress" in algorithm:  # The run relies on the default of gamma or alpha.
+    # Today's defaults of gamma and alpha depend on the compressor, so they may have changed for the user's compressor.
+    if "compress" in algorithm:
         return True
-    # Today's default compressor works in blocks. Nothing has changed for a model that fits into one block.
+    # For the default compressor, gamma and alpha are as before. But it now works in blocks, which only makes a
+    # difference if the model is larger than one block.
     default_block_size = 64
     return facts["problem"]["dim"] > default_block_size
 

@@ -92,25 +92,28 @@ def _write_film(graphs: dict[str, _Recording], width: Width | None, file: Path) 
 
 
 def _recordings(results: Sequence[Any], variants: Sequence[str] | None) -> dict[str, _Recording]:
-    """Return the recordings of the requested variants, or by default of the first few variants that have one."""
+    """Return the recordings of the requested variants, or by default of the first few variants that have one.
+
+    A recording is the sequence of a run's frames. A frame is a snapshot of the nodes' errors and the edges' traffic.
+    """
     first_runs = _first_runs(results)
     if variants:
         for name in variants:
             if name not in first_runs:
                 hint = did_you_mean(name, first_runs)
                 raise InputError(f"plot: there is no variant {name!r}{hint}. Use one of {', '.join(first_runs)}")
-        graphs = dict(_with_frames(variants, first_runs))
-        lacks_frames = any(name not in graphs for name in variants)
+        recordings = dict(_with_frames(variants, first_runs))
+        lacks_frames = any(name not in recordings for name in variants)
     else:
         all_variants = first_runs.keys()
-        graphs = dict(islice(_with_frames(all_variants, first_runs), MAX_DEFAULT_VARIANTS))
-        lacks_frames = not graphs
+        recordings = dict(islice(_with_frames(all_variants, first_runs), MAX_DEFAULT_VARIANTS))
+        lacks_frames = not recordings
     if lacks_frames:
         raise InputError(
             f"plot: {results[0].folder} has no frames of nodes and edges. Runs record them since version 0.3, unless"
             " they have a server, a privacy guarantee, engine.frames: false, or over 80,000 nodes and edges"
         )
-    return graphs
+    return recordings
 
 
 def _first_runs(results: Sequence[Any]) -> dict[str, Result]:

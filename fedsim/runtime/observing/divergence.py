@@ -101,13 +101,15 @@ class DivergenceTracker:
     def _history_sentence(self) -> str:
         """Say when the watched metric began to grow, or that it did not. Without observations, the text is empty."""
         unit = self._prepared.kind.time_column  # "round" or "time"
+        has_clearly_grown = bool(self._growth_sentence)  # `update` only stores this sentence after a clear growth.
         is_past_lowest_value = self._clock_of_lowest < self._last_clock
-        if self._growth_sentence or is_past_lowest_value:
+        if has_clearly_grown or is_past_lowest_value:
             return (
                 f"The growth began after {unit} {self._clock_of_lowest:g},"
                 f" when {self._metric} was {self._lowest_value:.3g}."
             )
-        if math.isfinite(self._lowest_value):
+        has_observations = math.isfinite(self._lowest_value)  # It starts at infinity.
+        if has_observations:
             return f"Up to {unit} {self._last_clock:g}, {self._metric} did not grow (see record.every)."
         return ""
 

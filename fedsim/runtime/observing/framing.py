@@ -50,10 +50,11 @@ def most_frames(p: Prepared) -> int:
 
 
 def _planned_observations(p: Prepared, every: float) -> float:
-    """Return the number of observations until the horizon for a run of a sweep without `stop`, and 0 for other runs.
+    """Return the number of observations for which a run spaces its frames from the start, or 0 if it plans none.
 
-    Such a run reaches its horizon, so it can use its final spacing of frames from the start. `every` is the interval
-    between two observations.
+    A run may only keep a limited number of frames. Usually it starts with one for each observation, and drops every
+    second frame whenever there are too many. A run of a sweep avoids taking frames that it would drop again, by
+    planning for its horizon. It cannot do so if `stop` may end it early. `every` is the interval of observations.
     """
     until_horizon = float(p.scenario.schedule["horizon"]) // every
     is_in_sweep = bool(p.scenario.cell)
@@ -99,15 +100,18 @@ class Framer:
         self._folder = folder
         # A checkpoint without the traffic cannot continue the frames.
         has_lost_traffic = n_observed > 0 and traffic is None
-        self._max_frames = 0 if has_lost_traffic else most_frames(p)
+        self._max_frames = 0 if has_lost_traffic else most_frames(p)  # 0 switches frames off.
         every = float(p.scenario.record.get("every", 1.0))
         self._n_observed = n_observed
-        self._last_clock = (n_observed - 1) * every  # the round or time of the latest observation
-        self._stride = 1  # observations between two frames that are taken now
+        # This is the round or time of the latest observation. A new run gets a negative one, which precedes its start.
+        self._last_clock = (n_observed - 1) * every
+        self._stride = 1  # Every `_stride`-th observation gets a frame.
         self._written_at = time.monotonic()
         self._frame_by_observation: dict[int, _StoredFrame] = {}  # by the number of the observation
         self._traffic_offset = np.zeros(1)  # added to the bytes of every edge; a resumed run has one value per edge
-        self._last_stored_stride = 0  # the stride of the last stored frame, which may lag behind `_stride`
+        # A frame may be stored some time after it was taken. If its stride differs from that of the previous stored
+        # frame, `keep` drops the older frames that no longer fit.
+        self._last_stored_stride = 0
         self._n_planned_observations = _planned_observations(p, every)
         if self._max_frames and traffic is not None:
             self._resume(n_observed, traffic)

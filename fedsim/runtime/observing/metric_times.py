@@ -51,9 +51,10 @@ class MetricTimes:
         self.seconds = dict.fromkeys(names, 0.0)  # the real time that each metric has taken so far
 
     def skipped_at(self, now: float) -> list[str]:
-        """Return the metrics that are not due at the observation at round or time `now`.
+        """Return the metrics that the observation at round or time `now` leaves out.
 
-        A metric is due if another one of its intervals has ended since the previous observation.
+        A metric is left out if the previous observation was in the same period of its interval. With the interval 10
+        and an observation every 4 rounds, it is left out in rounds 4, 8 and 16, and computed in rounds 0, 12 and 20.
         """
         previous = now - self._every
         return [

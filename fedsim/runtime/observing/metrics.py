@@ -127,50 +127,67 @@ class Observer:
         attack: Attack | None = None,
         evaluation: Evaluation | None = None,
     ) -> None:
-        """Choose the metrics to record and the nodes that count, and check that every metric can be computed."""
+        """Choose the metrics to record and the nodes that count, and check that every metric can be computed.
+
+        `own` has the algorithm's own metrics, and `step` is the step size of the metric `stationarity`.
+        """
         evaluation = evaluation or Evaluation()
         tuned_on = evaluation.tuned_on  # the metric by which a study selects its best run
+
+        # Store what the metrics can refer to.
         self._model_names = evaluation.models
         self._prediction = evaluation.prediction
-        self._prediction_model_names = _models_of_prediction(self._prediction, self._model_names)
+        self._prediction_model_names = _model_names_in_signature(self._prediction, self._model_names)
         self._scores = evaluation.scores or Scores(problem, layout, {}, Path())
         self.model_by_name: Callable[[str], Models] | None = None  # The run sets it.
         self._problem = problem
         self._layout = layout
         self._is_builtin = comes_with_fedsim(problem)
+
+        # The optimum of a large problem is expensive, so it is only computed if one of these metrics needs it.
         wanted_metrics = None if names is None else (*names, tuned_on)
         optimum_of_all_nodes = _optimum_for(problem, wanted_metrics)
         self._goal = goal_of(problem)  # "minimum", "equilibrium" or "bilevel"
         # Private variables are coordinates that each node has for itself. They come last in a model.
         self._private_dim = private_dim(problem)
         self._notes: list[str] = []
+
+        # Decide which nodes count, since the optimum depends on them.
         self._choose_counted_nodes(attack)
         self.optimum = self._optimum_of_counted_nodes(optimum_of_all_nodes)
+
+        # Store the functions of all available metrics, and then choose from them. The defaults depend on the optimum.
         self._collect_metrics(of_algorithm=own)
-        self.names = self._recorded_names(names, tuned_on)
+        self.names = self._names_to_record(names, tuned_on)
         self._note_unrecorded_scores()
         self._stationarity_step = self._checked_step(step)
         self._optimal_loss: float | None = None  # objective at the optimum
+
+        # Raise an error if a chosen metric is unknown, or if the run lacks something that it needs.
         self._check_and_register_names()
-        self._refuse_undefined()
+        self._check_optimum_and_step()
         self.times = MetricTimes(self.names, intervals={}, every=1.0)  # A run replaces it with its own intervals.
 
     def _choose_counted_nodes(self, attack: Attack | None) -> None:
         """Leave the Byzantine nodes and the unseen clients out of the metrics and the objective.
 
-        Unseen clients never train, and have the last node numbers.
+        Unseen clients never train, and have the last node numbers. This method sets four attributes:
+
+        - `_is_uncounted` marks the nodes that are left out, among all n nodes.
+        - `_is_row_uncounted` is the part `[rows, 1]` of this mask for this rank's nodes, or None if all nodes count.
+        - `_n_counted` is the number of the other nodes, and `_mean_weight` is their mean weight in the objective.
         """
         n = self._layout.n
         n_unseen = self._problem.unseen_clients
         is_unseen = np.arange(n) >= n - n_unseen
-        self._is_uncounted = is_unseen if attack is None else is_unseen | attack.bad(n)  # a mask of all n nodes
+        self._is_uncounted = is_unseen if attack is None else is_unseen | attack.bad(n)
         self._n_counted = int((~self._is_uncounted).sum())
-        self._is_row_left_out = None  # a mask `[rows, 1]` of this rank's nodes, or None if all nodes count
-        # Losses and gradients include their node's weight. They are divided by the mean weight of the counted nodes.
+        self._is_row_uncounted = None
+        # `problem.scale` has the weight of each node. Over all nodes, the mean weight is taken to be 1.
         self._mean_weight = 1.0
         if attack is not None or n_unseen:
             self._mean_weight = float(self._problem.scale[~self._is_uncounted].mean())
-            self._is_row_left_out = torch.from_numpy(self._is_uncounted[self._layout.nodes])[:, None]
+            self._is_row_uncounted = torch.from_numpy(self._is_uncounted[self._layout.nodes])[:, None]
 
     def _collect_metrics(self, of_algorithm: Mapping[str, Callable[[torch.Tensor], float | None]] | None) -> None:
         """Store the functions of the problem's metrics, or those of the algorithm, which replace them all.
@@ -202,7 +219,7 @@ class Observer:
         names = dict.fromkeys([*self._mean_model_metrics, *self._node_model_metrics])
         self._notes += filter(None, map(direction_note, names))
 
-    def _recorded_names(self, requested: Sequence[str] | None, tuned_on: str) -> tuple[str, ...]:
+    def _names_to_record(self, requested: Sequence[str] | None, tuned_on: str) -> tuple[str, ...]:
         """Return the requested metrics or the default ones, followed by those that tuning needs.
 
         A requested `NAME.*` is expanded to all metrics with that prefix. `tuned_on` is the metric by which a study
@@ -243,34 +260,40 @@ class Observer:
         return [metric for _model, metric in map(self._model_and_metric, self.names)]
 
     def _default_names(self) -> list[str]:
-        """Return the metrics to record if the scenario lists none.
-
-        If the algorithm has its own metrics, they replace all others.
-        """
-        # A name with a dot, such as `load.3`, belongs to a group of metrics. Groups are only recorded on request.
+        """Return the metrics to record if the scenario lists none."""
+        # `_mean_model_metrics` are those of the algorithm if it has any, and otherwise those of the problem. They may
+        # include groups such as `load.0`, `load.1`, ..., which are only recorded on request.
         of_mean_model = [name for name in self._mean_model_metrics if "." not in name]
-        if self._uses_algorithm_metrics:
+        if self._uses_algorithm_metrics:  # They replace all other metrics.
             return of_mean_model
         names = ["consensus"] if self.optimum is None else ["distance", "consensus"]
         has_loss = not self._problem.only_ranks  # Some problems can only say which of several points is better.
         if has_loss:
             names += ["stationarity" if self._goal == "equilibrium" else "loss"]
+        # A metric of the clients comes with its summaries over the clients, such as `own_test_loss.worst`.
         for name in self.client_metrics:
-            names += [name, *(f"{name}.{summary}" for summary in OVER_NODES)]  # such as `own_test_loss.worst`
+            names += [name, *(f"{name}.{summary}" for summary in OVER_NODES)]
         return [*names, *of_mean_model, *self._default_scores()]
 
     def _default_scores(self) -> list[str]:
-        """Return the names of the scores on held-out records that a run records by default."""
+        """Return the names of the scores on held-out records that a run records by default.
+
+        | records | scores |
+        |---|---|
+        | test | the user's custom scores, since the problem's own metrics already cover accuracy and loss |
+        | validation | accuracy, loss and the custom scores |
+        | each further, named test set | one score, as in `test_noisy_accuracy` |
+        | those of clients that never train | the metrics of the clients, as in `own_test_loss.unseen` |
+        """
         problem = self._problem
         has_accuracy = "accuracy" in self._mean_model_metrics or "test_accuracy" in self._mean_model_metrics
         standard_scores = ["accuracy", "loss"] if has_accuracy else ["loss"]
         main_score = "accuracy" if has_accuracy else "loss"
         custom_scores = self._scores.custom_names
-        # On test records, the problem itself records the standard scores, so only the custom ones are missing.
         names = [*self._score_names("test", custom_scores)]
         names += self._score_names("validation", [*standard_scores, *custom_scores])
         names += [f"test_{test_set}_{main_score}" for test_set in problem.test_sets]
-        if problem.unseen_clients:  # clients that never train
+        if problem.unseen_clients:
             names += [f"{name}.unseen" for name in self.client_metrics]
         return names
 
@@ -295,9 +318,10 @@ class Observer:
         name_parts = score_in(tuned_on)
         if name_parts is None:
             return []
-        _, metric = self._model_and_metric(tuned_on)
-        has_other_definition = metric in (*BUILT_IN, *self._mean_model_metrics)
-        if has_other_definition or not self._makes_predictions():
+        _, metric = self._model_and_metric(tuned_on)  # `test_loss` for `server.test_loss`
+        # Some names look like a score, but belong to a built-in metric or to one of the problem or the algorithm.
+        is_ordinary_metric = metric in (*BUILT_IN, *self._mean_model_metrics)
+        if is_ordinary_metric or not self._makes_predictions():
             return []
         return [tuned_on, *self._test_scores_to_report(tuned_on, name_parts, with_worst)]
 
@@ -321,16 +345,19 @@ class Observer:
     def _optimum_of_counted_nodes(self, optimum_of_all_nodes: torch.Tensor | None) -> torch.Tensor | None:
         """Return the optimum with which this rank's models are compared, or None if it is unknown.
 
-        If Byzantine nodes or unseen clients are left out, the optimum of the other nodes is computed.
+        Byzantine nodes and clients that never train do not count. If there are any, the optimum of the other nodes is
+        computed.
         """
         if optimum_of_all_nodes is None:
             return None
-        if self._is_row_left_out is None:  # All nodes count.
-            # With private variables, each node has its own row of the solution.
+        if self._is_row_uncounted is None:  # All nodes count.
+            # If each node has `_private_dim` coordinates for itself, the optimum has a row for each node.
             return optimum_of_all_nodes[self._layout.nodes] if self._private_dim else optimum_of_all_nodes
         if self._goal != "minimum":  # `minimiser` cannot solve an equilibrium or a bilevel problem.
             return None
-        # The objective is `f / _mean_weight + r`, which has the same minimiser as `f + _mean_weight * r`.
+        # Let f be the mean of the counted nodes' weighted losses, and r the regulariser. Their weights average to
+        # `_mean_weight` instead of 1, so the objective is `f / _mean_weight + r`. It has the same minimiser as
+        # `f + _mean_weight * r`.
         problem = cast("Problem", _WithScaledTerm(self._problem, self._mean_weight))
         return minimiser(problem, np.flatnonzero(~self._is_uncounted))
 
@@ -486,18 +513,25 @@ class Observer:
         cache[model_name] = _Models(rows, common, predictions={})
         return cache[model_name]
 
-    def _evaluate_named_metric(self, name: str, models: dict[str, _Models]) -> float | None:
-        """Return a metric whose name may begin with that of a model, such as `server.test_loss`."""
+    def _evaluate_named_metric(self, name: str, cache: dict[str, _Models]) -> float | None:
+        """Return a metric whose name may begin with that of a model, such as `server.test_loss`.
+
+        `cache` has the models of this observation by name, as far as they have been computed.
+        """
         model_name, metric = self._model_and_metric(name)
-        model = self._cached_model(model_name, models)
+        # `rows` has each node's model. `common` is one model for all nodes: their mean, or the server's model.
+        models = self._cached_model(model_name, cache)
         if metric == "test_perplexity":
-            return _perplexity(self._test_loss(model))
-        if self._is_left_to_scores(metric):
-            return self._scores(metric, model.rows, model.common, self._is_uncounted, model.predictions)
-        # If the algorithm has further models, `model.common` may be the server's. Consensus always refers to the mean.
+            return _perplexity(self._test_loss(models))
+        if self._is_score_or_unknown(metric):  # Unknown names were rejected before the run.
+            # A score, such as `test_f1`, is a function of the models' predictions on held-out records.
+            return self._scores(
+                metric, models.rows, models.common, left_out=self._is_uncounted, cache=models.predictions
+            )
+        # Consensus refers to the nodes' mean. If the algorithm has further models, `common` may differ from that.
         if metric == "consensus" and self._model_names:
-            return self._metric(metric, model.rows, self.mean_of(model.rows))
-        return self._metric(metric, model.rows, model.common)
+            return self._metric(metric, models.rows, self.mean_of(models.rows))
+        return self._metric(metric, models.rows, models.common)
 
     def _test_loss(self, model: _Models) -> float | None:
         """Return the test loss of the common model, from `Scores` or from the function of the problem or algorithm."""
@@ -505,8 +539,8 @@ class Observer:
             return self._scores("test_loss", model.rows, model.common, self._is_uncounted, model.predictions)
         return self._mean_model_metrics["test_loss"](model.common)
 
-    def _is_left_to_scores(self, name: str) -> bool:
-        """Return whether a metric, such as `test_f1`, is left to `Scores`, which computes it from predictions.
+    def _is_score_or_unknown(self, name: str) -> bool:
+        """Return whether a metric, such as `test_f1`, is passed on to `Scores`, which computes it from predictions.
 
         This includes every name for which the observer has no function, even if it is no valid score.
         """
@@ -541,31 +575,31 @@ class Observer:
         return columns
 
     def _add_own_scores(self, columns: dict[str, torch.Tensor], x: Models, cache: Cache) -> None:
-        """Add to `columns` the recorded scores on the nodes' own records that it lacks, each as `[rows]`.
+        """Complete `columns` with the run's scores of each node on its own held-out data, such as `own_test_f1`.
 
-        A score may be that of a further model, as `server.own_test_f1` is. `cache` has the predictions of x so far.
+        Each new column is `[rows]`, and existing columns stay. x has the models that the nodes train, and `cache` has
+        their predictions so far. A name such as `personal.own_test_f1` scores another model of the algorithm instead.
         """
         own_scores = self._recorded_own_scores()
         missing = {column: (model_name, score) for column, model_name, score in own_scores if column not in columns}
-        if not missing:  # This avoids computing the common model.
+        if not missing:
             return
+        # `_cached_model` looks models up in this cache, and adds the others. It must start with the entry for x.
         models_by_name = {USUAL_MODEL: _Models(x, self.server_or_mean_model(x), cache)}
         for column, (model_name, score) in missing.items():
             node_models = self._cached_model(model_name, models_by_name)
             columns[column] = self._scores.of_nodes(score, node_models.rows, node_models.predictions)
 
     def _recorded_own_scores(self) -> Iterator[tuple[str, str, str]]:
-        """Yield `(column, model, score)` for each recorded score of the nodes on their own records.
-
-        `server.own_test_f1.worst` gives `("server.own_test_f1", "server", "own_test_f1")`.
-        """
-        for name in self.names:
-            model, metric = self._model_and_metric(name)
-            score = metric.partition(".")[0]
+        """Yield `(column, model, score)` for each recorded metric that scores the nodes on their own held-out data."""
+        for name in self.names:  # such as "server.own_test_f1.worst"
+            model, score_with_suffix = self._model_and_metric(name)  # "server" and "own_test_f1.worst"
+            score = score_with_suffix.partition(".")[0]  # "own_test_f1"
             name_parts = score_in(score)
-            is_own_score = name_parts is not None and name_parts["scope"] == "own_"
-            if is_own_score and self._makes_predictions():
-                column = score if model == USUAL_MODEL else f"{model}.{score}"
+            has_name_of_own_score = name_parts is not None and name_parts["scope"] == "own_"
+            # A problem without predictions has no scores, even if one of its metrics has such a name.
+            if has_name_of_own_score and self._makes_predictions():
+                column = score if model == USUAL_MODEL else f"{model}.{score}"  # "server.own_test_f1"
                 yield column, model, score
 
     def _repeatable(self) -> AbstractContextManager[None]:
@@ -727,7 +761,12 @@ class Observer:
         return float((mapping**2).sum())
 
     def _mean_gradient_at(self, point: torch.Tensor) -> torch.Tensor:
-        """Return the weighted mean of the nodes' gradients at a point. In private variables, each keeps its own."""
+        """Return the weighted mean `[1, dim]` of the nodes' gradients at a point.
+
+        In some problems, each node has the last coordinates for itself (private variables). These are not averaged.
+        The result is then `[rows, dim]`: each row has the mean in the shared coordinates, and its node's gradient in
+        the others.
+        """
         point_of_each_node = point.expand(self._layout.rows, -1).contiguous()
         gradients = self._problem.gradient(point_of_each_node, self._layout.nodes)  # They include the nodes' weights.
         if self._mean_weight != 1:  # A division would copy the gradients of all nodes.
@@ -741,8 +780,8 @@ class Observer:
         """
         if isinstance(values, RowBlocks):
             counted = values
-            if self._is_row_left_out is not None:
-                is_left_out = self._is_row_left_out.numpy()[:, 0]  # The mask is stored as a column.
+            if self._is_row_uncounted is not None:
+                is_left_out = self._is_row_uncounted.numpy()[:, 0]  # The mask is stored as a column.
                 counted = values.without(is_left_out)
             return torch.from_numpy(counted.total(self._layout)[None] / self._n_counted)
         if alike(values):
@@ -752,32 +791,42 @@ class Observer:
 
     def _mean_of_counted_rows(self, values: NDArray) -> NDArray:
         """Return the mean `[d]` of `values [rows, d]`, as `mean_of` does. NumPy beats torch on small arrays."""
-        if self._is_row_left_out is None:
+        if self._is_row_uncounted is None:
             counted = values
         else:
-            counted = np.where(self._is_row_left_out.numpy(), values.dtype.type(0), values)
+            counted = np.where(self._is_row_uncounted.numpy(), values.dtype.type(0), values)
         return total_of_array(counted, self._layout) / self._n_counted
 
     def mean_square(self, x: Models, point: torch.Tensor) -> float:
-        """Return `(1/n) sum_i ||x_i - point||^2`, without the buffers of the models."""
+        """Return `(1/n) sum_i ||x_i - point||^2`, without the buffers of the models.
+
+        The mean leaves out Byzantine nodes and clients that never train. If each node has some coordinates for itself
+        (`_private_dim`), `point` has a separate row for each node.
+        """
+        # `_mean_squares` needs x as one tensor, and the same point for all nodes. This branch handles the other cases.
         if self._private_dim or isinstance(x, RowBlocks):
-            distances = self._row_squared_distances(x, point)  # `[rows]`
-            return float(self._mean_of_counted_rows(distances[:, None])[0])
-        single_observation = x[:, None]  # `[nodes, 1, width]`
-        return float(self._mean_squares(single_observation, point)[0])
+            distance_column = self._row_squared_distances(x, point)[:, None]  # `[rows, 1]`
+            means = self._mean_of_counted_rows(distance_column)
+        else:
+            stack_of_one_observation = x[:, None]  # `[nodes, 1, width]`
+            means = self._mean_squares(stack_of_one_observation, point)
+        return float(means[0])  # There is only one mean.
 
     def _mean_squares(self, stack: torch.Tensor, points: torch.Tensor) -> NDArray[np.float64]:
         """Return for each observation the mean over nodes of the squared distance from a point, `[observations]`.
 
-        `stack` is `[nodes, observations, width]`. `points` has one point for each observation, or one for all.
+        `stack` is `[nodes, observations, width]`. `points` has one point for each observation, or one for all. Only
+        the first `dim` coordinates count, and not the buffers after them: `squared_distances` ignores all columns that
+        its points do not have.
         """
         rows = stack.numpy(force=True)
         width = stack.shape[2]
-        centres = points.numpy(force=True).reshape(-1, points.shape[-1])[:, : self._problem.dim]  # without buffers
+        points_without_buffers = points.numpy(force=True).reshape(-1, points.shape[-1])[:, : self._problem.dim]
         if alike(stack):  # All nodes have the same model, so the first one gives the mean.
-            return squared_distances(rows[0], centres)
-        # `squared_distances` cycles through the centres, so each flattened row gets the centre of its observation.
-        flat_distances = squared_distances(rows.reshape(-1, width), centres)
+            return squared_distances(rows[0], points_without_buffers)
+        # With two observations, the flat rows belong to the observations 0, 1, 0, 1, ... `squared_distances` repeats
+        # its points in the same order.
+        flat_distances = squared_distances(rows.reshape(-1, width), points_without_buffers)
         distances_by_node = flat_distances.reshape(len(rows), -1)  # `[nodes, observations]`
         return self._mean_of_counted_rows(distances_by_node)
 
@@ -823,11 +872,14 @@ class Observer:
         allowed = [name for name in self._available_metrics() if name not in meaningless]
         for full_name in self.names:
             _, name = self._model_and_metric(full_name)
-            # A score of predictions, such as `test_f1`, is not in `allowed`. `Scores` checks it instead.
-            is_valid_score = self._is_left_to_scores(name) and self._scores.register_if_score(name)
-            if not is_valid_score:
-                self._check_model_exists(name)
-                self._check_metric(name, allowed, meaningless)
+            if self._is_score_or_unknown(name):
+                # A score of predictions, such as `test_f1`, need not be in `allowed`. `Scores` checks it instead.
+                was_registered = self._scores.register_if_score(name)
+                if was_registered:
+                    continue
+                self._refuse_score_of_unknown_model(name)
+            # The name is that of an ordinary metric, or it is unknown.
+            self._check_metric(name, allowed, meaningless)
 
     def _available_metrics(self) -> list[str]:
         """Return the names of the built-in metrics and of those of the problem."""
@@ -849,16 +901,18 @@ class Observer:
             names += ("stationarity",)
         return names
 
-    def _check_model_exists(self, name: str) -> None:
-        """Raise an error if a name such as `teacher.test_f1` is the score of an unknown model.
+    def _refuse_score_of_unknown_model(self, unknown_name: str) -> None:
+        """Raise a helpful error if an unknown metric has the form MODEL.SCORE, such as `teacher.test_f1`.
 
-        The caller has already removed the prefix of a known model.
+        The caller has stripped the name of any model that exists. So if a prefix remains, there is no such model.
         """
-        model, _, rest = name.partition(".")
+        model, _, rest = unknown_name.partition(".")
         ends_with_score = score_in(rest) is not None
-        if ends_with_score and self._is_left_to_scores(name):
+        if ends_with_score:
             models = ", ".join(dict.fromkeys(("server", *self._model_names)))
-            raise InputError(f"record.metrics: this method has no model {model!r}, as in {name!r}. Use {models}")
+            raise InputError(
+                f"record.metrics: this method has no model {model!r}, as in {unknown_name!r}. Use {models}"
+            )
 
     def _check_metric(self, name: str, allowed: Sequence[str], meaningless: Collection[str]) -> None:
         """Raise an error if a metric has no meaning for this problem, or is unknown."""
@@ -871,7 +925,7 @@ class Observer:
             hint = _hint_for(name, allowed)
             raise InputError(f"record.metrics: {name!r} is unknown{hint}. This problem has {', '.join(allowed)}")
 
-    def _refuse_undefined(self) -> None:
+    def _check_optimum_and_step(self) -> None:
         """Raise an error if a metric needs an optimum or a step size that this run does not have."""
         metrics = self._metrics_without_model_prefix()
         needing_optimum = [name for name in METRICS_NEEDING_OPTIMUM if name in metrics]
@@ -889,12 +943,20 @@ class Observer:
             refuse_step(self._problem, self._stationarity_step, "record.step")
 
 
-def _models_of_prediction(prediction: Callable[..., Any] | None, models: Sequence[str]) -> tuple[str, ...]:
-    """Return the further models that `prediction(model, inputs, ...)` names by its other arguments."""
+def _model_names_in_signature(
+    prediction: Callable[..., Any] | None, known_model_names: Sequence[str]
+) -> tuple[str, ...]:
+    """Return the names of the further models that the algorithm's method `prediction` asks for.
+
+    It asks by the names of its parameters: `prediction(model, inputs, personal)` gives `("personal",)`.
+
+    Raises:
+        InputError: such a name is not among the `known_model_names`.
+    """
     if not prediction:
         return ()
     arguments = tuple(signature(prediction).parameters)[2:]  # those after `model` and `inputs`
-    unknown = [name for name in arguments if name not in models]
+    unknown = [name for name in arguments if name not in known_model_names]
     if unknown:
         raise InputError(
             f"algorithm: its method `prediction` has the argument {unknown[0]}, but there is no such model. Return "
