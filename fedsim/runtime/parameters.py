@@ -190,17 +190,27 @@ def _restored(present: Any, saved: Any) -> Any:
 
 
 def _restored_dataclass(present: Any, saved: Mapping[str, Any]) -> Any:
-    """Return a dataclass with the saved class and fields. Fields that were not saved stay unchanged.
+    """Return a dataclass with the saved class and the saved fields, to replace `present`.
 
-    The saved class differs from that of `present` if an update of fedsim has changed a default. If it is no longer
-    available, the present class is kept.
+    If it has the class of `present`, fields that were not saved keep their present values. Otherwise, they are not set.
     """
-    saved_class = saved.get(CLASS)
-    of_other_class = None if saved_class == _class_name(present) else _empty_instance_of(saved_class)
-    instance = present if of_other_class is None else of_other_class
+    instance = _instance_to_fill(present, saved.get(CLASS))
     saved_names = {field.name for field in fields(instance)} & saved.keys()
     values = {name: _restored(getattr(instance, name, None), saved[name]) for name in saved_names}
     return with_fields(instance, **values)
+
+
+def _instance_to_fill(present: Any, saved_class: str | None) -> Any:
+    """Return an instance of the saved class, or `present` if that class is no longer available.
+
+    The saved class differs from that of `present` if an update of fedsim has changed a default.
+    """
+    if saved_class == _class_name(present):
+        return present
+    empty_instance = _empty_instance_of(saved_class)
+    if empty_instance is None:  # The class is not available.
+        return present
+    return empty_instance
 
 
 def _restored_dict(present: Any, saved: Mapping[str, Any]) -> dict[Any, Any]:

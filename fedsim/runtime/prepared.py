@@ -78,8 +78,9 @@ class Prepared:
         return not (comes_with_fedsim(self.algorithm) and comes_with_fedsim(self.problem))
 
     def runner(self) -> Runner:
-        """Return a new runner at the starting point of the scenario."""
-        # The runs of a study share their problem.
+        """Return a new runner at the starting point of the scenario, and reset the problem's node states."""
+        # Node states are Python attributes that nodes have changed in their models. The runs of a study share one
+        # problem object, so it may still have those of an earlier run.
         if self.problem.node_states is not None:
             self.problem.node_states.clear()
         with self.scenario.origin.with_source_location("start"), within_memory():

@@ -82,13 +82,13 @@ def privacy_guard_of(p: Prepared) -> Guard | None:
         noise_multipliers = {}
     else:
         noise_multipliers = multipliers(privacy, p.algorithm.plan(p.setting))
-    budget = _epsilon_budget(p)
+    budget = _epsilon_budget(p)  # the lower one of `privacy.epsilon` and `stop.epsilon`
     seed = _noise_seed(p.scenario)
     guard = Guard(privacy, noise_multipliers, p.problem, p.layout, seed, budget)
-    # The noise is calibrated so that the planned releases fit into `privacy.epsilon`. `stop.epsilon` may be lower.
-    plan_fits_budget = privacy is not None and budget == privacy.epsilon
-    if guard.ledger is not None and plan_fits_budget:
-        # The ledger checks the budget. It need not compute epsilon while the run stays within the planned releases.
+    # Before a release, the ledger computes epsilon to check the budget. It skips this for the `promised` releases,
+    # which are known to fit. The planned releases qualify only if the noise was calibrated for this very budget.
+    is_calibrated_for_budget = privacy is not None and budget == privacy.epsilon
+    if guard.ledger is not None and is_calibrated_for_budget:
         guard.ledger.promised = promised(noise_multipliers, p.algorithm.plan(p.setting))
     return guard
 

@@ -65,9 +65,11 @@ class GracefulShutdown:
     def advance(self, runner: Runner, until: float, layout: Layout, whole: bool) -> str | None:
         """Simulate up to `until` in short pieces, between which all ranks agree on whether to pause.
 
+        A piece need not end at `until`. The next call then continues it.
+
         Args:
             runner: simulates the run.
-            until: the round or time at which to stop.
+            until: the round or time of the next observation or planned checkpoint.
             layout: connects the ranks.
             whole: whether pieces must be whole rounds.
 
@@ -76,7 +78,7 @@ class GracefulShutdown:
             `until`, or has used up a budget or its `seconds_left`.
         """
         start_time = _clock_without_compilation()
-        is_live = runner.seconds_per_unit is not None
+        is_live = runner.seconds_per_unit is not None  # Only a run that follows real time has this value.
         if self._piece_length == 0:  # The very first piece is short, since the speed is not known yet.
             self._piece_length = 1.0 if whole else (until - runner.now) * FIRST_PIECE_SHARE
         while runner.now < until:
@@ -125,8 +127,11 @@ class GracefulShutdown:
             return True
         if not is_at_observation:
             return False
-        # Several ranks end it at every observation, because their own clocks could lead to different decisions.
-        if is_live or layout.size > 1 or self.has_signal:
+        if is_live:  # A live run never continues a piece, but starts a new one after each observation.
+            return True
+        if layout.size > 1:  # All ranks must decide alike. The two tests below could differ between them.
+            return True
+        if self.has_signal:
             return True
         # Observations may take much longer than the rounds between them, so the piece may be overdue.
         return time.perf_counter() - self._piece_started_at > PIECE_SECONDS
@@ -137,9 +142,12 @@ class GracefulShutdown:
         This piece of simulation should take about `PIECE_SECONDS` at the speed of the last one.
         """
         nonzero_seconds = max(seconds_of_last_piece, 1e-6)
-        ideal_length = self._piece_progress * PIECE_SECONDS / nonzero_seconds
-        shortest = self._piece_length / _MOST_SHRINKAGE
-        longest = _MOST_GROWTH * self._piece_length
+        # The last piece may have ended early. Its simulated length gives the speed, and its planned one the bounds.
+        simulated_length = self._piece_progress
+        planned_length = self._piece_length
+        ideal_length = simulated_length * PIECE_SECONDS / nonzero_seconds
+        shortest = planned_length / _MOST_SHRINKAGE
+        longest = _MOST_GROWTH * planned_length
         length = min(max(ideal_length, shortest), longest)
         return max(1, math.floor(length)) if in_whole_rounds else length
 

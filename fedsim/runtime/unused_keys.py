@@ -18,6 +18,7 @@ from fedsim.problems.parameters import ModelKeys, OnRecords
 from fedsim.scenario.combinations import reason_for_no_mixing
 
 if TYPE_CHECKING:
+    from fedsim.api.problem import Problem
     from fedsim.cluster.platform import Platform
     from fedsim.runtime.prepared import Prepared
     from fedsim.scenario.scenario import Scenario
@@ -50,20 +51,25 @@ def _note_on_single_participant(p: Prepared) -> list[str]:
 
 
 def _note_on_equal_weights(p: Prepared) -> list[str]:
-    """Return a note if federated averaging cannot weight clients by their records, as it does for built-in problems."""
+    """Return a note if a method should weight clients by their records, but a custom problem gives all equal weights.
+
+    Built-in problems set these weights themselves, whereas a custom problem must set its attribute `scale`.
+    """
     problem = p.problem
     is_custom = problem.kind == Formula.kind or not comes_with_fedsim(problem)
-    if not (p.algorithm.weighs_samples and is_custom):
-        return []
+    if p.algorithm.weighs_samples and is_custom and _has_equal_weights_for_unequal_records(problem):
+        return [
+            "the clients of this custom problem have equal weights, although their numbers of records differ. To "
+            "weight them, set its attribute scale = records / records.mean(), and multiply loss and gradient by it"
+        ]
+    return []
+
+
+def _has_equal_weights_for_unequal_records(problem: Problem) -> bool:
     # `ptp` is the largest value minus the smallest. `scale` has the weights of the clients.
-    has_equal_records = not np.ptp(problem.records)
-    has_own_weights = bool(np.ptp(problem.scale))
-    if has_equal_records or has_own_weights:
-        return []
-    return [
-        "the clients of this custom problem have equal weights, although their numbers of records differ. To weight "
-        "them, set its attribute scale = records / records.mean(), and multiply loss and gradient by it"
-    ]
+    records_differ = np.ptp(problem.records) != 0
+    weights_are_equal = np.ptp(problem.scale) == 0
+    return bool(records_differ and weights_are_equal)
 
 
 def cluster_notes(topology: Topology, platform: Platform | None) -> list[str]:

@@ -57,8 +57,8 @@ class ModelSaver:
     def _best_recorded(self, n_observed: int) -> float:
         """Return on rank 0 the highest `_sign * value` of the metric before the run was resumed, and otherwise NaN.
 
-        NaN stands for "no model so far". Unlike minus infinity, it lets `save_if_best` save a first model with an
-        infinite loss, which violates a constraint.
+        NaN stands for "no model so far", and `save_if_best` then saves any model. Minus infinity cannot stand for this,
+        because it is a possible score: a model that violates a constraint has an infinite loss.
         """
         is_resumed = n_observed > 0
         if not self._metric or not is_resumed or self._prepared.layout.rank != 0:

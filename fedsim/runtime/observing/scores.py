@@ -260,15 +260,17 @@ class Scores:
         ]
 
     def note_guesses(self, deciding: Sequence[str]) -> None:
-        """Add a note for each custom score that decides something, but does not declare whether higher is better.
+        """Tell the user of each custom score for which fedsim has to guess whether higher values are better.
 
-        `deciding` are the metrics by which a run stops, keeps its best model, or is tuned.
+        fedsim guesses from the score's name if the user has not declared a direction. This only gets a note if the
+        score is among the `deciding` metrics, by which a run stops, keeps its best model, or is tuned.
         """
         matches = [score_in(metric) for metric in deciding]
         score_names = [match["score"] for match in matches if match]  # "mine" for the metric `test_mine`
         for name in dict.fromkeys(score_names):  # without repetitions
             is_direction_undeclared = name in self.directions and self.directions[name] is None
             if is_direction_undeclared:
+                # `column_of` makes the guess. It needs the name of a whole metric, so the score gets a prefix.
                 best = "highest" if column_of(f"test_{name}").higher_is_better else "lowest"
                 self._notes_on_guesses.append(
                     f"record.scores.{name}: by its name, the {best} value counts as best. Declare this as "
@@ -276,9 +278,10 @@ class Scores:
                 )
 
     def register_if_score(self, name: str) -> bool:
-        """Return whether a name such as `own_test_accuracy.worst` is that of a score.
+        """Prepare to compute the score with this name, such as `own_test_accuracy.worst`, and return True.
 
-        If the score needs the model's outputs, this call also makes all later predictions keep them.
+        Return False if the name is no score: it has another form or an invalid suffix, or the problem makes no
+        predictions. The caller then reports it as an unknown metric.
 
         Raises:
             InputError: the name has the form of a score, but the run lacks its records, clients or kind of labels.
@@ -291,8 +294,10 @@ class Scores:
         parts = self._parse_name(name)
         self._check_computable(name, parts)
         if parts.function not in SCORES_WITHOUT_OUTPUTS:
-            self._needs_outputs = True
-        return not parts.suffix or self._is_suffix_valid(parts)
+            self._needs_outputs = True  # From now on, predictions keep the model's outputs.
+        if parts.suffix:
+            return self._is_suffix_valid(parts)
+        return True
 
     def _is_suffix_valid(self, parts: _ScoreName) -> bool:
         """Return whether a score may have its suffix, which summarises the nodes (`.worst`) or selects some (`.3`)."""
@@ -372,16 +377,19 @@ class Scores:
     def summary(self, name: str, suffix: str, values_of_rank: torch.Tensor, counted: NDArray[np.bool_]) -> float | None:
         """Summarise a metric over the nodes in the mask `counted`. Return None if it is undefined for all of them.
 
+        Nodes with an undefined value (NaN) are left out, and a note for the user says how many there are.
+
         Args:
             name: the name of the metric.
             suffix: the end of this name. "spread" gives the standard deviation, "worst" the mean of the worst tenth,
-                and anything else the mean. For a number, such as "3", `counted` has only that node.
+                and anything else the mean.
             values_of_rank: the values `[rows]` of this rank's nodes.
             counted: a mask `[n]` of all nodes.
         """
         values = self._values_of_all_ranks(values_of_rank, counted)
         ascending = np.sort(values[~np.isnan(values)])
-        is_single_node = suffix.isdigit()  # A single node is no summary, so an undefined value needs no note.
+        # For a name such as `own_test_f1.3`, the caller marks only node 3 in `counted`. This needs no note.
+        is_single_node = suffix.isdigit()
         n_undefined = 0 if is_single_node else len(values) - len(ascending)
         self._note_undefined(name, n_undefined=n_undefined, n_clients=len(values))
         if len(ascending) == 0:

@@ -24,15 +24,20 @@ _FLOAT64_BYTES = 8
 def costs_by_rank(p: Prepared, ranks: int) -> dict[str, Any]:
     """Return how the nodes and the traffic are split over `ranks` processes, and whether this is faster.
 
+    The traffic of a synchronous run is the number of models that a process sends per mixing step, and its work is its
+    number of nodes. In asynchronous gossip, they are its exchanges with other processes and all its events, per unit of
+    time.
+
     Returns:
-        A dictionary. These lists have one entry for each process:
+        A dictionary with these keys:
 
-        - "rows": its number of nodes;
-        - "neighbours": the number of processes that it sends to;
-        - "sent": its traffic in the period "per".
-
-        "share" is the largest ratio of a process's traffic to its work. In rounds, that is sent models per node. In
-        asynchronous gossip, it is exchanges with other processes per event.
+        - "ranks": the number of processes.
+        - "rows": for each process, its number of nodes.
+        - "neighbours": for each process, the number of processes that it sends to.
+        - "sent": for each process, its traffic.
+        - "per": the period in which traffic is counted, "mixing" or "unit of time".
+        - "share": the largest ratio of traffic to work of any process. It may exceed 1.
+        - "verdict": a sentence on whether several processes are faster.
 
     Raises:
         InputError: there are more ranks than nodes.

@@ -74,11 +74,13 @@ def _try_until_first_active_round(p: Prepared) -> None:
 
 
 def _try_first_gradient(p: Prepared) -> None:
-    """Call the problem as an asynchronous run first would: for a gradient, or else for the loss of default metrics.
+    """Call the problem once, to raise the errors that it would raise in an asynchronous run.
 
-    The run itself is not started, because its event loop would first have to be compiled.
+    The call asks for a gradient. If the method computes none, it asks for the loss instead, provided that the run
+    records the default metrics. The run itself is not started, because its event loop would first have to be compiled.
     """
-    first_node_twice = [0, 0]  # gives a batch of more than one model, whatever the number of nodes is
+    # A problem must accept several models at once, which a single row would not test. Row 0 always exists.
+    first_node_twice = [0, 0]
     x = start_rows(p.scenario, p.problem, p.layout)[first_node_twice]
     nodes = p.layout.nodes[first_node_twice]
     computes_gradients = True
@@ -98,7 +100,10 @@ def work_count(runner: Runner, layout: Layout) -> int:
 
 
 def _aborting_if_black_box(problem: Problem) -> Problem:
-    """Return a copy of a black box that raises `_BlackBoxQueried` when it is evaluated. Others stay the same."""
+    """Return a copy of a black box that raises `_BlackBoxQueried` when a method queries it for function values.
+
+    Its gradient still works, if it has one. Other problems are returned as they are.
+    """
     if isinstance(problem, Regularised):
         return Regularised(_aborting_if_black_box(problem.smooth), problem.term)
     if not isinstance(problem, BlackBox):
@@ -108,8 +113,9 @@ def _aborting_if_black_box(problem: Problem) -> Problem:
         raise _BlackBoxQueried
 
     stub: Any = copy(problem)
+    # `values` evaluates the function itself. `answers` serves the queries of a method: it calls `values` with retries.
     stub.answers = abort
-    # If the problem has a gradient, it differentiates `values`. The trial tests that, so `values` must still work.
-    if not problem.has_gradient:
-        stub.values = abort
+    if problem.has_gradient:
+        return stub  # The gradient differentiates `values`, which must therefore still work.
+    stub.values = abort
     return stub
