@@ -170,8 +170,12 @@ def _is_library_file(file: str) -> bool:
     is_fedsim_or_python = file.startswith(("<frozen", fedsim_folder, python_folder))
     # Cython modules name their source files without a folder.
     is_cython = file.endswith((".pyx", ".pxd", ".pxi"))
-    is_installed = "site-packages" in file or "dist-packages" in file  # Debian and Ubuntu use the latter.
-    return is_fedsim_or_python or is_installed or is_cython
+    return is_fedsim_or_python or is_installed_file(file) or is_cython
+
+
+def is_installed_file(file: str) -> bool:
+    """Return whether a source file belongs to an installed package."""
+    return "site-packages" in file or "dist-packages" in file  # Debian and Ubuntu use the latter.
 
 
 class Stopped(BaseException):

@@ -13,6 +13,8 @@ from typing import Any
 import torch
 from torch.overrides import TorchFunctionMode
 
+from fedsim.errors import is_installed_file
+
 LONGEST = 10_000  # The items of larger containers, such as vocabularies and data sets, are not searched.
 ATOMS = type(None), bool, int, float, complex, str, bytes, type, ModuleType, torch.dtype, torch.device
 CONTAINERS = dict, list, deque, set, tuple
@@ -239,7 +241,7 @@ def globals_of(function: FunctionType) -> dict[str, Any]:
 
     Callers search these variables for the user's model and state, which a library's globals do not hold.
     """
-    if "site-packages" in function.__code__.co_filename or (function.__module__ or "").startswith("torch."):
+    if is_installed_file(function.__code__.co_filename) or (function.__module__ or "").startswith("torch."):
         return {}
     global_names = _names_in(function.__code__) & function.__globals__.keys()
     return {name: function.__globals__[name] for name in global_names}

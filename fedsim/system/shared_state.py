@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from fedsim.errors import is_installed_file
 from fedsim.system.attributes import GENERATORS, Attributes
 from fedsim.system.modules import ATOMS, CONTAINERS, content_of, globals_of
 
@@ -163,7 +164,7 @@ def _is_custom(code: type | FunctionType) -> bool:
     """Return whether a class or a function belongs neither to Python, to fedsim, nor to an installed library."""
     module = str(code.__module__)
     file = getattr(sys.modules.get(module), "__file__", None) or ""
-    return module.partition(".")[0] not in (*sys.stdlib_module_names, "fedsim") and "site-packages" not in file
+    return module.partition(".")[0] not in (*sys.stdlib_module_names, "fedsim") and not is_installed_file(file)
 
 
 def _variables_of(values: Iterable[Any]) -> Iterator[Variable]:

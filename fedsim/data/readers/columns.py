@@ -123,11 +123,11 @@ def _store_batch(
 
 
 def _exceeds_exact_floats(integers: pyarrow.Array) -> bool:
-    """Return whether a column has an integer above 2^53, beyond which float64 cannot hold every whole number."""
+    """Return whether a column has an integer beyond 2^53 or -2^53, where float64 cannot hold every whole number."""
     import pyarrow.compute as pc
 
-    largest = pc.max(integers).as_py()  # type: ignore[attr-defined]
-    return largest is not None and largest > 2**53
+    extremes = pc.min_max(integers).as_py().values()  # type: ignore[attr-defined]
+    return any(value is not None and abs(value) > 2**53 for value in extremes)
 
 
 def _joined_columns(

@@ -261,7 +261,7 @@ def _with_exact_long_integers(table: pyarrow.Table, file: BinaryIO, reader: _Arr
     file.seek(0)
     texts = reader.table(_fastest_source(file), dict.fromkeys(long_columns, pyarrow.string()), only=long_columns)
     for name in long_columns:
-        has_only_digits = pc.all(pc.match_substring_regex(texts[name], r"^\s*\d+\s*$")).as_py()  # type: ignore[attr-defined]
+        has_only_digits = pc.all(pc.match_substring_regex(texts[name], r"^\s*-?\d+\s*$")).as_py()  # type: ignore[attr-defined]
         if has_only_digits:
             index = int(name)  # The reader names each column by its index.
             table = table.set_column(index, name, _as_uint64_if_it_fits(texts[name]))
@@ -271,12 +271,12 @@ def _with_exact_long_integers(table: pyarrow.Table, file: BinaryIO, reader: _Arr
 def _has_floats_beyond_int64(column: pyarrow.ChunkedArray) -> bool:
     if not pyarrow.types.is_floating(column.type):
         return False
-    largest = pc.max(column).as_py()  # type: ignore[attr-defined]
-    return largest is not None and largest >= 2**63
+    extremes = pc.min_max(column).as_py().values()  # type: ignore[attr-defined]
+    return any(value is not None and abs(value) >= 2**63 for value in extremes)
 
 
 def _as_uint64_if_it_fits(digits: pyarrow.ChunkedArray) -> pyarrow.ChunkedArray:
-    """Return a text column of whole numbers as uint64, or unchanged if a number is too large for this type."""
+    """Return a text column of whole numbers as uint64, or unchanged if a number does not fit into this type."""
     try:
         return pc.utf8_trim_whitespace(digits).cast(pyarrow.uint64())  # type: ignore[attr-defined]
     except pyarrow.ArrowInvalid:
@@ -439,7 +439,8 @@ def _parse_number(text: str, decimal_mark: str) -> float | None:
     """
     if text in MISSING or text in NO_NUMBER:
         return np.nan
-    if len(text) > EXACT_DIGITS and text.isdecimal():
+    digits = text.removeprefix("-")
+    if len(digits) > EXACT_DIGITS and digits.isdecimal():
         # Large identifiers that differ by 1 would become equal in floating point.
         return None
     if decimal_mark == "," and "." in text:

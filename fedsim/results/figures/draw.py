@@ -114,8 +114,8 @@ def _bar_corners(bottoms: NDArray[np.int64], tops: NDArray[np.int64]) -> NDArray
     centres = np.arange(len(bottoms))
     left, right = centres - half_width, centres + half_width
     corner_x = np.column_stack([left, right, right, left])
-    corner_y = np.column_stack([bottoms, bottoms, tops, tops]).astype(np.float64)
-    return np.stack([corner_x, corner_y], axis=2)
+    corner_y = np.column_stack([bottoms, bottoms, tops, tops])
+    return np.stack([corner_x, corner_y], axis=2).astype(np.float64)
 
 
 def _draw_graph(axis: Axes, topology: Topology, places: NDArray[np.float64], rates: NDArray[np.float64]) -> None:

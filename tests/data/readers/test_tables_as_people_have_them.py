@@ -281,3 +281,11 @@ def test_long_negative_identifiers_with_gaps_stay_different(tmp_path: Path, file
     pq.write_table(pa.table({"id": [-(2**53), -(2**53) - 1, None], "y": [0.5, 1.0, 2.5]}), tmp_path / "t.parquet")
     (tmp_path / "t.csv").write_text(f"id,y\n{-(2**53)},0.5\n{-(2**53) - 1},1.0\n,2.5\n")
     assert table_columns(tmp_path / file)["id"].tolist() == [str(-(2**53)), str(-(2**53) - 1), None]
+
+
+@pytest.mark.parametrize(("first", "n_gaps"), [(-(2**53), 1), (-(2**64), 0)])
+def test_long_negative_identifiers_of_a_large_file_stay_different(tmp_path: Path, first: int, n_gaps: int) -> None:
+    """A file above 1 MiB is read in pieces, and numbers beyond 64 bits are read again as text."""
+    rows = f"{first},0.5\n{first - 1},1.0\n" * 40_000 + ",2.5\n" * n_gaps
+    (tmp_path / "t.csv").write_text(f"id,y\n{rows}")
+    assert table_columns(tmp_path / "t.csv")["id"][:2].tolist() == [str(first), str(first - 1)]
