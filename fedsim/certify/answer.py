@@ -6,7 +6,6 @@ import math
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from fractions import Fraction
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -16,7 +15,7 @@ from fedsim.certify.certificate import DIGITS, SLOWEST, fastest
 from fedsim.certify.scenarios import quadratics
 from fedsim.certify.tuning import halved_until_proved
 from fedsim.certify.worst import worst
-from fedsim.errors import InputError
+from fedsim.errors import InputError, Unsupported
 from fedsim.files import writing
 
 if TYPE_CHECKING:
@@ -261,20 +260,23 @@ def _rounds_to_show(growth: float) -> int:
 
 def _certified_instead(case: Case) -> Iterator[str]:
     """Yield similar settings that have a certificate: the lazy mixing matrix, or a smaller step size."""
-    lazy_speed = _speed_with_lazy_mixing(case) if isinstance(case, RoundCase) else None
-    if lazy_speed is not None:
-        yield f"{case.contraction(float(lazy_speed))} with mixing: {{lazy: true}}"
+    lazy_case = _with_lazy_mixing(case) if isinstance(case, RoundCase) else None
+    if lazy_case is not None and (lazy_speed := lazy_case.speed()) is not None:
+        yield f"{lazy_case.contraction(float(lazy_speed))} with mixing: {{lazy: true}}"
     for key in ("eta", "optimiser.step"):
         # A key that the method lacks raises an InputError. Most methods have only one of the two.
         with suppress(InputError):
             with_smaller_step, speed = halved_until_proved(case, key)
             if speed is not None:
-                yield f"{case.contraction(float(speed))} with {key} = {with_smaller_step.value(key):.3g}"
+                yield f"{with_smaller_step.contraction(float(speed))} with {key} = {with_smaller_step.value(key):.3g}"
 
 
-def _speed_with_lazy_mixing(case: RoundCase) -> Fraction | None:
-    """Return the proved speed with `(I + W) / 2`, or None if there is no proof or W has no negative eigenvalue."""
+def _with_lazy_mixing(case: RoundCase) -> RoundCase | None:
+    """Return the case with `(I + W) / 2`, or None if it is not supported or W has no negative eigenvalue."""
     low, high = case.assumptions.spectrum.get("W", (0, 0))  # bounds of W's eigenvalues; a method may not use W
     if low >= 0:
         return None
-    return case.with_eigenvalues((1 + low) / 2, (1 + high) / 2).speed()
+    try:
+        return case.with_eigenvalues((1 + low) / 2, (1 + high) / 2)
+    except Unsupported:  # A compressed method may reach the minimiser only with the original eigenvalues.
+        return None

@@ -10,6 +10,7 @@ import numpy as np
 
 from fedsim.certify.case import Case, RoundCase
 from fedsim.certify.tuning import tuned, with_gap
+from fedsim.errors import Unsupported
 from fedsim.results.figures.figure import COLOURS, MARKERS, panels, save
 
 RELATIVE_STEP_SIZES = np.geomspace(1 / 8, 4, 16)  # step sizes, relative to the best one
@@ -57,7 +58,11 @@ def _tuned_rounds_by_gap(case: RoundCase, key: str) -> Iterator[float]:
     """
     value = case.value(key)
     for gap in GAPS:
-        start = with_gap(case, gap).with_parameter(key, value)
+        try:
+            start = with_gap(case, gap).with_parameter(key, value)
+        except Unsupported:  # A compressed method may reach the minimiser only with the original eigenvalues.
+            yield math.nan
+            continue
         best, _ = tuned(start, key)
         value = best.value(key)
         yield _rounds_to_a_tenth(best)

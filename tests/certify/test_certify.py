@@ -162,6 +162,18 @@ def test_another_gap_replaces_a_single_eigenvalue():
     assert sparse.with_parameter("eta", 0.03).speed() is None
 
 
+def test_gaps_without_a_certificate_do_not_end_the_figure_or_the_advice(monkeypatch):
+    """CHOCO-SGD reaches the minimiser only if `gamma (1 - eigenvalue)` is 1, so other networks are left out."""
+    from fedsim.certify import answer, pictures
+
+    compress = {"kind": "top_k", "ratio": 0.9}
+    monkeypatch.setattr(pictures, "GAPS", (0.5, 0.2))
+    complete = case("choco_sgd", span=(0, 0), eta=0.01, gamma=1, compress=compress)
+    assert np.isnan(list(pictures._tuned_rounds_by_gap(complete, "eta"))).tolist() == [True, True]
+    negative = case("choco_sgd", span=(-0.25, -0.25), eta=0.01, gamma=0.8, compress=compress)
+    assert not any("lazy" in advice for advice in answer._certified_instead(negative))
+
+
 def test_a_run_diverges_as_foretold(tmp_path):
     """Where a method is said to diverge, `fedsim run` shows it on the instance, at the rate that was said."""
     tracking = certify(case("gradient_tracking", eta=0.03))

@@ -439,7 +439,7 @@ def _parse_number(text: str, decimal_mark: str) -> float | None:
     """
     if text in MISSING or text in NO_NUMBER:
         return np.nan
-    digits = text.removeprefix("-")
+    digits = text.lstrip("-\u2212")
     if len(digits) > EXACT_DIGITS and digits.isdecimal():
         # Large identifiers that differ by 1 would become equal in floating point.
         return None
