@@ -479,6 +479,6 @@ def parquet(file: str, data: bytes) -> list[Row]:
     frame = pd.read_parquet(io.BytesIO(data))
     rows = [[str(name) for name in frame.columns]]
     cells = frame.to_numpy(dtype=object, copy=True)
-    cells[frame.isna().to_numpy()] = None
+    cells[frame.isna().to_numpy(dtype=bool)] = None
     rows += [[_cell_text(cell) for cell in row] for row in cells.tolist()]
     return list(enumerate(rows, start=1))
