@@ -512,14 +512,7 @@ class GossipTime:
     def _completed_fraction_in_trial(self) -> Reals:
         """Return the fraction of each edge's requested exchanges that a trial simulation completes, `[m]`."""
         trial = self.trial_gossip.progress
-        n_requested = trial.ticks
-        n_completed = trial.done
-        # The lower bounds of 1 prevent a fraction of 0, and a division by 0.
-        fraction_of_all_edges = max(int(n_completed.sum()), 1) / max(int(n_requested.sum()), 1)
-        # One extra exchange keeps this fraction above 0, too. It may then exceed 1, which the last line corrects.
-        fraction_of_edge = (n_completed + 1) / np.maximum(n_requested, 1)
-        # The fraction of a rarely used edge means little, so it gets that of all edges together.
-        fraction = np.where(n_requested >= MIN_EXCHANGES, fraction_of_edge, fraction_of_all_edges)
+        fraction = _estimated_fraction_by_edge(n_completed=trial.done, n_requested=trial.ticks)
         # A fraction near or above 1 counts as 1. The few uncompleted exchanges may just have been running at the end.
         return np.where(fraction > FULL_RATE_SHARE, 1.0, fraction)
 
@@ -537,6 +530,18 @@ MIN_TRIAL_TIME = 50.0
 MIN_EXCHANGES = 20
 # If a larger fraction of the planned exchanges is completed, the others are assumed to be still running.
 FULL_RATE_SHARE = 0.95
+
+
+def _estimated_fraction_by_edge(n_completed: Ints, n_requested: Ints) -> Reals:
+    """Estimate `n_completed / n_requested` for each edge, `[m]`. An estimate is never 0, but may slightly exceed 1.
+
+    An edge with too few requests for a meaningful estimate gets the fraction of all edges together.
+    """
+    # Both numerators are at least 1, so that no estimate is 0. Both denominators are at least 1, too.
+    individual = (n_completed + 1) / np.maximum(n_requested, 1)
+    pooled = max(int(n_completed.sum()), 1) / max(int(n_requested.sum()), 1)
+    has_enough_requests = n_requested >= MIN_EXCHANGES
+    return np.where(has_enough_requests, individual, pooled)
 
 
 def exchanges(gossip: Gossip) -> dict[str, Any]:

@@ -95,12 +95,11 @@ class Wiring:
         source, target = (clients, server) if is_up else (server, clients)
         sites = self.platform.sites
         site_of = None if sites is None or site is None else np.append(sites.of_nodes, site)
-        # A route's latency is `sender_latency + further_latency`. Here, `sender_latency` covers both the client and the
-        # server. `further_latency` starts at 0, and `_routes` adds the latency between their sites.
-        latency_of_ends = self.platform.to_server(clients)
-        return self._routes(
-            source, target, sender_latency=latency_of_ends, further_latency=np.zeros(len(clients)), site_of=site_of
-        )
+        # A route stores its latency in two parts. In both directions, the first part is the whole latency between
+        # client and server, without the links between sites. The second part is only that of these links.
+        client_server_latency = self.platform.to_server(clients)
+        initial_site_latency = np.zeros(len(clients))  # `_routes` adds the latency of the links to it.
+        return self._routes(source, target, client_server_latency, initial_site_latency, site_of)
 
     def _routes(
         self, source: Ints, target: Ints, sender_latency: Reals, further_latency: Reals, site_of: Ints | None

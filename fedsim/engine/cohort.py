@@ -23,7 +23,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.engine.sums import combine, intervals, over_ranks
+from fedsim.engine.sums import add_rows_of_all_ranks, combine, intervals
 from fedsim.parallel.transport import as_bytes
 from fedsim.system.kernels import njit
 
@@ -251,7 +251,7 @@ class Cohort:
             # `whole` is `_total_of_tile_sums`, except that it returns zeros if no client participates.
             return self.whole(torch.from_numpy(own_tile_sums))
         n_tiles_by_rank = self.counts()  # Only tiles with participating clients have a sum.
-        total = over_ranks(
+        total = add_rows_of_all_ranks(
             own_tile_sums, n_tiles_by_rank, add=self._total_of_tile_sums, transport=self._layout.transport
         )
         return torch.from_numpy(total)

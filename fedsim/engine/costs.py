@@ -104,25 +104,28 @@ class RoundCosts(Account):
         return cancelled
 
     def _tallies_by_cost(self, unfinished: Ints) -> dict[str, _Tally]:
-        """Add up each kind of cost for every node, together with the part that a deadline cancels.
+        """Return a tally for each kind of cost: what every node has spent, and how much of it a deadline cancels.
 
         Work is measured in passes, such as one gradient. The last `unfinished[i]` passes of node i are cancelled.
+
+        For example, a node has read 128 samples in 4 passes, and 1 pass is unfinished. Its entries in the tally of
+        "samples" are `amounts=128, cancelled_amounts=32, passes=4, cancelled_passes=1`.
         """
         still_to_cancel = unfinished.copy()
         tallies: dict[str, _Tally] = {}
         # The deadline cancels a node's latest computations first.
-        for nodes, passes, costs in reversed(self._computations):
-            cancelled_passes = np.minimum(still_to_cancel[nodes], passes)
-            still_to_cancel[nodes] -= cancelled_passes
-            for name, amounts in costs.items():
+        for nodes, n_passes, amounts_by_cost in reversed(self._computations):
+            n_cancelled = np.minimum(still_to_cancel[nodes], n_passes)
+            still_to_cancel[nodes] -= n_cancelled
+            for name, spent in amounts_by_cost.items():
                 if name not in tallies:
                     tallies[name] = _empty_tally(n_nodes=len(unfinished))
                 tally = tallies[name]
-                tally.amounts[nodes] += amounts
+                tally.amounts[nodes] += spent
                 # All passes of one computation are taken to cost the same.
-                tally.cancelled_amounts[nodes] += amounts * cancelled_passes // passes
-                tally.passes[nodes] += passes
-                tally.cancelled_passes[nodes] += cancelled_passes
+                tally.cancelled_amounts[nodes] += spent * n_cancelled // n_passes
+                tally.passes[nodes] += n_passes
+                tally.cancelled_passes[nodes] += n_cancelled
         return tallies
 
     def cancel(self, kept: Collection[str]) -> None:

@@ -18,7 +18,7 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim.api.rows import alike, empty_rows, joined, repeated, separate
-from fedsim.engine.sums import finish, intervals, over_ranks, total_of_equal, tree_sum
+from fedsim.engine.sums import add_rows_of_all_ranks, finish, intervals, total_of_equal, tree_sum
 
 if TYPE_CHECKING:
     from fedsim.parallel.layout import Layout
@@ -190,20 +190,24 @@ class RowBlocks:
 
 
 def _total_of_subtrees(own_sums: NDArray, subtrees_by_rank: list[list[tuple[int, int]]], layout: Layout) -> NDArray:
-    """Return the sum `[d]` of a whole binary tree over the nodes, from the sums of its subtrees. All ranks call this.
+    """Return the sum `[d]` over all nodes, from the sums of the subtrees of a binary tree. All ranks call this.
 
-    `own_sums [subtrees, d]` has one row for each subtree of this rank.
+    Args:
+        own_sums: `[subtrees, d]`, one sum for each subtree of this rank.
+        subtrees_by_rank: each rank's subtrees. A subtree `(height, index)` covers `2^height` node positions from
+            `index * 2^height` on. For example, `(2, 1)` covers the positions 4:8.
     """
     all_subtrees = [subtree for subtrees in subtrees_by_rank for subtree in subtrees]
 
     def add_up_to_root(sums_of_all_subtrees: Sequence[NDArray] | NDArray) -> NDArray:
+        """Add the sums of sibling subtrees, level by level, until only the sum of the whole tree remains."""
         return finish(all_subtrees, sums_of_all_subtrees, layout.n)
 
-    if layout.size == 1:
+    has_single_rank = layout.size == 1
+    if has_single_rank:
         return add_up_to_root(own_sums)
-    # `over_ranks` collects the rows of all ranks, and passes them to `add_up_to_root`.
     n_rows_by_rank = [len(subtrees) for subtrees in subtrees_by_rank]
-    return over_ranks(own_sums, n_rows_by_rank, add_up_to_root, layout.transport)
+    return add_rows_of_all_ranks(own_sums, n_rows_by_rank, add=add_up_to_root, transport=layout.transport)
 
 
 def _sum_within_block(rows: torch.Tensor, cached_sums: dict[tuple[int, int], torch.Tensor]) -> torch.Tensor:

@@ -193,7 +193,8 @@ def _messages_first(kind, edge, offer_number, by_node, begins, n_edges):  # prag
     """Return an order of the entries in which every message is sent before it is received.
 
     An entry is one logged event of a node. An exchange has three: OFFER sends a message, ACCEPT receives it and sends
-    one back, and ANSWER receives that.
+    one back, and ANSWER receives that. Only one end of an edge makes offers, and it waits for each answer. So an edge
+    has at most one message under way, and at most one waiting node.
 
     Each node advances through its entries until it lacks a message, and continues when that has been sent. Entries that
     wait for a message that is never sent are left out.
@@ -201,47 +202,47 @@ def _messages_first(kind, edge, offer_number, by_node, begins, n_edges):  # prag
     Args:
         kind, edge: the kind and the edge of each entry.
         offer_number: for each entry, the number of its exchange among those over its edge.
-        by_node: the entries of node 0 in their order, then those of node 1, and so on.
-        begins: int64 `[n + 1]`, start of the entries of each node in `by_node`.
+        by_node, begins: node i has the entries `by_node[begins[i]:begins[i + 1]]`, in the order in which it made them.
         n_edges: the number of edges.
     """
     n_nodes = len(begins) - 1
     n_ready = n_nodes
     result = np.empty(len(kind), np.int64)
     n_ordered = 0
-    # For each node, this is the index in `by_node` of its first entry that is not in the result yet.
-    next_place = begins[:-1].copy()
-    # The first `n_ready` nodes on this stack can advance. At the start, all can.
+    # Node i has yet to make the entries `by_node[cursor[i]:begins[i + 1]]`.
+    cursor = begins[:-1].copy()
+    # `ready_stack[:n_ready]` is a stack of the nodes that can advance. At the start, all can.
     ready_stack = np.arange(n_nodes)
-    # For each edge, these store the kind and the offer number of the entry whose message is under way, and the node
-    # that waits for a message. -1 means none.
-    sent_kind = np.full(n_edges, -1)
+    # These two describe the message under way on each edge, by the entry that has sent it.
+    sent_kind = np.full(n_edges, -1)  # -1: no message is under way
     sent_number = np.full(n_edges, -1)
-    waiting_node = np.full(n_edges, -1)
+    waiting_node = np.full(n_edges, -1)  # -1: no node waits for a message on this edge
     while n_ready > 0:
+        # Pop a node from the stack, and advance it as far as possible.
         n_ready -= 1
         node = ready_stack[n_ready]
-        while next_place[node] < begins[node + 1]:
-            entry = by_node[next_place[node]]
+        while cursor[node] < begins[node + 1]:
+            entry = by_node[cursor[node]]
             its_edge = edge[entry]
-            # Receive a message, or wait for it.
+            # An entry that receives must wait until its message is under way.
             if kind[entry] == ACCEPT or kind[entry] == ANSWER:
-                kind_of_sender = OFFER if kind[entry] == ACCEPT else ACCEPT
-                if sent_kind[its_edge] != kind_of_sender or sent_number[its_edge] != offer_number[entry]:
+                expected_kind = OFFER if kind[entry] == ACCEPT else ACCEPT
+                if sent_kind[its_edge] != expected_kind or sent_number[its_edge] != offer_number[entry]:
                     waiting_node[its_edge] = node
                     break
-                sent_kind[its_edge] = -1
-            # Send a message, and wake the node that waits for it.
+                sent_kind[its_edge] = -1  # The message has arrived.
+            # An entry that sends puts its message on the edge.
             if kind[entry] == OFFER or kind[entry] == ACCEPT:
                 sent_kind[its_edge] = kind[entry]
                 sent_number[its_edge] = offer_number[entry]
+                # If the other end waits, push it onto the stack.
                 if waiting_node[its_edge] >= 0:
                     ready_stack[n_ready] = waiting_node[its_edge]
                     n_ready += 1
                     waiting_node[its_edge] = -1
             result[n_ordered] = entry
             n_ordered += 1
-            next_place[node] += 1
+            cursor[node] += 1
     return result[:n_ordered]
 
 

@@ -174,19 +174,23 @@ def stable_rate(top_k: int, experts: int, largest: float, delay: int = 0) -> flo
 
 
 def quantile_bias(scores: NDArray, bias: NDArray, top_k: int, rounds: int) -> NDArray[np.float64]:
-    """Return the biases of quantile balancing for one batch `[T, E]`, with zero mean, starting at `bias [E]`.
+    """Return the experts' biases `[E]` that balance one batch of `scores [T, E]`, starting from `bias [E]`.
 
-    Each token and each expert has a threshold, and a score counts if it exceeds the sum of the two. The thresholds are
-    set in turn. The bias is minus the experts' threshold (Megatron-LM, `quantile_balancing`).
+    Token t is assigned to expert e if `scores[t, e] > token_threshold[t] + expert_threshold[e]`. The two kinds of
+    thresholds are fitted in turn, `rounds` times (Megatron-LM, `quantile_balancing`). The biases have zero mean.
     """
     if top_k == scores.shape[1]:  # Every token uses all experts, whatever the bias.
         return bias - bias.mean()
+    # Adding a bias to an expert's scores is the same as lowering its threshold.
     expert_threshold = -bias
     for _ in range(rounds):
-        # First let K scores count for each token, and then K T / E scores for each expert.
+        # Give each token `top_k` experts.
         token_threshold = _threshold(scores - expert_threshold, n_above=top_k, axis=1)
+        # Give each expert an equal load of `top_k * T / E` tokens.
         expert_threshold = _threshold(scores - token_threshold[:, None], n_above=_target_load(scores, top_k), axis=0)
-    return expert_threshold.mean() - expert_threshold
+    # An expert's bias is the amount by which its threshold is below the mean threshold.
+    mean_threshold = expert_threshold.mean()
+    return mean_threshold - expert_threshold
 
 
 def integer_programme_bias(scores: NDArray, top_k: int, rounds: int) -> NDArray[np.float64]:

@@ -47,7 +47,7 @@ def fitted_to_problem(study: Study) -> Study:
     Raises:
         InputError: the problem cannot be built, no variant remains, or a baseline named by the user does not apply.
     """
-    if not study.baselines or _is_fitted(study):
+    if not study.baselines or _is_fitted_to_problem(study):
         return study
     object_cache: dict[str, Any] = {}
     constants = _constants_by_variant(study, object_cache)
@@ -62,9 +62,12 @@ def fitted_to_problem(study: Study) -> Study:
     return _reloaded(study_with_spaces, remaining_constants, left_out)
 
 
-def _is_fitted(study: Study) -> bool:
-    """Return whether a study was loaded with a "survey": the constants of its problems, and the baselines left out."""
-    arguments_of_load_study = study.source
+def _is_fitted_to_problem(study: Study) -> bool:
+    """Return whether `fitted_to_problem` has already adapted this study's baselines to its problem.
+
+    That function loads the study again, and passes its findings to `load_study` in the argument `survey`.
+    """
+    arguments_of_load_study = study.source  # A study keeps them, so that it can be loaded again.
     return "survey" in arguments_of_load_study
 
 

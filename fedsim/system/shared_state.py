@@ -151,9 +151,11 @@ def _is_generator(attributes: Attributes, path: str) -> bool:
 
 
 def _with_parameters(value: Any) -> Any:
-    """Return a module as a pair of itself and its detached parameters, and any other value unchanged.
+    """Prepare a value so that `Attributes`, which detects changes, also notices changed parameters of a module.
 
-    `Attributes` does not watch the numbers in a module's parameters, but it does watch those in the detached tensors.
+    `Attributes` ignores the numbers in parameters, but watches those in plain tensors. So a module becomes the pair
+    `(module, detached parameters)`. A detached tensor shares its parameter's memory, and thus shows every update that
+    is made in place. Other values are returned unchanged.
     """
     if not isinstance(value, torch.nn.Module):
         return value

@@ -187,7 +187,7 @@ class GossipDriver:
         algorithm = method.algorithm
         assert isinstance(algorithm, DynamicsAlgorithm)
         dynamics = algorithm.table(method.setting)
-        _refuse_unservable_steps(dynamics, algorithm.called)
+        _require_ordinary_gradient_steps(dynamics, algorithm.called)
         self._algorithm = algorithm
         self._method = method
         self._groups = groups
@@ -527,10 +527,13 @@ class GossipDriver:
         """Leave the gossip running, because other ranks may still need this node. The next meeting stops it."""
 
 
-def _refuse_unservable_steps(dynamics: Dynamics, method_name: str) -> None:
-    """Raise an error unless every node takes steps with ordinary (not dual) gradients, as a training loop does."""
-    if not dynamics.node_clocks or dynamics.dual:
-        raise cannot_give(IDLE_NODES, method_name)
+def _require_ordinary_gradient_steps(dynamics: Dynamics, method_name: str) -> None:
+    """Raise an error unless the method's nodes take ordinary gradient steps, which is all that a training loop does."""
+    has_gradient_events = dynamics.node_clocks  # A node's clock triggers its gradient steps.
+    uses_dual_gradients = dynamics.dual
+    if not has_gradient_events or uses_dual_gradients:
+        # The error says that the method needs nodes that compute nothing at times, which a loop cannot provide.
+        raise cannot_give(needs=IDLE_NODES, method=method_name)
 
 
 def _start_needs_gradient(dynamics: Dynamics) -> bool:

@@ -227,7 +227,7 @@ class Events(Runner):
         # The algorithm consists of functions, and its `start` takes the required inputs as keywords.
         assert isinstance(self._algorithm, EventAlgorithm)
         by_name = {"gradient": gradient, "mean_gradient": mean}
-        return _start_of_functions(self._algorithm, separate(x0), {name: by_name[name] for name in required_names})
+        return _call_start(self._algorithm, separate(x0), {name: by_name[name] for name in required_names})
 
     def _compute_start_gradients(self, required_names: list[str]) -> tuple[torch.Tensor, torch.Tensor]:
         """Return the gradients at the initial models and their mean over all nodes, and count their costs.
@@ -736,8 +736,14 @@ def _sum_of_inputs(weights: Reals, inputs: list[torch.Tensor], rows: slice) -> N
     return sum(weight * values[rows].numpy() for weight, values in zip(weights, inputs, strict=True) if weight != 0.0)
 
 
-def _start_of_functions(algorithm: EventAlgorithm, x0: torch.Tensor, gradients: dict[str, torch.Tensor]) -> NDArray:
-    """Return the variables `[rows, k, dim]` that the algorithm's `start` gives for x0 and these keyword arguments."""
+def _call_start(algorithm: EventAlgorithm, x0: torch.Tensor, gradients: dict[str, torch.Tensor]) -> NDArray:
+    """Call the algorithm's `start`, and return the nodes' initial variables, `[rows, variables, dim]`.
+
+    Args:
+        x0: the initial models, `[rows, dim]`.
+        gradients: the gradients at x0 that `start` requires, by the name of its parameter: `gradient` for those of the
+            nodes, and `mean_gradient` for their mean. It may be empty.
+    """
     variables = algorithm.in_round(0).start(x0, **gradients)
     plain.refuse_missing(algorithm, "start", variables)
     return torch.stack([variables[name].expand_as(x0) for name in algorithm.variables], dim=1).numpy()

@@ -402,17 +402,25 @@ class ClientBuffers(_Averaged):
         self._server_buffers, self._client_rows = self._before_round
 
     def begin_blocks(self, oracles: Sequence[BlockOracle], cohort: Cohort) -> None:
-        """Start a round: give the clients the server's buffers, and their own personal layers and local buffers."""
+        """Start a round: give the clients the server's buffers, and their own personal layers and local buffers.
+
+        Also forget the last round's exchanges, and remember what the clients start with, to detect changes later.
+        """
         for oracle in oracles:
             oracle.buffers = self._server_buffers.expand(len(oracle.nodes), -1)
         if self._has_personal_state:
-            # A personal state is `[personal layers | local buffers]`. `cohort.rows` has the indices of the round's
-            # clients among those that this rank stores. `fetched` moves each state to the rank that runs its client.
-            states_of_running_clients = cohort.fetched(self._client_rows.take(cohort.rows))
-            self._hand_out_personal_states(oracles, states_of_running_clients)
+            self._hand_out_personal_states(oracles, self._fetch_personal_states(cohort))
         self._oracles = oracles
-        self._reset_round_state(oracles)  # This forgets the last round's exchanges.
+        self._reset_round_state(oracles)
         self._buffers_and_layers_before_training = [(oracle.buffers, oracle.layers) for oracle in oracles]
+
+    def _fetch_personal_states(self, cohort: Cohort) -> torch.Tensor:
+        """Return `[personal layers | local buffers]` for each client that this rank runs in this round.
+
+        One rank may store a client's state while another one runs the client. So the ranks exchange states here.
+        """
+        participants_stored_here = cohort.rows  # indices among this rank's stored states
+        return cohort.fetched(self._client_rows.take(participants_stored_here))
 
     def _hand_out_personal_states(self, oracles: Sequence[BlockOracle], rows: torch.Tensor) -> None:
         """Give each block the personal layers and the local buffers of its clients.

@@ -596,21 +596,25 @@ class Guard(Feature):
         )
 
     def _refuse_missing_releases(self, recorded_epsilon: float, file: Path) -> None:
-        """Raise RunError unless the ledger explains at least the epsilon that the metrics already show."""
+        """Raise RunError if the ledger has lost releases, so that its epsilon is below the one in the run's metrics."""
         assert self.ledger is not None
-        metrics_show_exact_epsilon = self.upper_bound_until is None
-        if metrics_show_exact_epsilon:
-            comparable_epsilon = self.ledger.epsilon()
-        else:
-            # The metrics show the upper bound `rough_epsilon`, so compare them with the same bound. `so_far=False`
-            # includes all releases in the ledger, also those that the resumed run has yet to repeat.
-            comparable_epsilon = self.ledger.rough_epsilon(so_far=False)
-        if comparable_epsilon < recorded_epsilon * (1 - _EPSILON_TOLERANCE):
+        if self._total_epsilon_as_in_metrics(self.ledger) < recorded_epsilon * (1 - _EPSILON_TOLERANCE):
+            # The test may have used an upper bound, but the message always gives the ledger's exact epsilon.
             raise RunError(
                 f"{file}: the ledger contains epsilon = {self.ledger.epsilon():.6g}, but the run had used"
                 f" {recorded_epsilon:.6g}, so some releases are missing. Restore the ledger, or start a new run and"
                 " count both"
             )
+
+    def _total_epsilon_as_in_metrics(self, ledger: Ledger) -> float:
+        """Return the epsilon of all releases in the ledger, in the form that the metrics show: exact, or a bound.
+
+        The metrics show a fast upper bound if the caller has requested it by setting `upper_bound_until`.
+        """
+        if self.upper_bound_until is None:
+            return ledger.epsilon()
+        # `so_far=False` also includes the releases that a resumed run has yet to repeat.
+        return ledger.rough_epsilon(so_far=False)
 
     @staticmethod
     def _refuse_other_ledger(stored_header: dict[str, Any], header: dict[str, Any], file: Path) -> None:

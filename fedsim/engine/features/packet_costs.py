@@ -72,15 +72,16 @@ class PacketStatistics(Feature):
     def _warn_once_of_long_packets(self, total: CompressionStats) -> None:
         """Warn on rank 0 when the `total` of all ranks first shows packets longer than their uncompressed values."""
         has_long_packets = total.excess > 0
-        if has_long_packets and not self._has_warned_of_long_packets and self._layout.rank == 0:
+        if self._has_warned_of_long_packets or not has_long_packets:
+            return
+        if self._layout.rank == 0:
             ratio = total.packed / total.dense
             warnings.warn(
                 "some compressed messages are longer than without compression (the total so far has"
                 f" {ratio:.3g} times the uncompressed length). Keep fewer values, or send them in a shorter type",
                 stacklevel=3,
             )
-        # The warning has been given exactly if there are long packets, because `excess` never falls between calls.
-        self._has_warned_of_long_packets = has_long_packets
+        self._has_warned_of_long_packets = True
 
     def facts(self) -> Mapping[str, Any]:
         """Return the compressed bytes divided by the uncompressed bytes, or nothing if no packet was sent."""

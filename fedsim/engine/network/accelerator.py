@@ -245,18 +245,31 @@ class DeviceRoutes(Routes):
     def _exchange_across_ranks(
         self, values: torch.Tensor, order: Ints | None, outgoing: Groups
     ) -> tuple[torch.Tensor, Groups]:
-        """Send this rank's items directly to the devices of their receivers' ranks. Return those that arrive.
+        """Send this rank's items directly to the devices of their receivers' ranks, and receive the items for this one.
 
-        `order` sorts `values` by receiver (None: they are sorted). `outgoing` describes the groups of the sorted items.
-        The result has the received items in their final order, and their groups.
+        A group is a run of items with the same sending and receiving node. `Groups` lists their nodes and sizes.
+
+        Args:
+            values: the items to send, one in each row.
+            order: the indices that sort the items by receiver, or None if they are already sorted.
+            outgoing: the groups of the sorted items.
+
+        Returns:
+            The received items, sorted by receiver and sender, and their groups.
         """
+        # First the ranks tell each other which groups they will send.
         bytes_per_item = values.shape[1:].numel() * values.element_size()
-        incoming_by_rank = self._exchange_groups(outgoing, bytes_per_item)
-        arrival_order, groups = merged(incoming_by_rank)
-        n_sent = np.diff(outgoing.n_items_before(self._layout.ranges)).tolist()
-        n_received = [int(incoming.sizes.sum()) for incoming in incoming_by_rank]
+        announced_by_rank = self._exchange_groups(outgoing, bytes_per_item)
+        # The items will arrive rank by rank. `final_order` sorts them, and is None if they need no sorting.
+        final_order, final_groups = merged(announced_by_rank)
+
+        # Rank r gets the sorted items `bounds[r]:bounds[r + 1]`.
+        bounds = outgoing.n_items_before(self._layout.ranges)
+        n_items_to_rank = np.diff(bounds).tolist()
+        n_items_from_rank = [int(announced.sizes.sum()) for announced in announced_by_rank]
+
         sorted_values = values if order is None else self._in_order(values, order)
-        arrived = self._links.all_to_all(sorted_values, n_sent, n_received)
-        if arrival_order is not None:
-            arrived = self._in_order(arrived, arrival_order)
-        return arrived, groups
+        received = self._links.all_to_all(sorted_values, n_items_to_rank, n_items_from_rank)
+        if final_order is not None:
+            received = self._in_order(received, final_order)
+        return received, final_groups

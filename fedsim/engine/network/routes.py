@@ -223,8 +223,11 @@ class Routes:
         own_header = header(transport, item_bytes)
         # Row r is the message for rank r: the words of the header, and then the count.
         messages = np.array([[*own_header.view(np.int64), count] for count in sent_counts], np.int64)
+        # All messages have the same length, so the sent and the received sizes are equal.
         sizes = [message.nbytes for message in messages]
-        received = transport.all_to_all(as_bytes(messages), sizes, sizes).view(np.int64).reshape(messages.shape)
+        received_bytes = transport.all_to_all(as_bytes(messages), sizes, sizes)
+        # Row r is now the message from rank r.
+        received = received_bytes.view(np.int64).reshape(messages.shape)
         for sender, message in enumerate(received):
             refuse_other_request(transport, sender, as_bytes(message[:-1]), own_header)
         return received[:, -1].copy()

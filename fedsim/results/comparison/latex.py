@@ -180,13 +180,20 @@ def _spanning_headings(spans: Sequence[tuple[str, int]]) -> list[str]:
 
 
 def in_small_font(comment: str, lines: Sequence[str]) -> str:
-    """Wrap lines of LaTeX in a group with a small font, and put a LaTeX comment above the group."""
-    head = [f"% {' '.join(comment.splitlines())}; needs \\usepackage{{booktabs}}"]
+    """Wrap lines of LaTeX in a group with a small font and narrow columns, and put a LaTeX comment above the group.
+
+    Lines may use `FALLBACK_MACRO`, which prints characters that a font may lack. The group then defines this macro.
+    """
+    comments = [f"% {' '.join(comment.splitlines())}; needs \\usepackage{{booktabs}}"]
+    definitions = []
     if any(FALLBACK_MACRO in line for line in lines):
         macro_comment, macro_definition = PREAMBLE
-        head.append(macro_comment)
-        lines = [macro_definition, *lines]
-    return "\n".join([*head, rf"{{\footnotesize\setlength{{\tabcolsep}}{{{CELL_PADDING_POINTS:g}pt}}%", *lines, "}"])
+        comments.append(macro_comment)
+        definitions.append(macro_definition)
+    padding = f"{CELL_PADDING_POINTS:g}pt"
+    group_start = r"{\footnotesize\setlength{\tabcolsep}{" + padding + "}%"
+    group_end = "}"
+    return "\n".join([*comments, group_start, *definitions, *lines, group_end])
 
 
 def heading(text: str, width: float, below: Sequence[str] = ()) -> str:

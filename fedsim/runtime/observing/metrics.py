@@ -409,20 +409,17 @@ class Observer:
     def _predictor_by_node(self, function: Callable[..., Any]) -> Callable[[int | None], Callable[..., torch.Tensor]]:
         """Return `predictor_of(row)`, which gives the function `(model, inputs) -> outputs` of the node in that row.
 
-        The algorithm's `function(model, inputs, *further_models)` also needs further models of the node, such as a
-        personal one. Each predictor passes their current values. `predictor_of(None)` passes their means over nodes.
+        The algorithm predicts with `function(model, inputs, *further_models)`. Further models are other vectors of a
+        node, such as a personal model. This method looks them up and averages them now, once for all predictors.
+        `predictor_of(None)` uses their means over nodes.
         """
         further_models = [self._rows_of(name) for name in self._prediction_model_names]  # each `[rows, dim]`
-        means = [self.mean_of(rows)[0] for rows in further_models]  # each `[dim]`
+        mean_further_models = [self.mean_of(rows)[0] for rows in further_models]  # each `[dim]`
 
         def predictor_of(row: int | None) -> Callable[..., torch.Tensor]:
-            vectors = means if row is None else [rows[row] for rows in further_models]
-
-            def predict(model: Any, inputs: Any) -> torch.Tensor:
-                copies = [vector.to(model.device, copy=True) for vector in vectors]
-                return function(model, inputs, *copies)
-
-            return predict
+            if row is None:
+                return partial(_predict, function, mean_further_models)
+            return partial(_predict, function, [rows[row] for rows in further_models])
 
         return predictor_of
 
@@ -1041,3 +1038,11 @@ def _default_step(problem: Problem) -> float | None:
     if problem.largest_L is None:
         return 1.0 if goal_of(problem) == "equilibrium" else None
     return 1.0 / problem.largest_L
+
+
+def _predict(
+    function: Callable[..., Any], further_models: Sequence[torch.Tensor], model: Any, inputs: Any
+) -> torch.Tensor:
+    """Return `function(model, inputs, *further_models)`, with copies of the further models on the model's device."""
+    copies = [further_model.to(model.device, copy=True) for further_model in further_models]
+    return function(model, inputs, *copies)

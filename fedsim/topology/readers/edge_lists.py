@@ -627,26 +627,30 @@ def _node_columns(file: str, columns: Sequence[str], table: Sequence[Row], heade
         raise InputError(
             f"topology {file!r}: this is a table of nodes ({', '.join(columns)}). Give the file that lists edges"
         )
-    return _guessed_node_columns(file, columns, [fields for _, fields in table], is_header_set=header is not None)
+    # If the user has set `header`, to either value, fedsim trusts that the guessed columns contain nodes.
+    return _guessed_node_columns(file, columns, [fields for _, fields in table], checks_cells=header is None)
 
 
 def _guessed_node_columns(
-    file: str, columns: Sequence[str], rows: Sequence[Sequence[str]], is_header_set: bool
+    file: str, column_names: Sequence[str], rows: Sequence[Sequence[str]], checks_cells: bool
 ) -> tuple[int, int]:
-    """Return the indices of the first two columns, or of the next two after a column of edge ids.
+    """Return the indices of the columns with the two nodes of each edge: (0, 1), or (1, 2) after a column of edge ids.
+
+    `column_names` is empty if the file does not name its columns.
 
     Raises:
-        InputError: the middle of three unnamed columns seems to name relations, or the cells do not look like nodes.
-            The latter is not checked if the user has set the key `header`.
+        InputError: `checks_cells` is true, and the cells of these columns do not look like nodes. Or the file has three
+            unnamed columns that look like `source relation target`.
     """
+    has_column_names = bool(column_names)
     width = min(map(len, rows))
-    source = 1 if _has_edge_id_column(columns, rows) else 0
+    source = 1 if _has_edge_id_column(column_names, rows) else 0
     target = source + 1
     all_rows_have_both_columns = width > target
-    if not is_header_set and all_rows_have_both_columns:
+    if checks_cells and all_rows_have_both_columns:
         pairs = [[fields[source], fields[target]] for fields in rows]
-        _refuse_doubtful_node_pairs(file, pairs, has_unknown_column_names=bool(columns))
-    if not columns and width == 3 and _has_relations_in_middle(rows):
+        _refuse_doubtful_node_pairs(file, pairs, has_unknown_column_names=has_column_names)
+    if not has_column_names and width == 3 and _has_relations_in_middle(rows):
         raise InputError(
             f"topology {file!r}: the second column seems to name relations ({rows[0][1]!r}), not nodes. Add a first"
             " line that names the columns: source relation target"
