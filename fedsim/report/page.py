@@ -207,10 +207,8 @@ def _drawn_answer(study_answer: Answer) -> tuple[Answer, list[str]]:
         seeds = ", ".join(map(str, select["seeds"]))
         note = f"The tuning is not finished. These are the best cells so far, on the tuning seeds ({seeds})."
         return answer(sweeps.best_so_far(tuning, select)), [note]
-    # `Answer.notes` has three parts: a note on the seeds, a note that tables only show the best variants, and the
-    # `caveats`. The page shows all variants, so it only takes the first and the last part.
-    note_on_seeds = study_answer.notes[:1]
-    return study_answer, [*note_on_seeds, *study_answer.caveats]
+    # `Answer.notes` would also say that tables only show the best variants, but the page shows all.
+    return study_answer, [*study_answer.seed_notes, *study_answer.caveats]
 
 
 def _top(study_answer: Answer, all_runs: list[Result], has_ended: bool) -> str:
