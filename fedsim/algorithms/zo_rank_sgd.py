@@ -90,10 +90,10 @@ class ZORankSGD(SyncAlgorithm):
 
     def _ascent_direction(self, x: torch.Tensor, f: Oracle, rng: Draws) -> torch.Tensor:
         """Let each node rank random points near x, and return its direction g from better to worse, `[rows, dim]`."""
-        n_points, n_best, distance = self.m, self.k, self.mu
+        n_points = self.m
         n_rows, dim = x.shape
         directions = rng.normal("directions", n_points * dim).view(n_rows, n_points, -1).to(x)
-        ranks = f.rank(x[:, None] + distance * directions, best=n_best, batch=f.sample(self.batch, rng))
+        ranks = f.rank(x[:, None] + self.mu * directions, best=self.k, batch=f.sample(self.batch, rng))
         weights = _weights_of_directions(ranks, like=directions)  # `[rows, points]`
         g = torch.zeros_like(x)
         for j in range(n_points):

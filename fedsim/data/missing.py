@@ -16,12 +16,12 @@ Missing = Literal["refuse", "drop", "mean"]
 
 
 def missing_cells(values: NDArray[Any]) -> NDArray[np.bool_]:
-    """Return which cells of a column are missing or infinite."""
+    """Return which cells of an array are missing or infinite."""
     if values.dtype.kind == "f":
         return ~np.isfinite(values)
     if values.dtype.kind == "O":
-        return np.fromiter((value is None for value in values.tolist()), bool, len(values))
-    return np.zeros(len(values), bool)
+        return np.fromiter((value is None for value in values.flat), bool, values.size).reshape(values.shape)
+    return np.zeros(values.shape, bool)
 
 
 def refuse_missing(columns: Mapping[str, NDArray[Any]], name: str, label: str, remedy: bool = False) -> None:

@@ -121,16 +121,22 @@ def _array(column: pyarrow.ChunkedArray) -> NDArray[Any]:
 
 def _integer_array(column: pyarrow.ChunkedArray) -> NDArray[Any]:
     """Return a column of whole numbers as 64-bit integers. With missing cells, they become floats, or text if large."""
-    import pyarrow.compute as pc
     from pyarrow import types
 
     if not column.null_count:
         return column.to_numpy().astype(np.uint64 if types.is_uint64(column.type) else np.int64, copy=False)
-    extremes = pc.min_max(column).as_py().values()  # type: ignore[attr-defined]
-    if any(value is not None and abs(value) > 2**53 for value in extremes):
+    if exceeds_exact_floats(column):
         # Large identifiers that differ by 1 would become equal in floating point.
         return np.array([None if value is None else str(value) for value in column.to_pylist()], dtype=object)
     return column.cast("float64", safe=False).to_numpy()
+
+
+def exceeds_exact_floats(integers: pyarrow.Array | pyarrow.ChunkedArray) -> bool:
+    """Return whether a column has an integer beyond 2^53 or -2^53, where float64 cannot hold every whole number."""
+    import pyarrow.compute as pc
+
+    extremes = pc.min_max(integers).as_py().values()  # type: ignore[attr-defined]
+    return any(value is not None and abs(value) > 2**53 for value in extremes)
 
 
 def _is_text(kind: pyarrow.DataType) -> bool:

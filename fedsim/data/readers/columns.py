@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fedsim.data.readers.arrow import exceeds_exact_floats
+
 if TYPE_CHECKING:
     import pyarrow
 
@@ -116,18 +118,10 @@ def _store_batch(
             chunks_by_column[index].append(column)
             continue
         if pyarrow.types.is_integer(column.type):
-            if column.null_count and _exceeds_exact_floats(column):
+            if column.null_count and exceeds_exact_floats(column):
                 raise pyarrow.ArrowInvalid("conversion error: whole numbers above 2^53 with missing cells")
             chunks_by_column[index].append(column)
         rows[:, matrix_columns[index]] = column.to_numpy(zero_copy_only=False)
-
-
-def _exceeds_exact_floats(integers: pyarrow.Array) -> bool:
-    """Return whether a column has an integer beyond 2^53 or -2^53, where float64 cannot hold every whole number."""
-    import pyarrow.compute as pc
-
-    extremes = pc.min_max(integers).as_py().values()  # type: ignore[attr-defined]
-    return any(value is not None and abs(value) > 2**53 for value in extremes)
 
 
 def _joined_columns(

@@ -16,8 +16,8 @@ from fedsim.errors import InputError, did_you_mean
 from fedsim.topology import sections
 from fedsim.topology.rates import cache
 from fedsim.topology.rates.affordable_sets import RateSet, SetKind, rate_set
+from fedsim.topology.rates.certificate import Answer
 from fedsim.topology.rates.files import read_rates
-from fedsim.topology.rates.interior_point import INTERRUPTED_SOLVER
 from fedsim.topology.rates.optimise import Solver, check_solver, optimise
 from fedsim.topology.rates.schemes import SCHEMES
 from fedsim.topology.spectral import Chi, chi
@@ -204,9 +204,10 @@ def _optimal_rates(topology: Topology, constraints: RateSet, solver: Solver, pru
     solution = cache.load("rates", cache_key)
     was_cached = solution is not None
     if solution is None:
-        solution = _timed_solution(topology, constraints, solver, prune)
-        was_interrupted = INTERRUPTED_SOLVER in str(solution["solver"])
-        if not was_interrupted:
+        began = time.perf_counter()
+        answer = optimise(topology, constraints, solver, prune)
+        solution = _as_arrays(answer, seconds=time.perf_counter() - began)
+        if not answer.was_interrupted:
             cache.save("rates", cache_key, solution)
     return Rates(
         kind="sdp_pruned" if prune else "sdp",
@@ -221,11 +222,8 @@ def _optimal_rates(topology: Topology, constraints: RateSet, solver: Solver, pru
     )
 
 
-def _timed_solution(topology: Topology, constraints: RateSet, solver: Solver, prune: bool) -> dict[str, np.ndarray]:
-    """Optimise the rates, and return the answer and its computing time as arrays, which the cache can store."""
-    began = time.perf_counter()
-    answer = optimise(topology, constraints, solver, prune)
-    seconds = time.perf_counter() - began
+def _as_arrays(answer: Answer, seconds: float) -> dict[str, np.ndarray]:
+    """Return a solver's answer and its computing time as arrays, which the cache can store."""
     return {
         "rates": answer.rates,
         "bound": np.array(answer.bound),

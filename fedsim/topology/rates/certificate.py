@@ -23,11 +23,19 @@ Matrix = NDArray[np.float64]
 
 
 class Answer(NamedTuple):
-    """Rates `[m]` in the constraint set, the certified lower bound of `sqrt(2 chi1 chi2)`, and the solver's name."""
+    """The result of a solver.
+
+    Attributes:
+        rates: edge rates `[m]` in the constraint set.
+        bound: the certified lower bound of `sqrt(2 chi1 chi2)`.
+        solver: the solver's name, for the user.
+        was_interrupted: whether Ctrl-C has stopped the solver, so that the rates are only the best so far.
+    """
 
     rates: Vector
     bound: float
     solver: str
+    was_interrupted: bool = False
 
 
 def weighted_laplacian(weights: Vector, topology: Topology) -> Matrix:

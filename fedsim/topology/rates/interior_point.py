@@ -38,7 +38,7 @@ from fedsim.topology.topology import Topology
 Vector = NDArray[np.float64]
 Matrix = NDArray[np.float64]
 STEPS = 60
-INTERRUPTED_SOLVER = "interior_point, stopped before its end"  # after Ctrl-C, the result is the best rates so far
+_INTERRUPTED_SOLVER = "interior_point, stopped before its end"
 LOG = logging.getLogger(__name__)
 _BOUNDARY_SHARE = 0.95  # share of the way to the nearest constraint that a step may go
 _BACKTRACKING_FACTOR = 0.8  # factor by which a primal step shrinks while it is too long
@@ -60,12 +60,17 @@ def solve(topology: Topology, constraints: RateSet, tolerance: float) -> Answer:
     except KeyboardInterrupt:
         return _equal_rates_answer(topology, constraints)
     best = _BestSoFar(point.edge_rates())
-    solver_label = "interior_point"
+    was_interrupted = False
     try:
         _follow_central_path(point, best, tolerance, began)
     except KeyboardInterrupt:
-        solver_label = INTERRUPTED_SOLVER  # The label tells the user and the cache that the result is unfinished.
-    return Answer(constraints.normalise(best.edge_rates), max(best.bound, point.bound()), solver_label)
+        was_interrupted = True
+    return Answer(
+        rates=constraints.normalise(best.edge_rates),
+        bound=max(best.bound, point.bound()),
+        solver=_INTERRUPTED_SOLVER if was_interrupted else "interior_point",
+        was_interrupted=was_interrupted,
+    )
 
 
 def _equal_rates_answer(topology: Topology, constraints: RateSet) -> Answer:
@@ -74,7 +79,7 @@ def _equal_rates_answer(topology: Topology, constraints: RateSet) -> Answer:
     edge_rates = constraints.normalise(constraints.arcs_to_edges @ equal_arc_rates)
     moderate_power = 16.0  # The bound approximates maxima by p-norms with this p. A large p gives a poor bound here.
     bound = certified_lower_bound(topology, constraints, equal_arc_rates, power=moderate_power)
-    return Answer(edge_rates, bound, solver=INTERRUPTED_SOLVER)
+    return Answer(edge_rates, bound, solver=_INTERRUPTED_SOLVER, was_interrupted=True)
 
 
 @dataclass

@@ -15,7 +15,7 @@ from fedsim.errors import InputError, did_you_mean
 from fedsim.topology.rates import interior_point, semidefinite, surrogate
 from fedsim.topology.rates.affordable_sets import RateSet, rate_set
 from fedsim.topology.rates.certificate import Answer
-from fedsim.topology.rates.interior_point import INTERRUPTED_SOLVER, required_communication
+from fedsim.topology.rates.interior_point import required_communication
 from fedsim.topology.rates.schemes import SCHEMES
 from fedsim.topology.topology import Topology
 
@@ -92,7 +92,7 @@ def _solve_and_compare_with_rules(topology: Topology, constraints: RateSet, solv
     solver_is_better = solver_cost * (1 + 1e-9) < cost_by_rule[best_rule]  # by more than rounding errors
     if solver_is_better:
         return answer
-    return Answer(rates_by_rule[best_rule], answer.bound, f"{answer.solver}, equal to {best_rule}")
+    return answer._replace(rates=rates_by_rule[best_rule], solver=f"{answer.solver}, equal to {best_rule}")
 
 
 def _solve_by_graph_size(topology: Topology, constraints: RateSet) -> Answer:
@@ -137,7 +137,12 @@ def _improved_by_interior_point(topology: Topology, constraints: RateSet, first:
     """Run the interior-point method after the first solver, and return the better rates and the better bound."""
     second = _solve_with("interior_point", topology, constraints)
     better = min((first, second), key=lambda a: required_communication(topology, constraints, a.rates))
-    return better._replace(bound=max(first.bound, second.bound), solver=f"{first.solver}, then {second.solver}")
+    return Answer(
+        rates=better.rates,
+        bound=max(first.bound, second.bound),
+        solver=f"{first.solver}, then {second.solver}",
+        was_interrupted=second.was_interrupted,
+    )
 
 
 def _solve_with(solver: str, topology: Topology, constraints: RateSet) -> Answer:
@@ -180,7 +185,7 @@ def prune_and_resolve(topology: Topology, constraints: RateSet, solver: Solver, 
     `[m]` are 0 for removed edges, and the certified lower bound is that for the remaining edges. If Ctrl-C stops a
     solver, no further attempt is made, and the answer says so.
     """
-    if INTERRUPTED_SOLVER in answer.solver:
+    if answer.was_interrupted:
         return answer
     kept_edges = np.arange(topology.m)
     best = answer
@@ -193,8 +198,8 @@ def prune_and_resolve(topology: Topology, constraints: RateSet, solver: Solver, 
             share_to_remove /= 2
             continue
         trial, trial_communication = _solve_on_edges(topology, constraints, solver, trial_edges)
-        if INTERRUPTED_SOLVER in trial.solver:
-            return best._replace(solver=trial.solver)
+        if trial.was_interrupted:
+            return best._replace(solver=trial.solver, was_interrupted=True)
         is_no_real_gain = trial_communication >= lowest_communication * (1 - 1e-6)
         if is_no_real_gain:
             share_to_remove /= 2
@@ -218,7 +223,7 @@ def _solve_on_edges(
     communication = required_communication(subgraph, subgraph_constraints, answer.rates)
     rates = np.zeros(topology.m)
     rates[kept] = answer.rates
-    return Answer(rates, answer.bound, answer.solver), communication
+    return answer._replace(rates=rates), communication
 
 
 def _subgraph(topology: Topology, kept: NDArray[np.int64]) -> Topology:
