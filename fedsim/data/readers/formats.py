@@ -56,17 +56,18 @@ CONVERSIONS = {
 
 ATTRIBUTE = re.compile(r"""@attribute\s+('(?:[^'\\]|\\.)*'|"[^"]*"|\S+)\s*(.*)""", re.IGNORECASE)
 
-WEIGHT = re.compile(r",\s*\{[^{}'\"]*\}\s*$")
+WEIGHT = re.compile(r",[ \t]*\{[^{}'\"\n]*\}[ \t]*$", re.MULTILINE)
 """The weight of a record, at the end of its line in an ARFF file."""
 
-_ARFF_QUOTED_VALUE = re.compile(
+_ARFF_QUOTED_VALUE_OR_COMMENT = re.compile(
     r"""
     (?<![^,\n]) [ \t]*  # the start of a value
     (?P<quoted>  # Quotes in the text are escaped or doubled. The text may end in a backslash, as a path does.
         ' (?: [^'\\] | \\. | '' )* \\? '
         | " (?: [^"\\] | \\. | "" )* \\? "
     )
-    [ \t]* (?![^,\n])  # the end of the value
+    [ \t]* (?: %.* )? (?![^,\n])  # the end of the value, or of the record with its comment
+    | (?<![ \t]) [ \t]+ %.*  # a comment after a value without quotes. The space tells it from a value such as 50%.
     """,
     re.VERBOSE,
 )
@@ -296,28 +297,34 @@ def _arff_arrays(rows: list[str], n_attributes: int, where: str) -> list[NDArray
     """Read the records of an ARFF file as CSV, and return the values of each attribute."""
     if rows[0].lstrip().startswith("{"):
         raise InputError(f"{where}: the records are sparse. Save the table as LIBSVM or CSV.")
-    if any(WEIGHT.search(row) for row in rows):
+    records = _as_csv("\n".join(rows))
+    if WEIGHT.search(records):
         raise InputError(f"{where}: the records have weights in braces, which fedsim does not use. Remove them.")
     neutral_names = [f"column {number}" for number in range(n_attributes)]
-    content = _with_csv_quotes("\n".join([",".join(neutral_names), *rows])).encode()
+    content = f"{','.join(neutral_names)}\n{records}".encode()
     table = csv_columns(content, name=where, header=True, quote='"')
     if any(name not in table for name in neutral_names):
         raise InputError(f"{where}: it has {n_attributes} attributes, but other numbers of values. Correct the file.")
     return [table[name] for name in neutral_names]
 
 
-def _with_csv_quotes(records: str) -> str:
-    """Return ARFF records with every quoted value in double quotes, as in CSV. ARFF may mix both kinds of quotes."""
+def _as_csv(records: str) -> str:
+    """Return ARFF records without comments, and with double quotes only. ARFF may mix both kinds of quotes."""
 
-    def as_csv_cell(value: re.Match[str]) -> str:
-        quote, text = value["quoted"][0], value["quoted"][1:-1]
+    def replacement(match: re.Match[str]) -> str:
+        quoted = match["quoted"]
+        if quoted is None:  # a comment
+            return ""
+        quote = quoted[0]
+        text = quoted[1:-1]
         if "\\" in text or quote in text:
             # A backslash escapes a quote or a backslash, and a doubled quote stands for one. Keep the second character.
             text = re.sub(rf"""\\['"\\]|{quote}{quote}""", lambda pair: pair[0][1], text)
         return '"' + text.replace('"', '""') + '"'
 
-    has_quotes = "'" in records or '"' in records  # This test is much faster than the pattern.
-    return _ARFF_QUOTED_VALUE.sub(as_csv_cell, records) if has_quotes else records
+    if not any(sign in records for sign in "'\"%"):  # This test is much faster than the pattern.
+        return records
+    return _ARFF_QUOTED_VALUE_OR_COMMENT.sub(replacement, records)
 
 
 def _as_read_from_csv(text: str) -> float | None:

@@ -216,10 +216,11 @@ def test_truth_values_of_arff_are_categories(tmp_path: Path) -> None:
     assert (data.feature_names, data.classes) == (("windy=FALSE", "windy=TRUE"), ("1", "2"))
 
 
-def test_weights_of_arff_records_are_refused(tmp_path: Path) -> None:
+@pytest.mark.parametrize("end", ["", " % a comment", "\n5,6"])
+def test_weights_of_arff_records_are_refused(tmp_path: Path, end: str) -> None:
     """They would otherwise become values of the last column."""
     with pytest.raises(InputError, match="weights in braces"):
-        read(tmp_path, "@relation t\n@attribute a real\n@attribute y real\n@data\n1,2\n3,4, {0.5}\n", "t.arff")
+        read(tmp_path, "@relation t\n@attribute a real\n@attribute y real\n@data\n1,2\n3,4, {0.5}" + end, "t.arff")
 
 
 def test_long_identifiers_with_gaps_stay_different(tmp_path: Path) -> None:
@@ -266,6 +267,9 @@ def test_numbers_between_blanks_are_read_exactly(tmp_path: Path) -> None:
         ('1,\'it\\\'s, so\'\n2,"a \\"b\\""', ["it's, so", 'a "b"']),
         ("1,'it''s'\n2,O'Brien", ["it's", "O'Brien"]),
         ("1,'C:\\data\\'\n2,?", ["C:\\data\\", None]),
+        ("1,a % first, 'of two'\n2,a", ["a", "a"]),
+        ("1,'a, b' % it's 'c'\n2,'5 % off'% sale", ["a, b", "5 % off"]),
+        ("1,50%\n2,?\t% unknown, {0.5}", ["50%", None]),
     ],
 )
 def test_each_value_of_arff_has_its_own_quotes(tmp_path: Path, records: str, texts: list[str | None]) -> None:
