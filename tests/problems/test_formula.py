@@ -71,6 +71,15 @@ def test_combinations_without_a_meaning_are_rejected(algorithm, problem, section
         run(algorithm, problem, tmp_path, **sections)
 
 
+def test_fednl_refuses_hessians_beyond_the_memory(tmp_path):
+    """Four Hessians of a million parameters have 4e12 numbers of 8 bytes."""
+    file = tmp_path / "wide.svm"
+    file.write_text("1 1:0.5\n-1 1000000:2\n" * 4)
+    problem = {"kind": "logistic", "data": {"kind": "libsvm", "file": str(file), "task": "classification"}}
+    with pytest.raises(InputError, match="fednl needs 32,000 GB for 4 Hessians of 1,000,000 parameters"):
+        run({"kind": "fednl"}, problem, tmp_path / "run")
+
+
 def test_a_formula_checks_its_shapes():
     """A wrong solution would be broadcast, and a vector of values would be averaged."""
     with pytest.raises(InputError, match=r"solution of shape \[2\]. Give one of \[4, 2\]"):
