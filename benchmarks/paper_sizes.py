@@ -1,7 +1,7 @@
 """Time and memory at the sizes of papers: `python -m benchmarks.paper_sizes [PATTERN ...]`. This needs Linux.
 
-Each case is a whole command with default settings, at a tenth of its size and at the full size. Its baseline is a
-script of `plain_scripts.py` with the same metrics. Memory is the peak beyond that of the imported modules.
+Each case is a whole command with default settings, at a tenth of its size and at the full size. Its baseline is
+`plain_linear.py` or `plain_networks.py`, with the same metrics. Memory is the peak beyond that of the imported modules.
 The data and the profiles (see `probe.py`) stay in runs/paper-sizes.
 """
 
@@ -26,7 +26,7 @@ FOLDER = Path("runs/paper-sizes").resolve()
 Scenario = dict[str, Any]
 
 # With these numbers of rounds, the baselines take at least ten seconds.
-ROUNDS = {"rcv1": 400, "real-sim": 300, "news20": 10, "covtype": 120, "gisette": 200}
+ROUNDS = {"rcv1": 550, "real-sim": 400, "news20": 10, "covtype": 180, "gisette": 300}
 TOP = {"kind": "top_k", "ratio": 0.01}
 METHODS = {
     "gradient_tracking": {"eta": 0.3},
@@ -130,7 +130,7 @@ def cases() -> dict[str, Callable[[float], Scenario]]:
                 scenarios[f"{shape}/{loss}/{method}"] = partial(convex, shape, loss, method, rounds)
     scenarios["rcv1/logistic/dadao"] = partial(convex, "rcv1", "logistic", "dadao", 200)
     scenarios["rcv1/l1/nids"] = partial(
-        convex, "rcv1", "logistic", "nids", 300, composite={"kind": "l1", "weight": 1e-5}
+        convex, "rcv1", "logistic", "nids", 400, composite={"kind": "l1", "weight": 1e-5}
     )
     for method in ("fedavg", "scaffold", "ditto"):
         scenarios[f"clients/{method}"] = partial(network, "clients", 9000, {"kind": method, **LOCAL}, 10)
@@ -139,7 +139,7 @@ def cases() -> dict[str, Callable[[float], Scenario]]:
     scenarios["many-clients/fedavg-two-rows"] = partial(many_clients, 100, every=100)
     for method in ("decentralized_sgd", "gradient_tracking", "choco_sgd"):
         algorithm = {"kind": method, **METHODS.get(method, {}), "eta": 0.05, "batch": {"size": 10}}
-        scenarios[f"nodes/{method}"] = partial(network, "nodes", 9000, algorithm, 6)
+        scenarios[f"nodes/{method}"] = partial(network, "nodes", 9000, algorithm, 7)
     scenarios["private/dp_sgd"] = private
     return scenarios
 
@@ -156,7 +156,8 @@ def measure(name: str, scenario: Scenario) -> Pair:
             own = costs_of(profile, "-m", "fedsim", "run", file, "--folder", Path(folder, "again"))
         if "privacy" in scenario:
             return own, None
-        return own, costs_of(Path(folder, "script.json"), HERE / "plain_scripts.py", file)
+        script = "plain_networks.py" if scenario["problem"]["kind"] == "module" else "plain_linear.py"
+        return own, costs_of(Path(folder, "script.json"), HERE / script, file)
 
 
 def cells(own: Costs, plain: Costs | None) -> list[str]:
