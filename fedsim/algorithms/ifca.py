@@ -36,9 +36,12 @@ def _require_network(setting: Setting) -> None:
 
 
 def _latest_changes(changes: torch.Tensor, previous_changes: torch.Tensor) -> torch.Tensor:
-    """Return `changes [1, clusters, dim]`, but the previous change `[clusters, dim]` for each unchanged cluster."""
-    has_changed = changes.any(dim=2, keepdim=True)
-    return changes.where(has_changed, previous_changes)
+    """Return each cluster's change in this round, or its previous change if it has not moved.
+
+    Both arguments and the result are `[1, clusters, dim]`.
+    """
+    has_moved = changes.any(dim=-1, keepdim=True)  # false if all dim numbers are 0
+    return torch.where(has_moved, changes, previous_changes)
 
 
 def total_loss(model: Any, inputs: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
@@ -100,20 +103,20 @@ class IFCA(Personalised):
         return super().resolve(setting)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> ClusterState:
-        """Start each cluster at a given model, or near the server's first point x.
-
-        A row of `models` has a cluster's parameters, and then its running statistics. `moments` are those of the
-        server's optimiser. Both get a leading axis of length 1, as all shared fields of a state have.
-        """
-        x = await self.begin(x0, f)
-        noise = torch.from_numpy(rng.shared("clusters").normal(0, self.spread, (self.clusters, x.shape[1]))).to(x)
+        """Return the first state. The clusters start at `starts`, or by default at the common start plus noise."""
+        common_start = await self.begin(x0, f)  # [1, dim]
+        shape = (self.clusters, common_start.shape[1])
+        noise = torch.from_numpy(rng.shared("clusters").normal(0, self.spread, shape)).to(common_start)
         if self.starts is None:
-            starts = x + noise
-        else:
-            starts = x.new_tensor(self.starts)
-        models = torch.cat([starts, f.initial_buffers.to(x).expand(self.clusters, -1)], dim=1)
-        moments = self.memory(starts)
-        return ClusterState(models[None], moments=None if moments is None else moments[None])
+            parameters = common_start + noise  # [clusters, dim]
+        else:  # given models get no noise
+            parameters = common_start.new_tensor(self.starts)
+        # All clusters start with the same running statistics, such as those of batch norm.
+        statistics = f.initial_buffers.to(common_start).expand(self.clusters, -1)
+        models = torch.cat([parameters, statistics], dim=1)
+        server_moments = self.memory(parameters)  # the first state of the server's optimiser, or None
+        # `[None]` adds the leading axis of length 1 that all shared fields of a state have.
+        return ClusterState(models[None], moments=None if server_moments is None else server_moments[None])
 
     def chosen(self, s: ClusterState, f: Oracle) -> torch.Tensor:
         """Return the cluster of each client, `[rows]`: the one whose model has the lowest loss on its records."""
@@ -126,10 +129,12 @@ class IFCA(Personalised):
 
     def train_clients(self, s: ClusterState, k: int, f: Oracle, rng: Draws) -> Update:
         """Let every client train its cluster's model. It also sends its running statistics and its cluster's number."""
-        clusters = self.chosen(s, f)
-        trained = self.with_loss(s, f).train(s.models[0, clusters], k, f, rng).x
+        cluster_models = s.models[0]  # [clusters, dim + running statistics]
+        cluster_of_client = self.chosen(s, f)
+        trainer = self.with_loss(s, f)  # `self`, or a copy that trains with the custom loss of a subclass
+        trained = trainer.train(cluster_models[cluster_of_client], k, f, rng).x
         parameters, running_statistics = trained[:, : f.dim], trained[:, f.dim :]
-        return Update(parameters, extra=(running_statistics, clusters.to(trained)))
+        return Update(parameters, extra=(running_statistics, cluster_of_client.to(trained)))
 
     def message(self, s: ClusterState, update: Update, f: Oracle) -> Parts:
         """Return the clients' messages, whose changes refer to the models of their clusters."""
@@ -141,35 +146,32 @@ class IFCA(Personalised):
     async def exchange(self, s: ClusterState, message: Parts, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
         """Average the clients' models within each cluster. Return `((new models,), changed fields of the state)`.
 
-        The server works with one row per cluster. The fields of the state and the result have a further leading axis of
-        length 1, which `[0]` removes and `Collect` adds.
+        The new models are `[1, clusters, dim + running statistics]`, like `s.models`. A robust rule also needs each
+        cluster's latest change of parameters, which the state keeps in `change [1, clusters, dim]`.
         """
-        models = s.models[0]  # [clusters, dim + running statistics]
-        # A robust rule needs the previous change of each cluster.
-        previous_changes = torch.zeros_like(models[:, : f.dim]) if s.change is None else s.change[0]
+        previous_changes = torch.zeros_like(s.models[..., : f.dim]) if s.change is None else s.change
         parameters, *statistics_and_cluster_numbers = message
         uploads = (await self.sent(parameters, f), *statistics_and_cluster_numbers)
 
         def server(parts: Parts) -> Parts:
-            return (self._cluster_means(parts, models, previous_changes, f),)
+            # The server computes without the leading axis of length 1. `Collect` adds it to the result.
+            return (self._cluster_means(parts, s.models[0], previous_changes[0], f),)
 
-        (new_models,) = await Collect(uploads, server)  # [1, clusters, dim + running statistics], like `s.models`
+        (new_models,) = await Collect(uploads, server)
         if not self.aggregates_robustly:
             return (new_models,), {}
-
-        # Store each cluster's change for the next round. A cluster that has not moved keeps its previous change.
-        parameter_changes = (new_models - s.models)[..., : f.dim]
-        return (new_models,), {"change": _latest_changes(parameter_changes, previous_changes)}
+        changes = (new_models - s.models)[..., : f.dim]
+        return (new_models,), {"change": _latest_changes(changes, previous_changes)}
 
     def _cluster_means(
         self, uploads: Parts, models: torch.Tensor, previous_changes: torch.Tensor, f: Oracle
     ) -> torch.Tensor:
         """Return the new model of each cluster, on the CPU. A cluster with too few clients keeps its model.
 
-        A row of `models` has a cluster's dim parameters, and then its running statistics, such as those of batch norm.
-        `previous_changes` has each cluster's last change of parameters, which a robust rule may need.
-
-        Clients upload their parameters, or the changes of these if `_sends_changes` is set, as for a robust rule.
+        Args:
+            uploads: the three parts of the clients' messages, each with one row per client.
+            models: the old models, `[clusters, dim + running statistics]`.
+            previous_changes: each cluster's latest change of parameters, `[clusters, dim]`, for a robust rule.
         """
         parameters_or_changes, running_statistics, cluster_of_client = uploads
         client_rows = torch.cat([parameters_or_changes, running_statistics], dim=1)
@@ -177,9 +179,10 @@ class IFCA(Personalised):
         for cluster in range(len(new_models)):
             member_rows = client_rows[cluster_of_client == cluster]
             if len(member_rows) >= self.min_clients:
+                # Clients may send changes of the parameters, but never of the running statistics. So `of_cluster` only
+                # needs the old parameters to turn the members' mean into a whole model.
                 old_parameters = new_models[cluster, : f.dim]
                 previous_change = previous_changes[cluster].cpu()
-                # `of_cluster` averages all columns of the rows. If they are changes, it adds the old parameters.
                 new_models[cluster] = self.of_cluster(member_rows, old_parameters, previous_change, f.rng)
         return new_models
 
@@ -189,23 +192,22 @@ class IFCA(Personalised):
     async def server_fields(self, s: ClusterState, k: int, to: torch.Tensor, f: Oracle) -> dict[str, Any]:
         """Apply the server's optimiser to each cluster that has changed, and return the new fields of the state.
 
-        `to` has the mean model of each cluster. Like `s.models`, it is `[1, clusters, dim + running statistics]`. The
-        optimiser's `s.moments` are `[1, clusters, moments, dim]`.
+        `to` has the mean model of each cluster, `[1, clusters, dim + running statistics]`.
         """
         if self.server is None:
             return {"models": to}
+        # The optimiser needs one row per cluster. So `[0]` removes the leading axis, and `[None]` restores it below.
         cluster_means = to[0]
+        old_parameters = s.models[0][:, : f.dim]
+        old_moments = None if s.moments is None else s.moments[0]  # [clusters, moments, dim]
         mean_parameters = cluster_means[:, : f.dim]
         mean_statistics = cluster_means[:, f.dim :]  # running statistics take no step
-        old_parameters = s.models[0, :, : f.dim]
-        old_moments = None if s.moments is None else s.moments[0]
-        # The optimiser treats the clusters as rows.
         stepped, stepped_moments = await self.advance(ServerState(old_parameters, old_moments), k, mean_parameters, f)
 
         # A cluster whose mean equals its old model skips the step: it keeps its parameters and its moments.
         has_changed = (mean_parameters != old_parameters).any(dim=1, keepdim=True)  # [clusters, 1]
         new_models = torch.cat([torch.where(has_changed, stepped, old_parameters), mean_statistics], dim=1)
-        if stepped_moments is None or old_moments is None:
+        if stepped_moments is None or old_moments is None:  # both are None for SGD without momentum
             return {"models": new_models[None], "moments": stepped_moments}
         new_moments = torch.where(has_changed[..., None], stepped_moments, old_moments)
         return {"models": new_models[None], "moments": new_moments[None]}

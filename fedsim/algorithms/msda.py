@@ -124,25 +124,33 @@ class MSDA(SyncAlgorithm):
     async def _accelerated_gossip(self, x: torch.Tensor) -> torch.Tensor:
         """Return an approximation of x minus its mean over the nodes, from K exchanges.
 
-        The mean is approximated by `T_K(c2 A) x / T_K(c2)`. A is the averaging step `v - step * Laplacian v`, and the
-        Chebyshev polynomials are `T_0(z) = 1`, `T_1(z) = z` and `T_{k+1}(z) = 2 z T_k(z) - T_{k-1}(z)`.
+        The mean is approximated by `T_K(c2 A) x / T_K(c2)`. A is `_averaging_step`, and T_K is the Chebyshev polynomial
+        of degree K.
         """
         chebyshev = self._chebyshev
         assert chebyshev is not None
+        # c3 is the step size for the matrix `Laplacian / scale`, but `Mix` applies the Laplacian itself.
         step = chebyshev.c3 / chebyshev.scale
-        c2 = chebyshev.c2  # an averaging step divides the distance from the mean by at least this number
-        if math.isinf(c2):  # `A x` is the exact mean, so the result is `x - A x`
-            return step * (await Mix(x, "laplacian"))
+        c2 = chebyshev.c2
+        one_step_gives_mean = math.isinf(c2)  # as in a complete graph
+        if one_step_gives_mean:
+            return step * (await Mix(x, "laplacian"))  # this is `x - A x`
 
-        # `current` is `T_k(c2 A) x`, and `normaliser` is `T_k(c2)`, for k = 1, ..., K.
-        previous_normaliser, normaliser = 1.0, c2
+        # `current` is `T_k(c2 A) x` for k = 1, ..., K, by the recursion `T_{k+1}(z) = 2 z T_k(z) - T_{k-1}(z)`.
         previous = x
         current = c2 * await _averaging_step(x, step)
         for _ in range(chebyshev.K - 1):
-            previous_normaliser, normaliser = normaliser, 2 * c2 * normaliser - previous_normaliser
             averaged = await _averaging_step(current, step)
             previous, current = current, 2 * c2 * averaged - previous
-        return x - current / normaliser
+        return x - current / _chebyshev_polynomial(c2, degree=chebyshev.K)
+
+
+def _chebyshev_polynomial(z: float, degree: int) -> float:
+    """Return the value at z of the Chebyshev polynomial of the first kind. The degree must be at least 1."""
+    previous, current = 1.0, z  # the values for the degrees 0 and 1
+    for _ in range(degree - 1):
+        previous, current = current, 2 * z * current - previous
+    return current
 
 
 async def _averaging_step(v: torch.Tensor, step: float) -> torch.Tensor:
@@ -153,23 +161,19 @@ async def _averaging_step(v: torch.Tensor, step: float) -> torch.Tensor:
 def _coefficients(smallest: float, largest: float, n_edges: int) -> Chebyshev:
     """Return the Chebyshev coefficients from the extreme positive eigenvalues of the Laplacian.
 
-    The names are those of Scaman et al., Algorithm 2. The gossip matrix is `W = Laplacian / scale`, where `scale` is
-    the number of edges.
-
-    - g is the ratio of the two eigenvalues, which does not depend on the scale.
-    - K is the number of mixings in a round.
-    - c1 measures the disagreement that one accelerated mixing leaves, and `q = c1^K` that of a whole round.
-    - c2 is the factor by which a plain mixing `I - c3 W` at least divides the disagreement.
-    - c3 is the best step size of that mixing. It multiplies W, so it grows with the scale.
+    The names and formulas are those of Scaman et al., Algorithm 2, for the gossip matrix `W = Laplacian / n_edges`.
     """
     g = smallest / largest
     are_eigenvalues_equal = g > 1 - 1e-12
     if are_eigenvalues_equal:
+        # One mixing gives the exact mean. These are the limits of the formulas below as g tends to 1.
         return Chebyshev(scale=n_edges, K=1, c2=math.inf, c3=n_edges / largest, q=0.0)
+
     root = math.sqrt(g)
     # The tolerance keeps rounding errors from lowering K if `1 / root` is a whole number, as for a star of K^2 nodes.
-    K = math.floor((1 + 1e-7) / root)
-    c1 = (1 - root) / (1 + root)
-    c2 = (1 + g) / (1 - g)
-    c3 = 2 * n_edges / ((1 + g) * largest)
-    return Chebyshev(scale=n_edges, K=K, c2=c2, c3=c3, q=c1**K)
+    K = math.floor((1 + 1e-7) / root)  # number of mixings in a round
+    c1 = (1 - root) / (1 + root)  # rate at which accelerated mixings reduce the nodes' disagreement
+    c2 = (1 + g) / (1 - g)  # a plain mixing has the slower rate 1 / c2
+    c3 = 2 * n_edges / ((1 + g) * largest)  # best step size of the plain mixing `I - c3 W`
+    q = c1**K  # rate of a whole round
+    return Chebyshev(scale=n_edges, K=K, c2=c2, c3=c3, q=q)

@@ -34,6 +34,8 @@ Missing = Mapping[tuple[int, int], Sequence[int]]
 _NEWTON_SCHULZ_ITERATIONS = 5
 _NEWTON_SCHULZ_COEFFICIENTS = (3.4445, -4.7750, 2.0315)
 _SMALLEST_NORM = 1e-7  # prevents a division by 0 for a matrix of zeros
+# Positions of the mean gradient and of the mean squared gradient in Adam's moments `[rows, moments, dim]`.
+_MEAN, _SQUARE = 0, 1
 
 
 class _TensorWithoutGradient(NamedTuple):
@@ -154,7 +156,13 @@ class _Rule(ABC):
     def _step(
         self, x: torch.Tensor, g: torch.Tensor, moments: Moments, k: Number, step: Any, reuse: bool
     ) -> tuple[torch.Tensor, Moments]:
-        """Return the point and the moments after a step of all parameters."""
+        """Return the point and the moments after a step of all parameters along the gradient g.
+
+        Args:
+            k: number of the step, from 0. A tensor `[rows, 1]` has a separate number for each row.
+            step: step size, as a number or a tensor. None selects the optimiser's own.
+            reuse: write the results to x and `moments`, which saves memory.
+        """
 
     def _moment_columns(self, begin: int, end: int, dim: int) -> list[slice]:
         """Return the columns of the moments that belong to a tensor."""
@@ -268,16 +276,17 @@ class Adam(_Rule):
         step = warmed_up(step, self.warm_up_steps, k, x)
         common_corrections = _bias_corrections(self, k, x)
         has_own_corrections = moments.shape[1] == 4
-        new_x = _output_for(x, moments[:, 0], reuse)
+        new_x = _output_for(x, broadcast_with=moments[:, _MEAN], reuse=reuse)
         new_moments = moments if reuse else moments.new_empty(moments.shape)
         for chunk in parts(new_x):  # chunks of the columns keep the intermediate results small
-            old_chunk, new_chunk = moments[:, :, chunk], new_moments[:, :, chunk]
             point, gradient = self._with_weight_decay(x[:, chunk], g[:, chunk], step, first_column=chunk.start)
-            corrections = self._update_corrections(old_chunk, new_chunk) if has_own_corrections else common_corrections
-            old_mean, old_square = old_chunk[:, 0], old_chunk[:, 1]
-            new_mean, new_square = new_chunk[:, 0], new_chunk[:, 1]
-            outputs = (new_x[:, chunk], new_mean, new_square)
-            _write_adam_step(self, point, gradient, (old_mean, old_square), step, corrections, into=outputs)
+            if has_own_corrections:
+                corrections = self._write_next_corrections(moments[:, :, chunk], into=new_moments[:, :, chunk])
+            else:
+                corrections = common_corrections
+            old_means = (moments[:, _MEAN, chunk], moments[:, _SQUARE, chunk])
+            outputs = (new_x[:, chunk], new_moments[:, _MEAN, chunk], new_moments[:, _SQUARE, chunk])
+            _write_adam_step(self, point, gradient, old_means, step, corrections, into=outputs)
         return new_x, new_moments
 
     def _with_weight_decay(
@@ -294,14 +303,15 @@ class Adam(_Rule):
             return x, g + self.weight_decay * x_without_biases
         return x - step * self.weight_decay * x_without_biases, g
 
-    def _update_corrections(self, old: torch.Tensor, new: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """Advance the bias corrections of each parameter, which are moments 2 and 3, and return them.
+    def _write_next_corrections(self, moments: torch.Tensor, into: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        """Write each parameter's next two bias corrections to `into`, and return them.
 
-        After t steps, a correction is `c = 1 - beta^t`. The next one is therefore `beta c + (1 - beta)`.
+        Both arguments are moments `[rows, 4, columns]`, which have the corrections at positions 2 and 3. After t steps,
+        a correction is `c = 1 - beta^t`. The next one is therefore `beta c + (1 - beta)`.
         """
-        new[:, 2] = self.beta1 * old[:, 2] + (1.0 - self.beta1)
-        new[:, 3] = self.beta2 * old[:, 3] + (1.0 - self.beta2)
-        return new[:, 2], new[:, 3]
+        into[:, 2] = self.beta1 * moments[:, 2] + (1.0 - self.beta1)
+        into[:, 3] = self.beta2 * moments[:, 3] + (1.0 - self.beta2)
+        return into[:, 2], into[:, 3]
 
 
 @dataclass(frozen=True)
@@ -374,8 +384,8 @@ class Muon(_Rule):
         assert moments is not None
         step = warmed_up(step, self.warm_up_steps, k, x)
         dim = x.shape[1]
-        mean_gradients = moments[:, 0, :dim]  # they have the shape of the result
-        new_x = _output_for(x, mean_gradients, reuse)
+        # x may have a single row for all clients, but the result needs as many rows as the moments.
+        new_x = _output_for(x, broadcast_with=moments[:, 0, :dim], reuse=reuse)
         new_moments = moments if reuse else moments.new_empty(moments.shape)
         old = _Buffers(x, moments[:, 0])
         new = _Buffers(new_x, new_moments[:, 0])
@@ -397,17 +407,17 @@ class Muon(_Rule):
             torch.sub(point, to_adamw_length * step_size * direction, out=new.x[:, part])
 
     def _step_other_parameters(self, old: _Buffers, new: _Buffers, g: torch.Tensor, step_size: Any, k: Number) -> None:
-        """Write the parameters outside of matrices after step number k of AdamW, and their moments, to `new`.
+        """Take step number k of AdamW in the parameters outside of matrices. Write them and their moments to `new`.
 
-        The moments have a parameter's mean gradient in its own `columns`, and its mean squared gradient in
-        `square_columns`.
+        Here, the moments are flat: a row is `[mean gradients, in the same columns as x | mean squared gradients]`.
         """
         corrections = _bias_corrections(self, k, old.x)
         for columns, square_columns in self._adamw_chunks(old.x):
             point = old.x[:, columns]
             if self.weight_decay:
-                without_biases = _with_zeros_in(point, self._biases, first_column=columns.start)
-                point = point - step_size * self.weight_decay * without_biases
+                exempt_columns = self._biases  # empty unless `decay_biases` is false
+                decaying = _with_zeros_in(point, exempt_columns, first_column=columns.start)
+                point = point - step_size * self.weight_decay * decaying
             old_mean, old_square = old.moments[:, columns], old.moments[:, square_columns]
             new_mean, new_square = new.moments[:, columns], new.moments[:, square_columns]
             outputs = (new.x[:, columns], new_mean, new_square)
@@ -432,19 +442,20 @@ class Muon(_Rule):
         return direction
 
     def _adamw_chunks(self, x: torch.Tensor) -> list[_AdamWChunk]:
-        """Split the parameters outside of matrices into small chunks, and find the columns of their moments.
+        """Split the parameters outside of matrices into small chunks, and locate their mean squared gradients.
 
-        A row of the moments is `[mean gradients, in the dim columns of x | mean squares of these chunks, in order]`.
+        In the moments, these follow each other without gaps, from column dim on. For example, let dim be 10, with a
+        matrix in the columns 2:8. The chunks 0:2 and 8:10 then have the `square_columns` 10:12 and 12:14.
         """
         dim = x.shape[1]
-        squares_start = dim  # where the mean squares of the next range begin
+        next_free_column = dim
         chunks = []
         for adamw_range in self._non_matrix_columns(dim):
-            for chunk in parts(x[:, adamw_range]):  # its columns count from the start of the range
-                columns = _shifted_slice(chunk, by=adamw_range.start)
-                square_columns = _shifted_slice(chunk, by=squares_start)
-                chunks.append(_AdamWChunk(columns, square_columns))
-            squares_start += adamw_range.stop - adamw_range.start
+            for part in parts(x[:, adamw_range]):  # its columns count from the start of the range
+                columns = _shifted_slice(part, by=adamw_range.start)
+                width = part.stop - part.start
+                chunks.append(_AdamWChunk(columns, square_columns=slice(next_free_column, next_free_column + width)))
+                next_free_column += width
         return chunks
 
     def _moment_columns(self, begin: int, end: int, dim: int) -> list[slice]:
@@ -473,12 +484,12 @@ class Muon(_Rule):
         return [gap for gap in gaps if gap.start < gap.stop]
 
 
-def _output_for(x: torch.Tensor, other: torch.Tensor, reuse: bool) -> torch.Tensor:
-    """Return the tensor to write a result to: x with `reuse`, or else a new one that fits both x and `other`."""
+def _output_for(x: torch.Tensor, broadcast_with: torch.Tensor, reuse: bool) -> torch.Tensor:
+    """Return the tensor to write a result to: x with `reuse`, or else an empty one like `x + broadcast_with`."""
     if reuse:
         return x
-    shape = torch.broadcast_shapes(x.shape, other.shape)
-    return torch.empty(shape, dtype=torch.promote_types(x.dtype, other.dtype), device=x.device)
+    shape = torch.broadcast_shapes(x.shape, broadcast_with.shape)
+    return torch.empty(shape, dtype=torch.promote_types(x.dtype, broadcast_with.dtype), device=x.device)
 
 
 def _write_adam_step(
@@ -633,7 +644,11 @@ def _bias_places(problem: Problem) -> Places:
 
 
 def refitted(optimiser: AnyOptimiser, before: SGD | Adam | Muon) -> AnyOptimiser:
-    """Return the optimiser with the positions that `fitted` has found for an earlier one of the same kind."""
+    """Return a copy of the optimiser that knows as much about the model as `before`, which has the same kind.
+
+    `fitted` has stored facts about the model in `before`, such as the columns of its biases. They are in the fields
+    that the constructor does not accept (`init=False`).
+    """
     values = field_values(before)
     fitted_fields = {field.name: values[field.name] for field in fields(before) if not field.init}
     return with_fields(optimiser, **fitted_fields)

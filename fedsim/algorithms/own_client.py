@@ -81,11 +81,13 @@ class OwnClient(CommonRound, WithServer):
         return super().resolve(setting).derived(_work=find("client", self.client, setting.base))
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
-        """Return a note if `problem.weights` differs from the numbers of records, since the server ignores it."""
+        """Add a note if `problem.weights` is not in proportion to the numbers of records, as the server ignores it."""
+        if self.aggregates_robustly:  # the note would be wrong, because a robust rule does not weight by samples
+            return super().notes(setting)
         records = np.maximum(setting.records, 1)  # a client without records counts as having one
-        uses_no_weights = self.aggregates_robustly  # a robust rule treats all clients equally
-        weights_match_records = np.allclose(setting.problem.scale, records / records.mean())
-        if uses_no_weights or weights_match_records:
+        relative_weights = setting.problem.scale  # `problem.weights`, divided by their mean
+        relative_records = records / records.mean()
+        if np.allclose(relative_weights, relative_records):
             return super().notes(setting)
         return (
             *super().notes(setting),
@@ -101,18 +103,29 @@ class OwnClient(CommonRound, WithServer):
         return OwnState(x, self.memory(x))
 
     def train_clients(self, s: OwnState, k: int, f: Oracle, rng: Draws) -> Update:
-        """Call the function for each client."""
-        trained = f.delegate(self._work, s.x, self.report)
+        """Call the user's function for each client. A client's message is then `(model, metrics, samples)`.
+
+        `samples` is the number of samples that the function reports, and becomes the client's weight in the means.
+        """
+        client_function = self._work  # the option `client`, which `resolve` has imported
+        trained = f.delegate(client_function, s.x, self.report)
         return Update(trained.rows, extra=(trained.metrics.to(s.x), trained.samples))
 
     async def exchange(self, s: OwnState, message: Parts, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
-        """Return the means of the models and of the metrics, weighted by the numbers of samples."""
+        """Average the clients' message `(models, metrics, numbers of samples)`, with the last part as the weights."""
         *models_and_metrics, n_samples = message
-        weighted_by_samples = self.derived(_samples=n_samples)  # the `weight` of this copy returns these numbers
-        return await super(OwnClient, weighted_by_samples).exchange(s, tuple(models_and_metrics), f)
+        # The inherited `exchange` gets its weights from the method `weight`, which returns `_samples`. `self` is
+        # frozen, so the exchange runs on a copy that has these numbers.
+        weighted_copy = self.derived(_samples=n_samples)
+        inherited_exchange = super(OwnClient, weighted_copy).exchange
+        return await inherited_exchange(s, tuple(models_and_metrics), f)
 
     def target(self, s: OwnState, received: Parts, f: Oracle) -> tuple[torch.Tensor, dict[str, Any]]:
-        mean_model, _ = super().target(s, received, f)
+        """Return the mean model, towards which the server moves, and the mean metrics as a new field of the state.
+
+        `received` has two means over the clients: first of their models or changes, and then of their metrics.
+        """
+        mean_model, _ = super().target(s, received, f)  # the base class sets no fields of the state
         mean_metrics = received[1]
         return mean_model, {"metrics": mean_metrics.double()}
 

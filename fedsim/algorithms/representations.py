@@ -255,7 +255,8 @@ class FedProto(OnFeatures):
     def loss(self, model: Any, inputs: torch.Tensor, labels: torch.Tensor, prototypes: torch.Tensor) -> torch.Tensor:
         """Return each record's loss plus gamma times the mean squared distance of its features from a prototype.
 
-        `prototypes` has a row for each class: its mean features, and then 1, or 0 if the class has no prototype yet.
+        `prototypes` is `[classes, features + 1]`. A row has the mean features of a class, followed by a flag. The flag
+        is 1 if the class already has a prototype, and 0 otherwise.
         """
         outputs, features = model(inputs, layer=self.head)
         centres, has_prototype = prototypes[labels, :-1], prototypes[labels, -1]

@@ -39,11 +39,13 @@ ROBUST = ("clipped_gossip", "fltrust", "median_sgd")
 
 
 def _tuned_options_by_kind(scales: Scales) -> dict[str, Space]:
-    """Return the options that a search tunes for each built-in method, apart from step sizes that start at 1/L.
+    """Return the options that a search tunes for each built-in method, with the values to try.
+
+    Most step sizes are not listed here, because the caller adds them with the start 1/L.
 
     - A list has all the values to try.
     - `Around(start, low=..., high=...)` tries multiples of `start` within the bounds.
-    - `neutral` is the value that the option has earlier, while the search only varies the step size.
+    - A search first tunes the step size alone. Meanwhile, an option stays at `neutral`, or by default at `start`.
     - `momentum=True` marks a momentum factor.
     """
     around_one = Around(1.0)
@@ -150,23 +152,18 @@ def space_of(cls: Any, scales: Scales, name: str = "") -> Space:
 
 
 def _default_space(cls: type, scales: Scales, kind: str) -> Space:
-    """Return the search space of a class without `search_space`. `kind` names its built-in method or preset.
-
-    The keys are in this order:
-
-    1. the step sizes for which `kind` has no predefined values;
-    2. the options for which it has some, which may include step sizes;
-    3. all other real-valued options without a default.
-    """
-    tuned_options = _tuned_options_by_kind(scales).get(kind, {})
+    """Return the search space of a class without `search_space`. `kind` names its built-in method or preset."""
+    predefined_options = _tuned_options_by_kind(scales).get(kind, {})
     usual_step = Around(1 / scales.L)
-    space: dict[str, Any] = {key: usual_step for key in _step_keys(cls) if key not in tuned_options}
-    space.update(tuned_options)
-    required_keys = _required_real_keys(cls)
-    if required_keys and not space:  # the method has nothing else to tune, so the first one counts as its step size
-        space[required_keys[0]] = usual_step
-    for key in required_keys:
-        if key not in space:
+    usual_steps = {key: usual_step for key in _step_keys(cls) if key not in predefined_options}
+    # Step sizes come first, because a search begins with the first numeric key.
+    space: dict[str, Any] = {**usual_steps, **predefined_options}
+
+    # Real-valued options without a default need a value, too.
+    for key in _required_real_keys(cls):
+        if not space:  # the method has nothing else to tune, so this option counts as its step size
+            space[key] = usual_step
+        elif key not in space:
             space[key] = Around(0.5)  # nothing is known about its scale
     return space
 
