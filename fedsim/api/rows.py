@@ -105,9 +105,9 @@ def parts(rows: torch.Tensor) -> Iterator[slice]:
 
 
 def joined(blocks: Sequence[torch.Tensor]) -> torch.Tensor:
-    """Return the rows of all blocks, `[rows, ...]`. This is a view if they are already next to each other in memory.
+    """Concatenate the rows of all blocks. If they already follow each other in memory, return a view, not a copy.
 
-    Every row of the result is stored separately, so `alike` is false for it.
+    The result never has a row stride of 0, which would mark it as one stored row that stands for all (`alike`).
     """
     first = blocks[0]
     if len(blocks) == 1 and first.is_contiguous() and not alike(first):

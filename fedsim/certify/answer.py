@@ -71,16 +71,18 @@ class Answer:
     def _verdict_on_proof(self) -> str:
         """Return a sentence that says how fast the method provably converges, or that there is no certificate.
 
-        `speed` is None if no proof was found, even for `SLOWEST`, the smallest speed that the search tries.
+        A proof shows that a measure of the distance to the fixed point shrinks. The speed is the relative decrease per
+        round, or per unit of time.
         """
         for_every_problem = self.scope_text("every")
         if self.speed is None:
+            smallest_decrease_tried = float(SLOWEST)
             return (
                 f"No certificate {for_every_problem}: no quadratic measure of the distance was found to shrink by"
-                f" {float(SLOWEST):g}. The method may converge all the same"
+                f" {smallest_decrease_tried:g}. The method may converge all the same"
             )
-        speed_in_words = self.case.contraction(self.speed)
-        return f"{speed_in_words[0].upper()}{speed_in_words[1:]}, {for_every_problem} (proved in exact arithmetic)"
+        phrase = self.case.contraction(self.speed)  # such as "contracts by 0.99 a round"
+        return f"{phrase[0].upper()}{phrase[1:]}, {for_every_problem} (proved in exact arithmetic)"
 
     def scope_text(self, which: str) -> str:
         """Return the problems, networks and starting points that the verdict is about, as a phrase.

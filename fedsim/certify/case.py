@@ -147,10 +147,17 @@ class RoundCase(Case):
     def _from_recursions(
         cls, p: Prepared, first_rounds: Recursion, later_round: Recursion, spectrum: dict[str, Interval], changing: bool
     ) -> RoundCase:
-        """Return the case of a run's recursions, for all networks whose eigenvalues lie within `spectrum`."""
+        """Return the case of the run p, for all networks whose eigenvalues lie within `spectrum`.
+
+        Args:
+            first_rounds: linear recursion that leads from x0 through the first rounds, which may differ from the rest.
+            later_round: linear recursion of each round after them.
+            changing: whether the mixing matrix W may change in every round.
+        """
+        # A proof treats the mean of the nodes and their deviations from it separately, each with its own recursion.
         mean, disagreement = split(first_rounds, later_round, spectrum)
         if changing:
-            # A tied pair of states satisfies `v = W u`, which only holds as long as W stays the same.
+            # `tied_pairs` lists states of which one is always W times the other. This only holds for a constant W.
             disagreement = replace(disagreement, tied_pairs=())
         minimiser_is_fixed_point = rests_at_optimum(mean, disagreement, spectrum, matrices_may_change=changing)
 
@@ -184,7 +191,14 @@ class RoundCase(Case):
         return (0,)
 
     def speed(self, above: Fraction = SLOWEST, digits: int = DIGITS) -> Fraction | None:
-        """Return the proved speed for the first of the `history_lengths` that gives a proof, or None."""
+        """Return the largest proved speed, or None. A round multiplies the distance to the fixed point by `1 - speed`.
+
+        The result comes from the first of the `history_lengths` that gives a proof.
+
+        Args:
+            above: smallest speed for which a proof is searched.
+            digits: number of significant digits of the result.
+        """
         for n_past_rounds in self.history_lengths:
             speed = fastest(self._inequalities_with_past(n_past_rounds), above, digits)
             if speed is not None:
@@ -242,14 +256,18 @@ class RoundCase(Case):
 
     def with_run(self, p: Prepared) -> RoundCase:
         # Keep the eigenvalues of this case. They can differ from those of the run's graph, as after `with_gap`.
-        return self._with(p, self.assumptions.spectrum)
+        return self._rebuilt(p, self.assumptions.spectrum)
 
     def with_eigenvalues(self, low: Fraction, high: Fraction) -> RoundCase:
         """Return the case for mixing matrices whose eigenvalues, apart from that of the mean, lie in `[low, high]`."""
-        return self._with(self.prepared, {**self.assumptions.spectrum, "W": (low, high)})
+        return self._rebuilt(self.prepared, {**self.assumptions.spectrum, "W": (low, high)})
 
-    def _with(self, p: Prepared, spectrum: dict[str, Interval]) -> RoundCase:
-        # The case is built anew, since a single eigenvalue becomes a coefficient of the recursion of the disagreement.
+    def _rebuilt(self, p: Prepared, spectrum: dict[str, Interval]) -> RoundCase:
+        """Return a new case for the run p, with the eigenvalue intervals `spectrum` instead of those of its graph.
+
+        Replacing the intervals in `assumptions` would not be enough, because `disagreement` can depend on them too. If
+        an interval has `low == high`, `_from_recursions` replaces that matrix by this number.
+        """
         first_rounds, later_round, _ = _recursions_and_spectrum(p)
         return self._from_recursions(p, first_rounds, later_round, spectrum, self.assumptions.changing)
 
@@ -265,7 +283,7 @@ class EventCase(Case):
 
     @classmethod
     def of(cls, p: Prepared) -> EventCase:
-        """Return the case of a run.
+        """Return the case of an asynchronous run, with the inequalities that a proof of its convergence must satisfy.
 
         Raises:
             Unsupported: the method has no certificate.
@@ -276,7 +294,9 @@ class EventCase(Case):
             raise Unsupported(f"{where}: certificates need full gradients. Remove batch")
         L, mu = _exact_L_and_mu(p)
         try:
-            mean, disagreement = events.split(p.algorithm.dynamics(p.setting), p.setting.common_start)
+            coefficients = p.algorithm.dynamics(p.setting)
+            # A proof needs two tables of coefficients: for the mean of the nodes, and for their deviations from it.
+            mean, disagreement = events.split(coefficients, p.setting.common_start)
         except Unsupported as error:
             raise Unsupported(f"{where}: {error}") from None
         except OverflowError:
