@@ -42,7 +42,9 @@ def _refuse_large_hessians(setting: Setting) -> None:
 def _upper_triangles(matrices: torch.Tensor) -> Packed:
     """Return a message that sends the upper triangles of symmetric matrices, and decodes to the flat matrices."""
     is_upper = torch.ones_like(matrices).triu() > 0
-    return Packed(_flat_symmetric, (matrices, is_upper))  # of a pair `(values, mask)`, only masked values are sent
+    masked_matrices = (matrices, is_upper)  # one part of a message, of which only the entries in the mask are sent
+    decode = _flat_symmetric
+    return Packed(decode, masked_matrices)
 
 
 def decoded(g: torch.Tensor, error: torch.Tensor, values: torch.Tensor, vectors: torch.Tensor) -> torch.Tensor:
@@ -184,9 +186,15 @@ class FedNL(SyncAlgorithm):
         return torch.linalg.vector_norm(eigenvalues, order, dim=1, keepdim=True)
 
     def _largest_eigenpairs(self, values: torch.Tensor, vectors: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return each client's `rank` eigenvalues of the largest magnitude, and their eigenvectors."""
-        largest = values.abs().topk(self.rank).indices
-        return values.gather(1, largest), vectors.take_along_dim(largest[:, None], 2)
+        """Return each client's `rank` eigenvalues of the largest magnitude, and their eigenvectors.
+
+        `values` is `[rows, dim]`. `vectors` is `[rows, dim, dim]`, with an eigenvector in each column.
+        """
+        positions = values.abs().topk(self.rank).indices  # [rows, rank]
+        largest_values = values.gather(1, positions)  # [rows, rank]
+        columns = positions[:, None, :]  # [rows, 1, rank], which selects whole columns of each client's matrix
+        largest_vectors = vectors.take_along_dim(columns, dim=2)  # [rows, dim, rank]
+        return largest_values, largest_vectors
 
     def _newton_step(self, hessian: torch.Tensor, g: torch.Tensor, error: torch.Tensor) -> torch.Tensor:
         """Return `H^-1 g`, where H is the learned Hessian, made positive definite.

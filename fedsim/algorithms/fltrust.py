@@ -108,48 +108,50 @@ class FLTrust(WithEta):
 
     async def cohort(self, k: int, n: int, rng: Draws) -> NDArray[np.int64] | None:
         """Return the participants of round k together with node 0, the server, or None for all nodes."""
-        if isinstance(self.participants, int | Poisson):
-            candidates = np.arange(1, n)  # a count or a rate samples among the clients only
-        else:
-            candidates = np.arange(n)  # a user's function returns node numbers, so these must equal the positions
-        folder_of_user_code = self._base
-        chosen_positions = drawn(self.participants, k, len(candidates), rng, folder_of_user_code)
-        if chosen_positions is None:
+        if self.participants is None:
             return None
-        return np.union1d([0], candidates[chosen_positions])
+        # A count or a rate samples among the clients, 1 to n - 1. A user's function chooses among all nodes.
+        first_candidate = 1 if isinstance(self.participants, int | Poisson) else 0
+        candidates = np.arange(first_candidate, n)
+        folder_of_user_code = self._base
+        index_into_candidates = drawn(self.participants, k, len(candidates), rng, folder_of_user_code)
+        if index_into_candidates is None:  # all candidates take part
+            return None
+        return np.union1d([0], candidates[index_into_candidates])
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> Any:
         return await super().start(x0, f, rng) if self.plays_in_cohorts else State(x0)
 
     def packed(self, change: torch.Tensor, f: Oracle, purpose: str = "change") -> WrappedPacket:
         """Compress the clients' changes. Node 0 belongs to the server, so its change stays exact."""
-        all_compressed = super().packed(change, f, purpose)
+        packet = super().packed(change, f, purpose)
+        compressed_change = packet.dense
         is_server = torch.from_numpy(f.nodes == 0).to(change.device)
-        decoded_changes = torch.where(is_server[:, None], change, all_compressed.dense)
-        # The packet has two views of the changes. `as_sent` crosses the links: it lacks the personal layers, and each
-        # row costs its compressed size in bytes. `exchange` declares node 0 as the server, whose row costs nothing.
-        n_shared_parameters = sum(self._sizes)
-        as_sent = Decoded(decoded_changes[:, :n_shared_parameters].cpu(), lengths=all_compressed.lengths())
-        # `dense` has the whole rows, for computing with them.
-        return WrappedPacket(dense=decoded_changes, packet=as_sent)
+        received_change = torch.where(is_server[:, None], change, compressed_change)
+        # Each row costs its compressed size. `exchange` makes the server's row free.
+        return self._as_packet(received_change, packet.lengths())
+
+    def _as_packet(self, rows: torch.Tensor, bytes_by_row: NDArray[np.int64]) -> WrappedPacket:
+        """Return a packet that decodes to `rows [rows, dim]`, and costs the given numbers of bytes."""
+        # The personal layers are the last columns. They are not sent, but remain in the decoded rows, `dense`.
+        without_personal_layers = rows[:, : self._sent_dim]
+        sent_part = Decoded(without_personal_layers.cpu(), lengths=bytes_by_row)
+        return WrappedPacket(dense=rows, packet=sent_part)
 
     async def exchange(self, s: Any, message: tuple[torch.Tensor, ...], f: Oracle) -> tuple[tuple, dict]:
         """Return `((alpha * trusted mean of the changes,), {})`: the model's step, and no changed state fields."""
 
         def server(changes: torch.Tensor, nodes: Any) -> tuple[torch.Tensor, torch.Tensor]:
-            """Return the trusted mean twice, because `Serve` delivers its two results in different shapes.
-
-            It sends the first one to the clients, which gives a row for each. It returns the second as it is, as one
-            row.
-            """
+            """Return the reply to the clients and the value that the server keeps. Both are the trusted mean."""
             mean, _ = trusted_mean(changes, nodes)
             return mean, mean
 
         honest_changes = message[0]
         changes = await self.sent(honest_changes, f)  # after attacks and compression
         server_node = 0
-        mean_at_each_client, mean_at_server = await Serve(changes, server, at=server_node)
-        # The mean must have as many rows as `s.x`, which is either the server's model or a copy for each node.
-        state_has_one_model = self.plays_in_cohorts
-        mean = mean_at_server if state_has_one_model else mean_at_each_client
-        return (self.alpha * mean,), {}
+        mean_at_each_node, mean_at_server = await Serve(changes, server, at=server_node)
+        if self.plays_in_cohorts:
+            step = self.alpha * mean_at_server  # [1, dim], because only the server stores the model
+        else:
+            step = self.alpha * mean_at_each_node  # [rows, dim], because each node stores a copy
+        return (step,), {}

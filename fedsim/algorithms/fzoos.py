@@ -84,12 +84,12 @@ def _move_towards_server_gradients(g: torch.Tensor, corrections: torch.Tensor, s
         g[row] += gamma * correction
 
 
-def _noise_increases(clients: Clients, like: torch.Tensor) -> torch.Tensor:
-    """Return how often each client has raised the noise of a fit in this round, to keep its matrix positive definite.
+def _noise_increases(clients: Clients) -> torch.Tensor:
+    """Return how often each client has increased the noise of its model in this round, int64 `[rows]`.
 
-    The result has the shape and the type of `like`.
+    A client does this whenever a fit fails because the kernel matrix is not positive definite.
     """
-    return clients.per_row(lambda _, history: torch.tensor(history.n_noise_increases), torch.zeros_like(like))
+    return torch.tensor([history.n_noise_increases for history in clients.histories], dtype=torch.int64)
 
 
 def _participation_mask(f: Oracle) -> torch.Tensor:
@@ -99,6 +99,35 @@ def _participation_mask(f: Oracle) -> torch.Tensor:
     takes_part = torch.zeros((1, f.n), dtype=torch.bool)
     takes_part[0, torch.from_numpy(f.cohort)] = True
     return takes_part
+
+
+def _state_after_round(
+    old: FZooSState,
+    clients: Clients,
+    averages: _Averages,
+    client_weights: torch.Tensor,
+    feature_scales: torch.Tensor,
+    f: Oracle,
+) -> FZooSState:
+    """Collect the results of a round in a new state. `client_weights [rows, M]` are those of the random features."""
+    stored_queries_by_node = torch.from_numpy(clients.counts)[None]  # [1, n]
+    took_part = _participation_mask(f)
+    server_minus_client_weights = (averages.mean_weights - client_weights).double()
+    keeps_client_weights = old.own is not None  # only `gamma: learned` needs them
+    total_noise_increases = old.raised + _noise_increases(clients)
+    return FZooSState(
+        x=averages.point,
+        seed=old.seed,
+        counts=stored_queries_by_node,
+        here=took_part,
+        points=clients.points,
+        values=clients.values,
+        delta=server_minus_client_weights,
+        own=client_weights.double() if keeps_client_weights else None,
+        scale=averages.surrogate_scales,
+        wide=feature_scales,
+        raised=total_noise_increases,
+    )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -331,48 +360,32 @@ class FZooS(Federated):
 
     def _clients_of_round(self, s: FZooSState, f: Oracle) -> Clients:
         """Return the clients with their stored queries and their kernels, and with room for a round's queries."""
-        n_stored_queries = s.counts[0].numpy()
+        stored_queries_by_node = s.counts.squeeze(0).numpy()  # from the shared row `[1, n]` to `[n]`
         clients = Clients(
             f,
             s.points,
             s.values,
-            n_stored_queries,
+            stored_queries_by_node,
             n_new_queries=self.per_round,
             memory=self.memory,
             make_history=self._new_history,
         )
         for row, history in enumerate(clients.histories):
-            history.kernel = Kernel(self.kernel, float(s.scale[row]))
+            length_scale = float(s.scale[row])
+            history.kernel = Kernel(self.kernel, length_scale)
         return clients
 
     async def round(self, s: FZooSState, k: int, f: Oracle, rng: Draws) -> FZooSState:
-        """Run the local steps, then average the clients' points and the feature weights of their surrogates.
-
-        There are two length scales: that of a client's surrogate, and that of the random features that approximate it.
-        """
+        """Run the local steps, then average the clients' points and the feature weights of their surrogates."""
         await self._count_download_of_returning_clients(s, f)
         clients = self._clients_of_round(s, f)
         x = self._local_steps(s, k, clients, f, rng)
-        # The option `server_active` is the number of queries near the mean point. They need that point first.
         if self.server_active == 0:
             averages, weights, feature_scales = await self._average_in_one_exchange(x, s, clients, f)
         else:
+            # The weights depend on `server_active` queries near the mean point, so the points are averaged first.
             averages, weights, feature_scales = await self._average_in_two_exchanges(x, s, clients, f, rng)
-        # A client increases the noise of its Gaussian process if a fit is not positive definite. `raised` counts this.
-        new_noise_increases = _noise_increases(clients, like=s.raised)
-        return FZooSState(
-            x=averages.point,
-            seed=s.seed,
-            counts=torch.from_numpy(clients.counts)[None],  # the number of queries that each client stores
-            here=_participation_mask(f),  # the clients that took part in this round
-            points=clients.points,
-            values=clients.values,
-            delta=(averages.mean_weights - weights).double(),  # gives the next round's correction
-            own=None if s.own is None else weights.double(),  # the client's weights, only kept for `gamma: learned`
-            scale=averages.surrogate_scales,  # the length scale of the surrogate
-            wide=feature_scales,  # the length scale of the features
-            raised=s.raised + new_noise_increases,
-        )
+        return _state_after_round(s, clients, averages, weights, feature_scales, f)
 
     async def _average_in_one_exchange(
         self, x: torch.Tensor, s: FZooSState, clients: Clients, f: Oracle
@@ -396,19 +409,27 @@ class FZooS(Federated):
         Returns:
             The server's averages, the clients' feature weights `[rows, M]`, and the length scales of their features.
         """
-        no_weights = x[:, :0]  # without columns, so that nothing is sent for them
+        # The first exchange is for the points. `_average` also takes feature weights, so it gets an empty array.
+        no_weights = x[:, :0]
         averages = await self._average(x, no_weights, s, clients, f)
-        self._evaluate_around_server(averages.point, x, clients, f, rng)
-        centre = averages.point.double().expand(len(x), -1)
-        feature_weights, feature_scales = self._fit_feature_weights(centre, s, averages.surrogate_scales, clients)
+
+        # Each client stores queries around the new point, which the fit then uses. Its own x sets their radius.
+        server_point = averages.point.double().expand(len(x), -1)
+        clients.evaluate(self._queries_around_server(server_point, x, clients, f, rng))
+        feature_weights, feature_scales = self._fit_feature_weights(server_point, s, averages.surrogate_scales, clients)
+
+        # The second exchange is for the feature weights.
         mean_weights = await self.mean(feature_weights, f)
         return averages._replace(mean_weights=mean_weights), feature_weights, feature_scales
 
     async def _count_download_of_returning_clients(self, s: FZooSState, f: Oracle) -> None:
         """Count the download of x for participating clients that missed the last round and therefore do not know x."""
-        took_part_in_last_round = s.here[0].numpy()
+        if f.cohort is None:  # all clients take part
+            return
+        took_part_in_last_round = s.here.squeeze(0).numpy()  # a mask `[n]` of all clients
         missed_last_round = ~took_part_in_last_round
-        if f.cohort is not None and missed_last_round[f.cohort].any():
+        if missed_last_round[f.cohort].any():
+            # The mask may include clients that are not sampled in this round. The engine sends them nothing.
             await _count_download(s.x, f, receivers=missed_last_round)
 
     def _local_steps(self, s: FZooSState, k: int, clients: Clients, f: Oracle, rng: Draws) -> torch.Tensor:
@@ -437,8 +458,9 @@ class FZooS(Federated):
 
     def _evaluate_around_clients(self, x: torch.Tensor, t: int, clients: Clients, f: Oracle, rng: Draws) -> None:
         """Let every client evaluate its function at `active` further points near its point x, after local step t."""
+        stream_name = f"candidates {t}"  # each local step has its own stream of random numbers
         nearby_points = self._points_to_query(
-            x, self.radius, f"candidates {t}", clients, f, rng, n_chosen=self.active, n_candidates=self.candidates
+            x, self.radius, stream_name, clients, f, rng, n_chosen=self.active, n_candidates=self.candidates
         )
         clients.evaluate(nearby_points)
 
@@ -521,28 +543,27 @@ class FZooS(Federated):
         result_template = torch.zeros((len(x), N_LENGTH_SCALES), dtype=torch.float64)
         return clients.per_row(lambda row, history: history.likelihoods(self.kernel, x[row]), result_template)
 
-    def _evaluate_around_server(
-        self, server_point: torch.Tensor, x: torch.Tensor, clients: Clients, f: Oracle, rng: Draws
-    ) -> None:
-        """Let every client evaluate its function at the server's point and at some points nearby.
+    def _queries_around_server(
+        self, centre: torch.Tensor, x: torch.Tensor, clients: Clients, f: Oracle, rng: Draws
+    ) -> torch.Tensor:
+        """Return the server's point and some points nearby for each client, `[rows, 1 + server_active, dim]`.
 
-        A client's drift is the mean of `|x - server_point|` over the coordinates. It samples within half of that
-        distance.
+        `centre [rows, dim]` has the server's point in every row, and x has the clients' points. A client's drift is the
+        mean of `|x - centre|` over the coordinates. It samples within half of that distance.
         """
-        centre = server_point.double().expand(len(x), -1)
         half_drift = 0.5 * (centre - x).abs().mean(dim=1)[:, None]
         radius = torch.where(half_drift > 0.0, half_drift, self.radius)  # a single client has no drift
         nearby_points = self._points_to_query(
             centre,
             radius,
-            "server candidates",
+            "server candidates",  # the name of the stream of random numbers
             clients,
             f,
             rng,
             n_chosen=self.server_active,
             n_candidates=self.server_candidates,
         )
-        clients.evaluate(torch.cat([centre[:, None], nearby_points], dim=1))
+        return torch.cat([centre[:, None], nearby_points], dim=1)
 
     def _points_to_query(
         self,
