@@ -45,21 +45,27 @@ def _needed_weights(problem: Problem) -> dict[str, frozenset[str]]:
     """
     needed: dict[str, frozenset[str]] = {}
 
-    def fill_needed(model: Any, inputs: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
-        """Walk the backward graph of the loss, and write each layer's entry into `needed`. Return a dummy 0."""
-        # Biases have one dimension, and weights have more.
-        weight_names = {id(tensor): name for name, tensor in model.tensors.items() if tensor.dim() > 1}
-        graph = _BackwardGraph(weight_names, needed)
-        with torch.enable_grad():
-            graph.visit(model.loss(model(inputs), labels).grad_fn)
-        return torch.zeros(())
+    def inspect_network(model: Any, inputs: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
+        needed.update(_needed_weights_of_model(model, inputs, labels))
+        return torch.zeros(())  # `statistic` requires a tensor, which is not used here
 
-    # The only way to reach the problem's network is `statistic`, which calls a function with it and some records. It is
-    # called just for that, without extra arguments (`given`). Any parameters and a single record show the graph.
+    # `statistic` gives access to the network: it calls `inspect_network` with it and with one record of node 0.
     first_node = np.zeros(1, np.int64)
     any_parameters = torch.zeros(1, problem.dim, dtype=problem.dtype)
-    problem.statistic(fill_needed, any_parameters, first_node, given=(), records=1)
+    problem.statistic(inspect_network, any_parameters, first_node, given=(), records=1)
     return needed
+
+
+def _needed_weights_of_model(model: Any, inputs: torch.Tensor, labels: torch.Tensor) -> dict[str, frozenset[str]]:
+    """Return for each weight the weights on which its layer's output depends, from the backward graph of the loss."""
+    # Biases have one dimension, and weights have more.
+    weight_names = {id(tensor): name for name, tensor in model.tensors.items() if tensor.dim() > 1}
+    graph = _BackwardGraph(weight_names, needed={})
+    with torch.enable_grad():
+        loss = model.loss(model(inputs), labels)
+    graph.visit(loss.grad_fn)
+    graph.fill_needed()
+    return graph.needed
 
 
 @dataclass
@@ -77,9 +83,9 @@ class _BackwardGraph:
     visited: dict[Any, frozenset[str]] = field(default_factory=dict)
 
     def visit(self, operation: Any) -> frozenset[str]:
-        """Return the names of all weights upstream of an operation: those on which its result depends, even indirectly.
+        """Return the names of all weights on which the result of an operation depends, even indirectly.
 
-        On the way, this fills `needed`, which maps each weight to all weights upstream of the output of its layer.
+        `visited` stores this set, and that of each operation that leads to this one.
         """
         if operation is None:  # an input without a gradient
             return frozenset()
@@ -88,10 +94,6 @@ class _BackwardGraph:
         weights_by_input = [self.visit(source) for source, _ in operation.next_functions]
         weights = self._own_weight(operation).union(*weights_by_input)
         self.visited[operation] = weights
-        # A layer applies its weight in an operation with several inputs, such as a product.
-        can_be_layer = len(weights_by_input) > 1
-        if can_be_layer:
-            self._keep_smallest_sets(weights)
         return weights
 
     def _own_weight(self, operation: Any) -> frozenset[str]:
@@ -100,15 +102,15 @@ class _BackwardGraph:
         name = self.names.get(id(tensor))
         return frozenset([name]) if name else frozenset()
 
-    def _keep_smallest_sets(self, weights: frozenset[str]) -> None:
-        """Given all weights upstream of one operation, store this set in `needed` for those that have no smaller one.
-
-        In a chain of layers a, b and c, the operations have the sets {a}, {a, b} and {a, b, c}. The smallest set with b
-        is {a, b}. So in the end, `needed` has for each weight the weights that the output of its own layer needs.
-        """
-        for weight in weights:
-            if weight not in self.needed or len(weights) < len(self.needed[weight]):
-                self.needed[weight] = weights
+    def fill_needed(self) -> None:
+        """Store in `needed`, for each weight, the weights on which its layer's output depends. Call `visit` first."""
+        # A layer applies its weight in an operation with several inputs, such as a product.
+        weight_sets = [weights for operation, weights in self.visited.items() if len(operation.next_functions) > 1]
+        all_weights = {weight for weights in weight_sets for weight in weights}
+        for weight in all_weights:
+            # These sets belong to the weight's own layer and to later operations, which can only add more weights.
+            sets_with_weight = [weights for weights in weight_sets if weight in weights]
+            self.needed[weight] = min(sets_with_weight, key=len)
 
 
 def factors(shapes: dict[str, list[int]], order: list[str], rate: float) -> torch.Tensor:
@@ -122,24 +124,28 @@ def factors(shapes: dict[str, list[int]], order: list[str], rate: float) -> torc
     """
     _check_shapes_chain(shapes, order)
     factors_by_tensor = {name: torch.zeros(shape, dtype=torch.float64) for name, shape in shapes.items()}
-    # The first layer must keep all its inputs. So the network's input counts as a single kept unit that supplies them
-    # all, which gives `kept_inputs = 1 * (inputs // 1)` below.
-    previous_kept_units = previous_units = 1
-    for weight_name in order:
+    for place, weight_name in enumerate(order):
         units, inputs, *_ = shapes[weight_name]
         if weight_name == order[-1]:
             kept_units, factor = units, 1.0
         else:
             kept_units = _ceil_of_share(rate, units)
             factor = 1 / rate  # HeteroFL's scaler, which makes up for the missing units
-        # The layer keeps the inputs that come from kept units. After a flattened convolution, a unit gives several.
-        inputs_per_previous_unit = inputs // previous_units
-        kept_inputs = previous_kept_units * inputs_per_previous_unit
+        if place == 0:
+            kept_inputs = inputs
+        else:
+            previous_units, *_ = shapes[order[place - 1]]
+            kept_inputs = _inputs_from_kept_units(inputs, previous_units, rate)
         factors_by_tensor[weight_name][:kept_units, :kept_inputs] = factor
         if _bias_of(weight_name) in factors_by_tensor:
             factors_by_tensor[_bias_of(weight_name)][:kept_units] = factor
-        previous_kept_units, previous_units = kept_units, units
     return torch.cat([part.flatten() for part in factors_by_tensor.values()])
+
+
+def _inputs_from_kept_units(inputs: int, previous_units: int, rate: float) -> int:
+    """Return how many of a layer's inputs remain if the previous layer keeps the share `rate` of its units."""
+    inputs_per_unit = inputs // previous_units  # usually 1, but a channel of a flattened convolution gives several
+    return _ceil_of_share(rate, previous_units) * inputs_per_unit
 
 
 def _tensor_shapes(setting: Setting) -> dict[str, list[int]]:
@@ -228,7 +234,10 @@ class HeteroFL(WithEta):
     _weights: Any = field(default=None, init=False, repr=False)
 
     def resolve(self, setting: Setting) -> Self:
-        """Compute the submodel of each rate, and store the clients' weights in the objective.
+        """Store the submodel of each rate, and how much each client counts in the objective.
+
+        A submodel is a vector with a factor for each parameter. The factor 0 removes the parameter, and any other
+        factor scales it.
 
         Raises:
             InputError: there are too many rates, or the model is no chain of layers that each feed the next one.
@@ -236,11 +245,11 @@ class HeteroFL(WithEta):
         shapes = _tensor_shapes(setting)
         if len(self.rates) > setting.n:
             raise InputError(f"algorithm.rates: got more rates than the {setting.n} clients. Use fewer")
-        layer_order = weights_in_order(setting.problem)
+        layer_order = weights_in_order(setting.problem)  # the names of the layers' tensors, from input to output
         factors_by_rate = {rate: factors(shapes, layer_order, rate).to(setting.problem.dtype) for rate in self.rates}
         submodel_factors = [factors_by_rate[rate] for rate in self.rates]
-        client_weights = torch.from_numpy(setting.problem.scale)
-        return super().resolve(setting).derived(_factors=submodel_factors, _weights=client_weights)
+        client_scales = torch.from_numpy(setting.problem.scale)
+        return super().resolve(setting).derived(_factors=submodel_factors, _weights=client_scales)
 
     async def cohort(self, k: int, n: int, rng: Draws) -> NDArray[Any] | None:
         """Return the participants of round k, or None if all n clients take part."""
@@ -263,14 +272,29 @@ class HeteroFL(WithEta):
 
     def submodels(self, x: torch.Tensor, nodes: NDArray[np.int64]) -> Packed:
         """Return messages with these nodes' submodels of x. They decode to x with 0 outside each submodel."""
+
+        def decode(received: torch.Tensor) -> torch.Tensor:
+            """Return the received rows as they are, because `Packed` has filled in 0 for the values not sent."""
+            return received
+
         is_in_submodel = self.factors_of(nodes, x) > 0
-        values_and_mask = (x.expand(len(nodes), -1), is_in_submodel)  # only the values inside the mask are sent
-        return Packed(lambda values: values, values_and_mask)
+        masked_rows = (x.expand(len(nodes), -1), is_in_submodel)  # only the values inside the mask are sent
+        return Packed(decode, masked_rows)
+
+    def _zero_outside_submodels(self, x: torch.Tensor, f: Oracle) -> torch.Tensor:
+        """Return x as a tensor `[rows, dim]` in which each client has 0 outside its submodel."""
+        return self.submodels(x, f.nodes).dense
 
     async def round(self, s: ServerState, k: int, f: Oracle, rng: Draws) -> ServerState:
-        """Send every client its submodel, then run the common round."""
-        # This request only counts the download: there are no uploads, and `train_clients` reads `s.x` directly.
-        await Serve(None, lambda _uploads, nodes: (self.submodels(s.x, nodes), None))
+        """Count the cost of the clients' downloads of their submodels, then run the common round."""
+
+        def server(_uploads: object, nodes: NDArray[np.int64]) -> tuple[Packed, None]:
+            """Return the replies to the clients, and None, because the server has nothing to remember."""
+            return self.submodels(s.x, nodes), None
+
+        # The replies are not used, because `train_clients` takes the submodels directly from `s.x`.
+        no_uploads = None
+        await Serve(no_uploads, server)
         return await super().round(s, k, f, rng)
 
     def train_clients(self, s: ServerState, k: int, f: Oracle, rng: Draws) -> Update:
@@ -281,7 +305,7 @@ class HeteroFL(WithEta):
             # The clients that still train are the first rows.
             return self._submodel_gradient(active, x, factors[: len(x)], rng)
 
-        start = self.submodels(s.x, f.nodes).dense  # the server's model, with 0 outside each submodel
+        start = self._zero_outside_submodels(s.x, f)
         return Update(self.train(start, k, f, rng, direction=direction).x)
 
     def _submodel_gradient(self, f: Oracle, x: torch.Tensor, factors: torch.Tensor, rng: Draws) -> torch.Tensor:
@@ -289,12 +313,12 @@ class HeteroFL(WithEta):
 
         A factor is 0 for a parameter outside the client's submodel. The others compensate for its smaller width.
         """
-        penalty_gradient = f.regular_gradient
+        penalty_gradient = f.regular_gradient  # of the l2 penalty, without the client's weight in the objective
         custom_loss_keywords = self._loss
-        # `f.gradient` includes each client's weight in the objective. `f.own` removes that weight.
-        g = f.own(f.gradient(factors * x, self.batch, rng, **custom_loss_keywords))
-        # g includes the penalty at the scaled point. Remove it, apply the chain rule, and add the penalty at x.
-        g = factors * (g - penalty_gradient(factors * x))
+        # `f.gradient` includes that weight, and `f.own` removes it. Below, y stands for `factors * x`.
+        g = f.own(f.gradient(factors * x, self.batch, rng, **custom_loss_keywords))  # loss'(y) + penalty'(y)
+        g = g - penalty_gradient(factors * x)  # loss'(y)
+        g = factors * g  # the derivative of loss(y) with respect to x
         g = g + penalty_gradient(x)
         return self.limited(g, f)
 
@@ -305,34 +329,31 @@ class HeteroFL(WithEta):
         """
         assert self.compress is not None
         assert f.rng is not None
-        stream_name = f.rng.fresh(purpose)
+        stream_name = f.rng.fresh(purpose)  # names the compressor's random numbers, which are new in every call
         decoded_changes = torch.zeros_like(change)
         lengths = np.zeros(len(change), np.int64)
         for submodel_number, factors in enumerate(self._factors):
-            # Compress the columns of this submodel, in the rows of all clients.
-            column_mask = (factors > 0).to(change.device)  # parameters outside the submodel have the factor 0
-            tensor_sizes = [int(tensor_mask.sum()) for tensor_mask in column_mask.split(self._sizes)]
-            packet = compressed(self.compress, change[:, column_mask], f.rng, stream_name, tensor_sizes)
+            is_in_submodel = (factors > 0).to(change.device)
+            columns = is_in_submodel.nonzero().flatten()
+            tensor_sizes = [int(tensor_mask.sum()) for tensor_mask in is_in_submodel.split(self._sizes)]
+            # `f.rng` draws a row of random numbers for every client, so the compressor must get the rows of all.
+            packet = compressed(self.compress, change[:, columns], f.rng, stream_name, tensor_sizes)
 
             # Keep the result only for the clients that have this submodel.
-            row_mask = f.nodes % len(self.rates) == submodel_number
-            entry_mask = torch.from_numpy(row_mask).to(change.device)[:, None] & column_mask  # [rows, dim]
-            decoded_changes[entry_mask] = packet.dense[row_mask].flatten()
-            lengths[row_mask] = packet.lengths()[row_mask]
+            rows = np.flatnonzero(f.nodes % len(self.rates) == submodel_number)
+            decoded_changes[rows[:, None], columns] = packet.dense[rows]  # a block [len(rows), len(columns)]
+            lengths[rows] = packet.lengths()[rows]
         return Decoded(decoded_changes, lengths)
 
     async def exchange(self, s: ServerState, message: tuple[torch.Tensor, ...], f: Oracle) -> tuple[tuple, dict]:
         """Upload the clients' submodels, or their changes, and average each parameter over the clients that have it.
 
-        The result is `((mean,), changed fields of the state)`. With a robust rule, the uploads are changes, and the
-        field `change` keeps their mean for the rule's next round.
+        The result is `((mean of the uploads,), changed fields of the state)`. With a robust rule, the field `change`
+        keeps this mean for the rule's next round.
         """
 
         def combine(uploads: torch.Tensor, nodes: NDArray[np.int64]) -> tuple[None, torch.Tensor]:
-            """Return the pair that `Serve` expects: (reply to the clients, value that stays at the server).
-
-            The reply is None. The value is the mean change with a robust rule, and otherwise the mean model.
-            """
+            """Return None as the reply to the clients, and the mean of the uploads, which stays at the server."""
             is_trained = self.factors_of(nodes, s.x) > 0  # the factor is 0 outside a client's submodel
             if self.robust is not None:
                 return None, self._robust_mean(uploads, is_trained, s, f)
@@ -347,10 +368,10 @@ class HeteroFL(WithEta):
 
     async def _uploads(self, rows: torch.Tensor, f: Oracle) -> Any:
         """Return the clients' packets for `rows`, their models or changes, after the attack and the compression."""
-        # Attacks and compressors take whole rows, so they get zeros outside the submodels.
-        outgoing = await self.sent(self.submodels(rows, f.nodes).dense, f)
+        # `sent` applies the attack and the compressor. It returns a packet if it compresses, and otherwise a tensor.
+        outgoing = await self.sent(self._zero_outside_submodels(rows, f), f)
         if isinstance(outgoing, torch.Tensor):
-            # Uncompressed rows are packed again, so that only the numbers of the submodels are sent.
+            # A tensor would cost all dim numbers of each row. This packet only costs those of the submodels.
             return self.submodels(outgoing, f.nodes)
         return outgoing
 
@@ -368,6 +389,8 @@ class HeteroFL(WithEta):
         """Apply the robust rule to each parameter, over the clients that have trained it.
 
         `changes` and the mask `is_trained` are `[clients, dim]`. Parameters with too few clients get the change 0.
+
+        `s.change [1, dim]` is the result of the previous round. Some rules, such as `clipping`, start from it.
         """
         assert self.robust is not None
         assert s.change is not None

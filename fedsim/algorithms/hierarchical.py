@@ -182,13 +182,14 @@ class HierarchicalFedAvg(WithEta):
         return np.arange(len(f.nodes)) if self._takes_part is None else np.flatnonzero(self._takes_part[f.nodes])
 
     def train_clients(self, s: State, k: int, f: Oracle, rng: Draws) -> Update:
-        """Train the participating clients, with the custom loss if there is one. All others keep their models."""
+        """Train the participating clients. All others keep their models."""
         all_take_part = self._takes_part is None
         if all_take_part:
             return super().train_clients(s, k, f, rng)
         rows = self._client_rows(f)
         x = s.x.clone()
-        x[rows] = self.with_loss(s, f).train_some(rows, s.x, k, f, rng).x
+        trainer = self.with_loss(s, f)  # uses the custom loss if there is one, as `super().train_clients` does
+        x[rows] = trainer.train_some(rows, s.x, k, f, rng).x
         return Update(x)
 
     async def attacked(self, change: torch.Tensor, covers: int = ROUTES) -> torch.Tensor:
@@ -202,42 +203,42 @@ class HierarchicalFedAvg(WithEta):
         weight are in the row of its edge server.
         """
         rows = self._client_rows(f)
-        models_or_changes = await self.sent(message[0], f)  # after the attack and the compression
+        models_or_changes = message[0]  # further parts of a message are not used
+        uploads = await self.sent(models_or_changes, f)  # only attacks and compresses, whereas `Route` sends
         group_size = self.group
         edge_servers = f.nodes - f.nodes % group_size  # the first node of each group
-        receivers = edge_servers[rows]
-        at_edge_servers = await Route(_weighted_messages(models_or_changes, f, rows), to=receivers, source=rows)
-        return self._sums_of_groups(at_edge_servers, s, f)
-
-    def _sums_of_groups(self, received: Routed, s: State, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
-        """Add up the weighted models of each group at its edge server.
-
-        `received` has the clients' weighted models or changes. With a robust rule, every client counts as having made
-        the change that the rule returns.
-
-        Returns:
-            The pair (weighted sums of models, total weights), and the changed fields of the state.
-        """
+        received = await Route(_weighted_messages(uploads, f, rows), to=edge_servers[rows], source=rows)
         total_weights = self._weights_of_senders(received, s, f)
+        model_sums, changed_fields = self._sums_of_groups(received, total_weights, s, f)
+        return (model_sums, total_weights), changed_fields
+
+    def _sums_of_groups(
+        self, received: Routed, total_weights: torch.Tensor, s: State, f: Oracle
+    ) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
+        """Return `sum_i w_i model_i` over the participants i of each group, and the changed fields of the state.
+
+        Each edge server has received `w_i model_i` or `w_i change_i` from its clients. `total_weights` is `sum_i w_i`.
+        """
         if self.robust is not None:
-            # The two only differ for a group with too few clients. Its change is 0, and it keeps its older result.
-            changes_of_round, results_for_next_round = self._robust_changes(received, s, f)
-            model_sums = total_weights * (s.x + changes_of_round)
-            return (model_sums, total_weights), {"change": results_for_next_round}
+            # Every client counts as having made the change that the rule returns.
+            robust_changes = self._robust_changes(received, s, f)
+            changed_fields = {"change": robust_changes.latest}  # the rule may start from this in the next round
+            return total_weights * (s.x + robust_changes.now), changed_fields
+        received_sums = totals(received)
         if self._sends_changes:
-            model_sums = totals(received) + total_weights * s.x
-        else:
-            model_sums = totals(received)
-        return (model_sums, total_weights), {}
+            # As model_i = change_i + x, the sum still lacks (sum_i w_i) x.
+            return received_sums + total_weights * s.x, {}
+        return received_sums, {}
 
     def _weights_of_senders(self, received: Routed, s: State, f: Oracle) -> torch.Tensor:
-        """Return the total weight of the participants of each group, in the row of its edge server, `[rows, 1]`."""
+        """Return the total weight of each group's participants, `[rows, 1]`. Only the edge servers' rows are valid."""
         all_take_part = self._takes_part is None
         if all_take_part:
             return self._weights_of_whole_groups(f).to(s.x)
         weights = np.zeros((len(f.nodes), 1))
-        for row, items in _items_of_receivers(received):
-            weights[row] = self._node_weights[received.source[items]].sum()
+        for server_row, its_messages in _items_of_receivers(received):
+            sender_nodes = received.source[its_messages]
+            weights[server_row] = self._node_weights[sender_nodes].sum()
         return torch.from_numpy(weights).to(s.x)
 
     def _weights_of_whole_groups(self, f: Oracle) -> torch.Tensor:
@@ -260,20 +261,19 @@ class HierarchicalFedAvg(WithEta):
         return _RobustResults(now=results_now, latest=latest_results)
 
     def target(self, s: State, received: Parts, f: Oracle) -> tuple[torch.Tensor, dict[str, Any]]:
-        """Return each group's new model, both plain and multiplied by the group's weight, stacked as `[rows, 2, dim]`.
+        """Return each group's new model in two forms, stacked as `[rows, 2, dim]`, and no changed state fields.
 
-        The cloud adds up the weighted models for its mean. Only the rows of the edge servers matter. A group without
-        participants keeps its model. The second result, the new values of state fields, is empty.
+        `server_fields` gets this tensor. It sends the first form, the plain model, to the group. It sends the second
+        form, the model times the weight of the whole group, to the cloud. Only the rows of the edge servers matter.
         """
-        weighted_sums, total_weights = received
-        models = torch.where(total_weights > 0, weighted_sums / total_weights, s.x)
-        # In the cloud, a group counts with the weight of all its nodes, even if only some took part.
-        all_take_part = self._takes_part is None
-        if all_take_part:
-            # `total_weights` is then the weight of the whole group, and `weighted_sums = total_weights * models`.
-            weighted_models = weighted_sums
-        else:
+        weighted_sums, participant_weights = received  # both are sums over the participants of a group
+        has_participants = participant_weights > 0
+        models = torch.where(has_participants, weighted_sums / participant_weights, s.x)
+        some_are_absent = self._takes_part is not None
+        if some_are_absent:
             weighted_models = self._weights_of_whole_groups(f).to(s.x) * models
+        else:
+            weighted_models = weighted_sums  # the same product, because the participants are the whole group
         return torch.stack([models, weighted_models], dim=1), {}
 
     async def server_fields(self, s: State, k: int, to: torch.Tensor, f: Oracle) -> dict[str, Any]:
@@ -281,23 +281,25 @@ class HierarchicalFedAvg(WithEta):
 
         Once in `self.every` rounds, the cloud first replaces the model of every edge server by the mean of all groups.
 
-        `to` is the result of `target`, `[rows, 2, dim]`. It has each group's model, and that model times the total
-        weight of the group's nodes. Only the cloud's mean needs the latter.
+        `to [rows, 2, dim]` comes from `target`. The row of an edge server has its group's model, and that model times
+        the group's weight. The other rows are not used.
         """
-        group_models, weighted_models = to.unbind(dim=1)
+        models, weighted_models = to.unbind(dim=1)
         group_size = self.group
         edge_server_rows = np.flatnonzero(f.nodes % group_size == 0)
         is_cloud_round = (k + 1) % self.every == 0
-        if not is_cloud_round:
-            return {"x": await self._send_to_groups(group_models, edge_server_rows, f)}
+        if is_cloud_round:
+            models = models.clone()
+            models[edge_server_rows] = await self._mean_at_cloud(weighted_models, edge_server_rows)
+        x = await self._send_to_groups(models, edge_server_rows, f)
 
-        group_models = group_models.clone()
-        group_models[edge_server_rows] = await self._mean_at_cloud(weighted_models, edge_server_rows)
-        means = await self._send_to_groups(group_models, edge_server_rows, f)
-        if s.cloud is None:  # the cloud only keeps a model if it has an optimiser
-            return {"x": means}
-        cloud_state = ServerState(s.cloud, s.moments)
-        return await self._step_of_cloud(cloud_state, step_number=k // self.every, means=means, f=f)
+        # The cloud only keeps a model, `s.cloud`, if it has an optimiser.
+        if is_cloud_round and s.cloud is not None:
+            # A real cloud would take its step before it sends. Here, the nodes compute that step from the mean that
+            # they have received, which gives the same model with messages of the same size.
+            cloud_state = ServerState(s.cloud, s.moments)
+            return await self._step_of_cloud(cloud_state, step_number=k // self.every, means=x, f=f)
+        return {"x": x}
 
     async def _step_of_cloud(
         self, old: ServerState, step_number: int, means: torch.Tensor, f: Oracle
@@ -311,24 +313,36 @@ class HierarchicalFedAvg(WithEta):
 
     async def _mean_at_cloud(self, weighted_models: torch.Tensor, server_rows: NDArray[np.int64]) -> torch.Tensor:
         """Send the edge servers' weighted models to the cloud, and return the mean that each of them gets back."""
-        cloud_node = np.zeros_like(server_rows)
-        at_cloud = await Route(weighted_models[server_rows], cloud_node, server_rows)
-        mean = totals(at_cloud) / float(self._group_weights.sum())
-        return await answered(at_cloud, mean)
+        cloud = np.zeros_like(server_rows)  # node 0 receives every message
+        received = await Route(weighted_models[server_rows], to=cloud, source=server_rows)
+        weight_of_all_nodes = float(self._group_weights.sum())
+        # `totals` adds up the messages of each receiver. So the cloud's row has the mean, and all other rows are 0.
+        mean_in_cloud_row = totals(received) / weight_of_all_nodes
+        # The cloud replies to every sender with its row.
+        return await answered(received, mean_in_cloud_row)
 
     async def _send_to_groups(self, models: torch.Tensor, server_rows: NDArray[np.int64], f: Oracle) -> torch.Tensor:
-        """Return the model of each node's edge server. As in FedAvg, only the participants' downloads count.
+        """Let each edge server send its row of `models` to all nodes of its group. Return the model of each node.
 
-        `server_rows` are the rows of `models` that belong to edge servers.
+        `server_rows` are the rows of the edge servers.
         """
         sender_rows, receivers = self._links_to_members(server_rows, f)
-        items: Any = models[sender_rows]
-        if self._takes_part is not None:
-            # `Decoded` sets the bytes that are counted for each message: 0 for nodes that do not take part.
-            model_bytes = f.dim * models.element_size()
-            lengths = self._takes_part[receivers] * model_bytes
-            items = Decoded(items, lengths)
-        return (await Route(items, to=receivers, source=sender_rows)).values
+        downloads = self._free_for_absent_nodes(models[sender_rows], receivers, f)
+        received = await Route(downloads, to=receivers, source=sender_rows)
+        return received.values  # `[rows, dim]`, because each node has received exactly one model
+
+    def _free_for_absent_nodes(
+        self, models: torch.Tensor, receivers: NDArray[np.int64], f: Oracle
+    ) -> torch.Tensor | Packet:
+        """Return messages with one model for each receiver, which cost 0 bytes if it does not take part in this round.
+
+        Such a node still gets its model. As in FedAvg, only the participants' downloads count.
+        """
+        if self._takes_part is None:  # all nodes take part
+            return models
+        model_bytes = f.dim * models.element_size()
+        bytes_by_message = self._takes_part[receivers] * model_bytes
+        return Decoded(models, lengths=bytes_by_message)
 
     def _links_to_members(
         self, server_rows: NDArray[np.int64], f: Oracle
