@@ -51,15 +51,12 @@ class Deadline(Feature):
             self._is_deadline_pending = False
 
     def begin_blocks(self, oracles: Sequence[BlockOracle], cohort: Cohort) -> None:
-        """Note the clients of this round (the cohort), and the oracles through which they compute.
-
-        If the round's deadline is still to come, also give each oracle the explicit list of these clients.
-        """
+        """Note the clients of this round (the cohort), and the oracles through which they compute."""
         self._oracles = oracles
         self._members = cohort.members
         if self._is_deadline_pending:
-            # An oracle may have None for "all clients", whereas `cohort.members` is always an array. `answer` will
-            # later narrow it to the clients that meet the deadline.
+            # Methods read `oracle.cohort is None` as a guarantee that all clients take part. But some clients may yet
+            # miss the deadline, so always give an explicit list.
             for oracle in oracles:
                 oracle.cohort = cohort.members
 

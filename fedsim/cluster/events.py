@@ -150,27 +150,29 @@ class ClusterEvents(Events):
             self.reached_limit = "cluster_seconds"
 
     def _cut_to_budget(self, events: Entries) -> tuple[Entries, float]:
-        """Return the first events that the limits on counts allow, and the time up to which the run then gets.
+        """Return the first events that the limits on counts allow, and the time that the run reaches with them.
 
         If a limit is reached, `_within_budget` stores its name in `self.reached_limit`.
         """
         last_time = float(events.time[-1])
         if not self._budget:
             return events, last_time
-        _allowed_work, allowed_time = self._within_budget(self._as_batch(events), last_time)
+        # Only the events with costs decide how long the budget lasts.
+        _, allowed_time = self._within_budget(self._events_with_costs(events), last_time)
+        # Keep all events up to that time, also those without costs.
         n_allowed = int(np.searchsorted(events.time, allowed_time, side="right"))
         return events.part(slice(n_allowed)), allowed_time
 
-    def _as_batch(self, entries: Entries) -> Batch:
-        """Return the events that have costs, as a `Batch` for the budget: applied gradients and accepted exchanges.
-
-        A batch counts an event on the rank that has its `first_row`. For an exchange, that is the accepting node.
-        """
+    def _events_with_costs(self, entries: Entries) -> Batch:
+        """Return the applied gradients and the accepted exchanges, in the form that the budget reads."""
         counted = entries.part((entries.kind == APPLY) | (entries.kind == ACCEPT))
+        # Nodes of other ranks have a negative row. The budget skips their events, so each event counts on one rank.
+        node_row = self._row_of_node[counted.node]
+        # The budget only needs to know whether the node has a partner. A gradient has none (`NO_PEER`), and any other
+        # value, such as `REMOTE`, marks an exchange.
         is_gradient = counted.kind == APPLY
-        # The budget only reads `second_row` to tell gradients from exchanges, so `REMOTE` can stand for any partner.
-        second_row = np.where(is_gradient, NO_PEER, REMOTE)
-        return Batch(counted.time, first_row=self._row_of_node[counted.node], second_row=second_row, edge=counted.edge)
+        partner_marker = np.where(is_gradient, NO_PEER, REMOTE)
+        return Batch(counted.time, first_row=node_row, second_row=partner_marker, edge=counted.edge)
 
     def _play_entries(self, events: Entries) -> None:
         """Simulate the scheduled events of this rank's nodes, and count their costs.
@@ -215,9 +217,10 @@ class ClusterEvents(Events):
 
     def _raise_if_diverged(self, played: Entries, first_diverged: int) -> None:
         """Raise `Diverged` on all ranks if any has diverged. `first_diverged` is an index into `played`, or -1."""
-        # The error takes its time and node from a `Batch`. Each event has a single node, which fills both its rows.
-        rows = self._row_of_node[played.node]
-        batch = Batch(played.time, first_row=rows, second_row=rows, edge=played.edge)
+        # The error takes its time and node from a `Batch`, which has room for both nodes of an exchange. In our events
+        # only one node acts at a time, so we give that node twice.
+        acting_row = self._row_of_node[played.node]
+        batch = Batch(played.time, first_row=acting_row, second_row=acting_row, edge=played.edge)
         self._refuse_divergence(batch, first_diverged)
 
     def _event_table(self, events: Entries) -> MoveTable:
@@ -231,10 +234,13 @@ class ClusterEvents(Events):
 
     def _play_table(self, table: MoveTable) -> int:
         """Simulate a table of events in order. Return the index of the first with a non-finite value, or -1."""
-        if self._compiled is not None:
-            gradient, data = self._compiled_gradient()
-            return kernel.with_gradient(play, gradient, *self._kernel_arrays, data, self._underway, table)
-        return self._play_with_python_gradients(table)
+        if self._compiled is None:
+            return self._play_with_python_gradients(table)
+        gradient, problem_data = self._compiled_gradient()
+        state, coefficients, scratch = self._kernel_arrays
+        # `with_gradient` calls `play`, the compiled loop over the events, with the remaining arguments. The loop
+        # updates the nodes' `state`, and keeps their unfinished gradients and exchanges in `self._underway`.
+        return kernel.with_gradient(play, gradient, state, coefficients, scratch, problem_data, self._underway, table)
 
     def _play_with_python_gradients(self, table: MoveTable) -> int:
         """Simulate a table of events without a compiled gradient, and return the same index as `_play_table`.
@@ -330,28 +336,29 @@ class ClusterEvents(Events):
         return np.concatenate([as_bytes(buffer[rows]) for buffer, rows in self._pieces_of(messages)])
 
     def _receive_buffer(self, messages: _Messages) -> NDArray[np.uint8]:
-        """Return an empty array for the bytes of some messages."""
-        vector_bytes = self._problem.dim * self._underway.offers.itemsize
-        depth_bytes = 8  # an int64 with the sender's number of exchanges in sequence
-        return np.empty(len(messages.starter) * (depth_bytes + vector_bytes), np.uint8)
+        """Return an empty array for the bytes of some messages. Each message is a vector and one int64 counter."""
+        n_messages = len(messages.starter)
+        bytes_per_coordinate = self._underway.offers.dtype.itemsize
+        vector_bytes = self._problem.dim * bytes_per_coordinate
+        counter_bytes = 8
+        return np.empty(n_messages * (counter_bytes + vector_bytes), np.uint8)
 
     def _pieces_of(self, messages: _Messages) -> list[tuple[NDArray, Ints]]:
         """Return where some messages are stored, as four pairs `(buffer, rows)`. A transfer packs them in this order.
 
-        A message is a vector and a depth. The depth is the length of the longest chain of exchanges that has led to the
-        sender's state. Both the offer and the answer of an exchange lie in the row of the node that has started it.
+        A message is a vector and an int64 counter. The counter says how many exchanges in a row have led to the vector.
         """
-        offer_vectors = self._underway.offers.reshape(-1, self._problem.dim)
-        offer_depths = self._underway.offered  # one integer for each row
-        answer_vectors = self._underway.answers.reshape(-1, self._problem.dim)
-        answer_depths = self._underway.answered  # one integer for each row
-        offer_rows = self._buffer_row_of_node[messages.starter[~messages.is_answer]]
-        answer_rows = self._buffer_row_of_node[messages.starter[messages.is_answer]]
+        # An offer and its answer have the same row in their buffers: that of the node which has started the exchange.
+        row_of_message = self._buffer_row_of_node[messages.starter]
+        offer_rows = row_of_message[~messages.is_answer]
+        answer_rows = row_of_message[messages.is_answer]
+        buffers = self._underway
+        dim = self._problem.dim
         return [
-            (offer_vectors, offer_rows),
-            (offer_depths, offer_rows),
-            (answer_vectors, answer_rows),
-            (answer_depths, answer_rows),
+            (buffers.offers.reshape(-1, dim), offer_rows),  # vectors of the offers
+            (buffers.offered, offer_rows),  # their counters
+            (buffers.answers.reshape(-1, dim), answer_rows),  # vectors of the answers
+            (buffers.answered, answer_rows),  # their counters
         ]
 
     def _unpack(self, body: NDArray[np.uint8], messages: _Messages) -> None:
@@ -361,7 +368,7 @@ class ClusterEvents(Events):
             bytes_per_row = buffer[:1].nbytes
             n_bytes = len(rows) * bytes_per_row
             piece, unread = unread[:n_bytes], unread[n_bytes:]
-            row_shape = buffer.shape[1:]  # `[dim]` for vectors, and empty for depths
+            row_shape = buffer.shape[1:]  # `[dim]` for vectors, and empty for counters
             buffer[rows] = piece.view(buffer.dtype).reshape(len(rows), *row_shape)
 
     def _charge(self, events: Entries) -> None:

@@ -78,10 +78,11 @@ class Outages:
 def with_faults(mixing: WeightSequence, cluster: Cluster, topology: Topology, seed: int) -> WeightSequence:
     """Return mixing weights from which each round's failed exchanges and offline nodes are removed.
 
-    Absences from `churn` depend on the time, so they are removed later, when the round is simulated. Churn alone still
-    gives a new sequence, because its weights change from round to round.
+    If the cluster has faults of any kind, the result is marked as a sequence that never repeats (`period=None`).
     """
-    if not (cluster.loss or cluster.offline or cluster.churn):
+    # For `churn`, this function only marks the sequence. Absent nodes are removed later, when the time is known.
+    has_faults = cluster.loss or cluster.offline or cluster.churn
+    if not has_faults:
         return mixing
     lost_exchanges = Outages("lost exchange", topology.m, cluster.loss or 0.0, seed)
     offline_nodes = Outages("offline", topology.n, cluster.offline or 0.0, seed)
@@ -91,8 +92,7 @@ def with_faults(mixing: WeightSequence, cluster: Cluster, topology: Topology, se
         is_working = partial(_is_working, topology, lost_exchanges.at(k), offline_nodes.at(k))
         return mixing.at(k).only(is_working)
 
-    no_period = None  # Random failures do not repeat.
-    return WeightSequence(at, no_period, may_lose_mean=_is_asymmetric(mixing))
+    return WeightSequence(at, period=None, may_lose_mean=_is_asymmetric(mixing))
 
 
 def _is_working(
