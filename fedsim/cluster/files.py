@@ -27,10 +27,14 @@ def summaries() -> dict[str, str]:
 
 
 def table(file: Path, key: str, needed: Collection[str]) -> list[tuple[int, dict[str, str]]]:
-    """Return the line number and the columns of each row of a table; see `text.records`.
+    """Read a table from a text file, and return `(line number, {column name: cell})` for each row.
+
+    Args:
+        key: the scenario key that names the file, for error messages.
+        needed: names of required columns. The first line that has them all is the header, or else the very first line.
 
     Raises:
-        InputError: the file cannot be read. The message names `key`.
+        InputError: the file cannot be read as a table.
     """
     try:
         data = file.read_bytes()

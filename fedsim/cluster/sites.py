@@ -135,23 +135,25 @@ def _sites_from_edges(links: Links, topology: Topology, model_bytes: int) -> Sit
     """Return the network whose links are the edges of the topology, or None if `links.edges` gives no such links.
 
     `links.edges` is None, one speed in Mbit/s for all edges, or "graph" for the speeds in the topology's file.
-
-    A method may also sum vectors over all nodes, through a server. With `routes_sums`, these messages follow routes
-    over the edges. Without it, each node reaches the server directly, at most at the speed of the slowest edge.
     """
     if links.edges is None:
         return None
     site_of_node = np.arange(topology.n)
     if links.edges == "graph":
         network = Network.of_edges(topology, _speeds_of_edges(topology), _latencies(topology))
-        # A large graph has too many routes to compute.
-        return Sites(network, site_of_node, model_bytes, routes_sums=topology.n <= MOST_SITES)
-    # With a server, one speed for all edges needs no network: it just limits each client's own connection.
+        # Sums over all nodes are routed over the edges, unless the graph has too many routes to compute.
+        is_small = topology.n <= MOST_SITES
+        return Sites(network, site_of_node, model_bytes, routes_sums=is_small)
+
+    # From here on, all edges have the same speed.
     if topology.is_server:
+        # Each edge is one client's own connection. `platform_of` limits its speed, which needs no network.
         return None
     speed = np.full(topology.m, float(links.edges)) * MEGABIT
     latency = np.zeros(topology.m)
-    return Sites(Network.of_edges(topology, speed, latency), site_of_node, model_bytes, routes_sums=False)
+    network = Network.of_edges(topology, speed, latency)
+    # Sums over all nodes are not routed: each node reaches a server directly, at most at the speed of an edge.
+    return Sites(network, site_of_node, model_bytes, routes_sums=False)
 
 
 def _speeds_of_edges(topology: Topology) -> Reals:

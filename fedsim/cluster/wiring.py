@@ -76,12 +76,12 @@ class Wiring:
         for routes in self._cache:
             if routes.source.tobytes() == source.tobytes() and routes.target.tobytes() == target.tobytes():
                 return routes
-        latency = self.platform.latency
         sites = self.platform.sites
         site_of = None if sites is None else sites.of_nodes
-        routes = self._routes(
-            source, target, sender_latency=latency[source], further_latency=latency[target], site_of=site_of
-        )
+        # Each end of a message contributes to its latency. `_routes` adds the latency between their sites.
+        sender_latency = self.platform.latency[source]
+        receiver_latency = self.platform.latency[target]
+        routes = self._routes(source, target, sender_latency, receiver_latency, site_of)
         self._cache.appendleft(routes)
         return routes
 
@@ -95,11 +95,11 @@ class Wiring:
         source, target = (clients, server) if is_up else (server, clients)
         sites = self.platform.sites
         site_of = None if sites is None or site is None else np.append(sites.of_nodes, site)
-        # A route stores its latency in two parts. In both directions, the first part is the whole latency between
-        # client and server, without the links between sites. The second part is only that of these links.
-        client_server_latency = self.platform.to_server(clients)
-        initial_site_latency = np.zeros(len(clients))  # `_routes` adds the latency of the links to it.
-        return self._routes(source, target, client_server_latency, initial_site_latency, site_of)
+        # For these routes, `sender_latency` covers both ends, client and server. So `further_latency` starts at 0, and
+        # only gets the latency between their sites, which `_routes` adds.
+        sender_latency = self.platform.to_server(clients)
+        further_latency = np.zeros(len(clients))
+        return self._routes(source, target, sender_latency, further_latency, site_of)
 
     def _routes(
         self, source: Ints, target: Ints, sender_latency: Reals, further_latency: Reals, site_of: Ints | None
@@ -135,7 +135,14 @@ class Wiring:
     def send(
         self, routes: Routes, sizes: Ints | Reals, node_ready_at: Reals, link_free_at: Reals, is_buffered: bool = False
     ) -> Reals:
-        """Send the messages of one step, and return when they arrive; see `fedsim.cluster.transfers.exchange`."""
+        """Send the messages of one step, and return the time at which each has arrived.
+
+        Args:
+            sizes: bytes of each message.
+            node_ready_at: when each node is ready. This call advances these times in place.
+            link_free_at: when each link between sites is free. This call advances these times in place too.
+            is_buffered: whether a sender neither waits until its receiver is ready, nor until its message arrives.
+        """
         return exchange(*routes, sizes.astype(np.float64), self.speeds, node_ready_at, link_free_at, is_buffered)
 
     def load(self, routes: Routes, sizes: Ints | Reals) -> Reals:
