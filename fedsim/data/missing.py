@@ -75,7 +75,7 @@ def complete_records(
     Records without a label are always removed. If `how` is "drop", records with any missing cell are removed.
 
     Raises:
-        InputError: a value is infinite, or no record remains.
+        InputError: a value is infinite, or `how` is "drop" and every record has a missing cell.
     """
     for key, values in columns.items():
         if _has_infinite(values):
@@ -83,7 +83,9 @@ def complete_records(
                 f"data {name!r}: column {key!r} has infinite values. Correct them, or drop the column (drop: [{key}])."
             )
     if how == "drop":
-        is_removed = _has_missing_cell(columns, name)
+        is_removed = np.logical_or.reduce([missing_cells(values) for values in columns.values()])
+        if len(is_removed) > 0 and is_removed.all():
+            raise _no_complete_record_error(columns, name)
         reason = "have missing cells"
     else:
         is_removed = missing_cells(columns[label])
@@ -94,17 +96,13 @@ def complete_records(
     return np.flatnonzero(~is_removed), notes
 
 
-def _has_missing_cell(columns: Mapping[str, NDArray[Any]], name: str) -> NDArray[np.bool_]:
-    """Return which records have a missing cell in any column. If all have one, raise an InputError."""
-    gaps = {key: missing_cells(values) for key, values in columns.items()}
-    has_gap = np.logical_or.reduce(list(gaps.values()))
-    if len(has_gap) > 0 and has_gap.all():
-        worst = max(gaps, key=lambda key: int(gaps[key].sum()))
-        raise InputError(
-            f"data {name!r}: every record has a missing cell; the column with most of them is"
-            f" {worst!r}. Drop it (drop: [{worst}]), or set missing: mean."
-        )
-    return has_gap
+def _no_complete_record_error(columns: Mapping[str, NDArray[Any]], name: str) -> InputError:
+    """Return the error for a table in which every record has a missing cell."""
+    worst = max(columns, key=lambda key: int(missing_cells(columns[key]).sum()))
+    return InputError(
+        f"data {name!r}: every record has a missing cell; the column with most of them is"
+        f" {worst!r}. Drop it (drop: [{worst}]), or set missing: mean."
+    )
 
 
 def filled(data: Data, training: NDArray[np.int64] | None = None) -> Data:

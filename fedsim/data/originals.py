@@ -103,17 +103,25 @@ def table_of(given: Any, split_name: str, name: str, label: Label) -> Data:
 
     # `Rows` wraps plain arrays. If they hold numbers, it can return a whole batch without reading single records.
     read_stacked_batch = dataset.stacked if isinstance(dataset, Rows) and dataset.are_numbers else None
-    sources = hugging_face.sources(dataset)  # any dataset itself, or those inside a Subset or a ConcatDataset of torch
-    # Unlike lists and `Rows`, a Dataset may run the user's code whenever a record is read. A network needs these
-    # objects to track the state that the nodes share through them.
-    lazy_datasets = tuple(source for source in sources if not isinstance(source, list | Rows))
+    user_datasets = _datasets_with_user_code(dataset)
     # `Originals` gives the records as they are, through `read`.
     records: Any = Originals(
-        read, places=np.arange(len(dataset)), label=label, stacked=read_stacked_batch, datasets=lazy_datasets
+        read, places=np.arange(len(dataset)), label=label, stacked=read_stacked_batch, datasets=user_datasets
     )
     columns = hugging_face.columns(dataset)
     # The NaN labels and the task "regression" are placeholders until a partition asks for labels (`with_labels`).
     return Data(features=records, labels=np.full(len(dataset), np.nan), columns=columns, name=name, task="regression")
+
+
+def _datasets_with_user_code(dataset: Any) -> tuple[Any, ...]:
+    """Return the Datasets that may run the user's code when a record of `dataset` is read.
+
+    That code could keep a state, which all nodes would share. A network therefore watches these Datasets.
+    """
+    # `sources` unwraps torch's Subset and ConcatDataset. It yields any other data set as it is.
+    unwrapped = hugging_face.sources(dataset)
+    # Lists and `Rows` only look up stored records.
+    return tuple(source for source in unwrapped if not isinstance(source, list | Rows))
 
 
 def with_labels(data: Data, partition: str | None) -> Data:

@@ -88,7 +88,8 @@ def pairs_of(given: Any, split_name: str, keys: Keys) -> Pairs:
     refuse_other_than_dataset(given, split_name)
     if not len(given):
         raise InputError(f"{split_name}: it has no records")
-    # All processes must read the same labels, and the generators of the script must keep their states.
+    # A Dataset may use random numbers when it is read. With a fixed seed, all processes read the same labels.
+    # `seeded` restores the global generators afterwards, so the user's script is not affected.
     with seeded(0):
         return _of_dataset(given, split_name, keys)
 
@@ -227,25 +228,28 @@ def _of_dataset(dataset: Any, split_name: str, keys: Keys) -> Pairs:
     notes = _notes_on_bytes(raw_first_input)
     read = partial(reader.batch, first=first)
 
-    # `reason` tells the user why the inputs are read in batches. It is None while they may still stay in memory.
     why_first_record_may_change = None if detector is None else detector.why_records_may_change()
     is_large = _is_too_large(first, count)
-    reason = why_first_record_may_change or (TOO_LARGE if is_large else None)
-    if reason is None:
-        # Reading all records may still show that they change.
-        inputs, labels = read(list(range(count)))
-        reason = _why_records_change(detector, read, inputs, labels)
-        if reason is None:
-            return Pairs(_tensor_or_batches(inputs), labels, notes)
 
-    # The inputs will be read in batches. The labels of all records are still needed now, for the partition.
-    notes += _notes_on_unseeded_randomness(split_name, reason, detector)
+    def in_batches(why: str) -> Pairs:
+        """Return inputs that are read on demand, and all labels, which the partition needs. `why` is for the user."""
+        random_notes = _notes_on_unseeded_randomness(split_name, why, detector)
+        if is_large:
+            all_labels, label_notes = _labels_of_large(reader, is_constant)
+        else:
+            all_labels, label_notes = reader.all_labels(), ()
+        return Pairs(_lazy_batches(read, count, first, why), all_labels, notes + random_notes + label_notes)
+
+    if why_first_record_may_change:
+        return in_batches(why_first_record_may_change)
     if is_large:
-        labels, label_notes = _labels_of_large(reader, is_constant)
-        notes += label_notes
-    else:
-        labels = reader.all_labels()
-    return Pairs(_lazy_batches(read, count, first, why=reason), labels, notes)
+        return in_batches(TOO_LARGE)
+    # Reading all records may still show that they change.
+    inputs, labels = read(list(range(count)))
+    why_records_change = _why_records_change(detector, read, inputs, labels)
+    if why_records_change:
+        return in_batches(why_records_change)
+    return Pairs(_tensor_or_batches(inputs), labels, notes)
 
 
 def _why_records_change(

@@ -165,10 +165,9 @@ def _argument_for(input_key: str, argument_names: tuple[str, ...], taken: Collec
 def _is_array(value: Any) -> bool:
     """Return whether a value is a tensor or array with at least one axis, or a list of numbers or of such arrays.
 
-    Lists may be nested. Only their first innermost element is inspected.
+    Lists may be nested, and only their first element is inspected. An empty list is no array.
     """
-    while isinstance(value, list | tuple) and len(value):
-        value = value[0]
-        if isinstance(value, Real):
-            return True
+    if isinstance(value, list | tuple) and len(value):
+        first = value[0]
+        return isinstance(first, Real) or _is_array(first)
     return isinstance(value, torch.Tensor | np.ndarray) and value.ndim > 0

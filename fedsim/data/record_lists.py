@@ -61,9 +61,9 @@ class RecordLists(Sequence[NDArray[np.int64]]):
         """Return whether each node's list ascends: in the joined array, numbers only drop where a new list starts."""
         # These are the positions in `records` whose number is smaller than the one before it.
         drops = np.flatnonzero(self.records[1:] < self.records[:-1]) + 1
-        list_starts = self.ends  # Each list starts where the one before it ends.
-        start_at_or_after_drop = list_starts[np.searchsorted(list_starts, drops)]
-        return bool((start_at_or_after_drop == drops).all())
+        is_list_start = np.zeros(len(self.records) + 1, bool)
+        is_list_start[self.ends] = True  # Where one list ends, the next one starts.
+        return bool(is_list_start[drops].all())
 
     def __len__(self) -> int:
         return len(self.ends) - 1

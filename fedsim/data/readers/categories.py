@@ -28,21 +28,28 @@ Levels = tuple[list[str], NDArray[np.int64]]
 def levels_of(values: NDArray[Any]) -> tuple[Sequence[Any], NDArray[np.int64]]:
     """Return the distinct values of a column in sorted order, and for each cell the index of its value (-1 if missing).
 
-    Objects are compared as text. The running time is linear in the number of cells, even with many distinct values.
+    For the texts `["b", None, "a", "b"]`, the result is `["a", "b"]` and `[1, -1, 0, 1]`.
     """
     if _are_small_indices(values):
         return _levels_of_indices(values)
-    if values.dtype.kind != "O":
-        levels, codes = np.unique(values, return_inverse=True)
-        return levels.tolist(), codes.reshape(-1).astype(np.int64)
-    cells = values.tolist()
-    # Each distinct cell is converted to text only once.
-    text_by_cell = {cell: str(cell) for cell in dict.fromkeys(cells) if cell is not None}
-    levels = sorted(set(text_by_cell.values()))
-    code_by_level = {level: code for code, level in enumerate(levels)}
-    code_by_cell = {cell: code_by_level[text] for cell, text in text_by_cell.items()}
-    code_by_cell[None] = -1
-    return levels, np.fromiter(map(code_by_cell.__getitem__, cells), np.int64, len(cells))
+    if values.dtype.kind == "O":
+        return _levels_of_objects(values.tolist())
+    levels, codes = np.unique(values, return_inverse=True)
+    return levels.tolist(), codes.reshape(-1).astype(np.int64)
+
+
+def _levels_of_objects(cells: list[Any]) -> Levels:
+    """Return the distinct texts of Python objects in sorted order, and each cell's index among them (-1 for None).
+
+    For speed, only the distinct cells are converted to text and sorted. Each cell then needs just one lookup.
+    """
+    distinct_cells = [cell for cell in dict.fromkeys(cells) if cell is not None]
+    levels = sorted({str(cell) for cell in distinct_cells})
+    index_of_level = {level: index for index, level in enumerate(levels)}
+
+    index_of_cell = {cell: index_of_level[str(cell)] for cell in distinct_cells}
+    index_of_cell[None] = -1
+    return levels, np.fromiter(map(index_of_cell.get, cells), np.int64, count=len(cells))
 
 
 def _are_small_indices(values: NDArray[Any]) -> bool:
@@ -141,16 +148,16 @@ def _refuse_misread_numbers(key: str, levels: Sequence[str], codes: NDArray[np.i
     if not are_mostly_numbers:
         return
     numbers = [level for level, number in zip(levels, is_number, strict=True) if number]
-    most_formatted = _most_formatted(numbers)
-    word_records = np.flatnonzero((codes >= 0) & ~is_number[codes])  # the records whose cell is filled, but no number
+    most_formatted = _most_formatted(numbers)  # such as "$1,250" rather than "7"
+    word_codes = np.flatnonzero(~is_number)  # A word is any level that is no number.
+    word_records = np.flatnonzero(np.isin(codes, word_codes))
 
-    # Plain integers may be true categories in two cases. If the column has no words, they may be long identifiers. If
-    # it has many words, they may be codes such as 1, 2, 3 and G.
-    are_all_plain_integers = most_formatted.isdecimal()  # Even the number with the most formatting has only digits.
-    has_no_words = len(word_records) == 0
-    has_many_words = len(word_records) > len(codes) / 10
-    if are_all_plain_integers and (has_no_words or has_many_words):
-        return
+    # If even that number has only digits, the column may have true categories.
+    if most_formatted.isdecimal():
+        may_be_long_identifiers = len(word_records) == 0
+        may_be_mixed_codes = len(word_records) > len(codes) / 10  # such as 1, 2, 3 and G
+        if may_be_long_identifiers or may_be_mixed_codes:
+            return
 
     # The error shows the first word, or else the number with the most formatting.
     if len(word_records):

@@ -74,11 +74,11 @@ def in_one_pass(
     Raises:
         ArrowInvalid: a column has missing cells and whole numbers that are too large for floating point.
     """
-    # Float features go into the matrix, and integer features into both the matrix and `chunks_by_column`. All other
-    # columns only go into `chunks_by_column`. A chunk is the Arrow array of one column in one batch.
-    chunks_by_column: list[list[Any]] = [[] for _ in names]
-    matrix_columns: dict[int, int] = {}  # for each numeric feature's index in the table, its column in the matrix
+    # The numeric features are copied into this matrix, as floats.
     matrix = np.empty((0, 0))
+    matrix_columns: dict[int, int] = {}  # {column of the table: column of the matrix}
+    # All columns but the float features are kept in their own type, as one Arrow array (a chunk) for each batch.
+    chunks_by_column: list[list[Any]] = [[] for _ in names]
     n_read = 0
     for batch_number, batch in enumerate(batches):
         if batch_number == 0:  # The first batch shows which columns are numeric.
@@ -104,12 +104,7 @@ def _store_batch(
 ) -> None:
     """Write the numeric features of a batch to `rows`, and append its other columns to their lists of chunks.
 
-    `matrix_columns` maps a numeric feature's index in the table to its column in `rows`. Integer features go to both
-    destinations, so that they can keep their type if no cell is missing.
-
-    Raises:
-        ArrowInvalid: missing cells force integers into floats, but some are too large to stay exact. The text imitates
-            pyarrow's "conversion error", upon which the CSV reader reads the file in another way.
+    `matrix_columns` maps a numeric feature's column in the batch to its column in `rows`.
     """
     import pyarrow
 
@@ -118,10 +113,22 @@ def _store_batch(
             chunks_by_column[index].append(column)
             continue
         if pyarrow.types.is_integer(column.type):
-            if column.null_count and exceeds_exact_floats(column):
-                raise pyarrow.ArrowInvalid("conversion error: whole numbers above 2^53 with missing cells")
+            _refuse_inexact_integers(column)
+            # `rows` turns the integers into floats, so the original column is kept too.
             chunks_by_column[index].append(column)
         rows[:, matrix_columns[index]] = column.to_numpy(zero_copy_only=False)
+
+
+def _refuse_inexact_integers(column: Any) -> None:
+    """Raise ArrowInvalid if an integer column has missing cells, and numbers that are too large for exact floats.
+
+    Such a column would lose digits, because only floats can mark a cell as missing (NaN).
+    """
+    import pyarrow
+
+    if column.null_count and exceeds_exact_floats(column):
+        # The CSV reader looks for the words "conversion error", and then reads the file again without batches.
+        raise pyarrow.ArrowInvalid("conversion error: whole numbers above 2^53 with missing cells")
 
 
 def _joined_columns(

@@ -41,6 +41,36 @@ class _RowKind(Enum):
 
 
 @dataclass(frozen=True)
+class _TopCell:
+    """A cell of a row that may be a header, with the column below it.
+
+    Attributes:
+        text: content of the cell.
+        column: the cells below it.
+        column_pattern: `NUMBER` or `DATE` if the column has such values, or None if it has text.
+    """
+
+    text: str
+    column: Sequence[str]
+    column_pattern: re.Pattern[str] | None
+
+    @property
+    def is_above_values(self) -> bool:
+        """Whether the column has numbers or dates, and this cell is not missing."""
+        return self.column_pattern is not None and self.text not in MISSING
+
+    @property
+    def is_above_text(self) -> bool:
+        """Whether the column has text, and this cell is not empty."""
+        return self.column_pattern is None and bool(self.text)
+
+    @property
+    def matches_column(self) -> bool:
+        """Whether this cell is a number above numbers, or a date above dates."""
+        return self.column_pattern is not None and bool(self.column_pattern.fullmatch(self.text))
+
+
+@dataclass(frozen=True)
 class Layout:
     """Layout of a text table.
 
@@ -238,25 +268,31 @@ def _names_and_first_record(
 ) -> tuple[tuple[str, ...], int]:
     """Return the names of the columns, and the index of the first record.
 
-    `top` is the index of the first row with the usual width. `header` is the user's setting (None: detect it).
+    Args:
+        file: name of the file in messages.
+        rows: the first rows of the file.
+        top: index of the first row with the usual width. This row is either the header or the first record.
+        header: whether the table has a header, according to the user (None: detect it).
+        label: the column to predict. Its name helps to detect the header.
     """
     first_row = rows[top]
     below = [row for row in rows[top + 1 :] if len(row) == len(first_row) and any(row)]
     kind_by_cells = _kind_of_first_row(first_row, below)
+    numbers_as_names = tuple(map(str, range(len(first_row))))
+    if header is False:
+        return numbers_as_names, top
 
-    # If the first full row may be a record, the names may be in a shorter row above it.
-    may_have_header = header is not False
-    if may_have_header and kind_by_cells is not _RowKind.HEADER:
-        short_header = _short_header(rows[:top], full_width=len(first_row))
-        if short_header is not None:
-            return _padded_names(file, short_header, [first_row, *below]), top
+    # A shorter row above may be the header, unless the first full row looks like one itself.
+    short_header = _short_header(rows[:top], full_width=len(first_row))
+    if short_header is not None and kind_by_cells is not _RowKind.HEADER:
+        return _padded_names(file, short_header, [first_row, *below]), top
 
-    # Otherwise, the first full row has the names, or the table has no header and its columns are numbered.
-    is_header = _is_header(file, first_row, below, label, kind_by_cells) if header is None else header
-    if not is_header:
-        return tuple(map(str, range(len(first_row)))), top
     if header is None:
+        if not _is_header(file, first_row, below, label, kind_by_cells):
+            return numbers_as_names, top
         _refuse_second_header(file, first_row, below)
+
+    # The first full row is the header, so the records start below it.
     # `numpy.savetxt` writes the header as a comment.
     return tuple(name.removeprefix("# ") for name in first_row), top + 1
 
@@ -282,16 +318,16 @@ def _padded_names(file: str, names: Sequence[str], records: Sequence[Sequence[st
     width = len(records[0])
     n_unnamed = width - len(names)
 
-    # If the lines of the records end in separators, their last cells are empty. These are the unnamed ones.
-    are_last_cells_empty = not any(any(row[-n_unnamed:]) for row in records)
-    if are_last_cells_empty:
+    # If the lines of the records end in separators, the cells after the last name are empty.
+    cells_after_last_name = [cell for row in records for cell in row[len(names) :]]
+    if not any(cells_after_last_name):
         return (*names, *[""] * n_unnamed)
 
-    # R writes a unique label at the start of each row, and no name for this column.
+    # R writes a unique label at the start of each row. Its header has no cell for them, not even an empty one.
     first_cells = [row[0] for row in records]
     has_row_labels = len(set(first_cells)) == len(first_cells)
-    has_header_cell_for_row_labels = not names[0]
-    if n_unnamed == 1 and has_row_labels and not has_header_cell_for_row_labels:
+    header_starts_with_name = bool(names[0])
+    if n_unnamed == 1 and has_row_labels and header_starts_with_name:
         return ("", *names)
     raise InputError(
         f"{file}: row 1 has {width} cells under {len(names)} names. Put double quotes around cells that contain a"
@@ -350,38 +386,33 @@ def _kind_of_first_row(first: Sequence[str], below: Sequence[Sequence[str]]) -> 
     """Tell a header from a record, by comparing the cells of the first row with the columns below."""
     if not below:
         return _RowKind.HEADER
-    # The pattern of a column is `NUMBER` or `DATE`, or None for text.
-    columns = list(zip(*below, strict=True))
-    patterns = [_pattern_of_column(column) for column in columns]
-    # These pairs are `(cell of the first row, pattern of the column below it)`. The cell may not match that pattern.
-    cells_above_values = _cells_above_numbers_or_dates(first, patterns)
-    # For each filled cell above a column of text, this says whether the cell occurs again in that column.
-    text_cell_recurs = [
-        cell in column for cell, column, pattern in zip(first, columns, patterns, strict=False) if cell and not pattern
-    ]
+    cells = _top_cells(first, below)
+    above_values = [cell for cell in cells if cell.is_above_values]  # Values are numbers or dates.
+    text_recurs = [cell.text in cell.column for cell in cells if cell.is_above_text]
 
-    has_only_text = not cells_above_values
-    if has_only_text:
-        is_record = _is_word_row_a_record(text_cell_recurs, n_rows_below=len(below))
+    # 1. The row has only text.
+    if not above_values:
+        is_record = _is_word_row_a_record(text_recurs, n_rows_below=len(below))
         return _RowKind.RECORD if is_record else _RowKind.HEADER
-    # A word above a column of numbers or dates is a name.
-    if any(not column_pattern.fullmatch(cell) for cell, column_pattern in cells_above_values):
+
+    # 2. A word above a column of numbers or dates is a name.
+    if not all(cell.matches_column for cell in above_values):
         return _RowKind.HEADER
-    # Now all these cells match the patterns of their columns.
-    # The row is a record if one of its texts recurs below, if two of its cells are equal, or if it contains a date.
-    has_duplicates = len({*first}) < len(first)
-    has_date = any(pattern is DATE for _, pattern in cells_above_values)
-    if any(text_cell_recurs) or has_duplicates or has_date:
+
+    # 3. Names rarely occur again in their column, equal each other, or are dates. These are signs of a record.
+    has_duplicates = len(set(first)) < len(first)
+    has_date = any(cell.column_pattern is DATE for cell in above_values)
+    if any(text_recurs) or has_duplicates or has_date:
         return _RowKind.RECORD
-    # Only the numbers can still decide, because columns may be named by indices or years.
-    return _kind_of_numeric_row([cell for cell, _ in cells_above_values])
+
+    # 4. The numbers of the row may still be names, such as indices or years.
+    return _kind_of_numeric_row([cell.text for cell in above_values])
 
 
-def _cells_above_numbers_or_dates(
-    row: Sequence[str], patterns: Sequence[re.Pattern[str] | None]
-) -> list[tuple[str, re.Pattern[str]]]:
-    """Return `(cell, pattern of its column)` for the cells that are not missing, and whose column has a pattern."""
-    return [(cell, pattern) for cell, pattern in zip(row, patterns, strict=False) if pattern and cell not in MISSING]
+def _top_cells(row: Sequence[str], below: Sequence[Sequence[str]]) -> list[_TopCell]:
+    """Return each cell of `row` together with its column in the rows `below`."""
+    columns = zip(*below, strict=True)
+    return [_TopCell(text, column, _pattern_of_column(column)) for text, column in zip(row, columns, strict=False)]
 
 
 def _is_word_row_a_record(recurs: Sequence[bool], n_rows_below: int) -> bool:
@@ -418,10 +449,13 @@ def _kind_of_numeric_row(numbers: Sequence[str]) -> _RowKind:
 
 
 def _is_second_header(row: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
-    """Return whether a row is a second header: all of its cells above numbers and dates are text."""
-    patterns = [_pattern_of_column(cells) for cells in zip(*below, strict=True)]
-    cells_with_pattern = _cells_above_numbers_or_dates(row, patterns)
-    return len(cells_with_pattern) > 1 and not any(pattern.fullmatch(cell) for cell, pattern in cells_with_pattern)
+    """Return whether a row is a second header: it has words wherever the rows below have numbers or dates.
+
+    Missing cells are ignored. A single word is not enough.
+    """
+    above_values = [cell for cell in _top_cells(row, below) if cell.is_above_values]
+    are_all_words = not any(cell.matches_column for cell in above_values)
+    return are_all_words and len(above_values) >= 2
 
 
 def _decimal_separator(

@@ -52,7 +52,9 @@ def csv_columns(
     drop: Collection[str] = (),
     quote: str = "",
 ) -> dict[str, NDArray[Any]]:
-    """Return the columns of a text table in the form that `encode` expects.
+    """Return the columns of a text table by name, each as an array `[N]`.
+
+    A column contains numbers (NaN if missing), or text as Python objects (None if missing).
 
     The reader detects semicolons, tabs and blanks as separators, decimal commas, UTF-16 and compressed files. It
     ignores a title above the column names, empty rows, empty columns without a name, row labels, and blanks around
@@ -61,10 +63,10 @@ def csv_columns(
     Args:
         source: path of the file, or its content.
         name: name of the file in messages.
-        header: see `layout`.
-        label: see `layout`.
-        drop: see `layout`.
-        quote: see `layout`.
+        header: whether the first line contains the column names (None: detect it).
+        label: name or number of the column to predict. It helps to detect the header.
+        drop: columns that are not used as features. They are returned too, but do not decide the decimal mark.
+        quote: quotation mark around cells (default: detect it).
 
     Raises:
         InputError: the file is not a table, its layout is ambiguous, or two columns have the same name.

@@ -310,21 +310,32 @@ def _arff_arrays(rows: list[str], n_attributes: int, where: str) -> list[NDArray
 
 def _as_csv(records: str) -> str:
     """Return ARFF records without comments, and with double quotes only. ARFF may mix both kinds of quotes."""
-
-    def replacement(match: re.Match[str]) -> str:
-        quoted = match["quoted"]
-        if quoted is None:  # a comment
-            return ""
-        quote = quoted[0]
-        text = quoted[1:-1]
-        if "\\" in text or quote in text:
-            # A backslash escapes a quote or a backslash, and a doubled quote stands for one. Keep the second character.
-            text = re.sub(rf"""\\['"\\]|{quote}{quote}""", lambda pair: pair[0][1], text)
-        return '"' + text.replace('"', '""') + '"'
-
     if not any(sign in records for sign in "'\"%"):  # This test is much faster than the pattern.
         return records
-    return _ARFF_QUOTED_VALUE_OR_COMMENT.sub(replacement, records)
+    return _ARFF_QUOTED_VALUE_OR_COMMENT.sub(_csv_replacement, records)
+
+
+def _csv_replacement(match: re.Match[str]) -> str:
+    """Return the CSV text for a match of `_ARFF_QUOTED_VALUE_OR_COMMENT`: nothing for a comment, or else the value."""
+    quoted = match["quoted"]  # the value with its quotes, such as 'New York', or None for a comment
+    if quoted is None:
+        return ""
+    quote = quoted[0]
+    text = quoted[1:-1]
+    if "\\" in text or quote in text:
+        text = _unescaped(text, quote)
+    # CSV puts double quotes around a value, and doubles those inside it.
+    return '"' + text.replace('"', '""') + '"'
+
+
+def _unescaped(text: str, quote: str) -> str:
+    r"""Return the text of an ARFF value without its escapes. `quote` is the quotation mark around the value.
+
+    Each escape is a pair of characters that stands for the second one: `it\'s` and `it''s` both become `it's`.
+    """
+    backslash_pair = r"""\\['"\\]"""  # a backslash, and then a quote or another backslash
+    doubled_quote = quote + quote
+    return re.sub(f"{backslash_pair}|{doubled_quote}", lambda pair: pair.group()[1], text)
 
 
 def _as_read_from_csv(text: str) -> float | None:
