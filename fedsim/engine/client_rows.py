@@ -115,20 +115,30 @@ class ClientRows:
     @staticmethod
     def _uniform(row: torch.Tensor, n_clients: int) -> ClientRows:
         """Return the same row for all clients. It is stored once, as the default for rows that were never written."""
-        return ClientRows(Store(n_clients, _frugal_copy(row)), version=0, rows=np.empty(0, np.int64), latest=[])
+        return ClientRows._already_stored(Store(n_clients, _frugal_copy(row)))
+
+    @staticmethod
+    def _already_stored(store: Store) -> ClientRows:
+        """Return the rows that are in `store` now. No changes are waiting to be written to it."""
+        return ClientRows(store, version=store.version, rows=np.empty(0, np.int64), latest=[])
 
     @staticmethod
     def _not_yet_stored(parts: Sequence[torch.Tensor], n_clients: int) -> ClientRows:
-        """Return the rows in `parts` as the first change (version 1) of a store of zeros, to be written on demand."""
-        store_of_zeros = Store(n_clients, _frugal_copy(torch.zeros_like(parts[0][:1])))
-        return ClientRows(store_of_zeros, version=1, rows=np.arange(n_clients), latest=parts)
+        """Wrap the rows of all clients, a tensor for each block. They are only copied into a store when needed."""
+        # A store needs an initial row, for its shape and type. Zeros will do, because `parts` replace all rows.
+        first_row = parts[0][:1]
+        zero_row = _frugal_copy(torch.zeros_like(first_row))
+        empty_store = Store(n_clients, zero_row)
+        # The result is one version ahead of the store, which means that `parts` have yet to be written.
+        return ClientRows(empty_store, version=empty_store.version + 1, rows=np.arange(n_clients), latest=parts)
 
     @staticmethod
     def restored(kept: Kept, nodes: int, device: torch.device) -> ClientRows:
         """Rebuild a field from its saved rows `kept`. `nodes` is the number of rows, written or not."""
+        # All rows start with the shared value `kept.others`. The rows `kept.at` then get their own values.
         store = Store(nodes, torch.from_numpy(kept.others).to(device))
         store.write(kept.at, [torch.from_numpy(kept.rows)])
-        return ClientRows(store, version=0, rows=kept.at, latest=[])
+        return ClientRows._already_stored(store)
 
     @property
     def device(self) -> torch.device:
@@ -140,15 +150,15 @@ class ClientRows:
         `latest` has a tensor for each block. It stays pending: it is only written to the store (the array of all rows)
         when needed. Until then `self` stays readable, so that the round can be undone.
         """
-        # `version` is the number of rounds that the store will contain once `latest` is written.
         replaces_all_rows = len(rows) == self._store.nodes
-        if replaces_all_rows and self._store.is_in_memory:  # A store in a file is reused below instead.
+        if replaces_all_rows and self._store.is_in_memory:  # A store in a file is always reused.
             # No old row is needed, so the result gets a new, empty store. `self` keeps the old one.
-            empty_store = self._store.emptied()
-            return ClientRows(empty_store, version=1, rows=rows, latest=latest)
-        # The result shares the store of `self`. Only one round may be pending, so that of `self` is written first.
-        store_before_round = self._flush_and_get_store()
-        return ClientRows(store_before_round, version=self._version + 1, rows=rows, latest=latest)
+            store = self._store.emptied()
+        else:
+            # The result shares the store of `self`, which must first receive the rows of the previous round.
+            store = self._flush_and_get_store()
+        # The result is one version ahead of the store, which means that `latest` has yet to be written.
+        return ClientRows(store, version=store.version + 1, rows=rows, latest=latest)
 
     def take(self, rows: Ints) -> torch.Tensor:
         """Return some rows `[rows, ...]`, to be read."""
@@ -207,8 +217,11 @@ class ClientRows:
 
     def blocks(self) -> list[torch.Tensor]:
         """Return all rows in their order, without a copy. They are valid until the next round has ended."""
-        if self._is_latest_pending and np.array_equal(self._latest_row_numbers, np.arange(self._store.nodes)):
-            return list(self.latest)
+        if self._is_latest_pending:
+            # If all clients took part in the last round, in their order, its results are already the answer.
+            latest_has_all_rows_in_order = np.array_equal(self._latest_row_numbers, np.arange(self._store.nodes))
+            if latest_has_all_rows_in_order:
+                return list(self.latest)
         return self._flush_and_get_store().blocks()
 
     @property
@@ -343,8 +356,8 @@ class Store:
         """
         rank_has_one_node = self.nodes == 1
         if rank_has_one_node and not self._is_written[0]:
-            # A checkpoint keeps one `others` for all ranks. But `ClientRows.of` makes the value of a rank's only node
-            # its initial row, and that value may differ between ranks. So it is saved as if it had been written.
+            # With a single node, the initial row is that node's own value, and may differ from rank to rank.
+            # A checkpoint has only one `others` for all ranks, so this value must be saved as the written row 0.
             return Kept(at=np.zeros(1, np.int64), rows=self._initial_row, others=self._initial_row)
         written = np.flatnonzero(self._is_written)
         rows = self._all_rows if len(written) == self.nodes else self._copy_of_rows(written)
@@ -384,10 +397,11 @@ class Store:
         return tuple(slice(0, size) for size in self._shape)
 
     def _widen_type(self, dtype: np.dtype) -> None:
-        """Convert the stored rows to `dtype`, unless their current type can hold numbers of `dtype` already."""
+        """Convert the stored rows to `dtype`, if it is of a more general kind or has more bytes than their type."""
         stored_type = self._initial_row.dtype
-        already_fits = np.can_cast(dtype, stored_type, "same_kind") and dtype.itemsize <= stored_type.itemsize
-        if already_fits:
+        kind_fits = np.can_cast(dtype, stored_type, "same_kind")  # false for new floats and stored integers
+        size_fits = dtype.itemsize <= stored_type.itemsize  # false for new float64 and stored float32
+        if kind_fits and size_fits:
             return
         old_array = self._space.array
         self._initial_row = self._initial_row.astype(dtype)
