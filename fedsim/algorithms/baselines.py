@@ -84,8 +84,11 @@ class LocalOnly(OnGradients):
     async def round(self, s: LocalState, k: int, f: Oracle, rng: Draws) -> LocalState:
         """Take the local steps of one round. Every client continues with its own model and optimiser state."""
         trainer = self.with_loss(s, f)  # uses the custom loss of a subclass, if there is one
-        trained = trainer.train(s.x, k, f, rng, None, Memory(s.moments, s.steps))
-        return LocalState(trained.x, trained.moments, s.steps + trained.steps)
+        no_correction = None  # nothing is added to the gradients
+        optimiser_state = Memory(moments=s.moments, steps=s.steps)
+        trained = trainer.train(s.x, k, f, rng, no_correction, optimiser_state)
+        total_steps = s.steps + trained.steps  # `trained.steps` only counts the steps of this round
+        return LocalState(x=trained.x, moments=trained.moments, steps=total_steps)
 
 
 @dataclass(frozen=True, kw_only=True)

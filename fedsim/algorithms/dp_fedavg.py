@@ -90,9 +90,7 @@ class DPFedAvg(PrivateAlgorithm):
         names = ("eta", "optimiser", "local_steps", "epochs", "batch", "clip_grad", "server")
         # `WithEta` is FedAvg whose local steps are set by either `eta` or `optimiser`.
         fedavg = WithEta(**{name: getattr(self, name) for name in names})
-        # `in_round(k)` evaluates step-size schedules for round k, and turns `eta` into an optimiser. Only the latter is
-        # needed. During a run, the schedules of `self` are already evaluated, so any k gives the same result.
-        return fedavg.in_round(0)
+        return fedavg._with_plain_steps()  # turns `eta`, if it is set, into the optimiser SGD with that step size
 
     def resolve(self, setting: Setting) -> Any:
         """Check the sampling of clients and records, and return a copy whose optimiser is fitted to the model.
@@ -118,15 +116,13 @@ class DPFedAvg(PrivateAlgorithm):
             )
 
     def in_round(self, k: int) -> Self:
-        """Return a copy with the step sizes of round k.
-
-        A schedule creates a new optimiser. `refitted` gives it the positions of the model's special tensors, such as
-        biases, which `resolve` has stored in the old one.
-        """
-        current = super().in_round(k)
-        if current.optimiser is None or self.optimiser is None:
-            return current
-        return current.derived(optimiser=refitted(current.optimiser, self.optimiser))
+        """Return a copy with the step sizes of round k."""
+        scheduled = super().in_round(k)
+        if scheduled.optimiser is None or self.optimiser is None:  # the local steps use `eta`
+            return scheduled
+        # `self.optimiser` knows where the model's special tensors are, such as biases. With a schedule,
+        # `scheduled.optimiser` is a new object that lacks these positions, so `refitted` copies them over.
+        return scheduled.derived(optimiser=refitted(scheduled.optimiser, self.optimiser))
 
     @property
     def _charge(self) -> Charge:
@@ -156,7 +152,7 @@ class DPFedAvg(PrivateAlgorithm):
             change = _clipped(change, max_norm)
         # `Release` adds up the changes with the clients' weights, and adds noise. All weights add up to 1, but those of
         # the participants only to `client_rate` on average. So dividing by this rate gives an unbiased mean.
-        # The noise is calibrated for `max_norm / client_rate`. `Release` takes that rate from the charge itself.
+        # The radius must stay undivided: `Release` divides it by the rate of the charge when it computes the noise.
         mean_change = await Release(k, change / self.client_rate, charge=self._charge, radius=max_norm)
         target = s.x + self.server_eta * mean_change
         x, moments = await fedavg.advance(s, k, target, f)  # the step of the server's optimiser towards the target
