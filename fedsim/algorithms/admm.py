@@ -96,20 +96,19 @@ class ADMM(SyncAlgorithm):
         return MultiplierState(x0, torch.zeros_like(x0))
 
     async def round(self, s: MultiplierState, k: int, f: Oracle, rng: Draws) -> MultiplierState:
-        """Exchange the models, update the multipliers `s.a`, and solve each node's local problem.
-
-        Up to a constant, the local problem of the class docstring is
-
-            f_i(u) + <multiplier + penalty disagreement, u> + proximal_weight ||u - x_i||^2 / 2
-
-        Completing the square turns it into a prox of f_i at the point `centre`.
-        """
+        """Exchange the models, update the multipliers `s.a`, and solve each node's local problem."""
         disagreement = await Mix(s.x, "laplacian")  # sum_j (x_i - x_j) over the neighbours j
         penalty = float(self.penalty)
-        proximal_weight = 2 * penalty * self._degrees[f.nodes].to(s.x)
         multiplier = s.a + penalty * disagreement
-        centre = s.x - (penalty * disagreement + multiplier) / proximal_weight
-        x = f.local_prox(centre, 1 / proximal_weight)
+
+        # The local problem minimises f_i(u) + q(u), with the quadratic
+        #     q(u) = penalty sum_j ||u - (x_i + x_j) / 2||^2 + <multiplier, u>.
+        # Each neighbour j adds `2 penalty` to the curvature of q.
+        curvature = 2 * penalty * self._degrees[f.nodes].to(s.x)
+        # At u = x_i, the gradient of q is `penalty * disagreement + multiplier`. One Newton step minimises q.
+        minimiser_of_q = s.x - (penalty * disagreement + multiplier) / curvature
+        # Up to a constant, q(u) is `curvature ||u - minimiser_of_q||^2 / 2`. So the solution is a prox of f_i.
+        x = f.local_prox(minimiser_of_q, 1 / curvature)
         return MultiplierState(x=x, a=multiplier)
 
 
@@ -236,28 +235,26 @@ class LTADMM(GradientMethod):
         return EdgeState(x=x0, s=zero, t=zero, memory=self.estimator.start(f, x0))
 
     async def round(self, s: EdgeState, k: int, f: Oracle, rng: Draws) -> EdgeState:
-        """Take `local_steps` gradient steps, exchange the models, and update the sums of the edges' variables.
+        """Take `local_steps` gradient steps, exchange the models, and update the auxiliary variables.
 
-        Each edge {i, j} has two auxiliary variables: z_ij at node i, and z_ji at node j. Node i only stores their sums
-        over its neighbours j. `own_sum` adds up the z_ij, and `neighbours_sum` the z_ji.
+        The names follow the formulas of the class docstring. Their variables s and t are the fields `s.s` and `s.t`.
         """
-        own_sum, neighbours_sum = s.s, s.t  # the state's fields are named as in the class docstring
-        total_penalty = self.penalty * self._degrees[f.nodes].to(s.x)  # rho times the number of neighbours
-        penalty_gradient = total_penalty * s.x - own_sum  # constant during the local steps
+        rho = self.penalty
+        rho_d = rho * self._degrees[f.nodes].to(s.x)  # d is the number of neighbours
+        dual_term = rho_d * s.x - s.s  # constant during the local steps
 
         x, memory = s.x, s.memory
         for local_step in range(self.local_steps):
             steps_so_far = k * self.local_steps + local_step
             g, memory = self.estimator(f, x, memory, steps_so_far, self.batch, rng)
             # A training loop's scheduler may set the step size while the gradient is computed, so read it afterwards.
-            dual_step = self.step if self.dual_step is None else self.dual_step
-            x = x - self.step * g - dual_step * penalty_gradient
+            eta = self.step
+            beta = eta if self.dual_step is None else self.dual_step
+            x = x - eta * g - beta * dual_term
 
-        # This is rho times the sum of the neighbours' models, because the Laplacian gives `d_i x_i - sum_j x_j`.
-        neighbours_models = total_penalty * x - self.penalty * await Mix(x, "laplacian")
-        # Each variable moves with the model at the other end: `z_ij = (1 - a) z_ij - a z_ji + 2 a rho x_j`. So the sum
-        # of the z_ij gets the neighbours' models, and the sum of the z_ji gets x_i once for each neighbour.
+        # The Laplacian gives `d x_i - sum_j x_j`. Subtracting it from `d x_i` leaves the sum over the neighbours j.
+        rho_sum_xj = rho_d * x - rho * await Mix(x, "laplacian")
         a = self.relaxation
-        new_own_sum = (1 - a) * own_sum - a * neighbours_sum + 2 * a * neighbours_models
-        new_neighbours_sum = (1 - a) * neighbours_sum - a * own_sum + 2 * a * total_penalty * x
-        return EdgeState(x=x, s=new_own_sum, t=new_neighbours_sum, memory=memory)
+        new_s = (1 - a) * s.s - a * s.t + 2 * a * rho_sum_xj
+        new_t = (1 - a) * s.t - a * s.s + 2 * a * rho_d * x
+        return EdgeState(x=x, s=new_s, t=new_t, memory=memory)

@@ -169,20 +169,21 @@ class ADOMPlus(SyncAlgorithm):
         return self.derived(_chi=max(1.0, largest / smallest), _laplacian_norm=largest)
 
     def _with_repeated_mixing(self, setting: Setting) -> Self:
-        """Return a copy for `multi_consensus`, which repeats each mixing until the condition number is at most 2.
-
-        One mixing shrinks disagreement by the factor `1 - 1 / chi`, so `T = ceil(chi ln 2)` mixings at least halve it.
-        In the copy, chi is the condition number of all T mixings together.
+        """Return a copy for `multi_consensus`, which repeats each mixing until the disagreement is at least halved.
 
         Raises:
             InputError: the mixing matrix changes between rounds. Such a matrix may only average pairs of nodes, and
                 repeating that has no further effect.
         """
         if setting.mixing_changes:
-            setting.require(f"{self.called} with multi_consensus", "fixed mixing")  # raises the error
+            # This requirement always fails here, which gives the user the standard error message.
+            setting.require(f"{self.called} with multi_consensus", "fixed mixing")
+        # One mixing multiplies the disagreement by at most `1 - 1 / chi`, so `chi ln 2` mixings halve it.
         n_mixings = math.ceil(self._chi * math.log(2) - 1e-12)  # a rounding error must not add a mixing
-        combined_chi = 2.0 if n_mixings > 1 else self._chi
-        return self.derived(_chi=combined_chi, _T=n_mixings)
+        if n_mixings > 1:
+            # Together, they act like one mixing with chi = 2, whose factor `1 - 1 / chi` is also a half.
+            return self.derived(_chi=2.0, _T=n_mixings)
+        return self.derived(_T=n_mixings)  # nothing is repeated, so chi stays
 
     def refuse_failures(self, with_absences: bool) -> None:
         """Accept lost exchanges, but no nodes that miss rounds."""

@@ -95,16 +95,15 @@ class Compressed(WithUpdateRule):
         if not too_noisy:
             return self.derived(_scaled=())
 
-        # Messages with a gamma from the user keep their compressors. These are set explicitly, because an unset
-        # `compress_y` would otherwise fall back to the scaled `compress`.
-        with_user_gamma = [message for message in self._messages() if message.gamma != "auto"]
-        compressors = {message.compressor_key: message.compressor for message in with_user_gamma}
-        notes = []
-        for message in too_noisy:
-            compressors[message.compressor_key] = message.compressor.contraction()  # the scaled-down version
-            notes.append(self._scaling_note(message.compressor, self._sizes))
+        scaled = {message.compressor_key: message.compressor.contraction() for message in too_noisy}
+        notes = [self._scaling_note(message.compressor, self._sizes) for message in too_noisy]
         distinct_notes = tuple(dict.fromkeys(notes))  # two messages may share a compressor
-        return self.derived(**compressors, _scaled=distinct_notes)
+
+        # A message with a gamma from the user must keep its compressor. But `compress_y: None` means "the same as
+        # `compress`", which may now be scaled. So the copy stores the original compressor in place of None.
+        with_user_gamma = [message for message in self._messages() if message.gamma != "auto"]
+        originals = {message.compressor_key: message.compressor for message in with_user_gamma}
+        return self.derived(**(originals | scaled), _scaled=distinct_notes)
 
     def _with_automatic_gammas(self) -> Self:
         """Return a copy in which each gossip step size that is `auto` has the value that its compressor allows."""
@@ -204,18 +203,22 @@ def _automatic_gamma(compressor: Compressor, sizes: Sequence[int]) -> float:
 
 
 def allowed_gamma(who: Compressor, sizes: Sequence[int]) -> float:
-    """Return an upper limit for the gossip step size with the compressor `who`, or 0 if no stable step is known.
+    """Return an upper limit for the gossip step size with the compressor `who`, for tensors of these sizes.
 
-    `sizes` are the sizes of the model's tensors. The result 1 means that the compressor sets no limit.
+    The result 1 means that the compressor sets no limit, and 0 that it is too noisy for any step size.
     """
-    delta = who.quality(sizes).delta  # the contraction factor, or None for an unbiased compressor
-    # In two cases, delta is of no use: an unbiased compressor has none, and sign compression preserves far more of a
-    # typical vector than its delta says. The squared relative error for a typical vector then decides alone.
-    if delta is None or isinstance(who, Sign):
-        typical_error = who.usual_omega(sizes) or 0.0  # an unknown error counts as none
-        return 1.0 if typical_error < _MAX_STABLE_ERROR else 0.0
-    gamma_per_delta = _TOP_K_GAMMA_PER_DELTA if isinstance(who, TopK) else _OTHER_GAMMA_PER_DELTA
-    return min(1.0, delta * gamma_per_delta)
+    # For a contraction, the limit is proportional to its factor delta. `Sign` is an exception, because its delta
+    # describes the worst case, and is far too small for typical vectors.
+    delta = who.quality(sizes).delta
+    if delta is not None and not isinstance(who, Sign):
+        gamma_per_delta = _TOP_K_GAMMA_PER_DELTA if isinstance(who, TopK) else _OTHER_GAMMA_PER_DELTA
+        return min(1.0, delta * gamma_per_delta)
+
+    # Any other compressor sets no limit, unless its squared relative error for a typical vector is too large.
+    typical_error = who.usual_omega(sizes)
+    if typical_error is None:  # the compressor declares no such error
+        return 1.0
+    return 1.0 if typical_error < _MAX_STABLE_ERROR else 0.0
 
 
 def _guaranteed_delta(quality: Quality) -> float:
@@ -298,7 +301,7 @@ class CDProxSGT(Compressed):
     copies: Literal["zero", "x0"] = "zero"
 
     def resolve(self, setting: Setting) -> Any:
-        """Raise an error for `copies: x0` without a common start, and compute the gossip step sizes."""
+        """Raise an error for `copies: x0` without a common start. The base class then replaces each `auto`."""
         if self.copies == "x0" and not setting.common_start:
             raise InputError(
                 "algorithm.copies: x0 needs a common starting point. Use copies: zero, or start: {kind: zeros}"

@@ -107,9 +107,11 @@ class EF21(CompressedGradients):
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> KnownState:
         """Start the server's estimates at the clients' uncompressed gradients."""
-        x = await self.begin(x0, f)
-        # `own` removes the clients' weights, which the server applies in its mean.
-        g = f.own(f.gradient(x, self.batch, rng, self._training_clients(f.n)))
+        x = await self.begin(x0, f)  # the server's first point, `[1, dim]`
+        is_training = self._training_clients(f.n)
+        # `f.gradient` multiplies each client's gradient by its weight in the objective. `self.mean` would apply that
+        # weight a second time, so `f.own` divides by it.
+        g = f.own(f.gradient(x, self.batch, rng, is_training))
         return KnownState(x=x, known=g, mean=await self.mean(g, f))
 
     def _training_clients(self, n_clients: int) -> np.ndarray | None:
@@ -120,7 +122,8 @@ class EF21(CompressedGradients):
 
     async def round(self, s: KnownState, k: int, f: Oracle, rng: Draws) -> KnownState:
         """Take the server's step, then correct its estimates of the clients' gradients by compressed changes."""
-        # Clients send their gradients at the new point, minus the estimates.
+        # `_after_step` moves the server's point to `x - eta * s.mean`. At that point, `news` computes each client's
+        # message `C(grad f_i(x) - G_i)`, where the estimates G_i are `s.known`.
         compressed_changes = self.news(self._after_step(s), f, rng)
         mean_change = await self.mean(compressed_changes, f)
         new_estimates = elementwise(torch.add, s.known, compressed_changes.dense)

@@ -52,8 +52,10 @@ class DANE(SyncAlgorithm):
 
     def resolve(self, setting: Setting) -> Self:
         """Raise an error if the local problems have no proximal term and cannot be solved without it."""
-        if self.mu == 0:
-            setting.require(f"{self.called} with mu: 0", "dual", "mu")
+        if self.mu == 0:  # there is no proximal term
+            dual_gradients = "dual"
+            strong_convexity = "mu"  # a constant of the problem, which is unrelated to the option `mu`
+            setting.require(f"{self.called} with mu: 0", dual_gradients, strong_convexity)
         return super().resolve(setting)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:

@@ -22,8 +22,12 @@ def _placeholder_messages(lengths: torch.Tensor, dtype: torch.dtype) -> Packed:
     longest = int(lengths.max())
     is_sent = torch.arange(longest) < lengths
     arbitrary_values = is_sent.to(dtype)
-    # In a pair (values, mask), only the values inside the mask count as traffic. They need no decoding.
-    return Packed(lambda values: values, (arbitrary_values, is_sent))
+
+    def decode(received_values: torch.Tensor) -> torch.Tensor:
+        return received_values
+
+    # `Packed` sends the values at which the mask is true. The mask itself is not sent, so `decode` does not get it.
+    return Packed(decode, (arbitrary_values, is_sent))
 
 
 @dataclass

@@ -266,7 +266,8 @@ class DIFF2GD(PrivateAlgorithm):
         constants = [Constant("T", period, "rounds from refresh to refresh"), Constant("eta", float(self.eta), "step")]
         if setting.privacy is not None:
             constants.append(Constant("refresh_share", float(self.refresh_share), "of the budget"))
-            # kappa is the squared noise of one step, relative to the step before. It adds up over a period.
+            # Each gradient difference adds noise to the step: `E |noise|^2 = kappa |previous step|^2`. The noise of all
+            # rounds adds up until the next refresh, so the product `kappa T` says whether it grows.
             kappa = self._noise_amplification(setting)
             constants.append(Constant("kappa T", kappa * period, "below 1: noise stays bounded"))
         if self._recommendation is not None:  # fedsim could compute a suitable period

@@ -103,11 +103,10 @@ class DIFF2BVRLSGD(DIFF2GD):
         return self.local_share if self.local_steps > 1 else 0.0
 
     def local_charges(self, k: int, f: Oracle) -> tuple[Charge, ...]:
-        """Return the privacy costs of the local steps in round k. Step 0 has none, as it uses no records."""
+        """Return the privacy costs of round k: one for each local step except the first, which uses no records."""
         worker_in_turn = k % f.n
-        return tuple(
-            Charge("local", step, rate=self.batch_rate, worker=worker_in_turn) for step in range(1, self.local_steps)
-        )
+        all_steps = range(self.local_steps)
+        return tuple(Charge("local", step, rate=self.batch_rate, worker=worker_in_turn) for step in all_steps[1:])
 
     async def routine(
         self, x: torch.Tensor, v: torch.Tensor, k: int, f: Oracle, rng: Draws

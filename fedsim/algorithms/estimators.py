@@ -114,13 +114,12 @@ def _without_failures(weights: torch.Tensor) -> torch.Tensor:
 
 
 def _orthonormal(u: torch.Tensor) -> torch.Tensor:
-    """Return the rows of u after Gram-Schmidt orthonormalisation.
-
-    A QR decomposition gives these vectors up to their signs: Gram-Schmidt has a positive diagonal in r. The signs must
-    be restored, or forward differences would have a nonzero mean along the first coordinates.
-    """
+    """Return the rows of `u [directions, dim]` after Gram-Schmidt orthonormalisation."""
     q, r = torch.linalg.qr(u.T)
-    return (q * r.diagonal().sign()).T
+    # The columns of q are the Gram-Schmidt vectors, but QR flips those that have a negative diagonal entry in r.
+    # Undo the flips. They are not random, so the directions would otherwise not have the mean 0, and bias the estimate.
+    signs = r.diagonal().sign()
+    return (q * signs).T
 
 
 @dataclass(frozen=True)
