@@ -63,11 +63,11 @@ def build(section: str, spec: Any, base: Path = Path(), at: Key = ()) -> Any:
     if is_dataclass(spec) and not isinstance(spec, type):
         return spec
     values = _as_keys(section, spec, at)
-    # A Python script may give a class or an object as the kind. `as_data` registers it under a generated name.
+    # The kind is usually a name. If a script gives a class or an object instead, `as_data` returns a name for it.
     kind = as_data(values.pop("kind", None))
-    # If the name stands for a finished object and there are no other keys, nothing has to be built.
-    if _names_script_instance(section, kind, base) and not values:
-        return registry.find(section, str(kind), base)
+    if _names_built_component(section, kind, base) and not values:
+        return registry.find(section, str(kind), base)  # the script's own object
+    # An alias sets some keys itself. For example, `dgd` means `decentralized_sgd` with `order: mix_first`.
     values |= _keys_of_alias(section, str(kind), values, at)
     component_class = class_of_kind(section, kind, base, at)
     return make(component_class, values, base, at)
@@ -100,22 +100,27 @@ def _keys_of_alias(section: str, kind: str, given: Collection[str], at: Key) -> 
     return keys
 
 
-def _names_script_instance(section: str, kind: Any, scenario_folder: Path) -> bool:
-    """Return whether `kind` is the generated name of a finished component from the user's Python script.
+def _names_built_component(section: str, kind: Any, scenario_folder: Path) -> bool:
+    """Return whether `kind` is the registry's name for a component that the user's Python script has already built.
 
-    A script may pass classes and finished objects to fedsim. Both get generated names with the prefix `OF_SCRIPT`.
+    This is true if the script has passed the object `MyCompressor()`, and false for the class `MyCompressor`.
     """
-    if not str(kind).startswith(registry.OF_SCRIPT):
-        return False
-    # A finished component is recognised by the base class of its section, which only some sections have.
-    if section not in registry.BASES:
-        return False
-    with suppress(InputError):
-        value = registry.find(section, kind, scenario_folder)
-        base_class = registry.base_of(section)
-        # The base class may be `Callable`, of which every class is an instance, too. So classes are ruled out.
-        return isinstance(value, base_class) and not isinstance(value, type)
+    comes_from_script = str(kind).startswith(registry.OF_SCRIPT)
+    # Without a base class for the section, a component cannot be told from other objects.
+    has_base_class = section in registry.BASES
+    if comes_from_script and has_base_class:
+        with suppress(InputError):
+            passed_by_script = registry.find(section, kind, scenario_folder)
+            return _is_object_of(passed_by_script, registry.base_of(section))
     return False
+
+
+def _is_object_of(value: Any, base_class: type) -> bool:
+    """Return whether a value is an instance of `base_class`, and is no class itself.
+
+    The second condition matters for the base class `Callable`, because classes are callable too.
+    """
+    return isinstance(value, base_class) and not isinstance(value, type)
 
 
 def as_data(value: Any, mark: Callable[[Any], str] = lambda value: str(id(value))) -> Any:
@@ -367,25 +372,34 @@ def _field_names_by_key(cls: type) -> dict[str, str]:
 def _changed_field(component: Any, name: str, key: str, changes: Mapping[str, Any], base: Path, at: Key) -> Any:
     """Return the new value of one field, which is called `name` in Python and `key` in scenarios.
 
-    A change such as `compress` replaces the whole field. Inner changes such as `compress.ratio` are applied after that.
+    For the key `compress`, a change of `compress` replaces the value, and one of `compress.ratio` changes a key in it.
     """
-    # `make` can only build whole dataclasses. So it gets a temporary one with just this field.
-    annotation = _annotations(type(component))[name]
-    holder_class = _temporary_dataclass({name: annotation})
-
-    def build_value(description: Any) -> Any:
-        holder = make(holder_class, {key: description}, base, at)
-        return getattr(holder, name)
-
+    build_value = _field_builder(type(component), name, key, base, at)
     value = build_value(changes[key]) if key in changes else getattr(component, name)
     prefix = f"{key}."
     inner_changes = {dotted.removeprefix(prefix): new for dotted, new in changes.items() if dotted.startswith(prefix)}
     if not inner_changes:
         return value
-    # If there is no component yet, or if the changes name a kind, they describe a whole new component.
     if value is None or "kind" in inner_changes:
+        # The inner changes alone describe a new component. Nothing of `value` is kept.
         return build_value(inner_changes)
     return with_keys(value, inner_changes, base, (*at, key))
+
+
+def _field_builder(cls: type, name: str, key: str, base: Path, at: Key) -> Callable[[Any], Any]:
+    """Return a function that checks and builds a value for the field `name` of `cls`, as if a scenario gave it.
+
+    `key` is the field's name in scenarios. It only differs from `name` if the field's annotation has an alias.
+    """
+    # `make` can only build whole dataclasses. So it gets a temporary one with just this field.
+    annotation = _annotations(cls)[name]
+    holder_class = _temporary_dataclass({name: annotation})
+
+    def build_value(description: Any) -> Any:
+        holder = make(holder_class, {key: description}, base, at)  # `make` takes the keys of scenarios.
+        return getattr(holder, name)
+
+    return build_value
 
 
 @cache
@@ -454,16 +468,24 @@ def _mistakes(error: ValidationError, cls: type, given: Any, at: Key) -> list[Mi
     `at` is the path in the scenario of the section that should have become a `cls`.
     """
     texts_by_path: dict[Key, list[str]] = {}
-    all_items = [dict(item) for item in error.errors()]
-    for item in _errors_of_closest_types(all_items, given):
-        path_in_section = _key_path(given, item["loc"], is_missing_key=item["type"] == "missing")
-        for inner_path, text in _mistakes_of_item(item, path_in_section, cls):
-            full_path = (*at, *path_in_section, *inner_path)
-            texts = texts_by_path.setdefault(full_path, [])
-            if text not in texts:
-                texts.append(text)
+    for path_in_section, text in _mistakes_in_section(error, cls, given):
+        texts = texts_by_path.setdefault((*at, *path_in_section), [])
+        if text not in texts:
+            texts.append(text)
     # A key that allows several types may have a message for each of them.
     return [(path, "; or ".join(texts)) for path, texts in texts_by_path.items()]
+
+
+def _mistakes_in_section(error: ValidationError, cls: type, given: Any) -> Iterator[Mistake]:
+    """Yield `(path of a key in cls, message)` for pydantic's errors in the input `given`. A path may repeat."""
+    all_items = [dict(item) for item in error.errors()]
+    # If a key allows several types, only the errors for those that fit its value best are reported.
+    for item in _errors_of_closest_types(all_items, given):
+        # A location of pydantic, such as `(0, "eta", "float")`, becomes the keys that the user wrote: `("eta",)`.
+        path = _key_path(given, item["loc"], is_missing_key=item["type"] == "missing")
+        # If the key holds a section, the error may concern keys inside it, such as its "kind".
+        for inner_keys, text in _mistakes_of_item(item, path, cls):
+            yield (*path, *inner_keys), text
 
 
 def _mistakes_of_item(item: dict[str, Any], path: Key, cls: type) -> Sequence[Mistake]:
@@ -487,7 +509,7 @@ def _errors_of_closest_types(items: list[dict[str, Any]], given: Any) -> list[di
     errors of the types that fit the input `given` best are kept. Errors outside of unions are all kept.
     """
     attempts = [_attempt_of(item, given) for item in items]  # None for an error outside of unions
-    distances_by_union = _distances_by_union(attempts)
+    distances_by_union = _distances_by_union([attempt for attempt in attempts if attempt is not None])
     kept_items = []
     for item, attempt in zip(items, attempts, strict=True):
         if attempt is None:
@@ -499,27 +521,8 @@ def _errors_of_closest_types(items: list[dict[str, Any]], given: Any) -> list[di
     return kept_items
 
 
-class _Distance(NamedTuple):
-    """How badly the input fits a member type of a union, over all errors for that type. Smaller is closer."""
-
-    worst_mismatch: int = 0
-    n_wrong_keys: int = 0
-
-
-def _distances_by_union(attempts: Sequence[_Attempt | None]) -> dict[tuple[Any, ...], dict[Any, _Distance]]:
-    """Return how badly the input fits each member type of each union, as `distances[union][member]`."""
-    distances: dict[tuple[Any, ...], dict[Any, _Distance]] = {}
-    for attempt in filter(None, attempts):
-        by_member = distances.setdefault(attempt.union, {})
-        so_far = by_member.get(attempt.member, _Distance())
-        by_member[attempt.member] = _Distance(
-            worst_mismatch=max(so_far.worst_mismatch, attempt.mismatch),
-            n_wrong_keys=so_far.n_wrong_keys + int(attempt.is_wrong_key),
-        )
-    return distances
-
-
-_SAME_TYPE, _OTHER_SCALAR_TYPE, _OTHER_STRUCTURE = range(3)  # the values of `_Attempt.mismatch`
+# Ranks of how badly a value fits a type, from best to worst. They are the values of `_Attempt.mismatch`.
+_SAME_TYPE, _OTHER_SCALAR_TYPE, _OTHER_STRUCTURE = range(3)
 
 
 class _Attempt(NamedTuple):
@@ -538,23 +541,41 @@ class _Attempt(NamedTuple):
     is_wrong_key: bool
 
 
+class _Distance(NamedTuple):
+    """How badly the input fits a member type of a union, over all errors for that type. Smaller is closer."""
+
+    worst_mismatch: int = 0
+    n_wrong_keys: int = 0
+
+
+def _distances_by_union(attempts: Sequence[_Attempt]) -> dict[tuple[Any, ...], dict[Any, _Distance]]:
+    """Return how badly the input fits each member type of each union, as `distances[union][member]`.
+
+    Each attempt is one error of pydantic for one member type, such as `float` in the union `float | Schedule`. The
+    distance of a member combines all its errors.
+    """
+    distances: dict[tuple[Any, ...], dict[Any, _Distance]] = {}
+    for attempt in attempts:
+        by_member = distances.setdefault(attempt.union, {})
+        so_far = by_member.get(attempt.member, _Distance())
+        by_member[attempt.member] = _Distance(
+            worst_mismatch=max(so_far.worst_mismatch, attempt.mismatch),
+            n_wrong_keys=so_far.n_wrong_keys + int(attempt.is_wrong_key),
+        )
+    return distances
+
+
 def _attempt_of(item: dict[str, Any], given: Any) -> _Attempt | None:
     """Describe the pydantic error `item` as a failed attempt to read a value as one member type of a union.
 
     Return None if the error concerns no union. The caller compares the attempts to find the type that the user meant.
-
-    For `eta: float | Schedule`, an error may have the location `(0, "eta", "float")`. The part `(0, "eta")` exists in
-    the input `given`, and locates the union. The next part, "float", is the member that pydantic has tried.
     """
-    error_type = item["type"]
-    # The location of a missing key ends in that key. The input lacks it, so it would be taken for a union's member.
-    loc = item["loc"][:-1] if error_type == "missing" else item["loc"]
-    depth_in_input, value = _follow(given, loc)
-    union_location, beyond_input = loc[:depth_in_input], loc[depth_in_input:]
-    if not beyond_input:
+    union_location, member_and_its_keys, value = _split_at_first_type(item, given)
+    if not member_and_its_keys:
         return None
-    member, *keys_inside_member = beyond_input
+    member, *keys_inside_member = member_and_its_keys
 
+    error_type = item["type"]
     # Two measures say how badly the value fits the member. The first is whether its type is wrong as a whole.
     is_type_error = error_type.endswith(("_type", "literal_error"))
     concerns_whole_value = not keys_inside_member
@@ -565,19 +586,30 @@ def _attempt_of(item: dict[str, Any], given: Any) -> _Attempt | None:
 
 
 def _type_mismatch(error_type: str, value: Any) -> int:
-    """Return the `_Attempt.mismatch` of a value that does not have the type which pydantic expected."""
+    """Rank how badly a value of a wrong type fits the type that pydantic expected. A higher rank is worse.
+
+    One scalar in place of another, such as a text for a number, is the smaller mistake. It is worse if the expected or
+    the given value is a list or a section.
+    """
     expects_collection = error_type in COLLECTION_ERROR_TYPES
     is_collection = isinstance(value, dict | list)
     return _OTHER_STRUCTURE if expects_collection or is_collection else _OTHER_SCALAR_TYPE
 
 
-def _follow(value: Any, loc: Sequence[str | int]) -> tuple[int, Any]:
-    """Follow a location into a nested value as far as it exists. Return the number of steps, and the value there."""
-    depth = 0
-    while depth < len(loc) and _has_entry(value, loc[depth]):
-        value = value[loc[depth]]
-        depth += 1
-    return depth, value
+def _split_at_first_type(item: dict[str, Any], given: Any) -> tuple[tuple[Any, ...], tuple[Any, ...], Any]:
+    """Split the location of the pydantic error `item` before the first name of a type that pydantic has tried.
+
+    Return the keys before that name, the rest of the location, and the value under those keys in the input `given`.
+    For the input `[{"eta": "x"}]`, the location `(0, "eta", "float")` gives `(0, "eta")`, `("float",)` and "x".
+    """
+    # Parts of a location that the input lacks are names of types. The exception is a missing key, which comes last.
+    loc = item["loc"][:-1] if item["type"] == "missing" else item["loc"]
+    value = given
+    n_keys = 0
+    while n_keys < len(loc) and _has_entry(value, loc[n_keys]):
+        value = value[loc[n_keys]]
+        n_keys += 1
+    return loc[:n_keys], loc[n_keys:], value
 
 
 def _has_entry(given: Any, part: str | int) -> bool:

@@ -46,8 +46,9 @@ class _Forwarder:
         """Make the old name of a module refer to the module at its new path."""
         name = module.__name__
         if name == "fedsim.laws":
-            # This is the only moved package, and it stays empty, so that its submodules reach this finder.
-            # As an alias of the new package, it would make Python load their files again, under the old names.
+            # This name is a package, and Python looks for its modules in the folders of its `__path__`. In the new
+            # package's folder, it would find the file for `fedsim.laws.report`, and load a second copy of that module.
+            # Without any folder, Python asks this finder, which forwards `fedsim.laws.report` like all other modules.
             module.__path__ = []
         else:
             sys.modules[name] = import_module(MOVED[name])

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import yaml
 
@@ -142,31 +142,40 @@ def _refuse_long(text: str, name: str, max_entries_by_section: Mapping[str, int]
 
 
 def _values_in(text: str) -> Iterator[tuple[Any, str, float]]:
-    """Walk through a YAML text, and count the entries of each top-level section.
+    """Yield for each node of a YAML text: its parser event, its top-level section, and the section's entries so far.
 
-    The section `sweep: {a: [1, 2], b: 3}` has the name `sweep`, a mapping as its body, and the two entries a and b.
-
-    Yields:
-        For every key and value: its parser event, the name of its section, and that section's entries so far.
+    Every key and every value is a node. The section `sweep: {a: 1, b: 3}` has four child nodes, which are two entries.
     """
     section = ""
-    follows_section_name = False
-    entries_per_node = 1.0
-    n_entries = 0.0
-    for event, depth in _nodes_in(text):
-        # At depth 1, the name of a section is followed by its body. The entries of the body are at depth 2.
-        is_section_name = depth == 1 and not follows_section_name
-        is_section_body = depth == 1 and follows_section_name
-        if is_section_name:
+    n_children = 0
+    children_per_entry = 1
+    for event, role in _nodes_with_roles(text):
+        if role == "name":
             section = event.value if isinstance(event, yaml.ScalarEvent) else ""
-            n_entries = 0.0
-        elif is_section_body:
-            # An entry of a mapping has two nodes, a key and a value, so each counts as half an entry.
-            entries_per_node = 0.5 if isinstance(event, yaml.MappingStartEvent) else 1.0
+            n_children = 0
+        elif role == "body":
+            # An entry of a mapping is a key and a value. An entry of a list is a single node.
+            children_per_entry = 2 if isinstance(event, yaml.MappingStartEvent) else 1
+        elif role == "child":
+            n_children += 1
+        yield event, section, n_children / children_per_entry
+
+
+def _nodes_with_roles(text: str) -> Iterator[tuple[Any, Literal["name", "body", "child", "other"]]]:
+    """Yield the parser event of each node of a YAML text, with the node's role in its top-level section.
+
+    In `seeds: [0, 1]`, the key `seeds` is the name, the list is the body, and each number is a child.
+    """
+    previous_role = "other"
+    for event, depth in _nodes_in(text):
+        if depth == 1:  # At the top level, each name is followed by its body.
+            role = "body" if previous_role == "name" else "name"
         elif depth == 2:
-            n_entries += entries_per_node
-        follows_section_name = is_section_name
-        yield event, section, n_entries
+            role = "child"
+        else:
+            role = "other"
+        yield event, role
+        previous_role = role
 
 
 def _nodes_in(text: str) -> Iterator[tuple[Any, int]]:

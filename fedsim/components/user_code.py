@@ -82,17 +82,20 @@ def pinning() -> Iterator[Sources]:
 
 @contextmanager
 def pinned_as(sources: Sources) -> Iterator[None]:
-    """Inside the `with` block, read files of code from `sources`, a snapshot of their texts by another process."""
+    """Inside the `with` block, read files of code from `sources`, a snapshot of their texts by another process.
+
+    If the caller has already pinned other texts of some files, these texts apply again after the block.
+    """
     with pinning():
-        earlier_sources = dict(_pinned_sources)
+        texts_of_caller = dict(_pinned_sources)
+        # The snapshot replaces all pinned texts.
         _pinned_sources.clear()
         _pinned_sources.update(sources)
         try:
             yield
         finally:
-            # Files that were pinned before the block get their old texts back. There is no `clear` here: files that
-            # were first pinned in the block stay pinned until the outermost `pinning` ends.
-            _pinned_sources.update(earlier_sources)
+            # Only the caller's files change back. The others keep their texts until the outermost `pinning` ends.
+            _pinned_sources.update(texts_of_caller)
 
 
 class _Loader(SourceFileLoader):
@@ -170,12 +173,11 @@ def _install_import_hook() -> None:
 def _add_to_search_path(base: Path) -> None:
     """Let Python find the modules of the scenario folder `base`, before those of other scenarios."""
     folder = str(base.resolve())
-    is_added_by_fedsim = folder in _added_scenario_folders
-    if folder in sys.path and not is_added_by_fedsim:
-        return  # Python or the user has put the folder on the path, so it keeps its place.
-    if not is_added_by_fedsim:
+    if folder not in _added_scenario_folders:
+        if folder in sys.path:
+            return  # Python or the user has put the folder on the path, so it keeps its place.
         _added_scenario_folders.append(folder)
-    # The new order is Python's usual folders, this folder, and then those of other scenarios.
+    # This puts the folder on the path, or moves it: after Python's usual folders, and before those of other scenarios.
     sys.path[:] = _search_path(base)
 
 
@@ -261,19 +263,22 @@ def _has_hash(file: Path, expected_hash: str) -> bool:
 def files_of(module: str, base: Path) -> dict[str, Path]:
     """Return the files of the user's modules that importing `module` may load, by module name. No code runs.
 
-    `module` is a path (`file.py`), the name of a module directly in `base`, or another name such as `package.module`.
-    All files found are also added to `_statically_known_files`, here or in `_reachable_files`.
+    If `module` is a path such as `file.py`, it has no module name. The result then only has the files that it imports.
     """
     file = _named_file(module, base)
-    if file is None:  # Python must search for this name.
+    if file is None:  # a name such as `package.module`, which Python must search for
         return _reachable_files([module], base)
-    if not exists(file):
-        return {}
+    if module.endswith(".py"):  # a path
+        return _files_imported_by(file, base) if exists(file) else {}
+    return _files_imported_by(file, base) | {module: file.resolve()}  # the name of a module directly in `base`
+
+
+def _files_imported_by(file: Path, base: Path) -> dict[str, Path]:
+    """Return the user's files that the import statements of `file` reach, even indirectly, by module name."""
+    # A scenario names this file, so `dynamic_import_hashes` must not take it for one that a dynamic import has loaded.
     _statically_known_files.add(file.resolve())
-    imported_files = _reachable_files(_imports(source_of(file), package=""), base)
-    if module.endswith(".py"):  # A path is no module name, so it has no entry in the result.
-        return imported_files
-    return imported_files | {module: file.resolve()}  # a module directly in `base`
+    imported_names = _imports(source_of(file), package="")
+    return _reachable_files(imported_names, base)
 
 
 def hashes_of(modules: Iterable[str], base: Path) -> dict[str, str]:
@@ -290,19 +295,28 @@ def dynamic_import_hashes(base: Path, known_hashes: Collection[str] = ()) -> dic
         known_hashes: hashes of the files that the run's scenario and import statements name.
     """
     base = base.resolve()
-    hashes_named_by_this_run = known_hashes
-    run_imports_dynamically = any(file_hash in _hashes_with_dynamic_imports for file_hash in hashes_named_by_this_run)
+    run_imports_dynamically = any(file_hash in _hashes_with_dynamic_imports for file_hash in known_hashes)
     hashes = {}
     for file, file_hash in sorted(_loaded_by_fedsim.values()):
-        # Case 1: no scenario of this process names the file, even through import statements. A dynamic import did.
-        was_loaded_dynamically = file not in _statically_known_files
-        # Case 2: only another run names the file. This run may still import it dynamically, which would leave no trace
-        # because the module is already loaded.
-        may_be_reused_from_other_run = run_imports_dynamically and file_hash not in hashes_named_by_this_run
-        if was_loaded_dynamically or may_be_reused_from_other_run:
+        is_named_by_run = file_hash in known_hashes
+        if _may_be_imported_dynamically(file, is_named_by_run, run_imports_dynamically):
             path = file.relative_to(base) if file.is_relative_to(base) else file
             hashes[str(path)] = file_hash
     return hashes
+
+
+def _may_be_imported_dynamically(loaded_file: Path, is_named_by_run: bool, run_imports_dynamically: bool) -> bool:
+    """Return whether the current run may have imported a loaded file dynamically, as by `import_module`.
+
+    A run names a file if its scenario or its import statements do. Earlier runs of this process may have loaded it too.
+    """
+    is_named_by_any_run = loaded_file in _statically_known_files
+    if not is_named_by_any_run:
+        return True  # Only a dynamic import can have loaded it.
+    if is_named_by_run:
+        return False
+    # Another run has loaded the file. Importing it again leaves no trace, so any dynamic import may have used it.
+    return run_imports_dynamically
 
 
 def changed(hashes: Mapping[str, str], base: Path) -> list[str]:
