@@ -167,22 +167,32 @@ def powers_packet(v: torch.Tensor, drawn: torch.Tensor) -> Body:
 
 
 def _exponent_codes(v: torch.Tensor, drawn: torch.Tensor) -> torch.Tensor:
-    """Round each magnitude at random to a neighbouring power of two, without bias. Return the exponents plus 127.
+    """Round each magnitude at random to a neighbouring power of two, without bias. Return the codes of the results.
 
-    `drawn` has uniform random numbers. Zero gets the code 0, and numbers that are not finite get `NO_NUMBER`.
+    The codes 1 to 254 stand for 2^-126 to 2^127, and the code 0 for zero. Numbers that are not finite get `NO_NUMBER`.
+    `drawn` has uniform random numbers in [0, 1).
     """
     magnitude = v.double().abs()
     largest_exponent = 127
     code_offset = 127
-    # |v| = mantissa * 2^upper_exponent with a mantissa in [1/2, 1), so 2^upper_exponent is the next power above |v|.
-    mantissa, upper_exponent = torch.frexp(magnitude)
-    rounds_up = drawn < 2.0 * mantissa - 1.0  # The probability grows from 0 at the lower power to 1 at the upper.
-    codes = torch.where(rounds_up, upper_exponent, upper_exponent - 1).clamp_(max=largest_exponent) + code_offset
-    # A magnitude below the smallest power is rounded up to it (code 1), or down to zero (code 0).
+    codes = _random_exponents(magnitude, drawn).clamp_(max=largest_exponent) + code_offset
+    # A tiny magnitude lies between zero (code 0) and the smallest power, 2^-126 (code 1). It is rounded up with the
+    # probability `|v| / smallest_power`.
     smallest_power = 2.0**LEAST_EXPONENT
     tiny_rounds_up = drawn * smallest_power < magnitude
     codes = torch.where(magnitude < smallest_power, tiny_rounds_up.to(codes.dtype), codes)
     return codes.masked_fill_(~v.isfinite(), NO_NUMBER)
+
+
+def _random_exponents(magnitude: torch.Tensor, drawn: torch.Tensor) -> torch.Tensor:
+    """Round each magnitude at random to a neighbouring power of two, and return the exponent of that power.
+
+    For example, 5 becomes 2^3 with the probability 1/4, and otherwise 2^2. So its mean stays 5.
+    """
+    mantissa, upper_exponent = torch.frexp(magnitude)  # 5 = 0.625 * 2^3
+    # The mantissa grows from 1/2 at the lower power to 1 at the upper one, so this probability grows from 0 to 1.
+    probability_up = 2.0 * mantissa - 1.0
+    return torch.where(drawn < probability_up, upper_exponent, upper_exponent - 1)
 
 
 def sign_packet(v: torch.Tensor, sizes: tuple[int, ...]) -> Body:
@@ -200,16 +210,17 @@ def sign_packet(v: torch.Tensor, sizes: tuple[int, ...]) -> Body:
 def _device_packet(make_packet: Callable[..., Body], dense: torch.Tensor, **fields: torch.Tensor) -> DevicePacket:
     """Return a packet whose `fields [rows, ...]` stay on the device. A row is only copied to the CPU to be encoded.
 
-    `make_packet(dense, **fields)` builds an ordinary packet, such as a `SignPacket`. Its method `lengths` is called
-    with the fields still on the device, so it may only use their shapes.
+    `make_packet(dense, **fields)` builds an ordinary packet for the CPU, such as a `SignPacket`.
     """
+    # Such a packet cannot encode fields that are on a device. But it can count their bytes, which only needs shapes.
+    bytes_per_row = make_packet(dense, **fields).lengths()
 
     def cpu_packet_of_row(row: int) -> Body:
-        arrays = {name: rows[row : row + 1].numpy(force=True) for name, rows in fields.items()}
+        """Copy the fields of one row to the CPU, and return them as a packet that can be encoded."""
+        cpu_fields = {name: rows[row : row + 1].numpy(force=True) for name, rows in fields.items()}
         # Encoding only needs the shape and the type of the dense row, so a blank one will do.
-        return make_packet(blank_row(dense), **arrays)
+        return make_packet(blank_row(dense), **cpu_fields)
 
-    bytes_per_row = make_packet(dense, **fields).lengths()
     return DevicePacket(dense, bytes_per_row, cpu_packet_of_row)
 
 
@@ -226,9 +237,9 @@ def _equal_size_groups(v: torch.Tensor, sizes: Sequence[int]) -> Iterator[torch.
 
 
 def _repeated_per_entry(values: torch.Tensor, sizes: Sequence[int]) -> torch.Tensor:
-    """Return the value of each block `[rows, blocks]` for each of its entries, or one column for a single block."""
+    """Repeat `values [rows, blocks]` for each entry of their blocks. With the sizes (2, 1), [a, b] gives [a, a, b]."""
     if len(sizes) == 1:
-        return values
+        return values  # A single column needs no copies, because it broadcasts to all entries.
     return values.repeat_interleave(torch.tensor(sizes).to(values.device), dim=1, output_size=sum(sizes))
 
 
@@ -240,15 +251,22 @@ def _joined_float32_ceiling(parts: Sequence[torch.Tensor]) -> torch.Tensor:
 
 
 def _in_level_units(v: torch.Tensor, norms: torch.Tensor, sizes: Sequence[int], s: int) -> torch.Tensor:
-    """Return `s v / norm`, or 0 in blocks whose norm is 0 or not finite."""
+    """Scale each block of `v` so that its norm becomes s, the highest level.
+
+    `norms` has the shape `[rows, blocks]`. A block whose norm is 0 or not finite becomes 0.
+    """
     # torch would compute `s / norms` as `s * (1 / norms)`, which rounds twice. Dividing two tensors rounds once.
-    ratios = torch.full_like(norms, s, dtype=torch.float64) / norms
-    return (v * _repeated_per_entry(ratios, sizes)).nan_to_num_(nan=0.0, posinf=0.0, neginf=0.0)
+    levels_per_value = torch.full_like(norms, s, dtype=torch.float64) / norms
+    scaled = v * _repeated_per_entry(levels_per_value, sizes)
+    # If a norm is 0 or not finite, its block now has only zeros, infinities and nan.
+    return scaled.nan_to_num_(nan=0.0, posinf=0.0, neginf=0.0)
 
 
 def _decoded_levels(
     levels: torch.Tensor, norms: torch.Tensor, sizes: Sequence[int], s: int, factor: float
 ) -> torch.Tensor:
-    """Return `factor * norm * level / s` in float64, or nan if the norm is not finite."""
+    """Return the values `factor * norm * level / s` in float64, where s is the highest level."""
+    # s becomes a tensor, because torch may divide by a plain number through its reciprocal, which rounds twice.
     value_per_level = factor * norms.double() / torch.full_like(norms, s)  # [rows, blocks]
+    # A block with an infinite norm has levels of 0. It is decoded as 0 * inf, which is nan.
     return levels * _repeated_per_entry(value_per_level, sizes)

@@ -94,7 +94,7 @@ def with_changes(data: Data, parts: Parts, seed: int) -> Data:
     if changes.attack is None:
         return replace(data, further=extra_test_sets)
     features, labels = _attacked_records(data, parts, changes, seed)
-    # `room` holds the array behind the old features, so it does not belong to the new ones.
+    # `data.room` lists a buffer that contains the old features, which a problem may reuse. The new ones have none.
     return replace(data, features=features, labels=labels, room=[], further=extra_test_sets)
 
 

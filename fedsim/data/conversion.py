@@ -18,16 +18,19 @@ Labels = torch.Tensor | NDArray[np.str_]
 
 
 def as_inputs(given: Any) -> Inputs:
-    """Return the inputs of one or of all records: a tensor, or tensors by name."""
+    """Return the inputs of one or of all records: a tensor, or tensors by name.
+
+    Named inputs of booleans keep their type, because they may be masks. A single input of booleans becomes int64.
+    """
     if isinstance(given, Mapping):
-        return {name: _input_tensor(value, keeps_masks=True) for name, value in given.items()}
-    return _input_tensor(given, keeps_masks=False)
+        return {name: _input_tensor(value, keeps_booleans=True) for name, value in given.items()}
+    return _input_tensor(given, keeps_booleans=False)
 
 
-def _input_tensor(given: Any, keeps_masks: bool) -> torch.Tensor:
+def _input_tensor(given: Any, keeps_booleans: bool) -> torch.Tensor:
     """Return an input as a dense tensor. Bytes are scaled to [0, 1], and other whole numbers become int64.
 
-    Booleans become int64 too, unless `keeps_masks` is set.
+    Booleans become int64 too, unless `keeps_booleans` is set.
     """
     if isinstance(given, torch.Tensor):
         inputs = given.detach().cpu()
@@ -40,7 +43,7 @@ def _input_tensor(given: Any, keeps_masks: bool) -> torch.Tensor:
         return inputs.float().div_(255)
     if inputs.dtype == torch.bfloat16:
         return inputs.float()  # NumPy does not have this type.
-    stays_boolean = keeps_masks and inputs.dtype == torch.bool
+    stays_boolean = keeps_booleans and inputs.dtype == torch.bool
     if inputs.is_floating_point() or inputs.is_complex() or stays_boolean:
         return inputs
     return inputs.long()
@@ -132,8 +135,13 @@ def _labels_from_objects(values: list[Any]) -> Labels:
     """Return labels that are all text as an array of text, and labels that are all real numbers as a tensor."""
     if all(isinstance(value, str) for value in values):
         return np.array(values, np.str_)
-    _check_labels_are_numbers(values)
-    return _as_numeric_labels(_tensor_without_copy(np.ascontiguousarray(np.array(values))))
+    if all(isinstance(value, Real) for value in values):
+        return _as_numeric_labels(_tensor_without_copy(np.ascontiguousarray(np.array(values))))
+    kinds = dict.fromkeys(type(value).__name__ for value in values)
+    # `step` is the option of a network for a custom training step, which takes any labels.
+    raise InputError(
+        f"data: the labels contain {' and '.join(kinds)}. Use numbers or text, without missing values, or use step"
+    )
 
 
 def _as_numeric_labels(labels: torch.Tensor) -> torch.Tensor:
@@ -152,17 +160,6 @@ def _joined_labels(given: Any) -> torch.Tensor | NDArray[Any]:
         return np.asarray(given)
     except (ValueError, RuntimeError):
         raise InputError("data: the labels have different lengths. Use step and collate") from None
-
-
-def _check_labels_are_numbers(labels: list[Any]) -> None:
-    """Raise an error that lists the types of the labels, unless all are real numbers."""
-    if all(isinstance(label, Real) for label in labels):
-        return
-    kinds = dict.fromkeys(type(label).__name__ for label in labels)
-    # The advice includes text, since the caller accepts labels that are all text. A custom `step` takes any labels.
-    raise InputError(
-        f"data: the labels contain {' and '.join(kinds)}. Use numbers or text, without missing values, or use step"
-    )
 
 
 def _tensor_without_copy(array: NDArray[Any]) -> torch.Tensor:

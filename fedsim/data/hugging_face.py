@@ -67,18 +67,25 @@ def _category_names_by_column(data: Any) -> dict[str, tuple[str, ...]]:
 def class_names(parts: Collection[Any], label: Label) -> tuple[str, ...]:
     """Return the class names, indexed by class number. The result is empty if the labels have no names.
 
-    `parts` are the data of the splits or clients. Each may wrap several Hugging Face Datasets. One Dataset may lack the
-    last classes, so the result is the longest list of names that any has for the label column.
+    `parts` are the data of the splits or clients. One of them may lack the last classes, so the longest list of names
+    counts.
 
     Raises:
         InputError: they give different names to the same number, in any column.
     """
-    datasets = [source for part in parts for source in sources(part)]
+    # A part may be a Subset or a ConcatDataset of torch. The names are stored in the Datasets inside it.
+    datasets = [dataset for part in parts for dataset in sources(part)]
     longest_names_by_column = _agreed_names_by_column(datasets)
+    label_column = _first_named_label_column(datasets, label)
+    return () if label_column is None else longest_names_by_column[label_column]
+
+
+def _first_named_label_column(datasets: list[Any], label: Label) -> str | None:
+    """Return the label column of the first data set whose classes have names, or None if there is no such data set."""
     for dataset in datasets:
-        if classes := _label_column_and_names(dataset, label):  # Any Dataset with names shows the label column.
-            return longest_names_by_column[classes.column]
-    return ()
+        if classes := _label_column_and_names(dataset, label):
+            return classes.column
+    return None
 
 
 def _agreed_names_by_column(datasets: list[Any]) -> dict[str, tuple[str, ...]]:
@@ -100,8 +107,13 @@ def _agreed_names_by_column(datasets: list[Any]) -> dict[str, tuple[str, ...]]:
 def harmonise_labels(parts: Mapping[Key, Any], label: Label, ignored: int) -> tuple[dict[Key, Any], tuple[str, ...]]:
     """Give Hugging Face Datasets a common numbering of categories, and remove their unlabelled records.
 
-    Unlabelled records stay if the loss skips them, as with `ignored=-1`. A test or validation split without any label
-    is always removed. Other kinds of data stay unchanged.
+    A test or validation split in which no record has a label is always removed. Other kinds of data stay unchanged.
+
+    Args:
+        parts: the data of each split or client.
+        label: name of the label column. If it is no text, a usual name such as "label" is used.
+        ignored: the label that the loss skips. Hugging Face gives unlabelled records the label -1. So with
+            `ignored=-1`, they do no harm and are kept.
 
     Returns:
         The data sets, and notes on the changes.
@@ -250,11 +262,14 @@ def is_table(data: Any, label: str | None, accepted: Accepted | None, drop: Coll
 def frame(table: Any, drop: Collection[str]) -> Any:
     """Return a Dataset as a pandas frame. Other tables are returned unchanged.
 
-    The frame has the columns that the Dataset's format shows, and those in `drop`, which a partition may need.
+    `drop` names columns that are no inputs of the network. A partition may still need them, so the frame has them even
+    if the Dataset's format hides them. Other hidden columns are left out.
     """
     if not is_dataset(table):
         return table
-    return table.to_pandas()[[name for name in table.column_names if name in (*_visible_columns(table), *drop)]]
+    needed_columns = (*_visible_columns(table), *drop)
+    in_original_order = [name for name in table.column_names if name in needed_columns]
+    return table.to_pandas()[in_original_order]
 
 
 def table_notes(table: Any, label: str | None, drop: Collection[str]) -> tuple[str, ...]:

@@ -53,16 +53,17 @@ class Bundled(KnownSource):
     header: ClassVar[int] = 1
     features: ClassVar[tuple[str, ...]]
     classes: ClassVar[tuple[str, ...]] = ()
-    constant: ClassVar[Constant] = "refuse"
+    constant: ClassVar[Constant] = "refuse"  # the treatment of features that have the same value in all records
 
     def read(self, around: LoadContext) -> Data:
         """Return a data set from the files of scikit-learn, without importing this library."""
         table = self._read_table()
         values = np.ascontiguousarray(table[:, :-1])
         labels, task = self._labels_and_task(table[:, -1].copy())
-        are_pixels = self.constant == "keep"  # This identifies `Digits`, the only bundled set of images.
-        # A partition can split the records by one of the `columns`. These are the features, unless they are pixels.
-        columns = {} if are_pixels else dict(zip(self.features, values.T, strict=True))
+        keeps_constant_features = self.constant == "keep"
+        # A partition can split the records by one of the `columns`, which are the features by name. `Digits` offers
+        # none, since its features are pixels. It is the only bundled set that keeps constant features.
+        columns = {} if keeps_constant_features else dict(zip(self.features, values.T, strict=True))
         data = Data(
             features=values,
             labels=labels,
@@ -72,7 +73,7 @@ class Bundled(KnownSource):
             classes=self.classes,
             feature_names=self.features,
         )
-        return checked(data, self.constant)
+        return checked(data, constant=self.constant)
 
     def _labels_and_task(self, last_column: NDArray[np.float64]) -> tuple[NDArray[Any], Task]:
         """Return the last column of the table as regression targets or as class numbers, and the task."""
