@@ -181,15 +181,17 @@ def _recorded_round(algorithm: SyncAlgorithm, state: Any, k: int, tape: Any) -> 
     return tape.recursion(algorithm, new_state, is_shared)
 
 
-def _with_unknown_vectors(state: Any, tape: Any) -> tuple[Any, NDArray[np.bool_]]:
-    """Return a copy of the state with a new unknown for each vector, and which vectors are equal on all nodes."""
+def _with_unknown_vectors(state: Any, tape: _Tape) -> tuple[Any, NDArray[np.bool_]]:
+    """Return a copy of the state in which each vector is a new unknown, and the mask `is_shared`.
+
+    A field of the state may hold several vectors. The mask says for each vector whether it is equal on all nodes.
+    """
     unknowns_by_field = {}
     is_shared = []
     for name, value, is_per_node in parts_of(state):
         if isinstance(value, torch.Tensor) and value.numel():
-            n_vectors = value.numel() // tape.width
-            unknowns_by_field[name] = tape.new_unknowns(n_vectors).reshape(value.shape)
-            is_shared += [not is_per_node] * n_vectors
+            unknowns_by_field[name] = tape.new_unknowns_like(value)
+            is_shared += [not is_per_node] * tape.count_vectors(value)
     return dataclasses.replace(state, **unknowns_by_field), np.array(is_shared)
 
 
@@ -210,20 +212,19 @@ def _check_coefficients_stay(old_state: Any, new_state: Any) -> None:
 
 
 def _predicts_simulation(recursion: Recursion, simulated: Recursion, random_inputs: Matrix) -> bool:
-    """Return whether `coefficients @ random_inputs` equals each vector that a simulated round has computed.
+    """Return whether the coefficients in `recursion` reproduce a round that was simulated on random vectors.
 
-    Args:
-        recursion: the coefficients, one row `[inputs]` for each computed vector.
-        simulated: the actual vectors, `[width]` each. This `Recursion` is only a container with the same layout.
-        random_inputs: `[inputs, width]`, the vectors that the round got as its state and as its operators' results.
+    These vectors are the rows of `random_inputs`. For example, if `recursion.output` is `[1, -2]`, then
+    `simulated.output` must be the vector `random_inputs[0] - 2 * random_inputs[1]`.
     """
     if [operator.kind for operator in recursion.operators] != [operator.kind for operator in simulated.operators]:
         return False
     tolerance = TOLERANCE * np.abs(random_inputs).max()
-    for coefficients, vectors in zip(_computed_arrays(recursion), _computed_arrays(simulated), strict=True):
+    for coefficients, actual in zip(_computed_arrays(recursion), _computed_arrays(simulated), strict=True):
         if coefficients.shape[-1] != len(random_inputs):  # The simulated round had another number of inputs.
             return False
-        if not np.allclose(coefficients @ random_inputs, vectors, rtol=0, atol=tolerance):
+        predicted = coefficients @ random_inputs
+        if not np.allclose(predicted, actual, rtol=0, atol=tolerance):
             return False
     return True
 
@@ -309,6 +310,14 @@ class _Tape:
             self.issued_vectors.append(torch.from_numpy(self._next_vector()))
         return torch.cat(self.issued_vectors[n_earlier:], dim=1)
 
+    def new_unknowns_like(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Return a tensor of the same shape, with a new unknown in place of each of its vectors."""
+        return self.new_unknowns(self.count_vectors(tensor)).reshape(tensor.shape)
+
+    def count_vectors(self, tensor: torch.Tensor) -> int:
+        """Return how many vectors of length `width` lie side by side in a tensor."""
+        return tensor.numel() // self.width
+
     def _next_vector(self) -> Matrix:
         """Return a random vector `[1, width]` if the tape has a `_random_scale`, and else the next unit vector."""
         if self._random_scale is not None:
@@ -330,29 +339,31 @@ class _Tape:
         self._operators += [Operator(kind, a.clone(), v.clone(), delta) for a, v in pairs]
 
     def recursion(self, algorithm: SyncAlgorithm, state: Any, is_shared: NDArray[np.bool_]) -> Recursion:
-        """Return the `Recursion` of a simulation that has ended in `state`.
-
-        On a tape of unit vectors, each computed vector is its own row of coefficients. So the vectors of `state` form
-        the `transition` matrix, and the node's model is the `output` row. On a random tape, the same fields hold the
-        plain vectors, for a comparison.
+        """Collect the results of a simulation in a `Recursion`: the final `state`, its model, and all operators.
 
         `is_shared` marks the parts of the initial state that are equal on all nodes.
         """
-        if self._random_scale is None:
-            # Entry j of a computed vector is its coefficient of the j-th unit vector. The remaining entries are unused.
-            n_entries = len(self.issued_vectors)
-        else:
-            n_entries = self.width  # Random vectors use all entries.
+        n_used = self._count_used_entries()  # The rest of each vector is padding, and is cut off.
         tensors = [value for _name, value, _is_per_node in parts_of(state) if isinstance(value, torch.Tensor)]
-        state_rows = torch.cat([tensor.reshape(-1, self.width) for tensor in tensors if tensor.numel()])
-        model = algorithm.local_model(state, self)  # type: ignore[arg-type]
-        operators = [
-            Operator(kind, argument.numpy()[:n_entries], value.numpy()[:n_entries], delta)
+        state_vectors = torch.cat([tensor.reshape(-1, self.width) for tensor in tensors if tensor.numel()])
+        oracle: Any = self  # The tape stands in for the node's oracle.
+        model = algorithm.local_model(state, oracle)  # `[1, width]`
+        operators = tuple(
+            Operator(kind, argument.numpy()[:n_used], value.numpy()[:n_used], delta)
             for kind, argument, value, delta in self._operators
-        ]
-        transition = state_rows.numpy()[:, :n_entries]
-        output = model.numpy()[0, :n_entries]
-        return Recursion(is_shared, transition, output, tuple(operators))
+        )
+        transition = state_vectors.numpy()[:, :n_used]
+        output = model.numpy()[0, :n_used]
+        return Recursion(is_shared, transition, output, operators)
+
+    def _count_used_entries(self) -> int:
+        """Return how many of the first entries of a computed vector can differ from 0.
+
+        Random vectors fill all `width` entries, and each unit vector fills one. For example, if the tape has issued
+        the two unit vectors x and g, then `x - 0.1 g` is `[1, -0.1, 0, 0, ...]`.
+        """
+        has_random_vectors = self._random_scale is not None
+        return self.width if has_random_vectors else len(self.issued_vectors)
 
     # The following methods replace those that algorithms call.
 
@@ -428,22 +439,20 @@ class _Tape:
             return end.value
 
     def answer(self, request: Any) -> Any:
-        """Answer a communication request with fresh unknown vectors, and record what they stand for.
-
-        `request.v` is the message. It must consist of whole vectors of length `width`. A sum is recorded as a mean, so
-        its result is multiplied by n.
-        """
+        """Answer a communication request with new unknowns, and record that they are its result."""
         message: Any = getattr(request, "v", None)
         if isinstance(request, Mix | Sum | Mean) and isinstance(message, tuple):
             # Each part of the message is answered as a request of its own.
             return tuple(self.answer(dataclasses.replace(request, v=part)) for part in message)
-        kind, sent = _operator_of(request)
-        if sent.numel() % self.width:
+        kind, sent = _operator_of(request)  # The kind is "W" or "laplacian" for a `Mix`, and "mean" otherwise.
+        has_only_whole_vectors = sent.numel() % self.width == 0
+        if not has_only_whole_vectors:
             raise Unsupported("it sends single numbers in addition to vectors, which certificates do not support")
-        # Each vector of the result is a new unknown, and `record_operator` records the message from which it arises.
-        result = self.new_unknowns(sent.numel() // self.width).reshape(sent.shape)
+        result = self.new_unknowns_like(sent)
         self.record_operator(kind, sent, result)
-        return self.n * result if isinstance(request, Sum) else result
+        if isinstance(request, Sum):
+            return self.n * result  # `result` stands for the mean over the n nodes.
+        return result
 
 
 def _operator_of(request: Any) -> tuple[OperatorKind, torch.Tensor]:
@@ -489,9 +498,9 @@ class _RecordingCompressor(Compressor):
             raise Unsupported("its compressor is no contraction. Use more levels, or scaled: true")
         if delta == 1.0:  # the compressor is exact
             return DensePacket(v, v)
-        tape = rng.tape  # the stand-in for the random numbers knows the tape that records the round
-        n_vectors = v.numel() // tape.width
-        unknown_error = tape.new_unknowns(n_vectors)
+        tape: _Tape = rng.tape  # `rng` is a stand-in, which knows the tape that records the round.
+        # A message may consist of several vectors, and each gets a separate error.
+        unknown_error = tape.new_unknowns(tape.count_vectors(v))
         tape.record_operator("error", argument=v, value=unknown_error, delta=delta)
         received = v + unknown_error
         return DensePacket(received, v)  # the second argument only gives the size of the message

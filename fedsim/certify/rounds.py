@@ -18,8 +18,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import product
-from typing import Any, ClassVar
+from itertools import pairwise, product
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 
@@ -86,33 +86,27 @@ class Unrolled:
     def of(cls, recursion: ExactRecursion, rounds: int) -> Unrolled:
         """Apply a recursion `rounds` times, and express every vector as a linear combination of the unknowns.
 
-        The unknowns are the first state s0 and the inputs a0, a1, ... of each round. Inputs are the results of
-        operators, such as gradients. A vector is stored as its row of coefficients, one for each unknown.
-
-        With three rounds, the Lyapunov function gets `before = [s0, a0, a1]` and `after = [s1, a1, a2]`, where s1 is
-        the second state.
+        The unknowns are the first state and the inputs of each round. Inputs are the results of operators, such as
+        gradients. A vector is stored as its row of coefficients, one for each unknown.
         """
-        n_states, n_inputs = recursion.n_states, recursion.n_inputs
-        unknowns = identity(n_states + rounds * n_inputs)
-        first_state, inputs = unknowns[:n_states], unknowns[n_states:]
+        unknowns = identity(recursion.n_states + rounds * recursion.n_inputs)
+        if rounds == 0:
+            no_rows = unknowns[:0]
+            return cls(before=no_rows, after=no_rows, rounds=())
 
-        state = first_state
-        second_state = unknowns[:0]  # stays empty without rounds
+        # Round k computes `states[k + 1]` from `states[k]` and `inputs[k]`.
+        states = [unknowns[: recursion.n_states]]
+        inputs = np.split(unknowns[recursion.n_states :], rounds)
         operators_by_round = []
         for k in range(rounds):
-            inputs_of_round = inputs[k * n_inputs : (k + 1) * n_inputs]
-            state_and_inputs = np.vstack([state, inputs_of_round])
-            operators = recursion.operators
-            state = recursion.transition @ state_and_inputs
-            if k == 0:
-                # A tied pair is two components u and v of the state with `v = W u`. It counts as one more mixing step.
-                # Only s0 needs it: for later states, the relation follows from the recursion.
-                operators = (*operators, *recursion.tied_pairs)
-                second_state = state
+            state_and_inputs = np.vstack([states[k], inputs[k]])
+            states.append(recursion.transition @ state_and_inputs)
+            operators = _operators_of_round(recursion, k)
             operators_by_round.append(tuple(operator.in_coordinates(state_and_inputs) for operator in operators))
 
-        before = unknowns[: len(unknowns) - n_inputs]  # without the inputs of the last round
-        after = np.vstack([second_state, inputs[n_inputs:]])  # without the inputs of the first round
+        # The Lyapunov function V depends on a state and the inputs that follow it. `after` is one round later.
+        before = np.vstack([states[0], *inputs[:-1]])
+        after = np.vstack([states[1], *inputs[1:]])
         return cls(before, after, tuple(operators_by_round))
 
     def operators(self, kind: str, rounds: slice = slice(None)) -> list[Operator]:
@@ -137,8 +131,22 @@ class Unrolled:
         return Unrolled(self.before.astype(float), self.after.astype(float), rounds)
 
 
+def _operators_of_round(recursion: ExactRecursion, k: int) -> tuple[Operator, ...]:
+    """Return the operators that the proof uses in round k. In round 0, they include the tied pairs.
+
+    A tied pair is two parts u and v of the state that always satisfy `v = W u`, so it has the form of an operator W.
+    The proof only needs this fact for the first state. For later states, it follows from the recursion.
+    """
+    if k == 0:
+        return (*recursion.operators, *recursion.tied_pairs)
+    return recursion.operators
+
+
 # The numbers of the four inequalities: the decrease of `V` and its lower bound, for the mean and the disagreement.
-_MEAN_DECREASE, _DISAGREEMENT_DECREASE, _MEAN_BOUND, _DISAGREEMENT_BOUND = range(4)
+_ALL_INEQUALITIES = range(4)
+_MEAN_DECREASE, _DISAGREEMENT_DECREASE, _MEAN_BOUND, _DISAGREEMENT_BOUND = _ALL_INEQUALITIES
+_DECREASE_INEQUALITIES = (_MEAN_DECREASE, _DISAGREEMENT_DECREASE)
+_DISAGREEMENT_INEQUALITIES = (_DISAGREEMENT_DECREASE, _DISAGREEMENT_BOUND)
 
 
 @dataclass(frozen=True, eq=False)
@@ -161,13 +169,15 @@ class RoundInequalities:
     def of(
         cls, assumptions: Assumptions, mean: ExactRecursion, disagreement: ExactRecursion, memory: int
     ) -> RoundInequalities:
-        """Return the inequalities for a `V` that includes `memory` past rounds."""
-        # The decrease involves the current round, too. The order is that of the numbers of the inequalities.
-        mean_decrease = Unrolled.of(mean, memory + 1)
-        disagreement_decrease = Unrolled.of(disagreement, memory + 1)
-        mean_bound = Unrolled.of(mean, memory)
-        disagreement_bound = Unrolled.of(disagreement, memory)
-        return cls(assumptions, (mean_decrease, disagreement_decrease, mean_bound, disagreement_bound))
+        """Return the inequalities for a Lyapunov function V that depends on `memory` past rounds."""
+        # The decrease compares V before and after a round, so it spans one round more than the lower bound of V.
+        unrolled_by_inequality = {
+            _MEAN_DECREASE: Unrolled.of(mean, rounds=memory + 1),
+            _DISAGREEMENT_DECREASE: Unrolled.of(disagreement, rounds=memory + 1),
+            _MEAN_BOUND: Unrolled.of(mean, rounds=memory),
+            _DISAGREEMENT_BOUND: Unrolled.of(disagreement, rounds=memory),
+        }
+        return cls(assumptions, tuple(unrolled_by_inequality[inequality] for inequality in _ALL_INEQUALITIES))
 
     @property
     def sizes(self) -> tuple[int, ...]:
@@ -182,98 +192,102 @@ class RoundInequalities:
     def multipliers(self, speed: Any) -> Iterator[Multiplier]:
         """Yield the unknowns that the solver must find to prove `V(next) <= (1 - speed)^2 V(now)`.
 
-        The unknowns are the matrices of the Lyapunov function V, and the weights of known facts such as convexity. Each
-        is a `Multiplier`, which also says what the unknown adds to each of the four inequalities.
+        They are the coefficients of the Lyapunov function V, and the weights with which the proof uses known facts.
         """
         rho_squared = (1 - speed) ** 2
-        # The nodes' mean and their disagreement each have a separate V.
-        for decrease, bound in ((_MEAN_DECREASE, _MEAN_BOUND), (_DISAGREEMENT_DECREASE, _DISAGREEMENT_BOUND)):
-            yield self._matrix_of_lyapunov(decrease, bound, rho_squared)
-        # They share the weights of the facts about convexity and compression.
-        yield from self._convexity_multipliers(
-            "gradient", smooth_convexity(self.assumptions.L, self.assumptions.mu), rho_squared
-        )
-        yield from self._convexity_multipliers("subgradient", CONVEX, rho_squared)
-        for mean, disagreement in ((_MEAN_DECREASE, _DISAGREEMENT_DECREASE), (_MEAN_BOUND, _DISAGREEMENT_BOUND)):
-            yield from self._compression_multipliers(mean, disagreement)
-        # Only the disagreement depends on the eigenvalues of the network.
-        for inequality in (_DISAGREEMENT_DECREASE, _DISAGREEMENT_BOUND):
+        yield from self._lyapunov_matrices(rho_squared)
+
+        # The weights of convexity also cover the function values in V, so they depend on the rate, too.
+        smooth_factors = smooth_convexity(self.assumptions.L, self.assumptions.mu)
+        yield self._convexity_multiplier("gradient", smooth_factors, rho_squared)
+        yield self._convexity_multiplier("subgradient", CONVEX, rho_squared)
+        if self.assumptions.minimiser_is_fixed_point:
+            yield self._convexity_multiplier_between_nodes()
+
+        yield from self._compression_multipliers()
+
+        # Only the nodes' disagreement depends on the eigenvalues of the network, and their mean does not.
+        for inequality in _DISAGREEMENT_INEQUALITIES:
             for matrix_name, interval in self.assumptions.spectrum.items():
                 yield from self._network_multipliers(inequality, matrix_name, interval)
 
-    def _matrix_of_lyapunov(self, decrease_index: int, bound_index: int, rho_squared: Any) -> Multiplier:
-        """Return the symmetric matrix P of the Lyapunov function `V = s' P s`, as an unknown for the solver.
+    def _lyapunov_matrices(self, rho_squared: Any) -> Iterator[Multiplier]:
+        """Yield the unknown symmetric matrix P of the Lyapunov function, once for the mean and once for disagreement.
 
-        s has a state and the operators' results since then. P enters two inequalities, whose indices are given: the
-        decrease `V(next) <= rho_squared V(now)`, and the lower bound of V.
+        The function is `V = s' P s`. The vector s stacks a state of the method and the gradients and messages after it.
         """
-        decrease = self.unrolled_rounds[decrease_index]  # `unrolled_rounds` has one entry for each inequality.
-        length_of_s = len(decrease.before)  # `before` is s before the round, and `after` is s after it.
-        forms = {decrease_index: _decrease_form(decrease, rho_squared), bound_index: lambda P: P}
-        # P needs no constraint of its own ("free"), because the lower bound keeps V positive.
-        return Multiplier(basis=symmetric_basis(length_of_s), cone="free", forms=forms)
+        for decrease, bound in ((_MEAN_DECREASE, _MEAN_BOUND), (_DISAGREEMENT_DECREASE, _DISAGREEMENT_BOUND)):
+            unrolled = self.unrolled_rounds[decrease]
+            length_of_s = len(unrolled.before)
+            # P enters two inequalities. For each, a function maps P to the matrix of the term that it adds there.
+            forms = {
+                decrease: _decrease_form(unrolled, rho_squared),  # rho^2 V(now) - V(next) >= 0
+                bound: lambda P: P,  # V(now) > 0
+            }
+            # P needs no further constraint ("free"), because the second inequality keeps V positive.
+            yield Multiplier(basis=symmetric_basis(length_of_s), cone="free", forms=forms)
 
-    def _compression_multipliers(self, mean_inequality: int, disagreement_inequality: int) -> Iterator[Multiplier]:
+    def _compression_multipliers(self) -> Iterator[Multiplier]:
         """Yield an unknown positive weight for the bound on each compression error.
 
-        The bound holds for the sum over the nodes. So the same weight enters the inequality of the nodes' mean and that
-        of their disagreement.
+        The bound holds for the sum over the nodes. So the same weight enters an inequality of the nodes' mean and the
+        matching one of their disagreement.
         """
-        mean_rounds = self.unrolled_rounds[mean_inequality]
-        disagreement_rounds = self.unrolled_rounds[disagreement_inequality]
-        compressions = zip(mean_rounds.operators("error"), disagreement_rounds.operators("error"), strict=True)
-        for of_mean, of_disagreement in compressions:
-            forms = {
-                mean_inequality: error_bound_form(of_mean),
-                disagreement_inequality: error_bound_form(of_disagreement),
-            }
-            yield Multiplier(basis=SCALAR_BASIS, cone="positive", forms=forms)
+        for mean, disagreement in ((_MEAN_DECREASE, _DISAGREEMENT_DECREASE), (_MEAN_BOUND, _DISAGREEMENT_BOUND)):
+            errors_of_mean = self.unrolled_rounds[mean].operators("error")
+            errors_of_disagreement = self.unrolled_rounds[disagreement].operators("error")
+            for of_mean, of_disagreement in zip(errors_of_mean, errors_of_disagreement, strict=True):
+                forms = {mean: error_bound_form(of_mean), disagreement: error_bound_form(of_disagreement)}
+                yield Multiplier(basis=SCALAR_BASIS, cone="positive", forms=forms)
 
-    def _convexity_multipliers(self, kind: str, factors: ConvexityFactors, rho_squared: Any) -> Iterator[Multiplier]:
-        """Yield the unknown positive weights of the convexity inequalities, for "gradient" or "subgradient" (`kind`).
+    def _convexity_multiplier(self, kind: str, factors: ConvexityFactors, rho_squared: Any) -> Multiplier:
+        """Return an unknown matrix whose entry (a, b) weights the convexity inequality `f_a >= f_b + ...`.
 
-        Each `Multiplier` is one matrix of weights for pairs of points. Its `basis` spans the allowed matrices, and its
-        `forms` turn a matrix into terms of the proof's four inequalities.
+        a and b are points at which the method takes a "gradient" or a "subgradient" (`kind`), or the optimum. `factors`
+        are the constants of the inequality. `rho_squared` is the factor by which the Lyapunov function V must shrink.
         """
+        layout = self._weight_layout(kind)
+        if self.assumptions.minimiser_is_fixed_point:
+            # The proof compares a run with the minimiser, so V may contain terms `f(x) - f(minimiser)`.
+            allowed_matrices = convexity_weight_basis(layout.n_points, layout.n_past_points, rho_squared)
+        else:
+            # The proof compares two runs, so V has no such terms.
+            allowed_matrices = _basis_without_function_values(layout)
+        forms = {inequality: self._convexity_form(inequality, kind, factors) for inequality in _ALL_INEQUALITIES}
+        return Multiplier(basis=allowed_matrices, cone="positive", forms=forms)
+
+    def _convexity_multiplier_between_nodes(self) -> Multiplier:
+        """Return an unknown matrix of further weights for the convexity of the composite term.
+
+        All nodes have the same composite term, so its convexity also relates the points of different nodes. These
+        facts only involve the nodes' disagreement.
+        """
+        allowed_matrices = _basis_without_function_values(self._weight_layout("subgradient"))
+        forms = {
+            inequality: self._convexity_form(inequality, "subgradient", CONVEX)
+            for inequality in _DISAGREEMENT_INEQUALITIES
+        }
+        return Multiplier(basis=allowed_matrices, cone="positive", forms=forms)
+
+    def _convexity_form(self, inequality: int, kind: str, factors: ConvexityFactors) -> Form:
+        """Return the function that maps a matrix of weights to the convexity terms in one inequality of the proof.
+
+        `inequality` is a number such as `_MEAN_DECREASE`. `kind` is "gradient" or "subgradient", and `factors` are the
+        constants of convexity for this kind.
+        """
+        points, gradients = self.unrolled_rounds[inequality].rows(kind)
+        weighted_sum = convexity_form(points, gradients, factors)
+        # The matrix holds two sets of weights as diagonal blocks: for the decrease of V, and for its lower bound.
+        layout = self._weight_layout(kind)
+        block = layout.decrease if inequality in _DECREASE_INEQUALITIES else layout.bound
+        return lambda weights: weighted_sum(block.cut_from(weights))
+
+    def _weight_layout(self, kind: str) -> _WeightLayout:
+        """Count the points with a "gradient" or "subgradient" (`kind`), which fix the layout of convexity weights."""
+        # The mean and the disagreement have equally many points, so either can be counted.
         n_points = len(self.unrolled_rounds[_MEAN_DECREASE].operators(kind))
         n_past_points = len(self.unrolled_rounds[_MEAN_BOUND].operators(kind))
-        forms = self._convexity_forms(kind, factors, n_points)
-
-        if not self.assumptions.minimiser_is_fixed_point:
-            # The proof compares two runs, and not a run with the minimiser. So V has no terms `f(x) - f(minimiser)`.
-            yield Multiplier(_basis_without_function_values(n_points, n_past_points), cone="positive", forms=forms)
-            return
-        yield Multiplier(convexity_weight_basis(n_points, n_past_points, rho_squared), cone="positive", forms=forms)
-        if kind == "subgradient":
-            # All nodes have the same composite term, so its convexity also relates the points of different nodes.
-            # That gives further inequalities, which only involve the disagreement.
-            disagreement_forms = {
-                inequality: forms[inequality] for inequality in (_DISAGREEMENT_DECREASE, _DISAGREEMENT_BOUND)
-            }
-            basis = _basis_without_function_values(n_points, n_past_points)
-            yield Multiplier(basis, cone="positive", forms=disagreement_forms)
-
-    def _convexity_forms(self, kind: str, factors: ConvexityFactors, n_points: int) -> dict[int, Form]:
-        """Return the convexity terms of each of the four inequalities, as functions of one matrix of weights.
-
-        `kind` is "gradient" or "subgradient", and `factors` are the constants of its convexity inequality. The matrix
-        has two diagonal blocks: one for the decrease of V, which involves `n_points` points, and one for its lower
-        bound. The mean and the disagreement use the same block.
-        """
-        decrease_size = n_points + 1  # The optimum is one more point.
-        decrease_block = slice(0, decrease_size)
-        bound_block = slice(decrease_size, None)
-        block_by_inequality = {
-            _MEAN_DECREASE: decrease_block,
-            _DISAGREEMENT_DECREASE: decrease_block,
-            _MEAN_BOUND: bound_block,
-            _DISAGREEMENT_BOUND: bound_block,
-        }
-        forms = {}
-        for inequality, block in block_by_inequality.items():
-            points, gradients = self.unrolled_rounds[inequality].rows(kind)
-            forms[inequality] = _on_diagonal_block(convexity_form(points, gradients, factors), block)
-        return forms
+        return _WeightLayout(n_points, n_past_points)
 
     def _network_multipliers(
         self, inequality: int, matrix_name: str, interval: tuple[Any, Any]
@@ -305,81 +319,119 @@ def _decrease_form(unrolled: Unrolled, rho_squared: Any) -> Form:
     return lambda P: rho_squared * (unrolled.before.T @ P @ unrolled.before) - unrolled.after.T @ P @ unrolled.after
 
 
-def _on_diagonal_block(form: Form, block: slice) -> Form:
-    """Return a form that applies `form` to one diagonal block of its matrix of weights."""
-    return lambda weights: form(weights[..., block, block])
+class _Block(NamedTuple):
+    """A diagonal block of a matrix whose entry (i, j) weights the convexity inequality `f_i >= f_j + ...`.
+
+    Attributes:
+        points: the index in the matrix of each point at which the method takes a gradient.
+        optimum: the index of the optimum, which directly follows the points. f is 0 there.
+    """
+
+    points: range
+    optimum: int
+
+    def cut_from(self, weights: Array) -> Array:
+        """Return this block of a matrix, or of each matrix in a stack."""
+        indices = slice(self.points.start, self.optimum + 1)
+        return weights[..., indices, indices]
+
+    def entry_that_cancels_plus_f(self, a: int) -> tuple[int, int]:
+        """Return the entry of `f_a >= f_optimum + ...`, which replaces a term `+f_a` by a quadratic lower bound."""
+        return self.points[a], self.optimum
+
+    def entry_that_cancels_minus_f(self, a: int) -> tuple[int, int]:
+        """Return the entry of `f_optimum >= f_a + ...`, which replaces a term `-f_a` by a quadratic lower bound."""
+        return self.optimum, self.points[a]
+
+
+class _WeightLayout(NamedTuple):
+    """The two diagonal blocks of a matrix of convexity weights: for the decrease of V, and for its lower bound.
+
+    For example, with 2 points and 1 past point, the five rows are `[x0, x1, optimum | x0, optimum]`.
+
+    Attributes:
+        n_points: number of points in the decrease of V, from the past rounds and the current one.
+        n_past_points: number of points in the lower bound of V, from the past rounds only.
+    """
+
+    n_points: int
+    n_past_points: int
+
+    @property
+    def decrease(self) -> _Block:
+        """The first block, for the decrease of V."""
+        return _Block(points=range(self.n_points), optimum=self.n_points)
+
+    @property
+    def bound(self) -> _Block:
+        """The second block, for the lower bound of V."""
+        start = self.decrease.optimum + 1
+        optimum = start + self.n_past_points
+        return _Block(points=range(start, optimum), optimum=optimum)
+
+    @property
+    def size(self) -> int:
+        """Number of rows and of columns of the whole matrix."""
+        return self.bound.optimum + 1
 
 
 def convexity_weight_basis(n_points: int, n_past_points: int, rho_squared: Any) -> Array:
-    """Return a basis of the matrices whose entry (a, b) weights the inequality `f_a >= f_b + ...` of convexity.
+    """Return a basis of the allowed matrices whose entry (a, b) weights the convexity inequality `f_a >= f_b + ...`.
 
-    The proof only checks quadratic forms, so all function values must cancel. In a cycle of inequalities, such as `f_a
-    >= f_b + ...` plus `f_b >= f_a + ...`, they cancel each other. The other basis matrices cancel the function values
-    that the Lyapunov function V contains.
+    The proof can only check quadratic forms, so a matrix is allowed if all function values cancel.
 
     Args:
-        n_points: number of points in the decrease of V, from the past rounds and the current one.
-        n_past_points: number of points in the lower bound of V, from the past rounds only.
-        rho_squared: the squared rate. None gives `_basis_without_function_values` instead.
+        n_points: number of points with a gradient in the past rounds and the current one.
+        n_past_points: number of those in the past rounds. The Lyapunov function V may contain f at each of them.
+        rho_squared: the factor by which V must shrink in a round.
     """
-    if rho_squared is None:
-        return _basis_without_function_values(n_points, n_past_points)
-    size, blocks = _weight_layout(n_points, n_past_points)
-    cycles = [_cycle_weights(size, optimum, a, b) for points, optimum in blocks for a, b in product(points, repeat=2)]
-    for_values_in_v = [_weights_for_value_at(a, n_points, n_past_points, rho_squared) for a in range(n_past_points)]
-    return np.array(cycles + for_values_in_v).reshape(-1, size, size)
+    layout = _WeightLayout(n_points, n_past_points)
+    # In a cycle, such as `f_a >= f_b + ...` plus `f_b >= f_a + ...`, the values cancel each other.
+    basis = [_cycle_weights(layout.size, cycle) for cycle in _cycles_through_optimum(layout)]
+    # Each term `f_a` in V needs inequalities that replace it by a quadratic bound.
+    basis += [_weights_for_value_at(a, layout, rho_squared) for a in range(n_past_points)]
+    return np.array(basis).reshape(-1, layout.size, layout.size)
 
 
-def _basis_without_function_values(n_points: int, n_past_points: int) -> Array:
-    """Return a basis of the weights of convexity inequalities that only compare each point with the optimum.
+def _basis_without_function_values(layout: _WeightLayout) -> Array:
+    """Return a basis of convexity weights for a proof whose Lyapunov function contains no function values.
 
-    Each matrix adds `f_a >= f_optimum + ...` and `f_optimum >= f_a + ...` for one point a, so both values cancel. The
-    decrease of the Lyapunov function has `n_points` points, and its lower bound has `n_past_points`.
+    There is one matrix for each point a. It adds the inequalities `f_optimum >= f_a + ...` and
+    `f_a >= f_optimum + ...`, so the function values cancel each other.
     """
-    size, blocks = _weight_layout(n_points, n_past_points)
-    cycles = [_cycle_weights(size, optimum, a, a) for points, optimum in blocks for a in points]
-    return np.array(cycles).reshape(-1, size, size)
+    basis = []
+    for block in (layout.decrease, layout.bound):  # the two diagonal blocks of the matrix
+        basis += [_cycle_weights(layout.size, cycle=[block.optimum, a]) for a in block.points]
+    return np.array(basis).reshape(-1, layout.size, layout.size)
 
 
-def _weight_layout(n_points: int, n_past_points: int) -> tuple[int, list[tuple[range, int]]]:
-    """Return the size of a matrix of convexity weights, and the indices `(points, optimum)` of its two diagonal blocks.
+def _weights_for_value_at(a: int, layout: _WeightLayout, rho_squared: Any) -> Array:
+    """Return the matrix of convexity weights that goes with a term `f_a` in the Lyapunov function V.
 
-    The first block is for the decrease of the Lyapunov function, and the second for its lower bound. For example, with
-    2 points and 1 past point, the size is 5, and the blocks are `([0, 1], 2)` and `([3], 4)`.
+    `f_a` is the function value at the past point number a. The proof can only check quadratic forms, so this matrix
+    cancels the value wherever V occurs.
     """
-    size = n_points + n_past_points + 2
-    optimum_of_decrease, optimum_of_bound = n_points, size - 1
-    points_of_decrease = range(optimum_of_decrease)
-    points_of_bound = range(optimum_of_decrease + 1, optimum_of_bound)
-    return size, [(points_of_decrease, optimum_of_decrease), (points_of_bound, optimum_of_bound)]
-
-
-def _weights_for_value_at(a: int, n_points: int, n_past_points: int, rho_squared: Any) -> Array:
-    """Return the weights of convexity inequalities that cancel a term `f_a` of the Lyapunov function V.
-
-    `f_a` is the function value at the past point a, and f is 0 at the optimum. Entry (i, j) weights the inequality `f_i
-    >= f_j + ...`, which cancels `f_i - f_j`. So (a, optimum) cancels `f_a`, and (optimum, a) cancels `-f_a`.
-    """
-    size, (decrease_block, bound_block) = _weight_layout(n_points, n_past_points)
-    weights = np.zeros((size, size), object)
-
-    # The decrease `rho^2 V(now) - V(next)` contains rho^2 f at this point, minus f at the point one round later.
-    points, optimum = decrease_block
-    points_per_round = n_points - n_past_points  # `n_points` covers the past rounds and one more.
-    weights[points[a], optimum] = rho_squared
-    weights[optimum, points[a + points_per_round]] = 1
-
-    # The lower bound of V contains f at this point once.
-    points, optimum = bound_block
-    weights[points[a], optimum] = 1
+    points_per_round = layout.n_points - layout.n_past_points
+    b = a + points_per_round  # V(next) has the same term as V(now), but for the point one round later.
+    weights = np.zeros((layout.size, layout.size), object)
+    # The decrease `rho^2 V(now) - V(next)` contains `rho^2 f_a - f_b`.
+    weights[layout.decrease.entry_that_cancels_plus_f(a)] = rho_squared
+    weights[layout.decrease.entry_that_cancels_minus_f(b)] = 1
+    # The lower bound of V(now) contains `f_a`.
+    weights[layout.bound.entry_that_cancels_plus_f(a)] = 1
     return weights
 
 
-def _cycle_weights(size: int, optimum: int, a: int, b: int) -> Array:
-    """Return a matrix with 1 at each step (from, to) of the cycle optimum, a, b, optimum."""
+def _cycles_through_optimum(layout: _WeightLayout) -> Iterator[list[int]]:
+    """Yield the indices of each cycle that visits the optimum and one or two points of the same block."""
+    for block in (layout.decrease, layout.bound):
+        for a, b in product(block.points, repeat=2):
+            yield [block.optimum, a] if a == b else [block.optimum, a, b]
+
+
+def _cycle_weights(size: int, cycle: list[int]) -> Array:
+    """Return a square matrix with 1 at each step of a cycle. `[2, 0, 1]` has the steps (2, 0), (0, 1) and (1, 2)."""
     weights = np.zeros((size, size), object)
-    weights[optimum, a] = 1
-    weights[b, optimum] = 1
-    if a != b:
-        weights[a, b] = 1
+    for step in pairwise([*cycle, cycle[0]]):
+        weights[step] = 1
     return weights

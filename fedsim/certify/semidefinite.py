@@ -80,11 +80,14 @@ def _attempt(blocks: list[Array], scalings: list[Array]) -> _Attempt | None:
 def _whitening(eigenvalues: Array, eigenvectors: Array, largest_of_all: float) -> Array:
     """Return U such that `U M U'` is about the identity, for the M with these ascending eigenvalues and eigenvectors.
 
-    Tiny and negative eigenvalues are raised to a floor. `largest_of_all` is the largest eigenvalue of all constraints.
+    Tiny and negative eigenvalues are raised to a positive floor, so that U is finite. `largest_of_all` is the largest
+    eigenvalue in the whole problem, of which M is one matrix.
     """
-    # If all of M is tiny or negative, the other matrices set the scale.
-    scale = max(float(eigenvalues[-1]), MIN_RELATIVE_EIGENVALUE * largest_of_all)
-    floor = MIN_RELATIVE_EIGENVALUE * scale
+    usual_floor = MIN_RELATIVE_EIGENVALUE * float(eigenvalues[-1])
+    # That floor fails if even the largest eigenvalue of M is tiny or negative. The fallback is far lower than a usual
+    # floor, because it applies the small factor twice.
+    fallback_floor = MIN_RELATIVE_EIGENVALUE * (MIN_RELATIVE_EIGENVALUE * largest_of_all)
+    floor = max(usual_floor, fallback_floor)
     return (eigenvectors / np.sqrt(np.maximum(eigenvalues, floor))).T
 
 
@@ -99,10 +102,10 @@ def _maximise_margin_balanced(blocks: list[Array]) -> Array:
 
 
 def _maximise_margin(blocks: list[Array]) -> Array:
-    """Return the `theta` with the largest `t` such that every `sum_k theta_k block_k - t I` is semidefinite.
+    """Return the vector theta that maximises t, the smallest eigenvalue of several matrices.
 
-    Each block is `[weights, m, m]`, and gives a plain inequality if m is 1. The traces of the weighted sums add up to
-    at most 1, which keeps theta bounded.
+    Each block is a stack `[len(theta), m, m]`, and defines one of these matrices: `sum_k theta[k] * block[k]`. To keep
+    theta bounded, the traces of all these matrices may add up to at most 1.
     """
     import clarabel
     from scipy.sparse import csc_matrix
@@ -123,12 +126,16 @@ def _maximise_margin(blocks: list[Array]) -> Array:
 
 
 def _conic_constraints(blocks: list[Array], clarabel: Any) -> tuple[Array, Array, list[Any]]:
-    """Return the constraints of `_maximise_margin` as `(A, b, cones)`: `b - A @ [theta, t]` must lie in the cones."""
-    # Each `sum_k theta_k block_k - t I` is semidefinite. So b is 0 there, and A holds `t I` minus the sum.
+    """Return the constraints of `_maximise_margin` as `(A, b, cones)`: `b - A @ [theta, t]` must lie in the cones.
+
+    Each block is a stack `[len(theta), m, m]`, and defines the matrix `M = sum_k theta[k] * block[k]`.
+    """
     matrix_blocks = [block for block in blocks if block.shape[1] != 1]
+    scalar_blocks = [block for block in blocks if block.shape[1] == 1]
+    # `M - t I` must be semidefinite. Clarabel subtracts A, so these rows of A hold `t I - M`, and b is 0 there.
     matrix_rows = [_triangle_rows(block) for block in matrix_blocks]
-    scalar_rows = [np.append(-block[:, 0, 0], 1.0) for block in blocks if block.shape[1] == 1]
-    # The last row demands `1 - traces @ theta >= 0`.
+    scalar_rows = [_scalar_row(block) for block in scalar_blocks]
+    # The last row demands `1 - (traces @ theta + 0 t) >= 0`.
     traces = np.sum([np.trace(block, axis1=1, axis2=2) for block in blocks], axis=0)
     trace_row = np.append(traces, 0.0)
     A = np.vstack([*matrix_rows, *scalar_rows, trace_row])
@@ -138,6 +145,13 @@ def _conic_constraints(blocks: list[Array], clarabel: Any) -> tuple[Array, Array
     cones = [clarabel.PSDTriangleConeT(block.shape[1]) for block in matrix_blocks]
     cones.append(clarabel.NonnegativeConeT(len(scalar_rows) + 1))  # for the scalar rows and the trace row
     return A, b, cones
+
+
+def _scalar_row(block: Array) -> Array:
+    """Return the coefficients of (theta, t) in `t - sum_k theta[k] * block[k]`, for a block `[len(theta), 1, 1]`."""
+    theta_coefficients = -block[:, 0, 0]
+    t_coefficient = 1.0
+    return np.append(theta_coefficients, t_coefficient)
 
 
 def _triangle_rows(block: Array) -> Array:

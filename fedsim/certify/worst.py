@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -65,7 +66,9 @@ def worst(
     largest_factor, slowest = _slowest_with(fewest_nodes, assumptions, mean, disagreement, rng)
     for n in larger_node_counts:
         factor, instance = _slowest_with(n, assumptions, mean, disagreement, rng)
-        if factor > largest_factor * _MIN_SLOWDOWN:
+        # In a near tie, the instance with fewer nodes stays.
+        is_clearly_slower = factor > largest_factor * _MIN_SLOWDOWN
+        if is_clearly_slower:
             largest_factor, slowest = factor, instance
     return largest_factor, slowest
 
@@ -94,59 +97,64 @@ def _slowest_with(
 def spectral_radii(mean: ExactRecursion, disagreement: ExactRecursion, instances: Instances) -> Array:
     """Return the spectral radius `[count]` of a round for each instance (a quadratic problem with a network).
 
-    `mean` and `disagreement` are the method's linear recursions for the nodes' mean and for their disagreement. The
-    mean lies along the first eigenvector of the mixing matrix W, and the disagreement along the others.
+    `mean` and `disagreement` are the method's linear recursions for the nodes' mean and for their disagreement.
     """
-    n = instances.curvature.shape[1]
-    recursions = [mean] + [disagreement] * (n - 1)  # one for each eigenvector of W
-    selectors = _selectors(recursions)  # Each one picks a recursion's variables from those of all recursions.
-    round_matrix = _round_matrix(recursions, selectors, instances)
-    disagreement_selectors = selectors[1:]
-    # A tied pair is two variables u and v of the method that satisfy `v = W u` in every run. The matrix also acts on
-    # state vectors that violate this. A violation never shrinks, so it would add a false eigenvalue 1.
-    for tied_pair in disagreement.tied_pairs:
-        round_matrix = _with_violations_removed(round_matrix, tied_pair, disagreement_selectors, instances)
+    n_nodes = instances.curvature.shape[1]
+    joint = _joint_round(mean, disagreement, n_nodes)
+    round_matrix = _round_matrix(joint, instances)
+    # Some methods keep two variables tied by `v = W u`. States that violate this never occur, and must not count.
+    for tied_pair in joint.tied_pairs:
+        round_matrix = _with_violations_removed(round_matrix, tied_pair, instances)
     return np.abs(np.linalg.eigvals(round_matrix)).max(axis=1)
 
 
-def _round_matrix(recursions: list[ExactRecursion], selectors: list[Array], instances: Instances) -> Array:
-    """Return the matrix that maps the states before a round to those after it, `[instances, states, states]`.
+class _JointRound(NamedTuple):
+    """One round of a method on all n nodes, in the basis of the eigenvectors of the mixing matrix W.
 
-    The next states depend on the states and on the inputs, such as gradients. For a quadratic problem, the inputs are
-    linear in the states, and can be eliminated. A selector picks a recursion's variables from `[states, inputs]`.
+    Its variables are `[states, inputs]`, where inputs are the results of operators, such as gradients. Every quantity
+    is a row of coefficients over these variables. An operator's `argument` and `value` have a row for each eigenvector.
+
+    Attributes:
+        transition: `[states, variables]`, the states after the round.
+        gradients: the gradients of the round, with n rows.
+        subgradients: the subgradients of the composite term, with n rows.
+        mixings: the products with W. They have n - 1 rows, because W leaves the constant eigenvector unchanged.
+        tied_pairs: pairs of states with `value = W argument` in every run, also with n - 1 rows.
     """
-    n_states = sum(recursion.n_states for recursion in recursions)
-    # The operators give the equations `C states + D inputs = 0`, so `inputs = -D^-1 C states`.
-    equations = _equations(recursions, selectors, instances)
-    C, D = np.split(equations, [n_states], axis=2)
-    # The recursions give `next states = A states + B inputs`.
+
+    transition: Array
+    gradients: list[Operator]
+    subgradients: list[Operator]
+    mixings: list[Operator]
+    tied_pairs: list[Operator]
+
+
+def _joint_round(mean: ExactRecursion, disagreement: ExactRecursion, n: int) -> _JointRound:
+    """Combine the recursions of the nodes' mean and of their disagreement into one round on n nodes.
+
+    The mean lies along the first eigenvector of the mixing matrix W. Each of the other n - 1 eigenvectors gets a copy
+    of the recursion of the disagreement.
+    """
+    recursions = [mean] + [disagreement] * (n - 1)
+    selectors = _selectors(recursions)  # `row @ selector` pads a row of one recursion to the variables of all.
+
+    def along_all_eigenvectors(kind: str) -> list[Operator]:
+        pairs = zip(_operators_of_kind(mean, kind), _operators_of_kind(disagreement, kind), strict=True)
+        return [_stacked([of_mean] + [of_disagreement] * (n - 1), selectors) for of_mean, of_disagreement in pairs]
+
+    def along_disagreement(operators: Sequence[Operator]) -> list[Operator]:
+        return [_stacked([operator] * (n - 1), selectors[1:]) for operator in operators]
+
     transitions = [
         recursion.transition.astype(float) @ selector for recursion, selector in zip(recursions, selectors, strict=True)
     ]
-    A, B = np.split(np.concatenate(transitions), [n_states], axis=1)
-    return A - B @ np.linalg.solve(D, C)
-
-
-def _with_violations_removed(
-    round_matrix: Array, relation: Operator, selectors: list[Array], instances: Instances
-) -> Array:
-    """Return the matrix of a round, in the same shape, with the eigenvalue 0 for violations of a relation.
-
-    Every run satisfies `relation.value = W @ relation.argument`. But a round would keep a violation unchanged, and this
-    eigenvalue 1 would hide convergence. `selectors` pick the variables of each eigenvector of the mixing matrix W,
-    apart from the constant one.
-    """
-    n_states = round_matrix.shape[-1]
-    # Write both sides of the relation as rows of coefficients, once for each eigenvector.
-    relation_by_eigenvector = [relation] * len(selectors)
-    argument, value = _operator_rows(relation_by_eigenvector, selectors)
-    # Along an eigenvector, W multiplies by its eigenvalue. The relation only involves states, and no inputs.
-    mixed_argument = instances.eigenvalues[:, :, None] * argument
-    violations = (value - mixed_argument)[..., :n_states]  # [instances, eigenvectors, states]
-    projector_onto_violations = np.linalg.pinv(violations) @ violations  # [instances, states, states]
-    # A round keeps violations: `violations @ round_matrix = violations`. The projector does the same, so the difference
-    # maps them to 0. It changes nothing for states without a violation, which the projector maps to 0.
-    return round_matrix - projector_onto_violations
+    return _JointRound(
+        transition=np.concatenate(transitions),
+        gradients=along_all_eigenvectors("gradient"),
+        subgradients=along_all_eigenvectors("subgradient"),
+        mixings=along_disagreement(_operators_of_kind(disagreement, "W")),
+        tied_pairs=along_disagreement(disagreement.tied_pairs),
+    )
 
 
 def _selectors(recursions: list[ExactRecursion]) -> list[Array]:
@@ -168,65 +176,87 @@ def _selectors(recursions: list[ExactRecursion]) -> list[Array]:
     return selectors
 
 
-def _equations(recursions: list[ExactRecursion], selectors: list[Array], instances: Instances) -> Array:
-    """Return the linear equations that a round's gradients and mixing satisfy, `[instances, equations, unknowns]`.
+def _operators_of_kind(recursion: ExactRecursion, kind: str) -> list[Operator]:
+    return [operator for operator in recursion.operators if operator.kind == kind]
 
-    All vectors are written in the eigenbasis of the mixing matrix W. Each of the n eigenvectors has a recursion, and a
-    selector that picks the recursion's variables from all unknowns. The first eigenvector is the nodes' mean.
+
+def _stacked(operators: list[Operator], selectors: list[Array]) -> Operator:
+    """Join operators of one kind into one, whose `argument` and `value` have a row of coefficients for each of them.
+
+    Each operator only has coefficients for some of the variables. Its selector is a 0/1 matrix that inserts zeros for
+    the other variables. For example, `[1, -2]` may become `[0, 1, 0, -2]`.
     """
-    # The problem is quadratic, so a gradient multiplies by `basis' diag(curvature) basis`, and subgradients are 0.
+    padded = [
+        operator.in_floats().in_coordinates(selector) for operator, selector in zip(operators, selectors, strict=True)
+    ]
+    arguments = np.stack([operator.argument for operator in padded])
+    values = np.stack([operator.value for operator in padded])
+    return Operator(operators[0].kind, arguments, values)
+
+
+def _round_matrix(joint: _JointRound, instances: Instances) -> Array:
+    """Return the matrix that maps the states before a round to those after it, `[instances, states, states]`.
+
+    The next states depend on the states and on the inputs, such as gradients. For a quadratic problem, the inputs are
+    linear in the states, and can be eliminated.
+    """
+    n_states = len(joint.transition)
+    # The operators give the equations `C states + D inputs = 0`, so `inputs = -D^-1 C states`.
+    C, D = np.split(_equations(joint, instances), [n_states], axis=2)
+    # The method gives `next states = A states + B inputs`.
+    A, B = np.split(joint.transition, [n_states], axis=1)
+    return A - B @ np.linalg.solve(D, C)
+
+
+def _equations(joint: _JointRound, instances: Instances) -> Array:
+    """Return the linear equations that determine the inputs of a round (gradients and mixed vectors) from its states.
+
+    The result is `[instances, equations, variables]`, and each row means `row @ [states, inputs] = 0`. All vectors are
+    written in the basis of the eigenvectors of the mixing matrix W.
+    """
+    # The problem is quadratic: `gradient = hessian @ point`, with `hessian = basis' diag(curvature) basis`.
     diagonal_times_basis = instances.curvature[:, :, None] * instances.basis
-    curvature_matrix = np.swapaxes(instances.basis, 1, 2) @ diagonal_times_basis  # [instances, n, n]
-    # W leaves the mean unchanged, so only the other n - 1 eigenvectors need equations for mixing.
-    n_mixed = len(recursions) - 1
-    eigenvalue_matrix = instances.eigenvalues[:, :, None] * np.eye(n_mixed)  # diagonal, [instances, n - 1, n - 1]
+    hessian = np.swapaxes(instances.basis, 1, 2) @ diagonal_times_basis  # [instances, n, n]
+    # It has no composite term: `subgradient = 0 @ point`.
+    zero_matrix = 0 * hessian
+    # In this basis, W is diagonal: `mixed vector = diag(eigenvalues) @ message`.
+    n_eigenvalues = instances.eigenvalues.shape[1]
+    diagonal_w = instances.eigenvalues[:, :, None] * np.eye(n_eigenvalues)
     equations = [
-        *_equations_of_kind("gradient", curvature_matrix, recursions, selectors),
-        *_equations_of_kind("subgradient", 0 * curvature_matrix, recursions, selectors),
-        *_equations_of_kind("W", eigenvalue_matrix, recursions[1:], selectors[1:]),
+        *(_equations_of_operator(gradient, hessian) for gradient in joint.gradients),
+        *(_equations_of_operator(subgradient, zero_matrix) for subgradient in joint.subgradients),
+        *(_equations_of_operator(mixing, diagonal_w) for mixing in joint.mixings),
     ]
     return np.concatenate(equations, axis=1)
 
 
-def _equations_of_kind(
-    kind: str, matrix: Array, recursions: list[ExactRecursion], selectors: list[Array]
-) -> list[Array]:
-    """Return the equations `value - matrix @ argument = 0` for each operator of one kind, such as "gradient".
+def _equations_of_operator(operator: Operator, matrix: Array) -> Array:
+    """Return the coefficients of the equations `operator.value - matrix @ operator.argument = 0`.
 
-    Args:
-        kind: the kind of operator.
-        matrix: `[instances, k, k]`, the operator as a matrix, in a basis of k eigenvectors of the network.
-        recursions: one for each eigenvector. They all list the same operators in the same order.
-        selectors: for each recursion, the matrix that picks its variables from all unknowns.
-
-    Returns:
-        An array `[instances, at most k, unknowns]` for each operator.
+    `value` and `argument` are `[k, variables]`, with a row of coefficients for each of their k components. `matrix` is
+    `[instances, k, k]`, and the result is `[instances, at most k, variables]`.
     """
-    operators_by_eigenvector = [
-        [operator for operator in recursion.operators if operator.kind == kind] for recursion in recursions
-    ]
-    equations = []
-    # Take the first operator of all k recursions together, then the second, and so on.
-    for k_versions_of_operator in zip(*operators_by_eigenvector, strict=True):
-        argument, value = _operator_rows(k_versions_of_operator, selectors)  # `[k, unknowns]` each
-        # An eigenvector along which both are always 0 needs no equation.
-        is_used = argument.any(axis=1) | value.any(axis=1)  # `[k]`
-        residuals = value - matrix @ argument  # `[instances, k, unknowns]`
-        equations.append(residuals[:, is_used])
-    return equations
+    equations = operator.value - matrix @ operator.argument
+    # If both rows of a component are 0, its value is known to be 0. It is then no variable, and needs no equation.
+    has_variable = operator.argument.any(axis=1) | operator.value.any(axis=1)
+    return equations[:, has_variable]
 
 
-def _operator_rows(operators: Sequence[Operator], selectors: list[Array]) -> tuple[Array, Array]:
-    """Return the arguments and the values of k operators as rows over the global unknowns, each `[k, unknowns]`.
+def _with_violations_removed(round_matrix: Array, tied_pair: Operator, instances: Instances) -> Array:
+    """Return the matrix of a round, changed so that its results always satisfy `v = W u` for a tied pair (u, v).
 
-    An operator, such as a gradient, stores both as coefficients of local variables. For example, `[1, -2]` means the
-    first variable minus twice the second. Its selector, `[local variables, unknowns]`, places them among the global
-    unknowns.
+    Every real run satisfies this relation. For any other state, a round keeps the violation `v - W u` unchanged. That
+    would be a false eigenvalue 1, which hides convergence. The returned matrix has the eigenvalue 0 in its place.
     """
-    pairs = list(zip(operators, selectors, strict=True))
-    arguments = np.stack([operator.argument.astype(float) @ selector for operator, selector in pairs])
-    values = np.stack([operator.value.astype(float) @ selector for operator, selector in pairs])
-    return arguments, values
+    n_states = round_matrix.shape[-1]
+    u, v = tied_pair.argument, tied_pair.value  # Each has a row of coefficients for each eigenvector of W.
+    w_times_u = instances.eigenvalues[:, :, None] * u
+    # `violation @ x` is `v - W u` in the state x. The remaining columns belong to inputs, and are 0.
+    violation = (v - w_times_u)[..., :n_states]  # [instances, eigenvectors, states]
+    # `violating_part @ x` is the shortest vector with the same violation as x. It is 0 for the states of a real run.
+    violating_part = np.linalg.pinv(violation) @ violation  # [instances, states, states]
+    # `round_matrix @ x` has this violation too, so the difference has none.
+    return round_matrix - violating_part
 
 
 def _random_instances(assumptions: Assumptions, n: int, rng: np.random.Generator) -> Instances:
