@@ -20,6 +20,11 @@ SYMBOL_BY_BOUND = {"gt": ">", "ge": ">=", "lt": "<", "le": "<="}
 LARGEST_BOUND = 1e9
 # Parts of a docstring with descriptions that do not belong to its text.
 DOCSTRING_SECTIONS = re.compile(r"^(?:Attributes|Args|Returns|Raises):\n(?:    .*\n)+\n?", re.MULTILINE)
+_ATTRIBUTE_NAMES = r"\w+(?:, \w+)*"  # such as `low, high`
+# An entry under `Attributes:` is `names: meaning`, indented by four spaces. It lasts until the next entry or the end.
+_ATTRIBUTE_ENTRY = re.compile(
+    rf"^    (?P<names>{_ATTRIBUTE_NAMES}): (?P<meaning>.*?)(?=^    {_ATTRIBUTE_NAMES}: |\Z)", re.MULTILINE | re.DOTALL
+)
 
 
 @dataclass(frozen=True)
@@ -118,10 +123,7 @@ def _attribute_entries(cls: type) -> list[tuple[str, str]]:
     docstring = inspect.cleandoc(cls.__doc__ or "")
     after_heading = docstring.partition("Attributes:\n")[2]
     attributes_section = after_heading.partition("\n\n")[0]
-    # The indentation shows where an entry starts, also for attributes that a subclass has removed.
-    _, *names_and_meanings = re.split(r"^    (\w+(?:, \w+)*): ", attributes_section, flags=re.MULTILINE)
-    names, meanings = names_and_meanings[0::2], names_and_meanings[1::2]
-    return list(zip(names, meanings, strict=True))
+    return [(entry["names"], entry["meaning"]) for entry in _ATTRIBUTE_ENTRY.finditer(attributes_section)]
 
 
 def values_of(type_: Any) -> str:
@@ -132,7 +134,8 @@ def values_of(type_: Any) -> str:
     if origin := get_origin(type_):
         return _values_of_generic(origin, get_args(type_))
     if is_dataclass(type_) and isinstance(type_, type):
-        return _union_text([type_])
+        kind_names = kinds_of(type_)
+        return _kinds_text(kind_names) if kind_names else "section"
     name = getattr(type_, "__name__", str(type_))
     return WORDS_BY_TYPE.get(type_, name)
 
@@ -191,11 +194,11 @@ def _union_text(types: list[Any]) -> str:
     literal_values = [word for member in types if get_origin(member) is Literal for word in get_args(member)]
     kind_names = [kind for member in types for kind in _kinds(member)]
     plain_types = [member for member in types if get_origin(member) is not Literal and not _kinds(member)]
-    texts = list(dict.fromkeys(map(_member_text, plain_types)))
+    texts = list(dict.fromkeys(map(values_of, plain_types)))
     if literal_values:
         texts.append(" | ".join(map(str, literal_values)))
     if kind_names:
-        texts.append(f"{{kind: {' | '.join(kind_names)}}}")
+        texts.append(_kinds_text(kind_names))
     if len(texts) < 2:
         return "".join(texts)
     return f"{', '.join(texts[:-1])} or {texts[-1]}"
@@ -208,11 +211,9 @@ def _kinds(type_: Any) -> tuple[str, ...]:
     return ()
 
 
-def _member_text(type_: Any) -> str:
-    """Describe a member of a union that is no literal and has no `kind`. Such a dataclass is just a section."""
-    if isinstance(type_, type) and is_dataclass(type_):
-        return "section"
-    return values_of(type_)
+def _kinds_text(kind_names: Sequence[str]) -> str:
+    """Describe a section by the values of its key `kind`, such as `{kind: ring | torus}`."""
+    return f"{{kind: {' | '.join(kind_names)}}}"
 
 
 def _bounds(marks: list[Any]) -> list[str]:

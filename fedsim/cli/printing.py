@@ -63,12 +63,11 @@ def _print_for_terminal(result: Any, files: list[Path]) -> None:
 def _print_main_files(folder: Path, files: list[Path]) -> None:
     """Print the folder, one file of each kind, and the command for a report if none was written."""
     print(f"results  {folder}")
-    labels = [_label_of(file) for file in files]  # "figure", "page" or "table"
-    distinct_labels_from_last = dict.fromkeys(reversed(labels))
-    for label in distinct_labels_from_last:
-        # There may be several figures, in several formats. Only the first is shown.
-        first_file = files[labels.index(label)]
-        print(f"{label:<8} {first_file}")
+    for label in ("table", "page", "figure"):
+        files_with_label = [file for file in files if _label_of(file) == label]
+        if files_with_label:
+            # There may be several figures, in several formats. Only the first is shown.
+            print(f"{label:<8} {files_with_label[0]}")
     if not any(file.suffix == ".html" for file in files):
         print(f"report   fedsim report {shell_word(folder)}")
 

@@ -76,14 +76,24 @@ def _short_name(key: str, all_keys: Iterable[str]) -> str:
     `algorithm.optimiser.step` becomes `step`, or else `optimiser.step`. If both are ambiguous, it stays as it is.
     """
     other_keys = [other for other in all_keys if other != key]
-    ending = key.rpartition(".")[2]
-    if all(other.rpartition(".")[2] != ending for other in other_keys):
-        return ending
-    without_section = key.partition(".")[2]
-    is_ambiguous = any(without_section in (other, other.partition(".")[2]) for other in other_keys)
-    if is_ambiguous or not without_section:
-        return key
-    return without_section
+    if _last_part(key) not in map(_last_part, other_keys):
+        return _last_part(key)
+    # Another key may be shown in full, or also without its first part.
+    taken_names = [*other_keys, *map(_without_first_part, other_keys)]
+    shortened = _without_first_part(key)
+    if shortened and shortened not in taken_names:
+        return shortened
+    return key
+
+
+def _last_part(key: str) -> str:
+    """Return `c` for the dotted key `a.b.c`."""
+    return key.rpartition(".")[2]
+
+
+def _without_first_part(key: str) -> str:
+    """Return `b.c` for the dotted key `a.b.c`, and an empty text for a key without a dot."""
+    return key.partition(".")[2]
 
 
 def print_answer(result: Result | StudyResult) -> None:

@@ -86,9 +86,8 @@ class Activity:
         # These count each node's gradients and their training samples, until the counts are stored as a step.
         self._gradients, self._records = np.zeros((2, self._layout.n), np.int64)
         self._steps: list[tuple[int, int, int, int]] = []
-        # With a deadline, uploads go to rank 0 early, to find the late nodes. They can then no longer be lengthened in
-        # place, so `_extend_last_uploads` must know about it.
-        self._are_last_uploads_on_rank_zero = False
+        # True if `summed` has recorded an empty step in place of its last uploads.
+        self._has_upload_placeholder = False
         self._forget_arrays()
 
     def computed(self, nodes: Ints, gradients: int, records: Ints) -> None:
@@ -105,11 +104,10 @@ class Activity:
         if extends:
             self._extend_last_messages(EXCHANGE, sizes)
             return
-        # A caller that passes the same object again saves the search for its arrays among the stored ones.
-        if ends is not self._last_senders_and_receivers:
-            self._last_senders_and_receivers = ends
-            self._indices_of_senders_and_receivers = (self._store(ends[0]), self._store(ends[1]))
-        self._append_step(EXCHANGE, *self._indices_of_senders_and_receivers, self._store_compactly(sizes))
+        senders_index, receivers_index = self._store_ends(ends)
+        sizes_index = self._store_compactly(sizes)
+        # A step of the kind `EXCHANGE` has the senders in its field `nodes`, and the receivers in its field `count`.
+        self._append_step(EXCHANGE, senders_index, receivers_index, sizes_index)
 
     def summed(
         self,
@@ -132,26 +130,25 @@ class Activity:
             extends: whether the bytes only lengthen the messages of the last aggregation.
             behind: the number of gradients that nodes compute before they wait for the result.
             is_sum: False if the server needs the separate messages, so that no all-reduce can replace it.
-            are_uploads_taken: whether rank 0 has already received these uploads, to check them against a deadline.
+            are_uploads_taken: whether these uploads have already been recorded and reported to rank 0.
         """
-        upload_bytes, download_bytes = sizes, size
         if extends:
-            self._extend_last_uploads(up, upload_bytes)
-            self._extend_last_messages(DOWN, np.array([download_bytes]))
+            self._extend_last_uploads(up, sizes)
+            self._extend_last_messages(DOWN, np.array([size]))
             return
-        self._are_last_uploads_on_rank_zero = are_uploads_taken
+        behind_index = self._store_gradients_during_messages(behind)
+
+        upload_kind = _encoded_kind(UP, is_sum)
+        self._has_upload_placeholder = are_uploads_taken
         if are_uploads_taken:
-            # The uploads must not count twice. Record an empty step, which a later call with `extends` can replace.
-            up = upload_bytes = NOTHING
-        behind_index = self._store(np.array([behind]) if behind else NOTHING)  # the `count` of both steps
+            # The uploads must not count twice, so an empty step holds their place.
+            nothing = self._store(NOTHING)
+            self._append_step(upload_kind, nothing, behind_index, nothing)
+        else:
+            self._append_step(upload_kind, self._store(up), behind_index, self._store_compactly(sizes))
 
-        uploaders_index = self._store(up)
-        upload_bytes_index = self._store_compactly(upload_bytes)
-        self._append_step(_encoded_kind(UP, is_sum), uploaders_index, behind_index, upload_bytes_index)
-
-        downloaders_index = self._store(down)
-        download_bytes_index = self._store(np.array([download_bytes]))
-        self._append_step(_encoded_kind(DOWN, is_sum), downloaders_index, behind_index, download_bytes_index)
+        download_kind = _encoded_kind(DOWN, is_sum)
+        self._append_step(download_kind, self._store(down), behind_index, self._store(np.array([size])))
 
     def served(self, up: Ints | None, down: Ints | None, nodes: Ints) -> None:
         """Add messages between `nodes` and a server, with a separate size for each node.
@@ -176,7 +173,8 @@ class Activity:
         self._append_step(ROUND, nothing, nothing, nothing)
 
     def forget_round(self) -> None:
-        """Remove all steps after the last end of a round."""
+        """Discard all work that has been recorded since the last end of a round."""
+        # The latest computations are not yet a step. They are only in these two counters.
         self._gradients[:] = 0
         self._records[:] = 0
         while self._steps and self._steps[-1][0] != ROUND:
@@ -212,7 +210,7 @@ class Activity:
         """Empty the store of arrays, to which the steps refer by index."""
         self._arrays: list[Ints] = []
         self._index_by_content: dict[bytes, int] = {}
-        # `exchanged` caches the two arrays of the last exchange, and their indices in `_arrays`.
+        # `_store_ends` caches the two arrays of the last exchange, and their indices in `_arrays`.
         self._last_senders_and_receivers: tuple[Ints, Ints] | None = None
         self._indices_of_senders_and_receivers = 0, 0
         self._n_taken_arrays = 0  # how many of the first arrays `take` has already passed on to rank 0
@@ -232,16 +230,15 @@ class Activity:
 
     def _extend_last_uploads(self, nodes: Ints, sizes: Ints) -> None:
         """Add `sizes` bytes to the last messages of these nodes to the server."""
-        if self._are_last_uploads_on_rank_zero:
-            # Rank 0 got the uploads early because of a deadline, so the added bytes need a separate step.
-            nodes_index = self._store(nodes)
-            count_index = self._store(NOTHING)  # The nodes compute no gradients during these messages.
-            size_index = self._store_compactly(sizes)
-            # The last upload step on this rank is only an empty placeholder from `summed`.
-            placeholder_index = self._index_of_last_step(UP)
-            self._steps[placeholder_index] = (REST_OF_UP, nodes_index, count_index, size_index)
-        else:
+        if not self._has_upload_placeholder:
             self._extend_last_messages(UP, sizes)
+            return
+        # The messages have already been reported to rank 0, and only an empty `UP` step holds their place here.
+        # Replace it by a `REST_OF_UP` step, which tells rank 0 to lengthen them.
+        nodes_index = self._store(nodes)
+        count_index = self._store(NOTHING)  # The nodes compute no gradients during these messages.
+        size_index = self._store_compactly(sizes)
+        self._steps[self._index_of_last_step(UP)] = (REST_OF_UP, nodes_index, count_index, size_index)
 
     def _extend_last_messages(self, kind: int, sizes: Ints) -> None:
         """Add `sizes` bytes to the messages of the last step of a kind."""
@@ -274,6 +271,19 @@ class Activity:
         self._steps.append((COMPUTE, nodes_index, n_gradients_index, n_samples_index))
         self._gradients[nodes] = 0
         self._records[nodes] = 0
+
+    def _store_ends(self, ends: tuple[Ints, Ints]) -> tuple[int, int]:
+        """Store the senders and the receivers of an exchange, and return the indices of both arrays."""
+        # `_store` reads the whole array. That is not necessary if the caller passes the same object as last time.
+        if ends is not self._last_senders_and_receivers:
+            senders, receivers = ends
+            self._last_senders_and_receivers = ends
+            self._indices_of_senders_and_receivers = (self._store(senders), self._store(receivers))
+        return self._indices_of_senders_and_receivers
+
+    def _store_gradients_during_messages(self, n_gradients: int) -> int:
+        """Store the `count` of an `UP` or `DOWN` step, and return its index. The array is empty without gradients."""
+        return self._store(np.array([n_gradients]) if n_gradients else NOTHING)
 
     def _store_compactly(self, array: Ints) -> int:
         """Store an array. If all its numbers are equal, store only one of them."""

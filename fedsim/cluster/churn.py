@@ -126,8 +126,9 @@ def _permanent_nodes(churn: Churn, n: int) -> Ints:
 def _sample_first_state(state):  # pragma: no cover - compiled
     """Sample which nodes of a `Presence` are unavailable at time 0, and when each one first leaves or returns."""
     for node in range(len(state.is_away)):
-        # A node is unavailable with the probability that equals its long-run fraction of absence. The draw uses the
-        # node's random number 1 at step 0, since number 0 gives the duration.
+        # The probability that a node is unavailable is its long-run fraction of absence.
+        # `uniform(seed, purpose, node, step, draw)` is a number in [0, 1). Here, the step is 0 and the draw is 1,
+        # because `_draw_time_to_next_change` uses draw 0.
         state.is_away[node] = uniform(state.seed, CHURN, node, 0, 1) < state.mean_absence / (
             state.mean_stay + state.mean_absence
         )
@@ -207,7 +208,7 @@ def read_spells(file: Path, topology: Topology) -> Spells:
         raise InputError(f"{where}: no line for node {missing[0]!r} ({len(missing)} are missing)")
     times_by_node = [_alternating_starts_and_ends(spells[name]) for name in topology.names]
     for name, times in zip(topology.names, times_by_node, strict=True):
-        has_overlap = (np.diff(times) < 0).any()
+        has_overlap = (np.diff(times) < 0).any()  # A spell starts before the previous one has ended.
         if has_overlap:
             raise InputError(f"{where}: the periods of node {name!r} overlap. Merge them")
     return _as_spells(times_by_node)
@@ -222,11 +223,13 @@ def _as_spells(times_by_node: list[Reals]) -> Spells:
 
 
 def _alternating_starts_and_ends(intervals: list[tuple[float, float]]) -> Reals:
-    """Return the earliest start, the earliest end, the second start, and so on. If intervals overlap, a time decreases.
+    """Sort the starts and the ends of intervals separately, and interleave them: `[start, end, start, end, ...]`.
 
-    For example, `[(5, 7), (0, 2)]` gives `[0, 2, 5, 7]`, and the overlapping `[(0, 6), (5, 7)]` gives `[0, 6, 5, 7]`.
+    For example, `[(5, 7), (0, 2)]` gives `[0, 2, 5, 7]`.
     """
-    return np.sort(np.array(intervals), axis=0).ravel()
+    starts = sorted(start for start, _ in intervals)
+    ends = sorted(end for _, end in intervals)
+    return np.column_stack([starts, ends]).ravel()
 
 
 def _periods_by_node(file: Path, where: str) -> dict[str, list[tuple[float, float]]]:
