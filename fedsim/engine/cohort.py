@@ -88,57 +88,62 @@ class Cohort:
         """
         self._layout = layout
         self.members = members
-        # 1. Sort the members by position, and give each rank a range of them.
+        # 1. Sort the members by position.
         positions = layout.topology.position[members]
         by_position = np.argsort(positions, kind="stable")
         self._member_positions = positions[by_position]
+        sorted_members = members[by_position]
         sorted_work = None if work is None else work[by_position]
-        self._assign_members_to_ranks(sorted_work, balance_work=shared)
 
-        # 2. Sort the members that this rank runs by descending work.
-        run_here = self._members_run_here()
-        self._work_order = _most_work_first(sorted_work, run_here)
-        members_by_position = members[by_position]
-        self.nodes: Ints = members_by_position[run_here][self._work_order]
-
-        # 3. Find the rows of the members that this rank stores. With `shared`, these may be other clients than `nodes`.
-        self.rows = self._rows_of_stored_members()
-
-    def _assign_members_to_ranks(self, sorted_work: Ints | None, balance_work: bool) -> None:
-        """Find which members (participating clients) each rank stores, and which it runs.
-
-        The two differ only if work is balanced. With the members sorted by position, as in `sorted_work`, this sets:
-
-            _stored_member_bounds     rank r stores the members `bounds[r] : bounds[r + 1]`
-            _running_member_bounds    rank r runs the members `bounds[r] : bounds[r + 1]`
-            _position_ranges          rank r runs the members whose positions are in `ranges[r] : ranges[r + 1]`
-        """
-        layout = self._layout
-        self._position_ranges = layout.ranges
-        if balance_work and layout.size > 1 and sorted_work is not None and len(self.members):
-            self._position_ranges = _boundaries_of_equal_work(self._member_positions, sorted_work, layout)
-        self._stored_member_bounds = np.searchsorted(self._member_positions, layout.ranges)
-        self._running_member_bounds = np.searchsorted(self._member_positions, self._position_ranges)
+        # 2. Cut the sorted members into a range for each rank: once for storing them, and once for running them.
+        self._running_position_bounds = self._position_bounds_for_running(sorted_work, balance_work=shared)
+        self._running_member_bounds = self._as_member_bounds(self._running_position_bounds)
+        self._stored_member_bounds = self._as_member_bounds(layout.ranges)
         self.has_moved_clients = not np.array_equal(self._stored_member_bounds, self._running_member_bounds)
 
-    def _members_run_here(self) -> slice:
-        """Return the range of the members that this rank runs, among all members sorted by position."""
+        # 3. Take the range that this rank runs, and reorder it so that the most work comes first.
+        run_here = self._own_range(self._running_member_bounds)
+        members_run_here = sorted_members[run_here]
+        self._work_order = _most_work_first(sorted_work, run_here)  # a permutation of `members_run_here`
+        self.nodes: Ints = members_run_here[self._work_order]
+        self.rows = self._rows_of_stored_members()
+
+    def _position_bounds_for_running(self, sorted_work: Ints | None, balance_work: bool) -> Ints:
+        """Return `bounds` such that rank r runs the clients at the positions `bounds[r] : bounds[r + 1]`.
+
+        `sorted_work` has the work of the participating clients by ascending position, or is None if it is unknown.
+        """
+        layout = self._layout
+        if balance_work and layout.size > 1 and sorted_work is not None and len(self.members):
+            return _boundaries_of_equal_work(self._member_positions, sorted_work, layout)
+        return layout.ranges  # Each rank runs the positions that it stores.
+
+    def _as_member_bounds(self, position_bounds: Ints) -> Ints:
+        """Return for each of the `position_bounds` the number of members (participating clients) before it.
+
+        With members at the positions 1, 4 and 6, the bounds `[0, 4, 8]` become `[0, 1, 3]`.
+        """
+        return np.searchsorted(self._member_positions, position_bounds)
+
+    def _own_range(self, bounds: Ints) -> slice:
+        """Return this rank's range, given the bounds of the consecutive ranges of all ranks."""
         rank = self._layout.rank
-        return slice(self._running_member_bounds[rank], self._running_member_bounds[rank + 1])
+        return slice(bounds[rank], bounds[rank + 1])
 
     def _rows_of_stored_members(self) -> Ints:
         """Return the row numbers, in this rank's state, of the participating clients that this rank stores.
 
         A rank that stores the positions 100 to 199 has the client at position 103 in row 3.
+
+        If any client runs on another rank than its own, the rows ascend, because they are sent in that order.
+        Otherwise, they are in the order in which the clients run: most work first.
         """
-        rank = self._layout.rank
-        # `_member_positions` has the ascending positions of all participating clients. The bounds divide it by rank.
-        stored_here = slice(self._stored_member_bounds[rank], self._stored_member_bounds[rank + 1])
+        stored_here = self._own_range(self._stored_member_bounds)
         first_position_here = self._layout.lo
         ascending_rows = self._member_positions[stored_here] - first_position_here
         if self.has_moved_clients:
-            return ascending_rows  # Rows are sent to other ranks in this order.
-        # This rank runs exactly the clients that it stores, so their rows can be put into the order in which they run.
+            return ascending_rows
+        # `_work_order` is the permutation that takes this rank's clients from ascending position to most work first.
         return ascending_rows[self._work_order]
 
     @property
@@ -207,7 +212,7 @@ class Cohort:
         A tile is a complete subtree of the binary tree over all positions. For example, the positions 2 to 7 form two
         tiles: 2 to 3 (height 1, number 1) and 4 to 7 (height 2, number 1).
         """
-        low, high = int(self._position_ranges[rank]), int(self._position_ranges[rank + 1])
+        low, high = int(self._running_position_bounds[rank]), int(self._running_position_bounds[rank + 1])
         heights_and_numbers = intervals(low, high, self._layout.n)
         first_positions = [number * 2**height for height, number in heights_and_numbers]
         # `begin` and `end` are no positions: the clients of a tile are the entries `begin:end` of `_member_positions`.
@@ -224,18 +229,12 @@ class Cohort:
         A client's position is its leaf in the fixed binary tree. For example, clients at the positions 1, 4 and 6 of
         one tile are summed as `c1 + (c4 + c6)`.
         """
-        # Here, this rank's clients are numbered 0, 1, ... by ascending position. These numbers index `..._of_client`.
-        n_clients = len(self.nodes)
-        position_of_client = self._member_positions[self._members_run_here()]
-        # The rows to sum are sorted by work: row i belongs to client number `_work_order[i]`. Invert this map.
-        row_of_client = np.empty(n_clients, np.int64)
-        row_of_client[self._work_order] = np.arange(n_clients)
-
-        tiles = self._tiles[self._layout.rank]
-        # `begin:end` is a tile's range in the list of participating clients, so its length counts clients.
-        n_clients_by_tile = [tile.end - tile.begin for tile in tiles]
-        tile_height_of_client = np.repeat([tile.height for tile in tiles], n_clients_by_tile)
-        return _additions_by_level(row_of_client, position_of_client, tile_height_of_client)
+        # All three arrays have an entry for each client that this rank runs, by ascending position.
+        positions = self._member_positions[self._own_range(self._running_member_bounds)]
+        tile_heights = _tile_height_of_each_client(self._tiles[self._layout.rank])
+        # The rows to sum are sorted by work instead, so each client's row is its place in `_work_order`.
+        rows = _inverse_permutation(self._work_order)
+        return _additions_by_level(rows, positions, tile_heights)
 
     def total(self, values: torch.Tensor) -> torch.Tensor:
         """Return the sum `[d]` of the rows of all participating clients, on all ranks.
@@ -246,13 +245,12 @@ class Cohort:
         sums the subtrees ("tiles") that it has completely. Then the tile sums of all ranks are added.
         """
         own_tile_sums = self.partial_sums(values.detach().numpy())
-        needs_other_ranks = self._layout.size > 1 and len(self.members) > 0
-        if not needs_other_ranks:
-            # `whole` is `_total_of_tile_sums`, except that it returns zeros if no client participates.
+        if self._layout.size == 1 or not len(self.members):
+            # No other rank has anything to add. Add up this rank's tile sums, which gives zeros if there are none.
             return self.whole(torch.from_numpy(own_tile_sums))
-        n_tiles_by_rank = self.counts()  # Only tiles with participating clients have a sum.
+        n_tile_sums_by_rank = self.counts()
         total = add_rows_of_all_ranks(
-            own_tile_sums, n_tiles_by_rank, add=self._total_of_tile_sums, transport=self._layout.transport
+            own_tile_sums, n_tile_sums_by_rank, add=self._total_of_tile_sums, transport=self._layout.transport
         )
         return torch.from_numpy(total)
 
@@ -309,11 +307,27 @@ def _overlaps(bounds: Ints, rank: int, other_bounds: Ints) -> Ints:
     return np.maximum(high - low, 0)
 
 
-def _additions_by_level(rows: Ints, positions: Ints, heights: Ints) -> _Additions:
+def _inverse_permutation(order: Ints) -> Ints:
+    """Return the place of each of the numbers 0, 1, ... in `order`. For `[2, 0, 1]`, this is `[1, 2, 0]`."""
+    places = np.empty(len(order), np.int64)
+    places[order] = np.arange(len(order))
+    return places
+
+
+def _tile_height_of_each_client(tiles: list[_Tile]) -> Ints:
+    """Repeat the height of each tile (a subtree of the sum over clients) once for each client in it.
+
+    A tile of height 1 with one client, followed by a tile of height 2 with three clients, gives `[1, 2, 2, 2]`.
+    """
+    n_clients_by_tile = [tile.end - tile.begin for tile in tiles]
+    return np.repeat([tile.height for tile in tiles], n_clients_by_tile)
+
+
+def _additions_by_level(rows: Ints, positions: Ints, tile_heights: Ints) -> _Additions:
     """Plan how to sum clients' rows in a binary tree whose leaves are the positions of all nodes.
 
     Summing stops at the root of each tile, which is a complete subtree on this rank. In each pair, the left client's
-    row receives the sum. With clients at the leaves 1, 4 and 6 of one tile:
+    row receives the sum, and the right client drops out. With clients at the leaves 1, 4 and 6 of one tile:
 
         level 0    subtrees of 2 leaves    no two clients share one
         level 1    subtrees of 4 leaves    4 and 6 share one: c4 += c6
@@ -322,38 +336,38 @@ def _additions_by_level(rows: Ints, positions: Ints, heights: Ints) -> _Addition
     Args:
         rows: for each client, the index of its row in the array that will be summed.
         positions: for each client, its leaf in the tree, ascending.
-        heights: for each client, the number of levels in its tile.
+        tile_heights: for each client, the number of levels in its tile.
     """
     levels = []
-    remaining = np.arange(len(rows))  # the clients that still hold a partial sum, as indices into the three arguments
-    for level in range(int(heights.max(initial=0))):
-        # A client's parent is its subtree of `2**(level + 1)` leaves. Two clients with the same parent form a pair.
-        parents = positions[remaining] >> (level + 1)
-        is_sibling_of_next = parents[1:] == parents[:-1]
-        has_parent_in_tile = heights[remaining[:-1]] > level
-        pair_starts = np.flatnonzero(is_sibling_of_next & has_parent_in_tile)  # indices into `remaining`
-        if len(pair_starts):
-            left_clients = remaining[pair_starts]
-            right_clients = remaining[pair_starts + 1]
-            levels.append((rows[left_clients], rows[right_clients]))
-            remaining = np.delete(remaining, pair_starts + 1)
-    return _Additions(levels, roots=rows[remaining])
+    for level in range(int(tile_heights.max(initial=0))):
+        subtree = positions >> (level + 1)  # the number of each client's subtree of `2**(level + 1)` leaves
+        shares_subtree_with_next = subtree[:-1] == subtree[1:]
+        tile_has_this_level = level < tile_heights[:-1]
+        left = np.flatnonzero(shares_subtree_with_next & tile_has_this_level)
+        if len(left):
+            right = left + 1
+            levels.append((rows[left], rows[right]))
+            stays = np.ones(len(rows), bool)
+            stays[right] = False
+            rows, positions, tile_heights = rows[stays], positions[stays], tile_heights[stays]
+    return _Additions(levels, roots=rows)
 
 
 def _boundaries_of_equal_work(positions: Ints, work: Ints, layout: Layout) -> Ints:
-    """Divide the list of all nodes into a range for each rank, with work as even as possible.
+    """Return `bounds` such that rank r gets the positions `bounds[r] : bounds[r + 1]`, with similar work for all ranks.
 
-    `positions` are the ascending places of the participating clients in that list, and `work` is their work. The result
-    has `layout.size + 1` boundaries: rank r gets the places from boundary r up to boundary r + 1.
+    The participating clients have the ascending `positions` and the amounts of `work`. Their work is laid end to end,
+    and cut into equal shares. The comments follow an example with 2 ranks and 8 nodes, in which the clients have the
+    positions `[1, 4, 6]` and the work `[2, 2, 4]`.
     """
-    # A client goes to the rank in whose share the middle of its work lies.
-    middles = np.cumsum(work) - work / 2
-    ends_of_shares = np.arange(1, layout.size) * (float(work.sum()) / layout.size)
-    first_client_after_share = np.searchsorted(middles, ends_of_shares)
-    # If no client follows a share, its range extends to the end of the list, `layout.n`.
-    positions_and_end = np.append(positions, layout.n)
-    inner_boundaries = positions_and_end[first_client_after_share]
-    return np.concatenate([[0], inner_boundaries, [layout.n]]).astype(np.int64)
+    cuts = np.arange(1, layout.size) * (float(work.sum()) / layout.size)  # [4]
+    # A cut may fall within a client's work. The client then goes to the side that has the middle of its work.
+    middles = np.cumsum(work) - work / 2  # [1, 3, 6]
+    n_clients_before_cut = np.searchsorted(middles, cuts)  # [2]
+    # A new range starts at the position of the next client, or at the end `layout.n` if no client is left.
+    positions_and_end = np.append(positions, layout.n)  # [1, 4, 6, 8]
+    position_of_cut = positions_and_end[n_clients_before_cut]  # [6]
+    return np.concatenate([[0], position_of_cut, [layout.n]]).astype(np.int64)  # [0, 6, 8]
 
 
 @njit(cache=True)

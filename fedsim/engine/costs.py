@@ -17,7 +17,8 @@ from fedsim.columns import COUNTS, Account, Counts, sum_over
 
 Ints = NDArray[np.int64]
 
-# A cluster's clock times the gradients of a node with their mean number of records, so late nodes keep this mean, too.
+# Costs that a deadline spreads evenly over a node's passes. A cluster's clock does the same: it computes the duration
+# of each gradient of a node from their mean number of records.
 AVERAGED_COSTS = frozenset(["samples"])
 
 
@@ -49,13 +50,13 @@ def _finished_amounts(name: str, tally: _Tally) -> Ints:
 
     Work is measured in passes, such as one gradient. The deadline cancels a node's last passes.
     """
-    if name not in AVERAGED_COSTS:
-        return tally.amounts - tally.cancelled_amounts
-    # The simulated clock times all passes of a node with their mean number of samples. So the samples are prorated in
-    # the same way: a node that has finished 3 of 4 passes keeps 3/4 of them.
-    finished_passes = tally.passes - tally.cancelled_passes
-    all_passes = np.maximum(tally.passes, 1)  # An idle node must not cause a division by 0.
-    return tally.amounts * finished_passes // all_passes
+    if name in AVERAGED_COSTS:
+        # The simulated clock treats all passes of a node as equally large, so these costs do the same: a node that has
+        # finished 3 of 4 passes keeps 3/4 of its amount.
+        finished_passes = tally.passes - tally.cancelled_passes
+        all_passes = np.maximum(tally.passes, 1)  # An idle node must not cause a division by 0.
+        return tally.amounts * finished_passes // all_passes
+    return tally.amounts - tally.cancelled_amounts
 
 
 class RoundCosts(Account):
