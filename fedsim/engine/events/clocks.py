@@ -96,8 +96,8 @@ class Clocks:
 
         # The next three arrays have an entry for each clock: first those of nodes, and then those of edges.
         no_second_node = np.zeros(len(nodes_with_clocks), np.int64)
-        self._first_node = np.concatenate([nodes_with_clocks, ends[edges_with_clocks, 0]])
-        self._second_node = np.concatenate([no_second_node, ends[edges_with_clocks, 1]])
+        self._first_node_by_clock = np.concatenate([nodes_with_clocks, ends[edges_with_clocks, 0]])
+        self._second_node_by_clock = np.concatenate([no_second_node, ends[edges_with_clocks, 1]])
         rate_of_node = np.ones(len(row)) if node_rates is None else node_rates
         self._mean_gap = np.concatenate([1.0 / rate_of_node[nodes_with_clocks], 1.0 / rates[edges_with_clocks]])
 
@@ -109,12 +109,12 @@ class Clocks:
         self._sample_first_ticks()
 
     def _sample_first_ticks(self) -> None:
-        """Give every clock the time and the index of its first tick."""
-        n_clocks = len(self._first_node)
-        self.next_tick_index = np.full(n_clocks, -1, np.int64)  # The index -1 means that no tick has been sampled yet.
+        """Create the arrays with each clock's next tick, and fill them with its first tick."""
+        n_clocks = len(self._first_node_by_clock)
+        self.next_tick_index = np.full(n_clocks, -1, np.int64)  # The index -1 marks a clock without a sampled tick.
         self.next_tick_time = np.zeros(n_clocks)
-        # Only the compiled loop in `_ticks_until` samples ticks, and it starts with any missing first tick.
-        # With `end=-inf` it does nothing else: no clock passes a tick, so the results need no room.
+        # Advancing the clocks samples the first tick of every marked clock into these two arrays, which is the purpose
+        # of this call. No tick is due by the time -inf, so the call has no ticks to return.
         self._ticks_until(end=-math.inf, capacity=0)
 
     @property
@@ -154,8 +154,8 @@ class Clocks:
         is_gradient = clock < self._n_node_clocks
         edge = np.full(len(time), -1, np.int64)
         edge[~is_gradient] = self._edges_with_clocks[clock[~is_gradient] - self._n_node_clocks]
-        first_row = self._row_of_node[self._first_node[clock]]
-        second_row = np.where(is_gradient, NO_PEER, self._row_of_node[self._second_node[clock]])
+        first_row = self._row_of_node[self._first_node_by_clock[clock]]
+        second_row = np.where(is_gradient, NO_PEER, self._row_of_node[self._second_node_by_clock[clock]])
         return Batch(time, first_row, second_row, edge)
 
     def _ticks_until(self, end: float, capacity: int) -> tuple[int, Reals, Ints]:
@@ -169,8 +169,8 @@ class Clocks:
         n_ticks = _ticks(
             self._seed,
             self._n_node_clocks,
-            self._first_node,
-            self._second_node,
+            self._first_node_by_clock,
+            self._second_node_by_clock,
             self._mean_gap,
             self.next_tick_time,
             self.next_tick_index,
@@ -219,7 +219,8 @@ class Clocks:
 
     def _rows_with_clocks(self) -> Ints:
         """Return the row of each node that has a clock, in the order of the clocks."""
-        nodes_with_clocks = self._first_node[: self._n_node_clocks]
+        # The clocks of nodes come before those of edges. Each of them has just one node, which is stored as its first.
+        nodes_with_clocks = self._first_node_by_clock[: self._n_node_clocks]
         return self._row_of_node[nodes_with_clocks]
 
 
@@ -250,26 +251,28 @@ def _ticks(
 ):  # pragma: no cover - compiled
     """Advance every clock to the time `end`. Return the number of ticks, or -1 if they do not fit into the outputs.
 
+    A new clock stands at a dummy tick, with the index -1 and the time 0. It always moves on from there to its first
+    real tick, whatever `end` is. The dummy tick is not reported.
+
     Args:
         n_node_clocks: the first clocks belong to nodes, and the others to edges.
         first_node, second_node: the node of each clock, or the two ends of its edge. They select its random numbers.
         mean_gap: each clock's mean time between two ticks.
-        next_time, tick_index: the time and the index of each clock's next tick, updated in place. An index of -1 means
-            that the first tick has not been sampled yet.
+        next_time, tick_index: the time and the index of each clock's next tick, updated in place.
         out_time, out_clock: receive the time and the clock of each tick, clock by clock.
     """
     n_ticks = 0
     for clock in range(len(first_node)):
-        # Each iteration reports the tick that is due, and samples the next one. A new clock (index -1) has nothing to
-        # report, so its first iteration only samples tick 0. Doing that before the loop would need a second call of
-        # `_draw_gap`, which numba would inline and compile again.
+        # Loop while the tick is the dummy, or is due. One loop for both lets numba compile `_draw_gap` only once.
         while tick_index[clock] < 0 or next_time[clock] <= end:
-            if tick_index[clock] >= 0:  # The clock is not new, so a tick is due.
+            # 1. Report the tick, unless it is the dummy.
+            if tick_index[clock] >= 0:
                 if n_ticks == len(out_time):
                     return -1
                 out_time[n_ticks] = next_time[clock]
                 out_clock[n_ticks] = clock
                 n_ticks += 1
+            # 2. Move on to the following tick, a random gap later.
             tick_index[clock] += 1
             next_time[clock] += _draw_gap(
                 seed, n_node_clocks, first_node, second_node, mean_gap, clock, tick_index[clock]

@@ -98,22 +98,21 @@ class CrossRankExchanges:
     def play(self, batch: Batch) -> int:
         """Run a batch, and return the index of the first event with a value that is not finite, or -1.
 
-        The loop ends when all events have run, and no message is left to send or to receive.
+        Each pass runs the events that need not wait, exchanges messages with the other ranks, and applies the replies.
         """
         n_events = len(batch.time)
         remaining = np.arange(n_events)
-        # All `first_non_finite...` are indices of events. They are `n_events` if there is none, so that `min` works.
-        first_non_finite = n_events
+        first_non_finite = n_events  # The index `n_events` stands for none, here and in the results of the steps below.
         self._prepare_exchanges(batch)
+        # `_open_messages` is empty once every message of the batch has been sent and received.
         while len(remaining) or self._open_messages:
-            # Each pass runs the events that need not wait, exchanges messages with the peers, and completes exchanges.
-            remaining, first_non_finite_local = self._executor.run_ready_events(batch, remaining)
-            # A message comes with the length of its sender's longest chain of successive exchanges, which is a cost.
-            started_events, messages, chain_lengths = self._executor.started_exchanges(batch)
-            self._has_sent_message[started_events] = True
-            self._send_and_receive(started_events, messages, chain_lengths)
-            first_non_finite_remote = self._complete_ready_exchanges(batch)
-            first_non_finite = min(first_non_finite, first_non_finite_local, first_non_finite_remote)
+            remaining, non_finite = self._executor.run_ready_events(batch, remaining)
+            first_non_finite = min(first_non_finite, non_finite)
+
+            self._send_and_receive(*self._executor.started_exchanges(batch))
+
+            non_finite = self._complete_ready_exchanges(batch)
+            first_non_finite = min(first_non_finite, non_finite)
         return first_non_finite if first_non_finite < n_events else -1
 
     def _complete_ready_exchanges(self, batch: Batch) -> int:
@@ -174,6 +173,7 @@ class CrossRankExchanges:
         The three arguments have an entry for each exchange: its index in the batch, its message, and the length of the
         sender's longest chain of exchanges so far.
         """
+        self._has_sent_message[events] = True
         unfinished_peers = self._open_messages.keys()  # the ranks with messages left to send or to receive
         # An entry is an index into the three arguments.
         entries_by_peer = {peer: np.flatnonzero(self._peer_of_event[events] == peer) for peer in unfinished_peers}
@@ -241,7 +241,11 @@ class CrossRankExchanges:
         return int(announced)
 
     def _pack(self, events: Ints, messages: NDArray, depths: Ints) -> NDArray[np.uint8]:
-        """Join the exchange numbers, the depths and the messages into the bytes that `_unpack_into_inbox` reads."""
+        """Return the bytes to send to one peer rank, which reads them with `_unpack_into_inbox`.
+
+        They hold three arrays, each with an entry for each of the `events`: its index among the exchanges with this
+        peer, the sender's depth (the length of its longest chain of exchanges so far), and the message.
+        """
         parts = self._exchange_number[events], depths, np.ascontiguousarray(messages)
         return np.concatenate([as_bytes(part) for part in parts])
 

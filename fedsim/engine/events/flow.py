@@ -216,8 +216,10 @@ def _nonzero_pattern(generator: Matrix) -> NDArray[np.bool_]:
 def _table_of_modes(table: FlowTable, pattern: NDArray[np.bool_], tolerance: float) -> FlowTable | None:
     """Return a copy of `table` that computes `exp(A t)` as a sum of terms `exp(eigenvalue t) t^j M`.
 
-    The constant matrices M (modes) are ordered by eigenvalue, and then by j. Close eigenvalues count as one cluster.
-    The result is None if the clusters' subspaces cannot be separated.
+    Close eigenvalues form a cluster, and count as one. The result is None if the clusters cannot be separated.
+
+    The constant matrices M (modes) are listed by eigenvalue, and then by the power j. A real eigenvalue has one mode
+    for each power. A pair of conjugate eigenvalues is listed once, and has two: one for the cosine, one for the sine.
 
     Args:
         table: supplies the rescaled matrix `D^-1 A D` (`balanced`) and the diagonal of D (`scale`).
@@ -225,24 +227,28 @@ def _table_of_modes(table: FlowTable, pattern: NDArray[np.bool_], tolerance: flo
         tolerance: the distance within a cluster, relative to the largest eigenvalue.
     """
     eigenvalues = np.linalg.eigvals(table.balanced).astype(np.complex128)
-    # These factors turn a mode M of the rescaled matrix into `D M D^-1`, with zeros outside the pattern.
-    entry_factors = np.where(pattern, table.scale[:, None] / table.scale[None, :], 0.0)
     terms_by_eigenvalue = _terms_by_eigenvalue(table.balanced, eigenvalues, tolerance)
     if terms_by_eigenvalue is None:
         return None
 
     eigenvalue_parts = []
-    n_powers_of_t = []
+    n_powers = []
     modes = []
-    for eigenvalue, terms in terms_by_eigenvalue:
+    for eigenvalue, term_by_power in terms_by_eigenvalue:
         eigenvalue_parts.append((eigenvalue.real, eigenvalue.imag))
-        n_powers_of_t.append(len(terms))
-        modes += [mode * entry_factors for mode in _real_modes(terms, eigenvalue)]
+        n_powers.append(len(term_by_power))
+        modes += [_undo_rescaling(mode, table.scale, pattern) for mode in _real_modes(term_by_power, eigenvalue)]
     return table._replace(
         eigenvalue_parts=np.array(eigenvalue_parts, dtype=np.float64).reshape(-1, 2),
-        n_powers=np.array(n_powers_of_t, dtype=np.int64),
+        n_powers=np.array(n_powers, dtype=np.int64),
         modes=np.array(modes, dtype=np.float64).ravel(),
     )
+
+
+def _undo_rescaling(matrix: Any, scale: NDArray[np.float64], pattern: NDArray[np.bool_]) -> Any:
+    """Return `D @ matrix @ D^-1` for `D = diag(scale)`, with zeros outside the mask `pattern`."""
+    factors = scale[:, None] / scale[None, :]  # Entry (i, j) is multiplied by scale[i] / scale[j].
+    return matrix * np.where(pattern, factors, 0.0)
 
 
 def _terms_by_eigenvalue(
@@ -315,7 +321,10 @@ def _clusters(eigenvalues: NDArray[np.complex128], tolerance: float) -> list[tup
 
 
 def _pop_cluster(unassigned: set[int], eigenvalues: NDArray[np.complex128], reach: float) -> list[int]:
-    """Remove and return the indices of one eigenvalue and of all that steps of at most `reach` connect to it."""
+    """Remove one cluster from the set `unassigned` of indices into `eigenvalues`, and return its indices.
+
+    The cluster starts with any one eigenvalue. Every eigenvalue within the distance `reach` of a member joins it.
+    """
     members = [unassigned.pop()]
     # The list grows during this loop, so neighbours of neighbours join, too.
     for member in members:
@@ -406,25 +415,37 @@ def _refined(balanced: Matrix, basis: Any, dual_basis: Any, clusters: list[slice
     1. `dual_basis` is the inverse of `basis`.
     2. The product is block diagonal, with a block for each of the `clusters` of eigenvalues.
 
-    Both nearly hold from the start, so two steps of each iteration are enough.
+    Both nearly hold from the start, so two rounds are enough.
     """
     matrix = balanced.astype(np.clongdouble)
     identity = np.eye(len(balanced))
     basis = basis.astype(np.clongdouble)
     dual_basis = dual_basis.astype(np.clongdouble)
-    for _refinement in range(2):
-        # 1. Newton's iteration improves the inverse.
-        for _newton_step in range(2):
-            dual_basis = dual_basis @ (2 * identity - basis @ dual_basis)
-        # 2. A small change of basis removes the entries outside the blocks.
+    for _ in range(2):
+        # 1. Improve the inverse.
+        dual_basis = _refined_inverse(basis, rough_inverse=dual_basis)
+        # 2. Change the basis slightly, to remove the entries outside the blocks.
         transformed = dual_basis @ matrix @ basis
         correction = _decoupling_correction(transformed, clusters)
         if correction is None:
             # Some numbers are not finite. The test of accuracy in `_best_table` rejects this result.
             return basis, dual_basis, transformed
+        # The correction C is small, so I - C is almost the inverse of I + C: their product is I - C^2.
         basis = basis @ (identity + correction)
         dual_basis = (identity - correction) @ dual_basis
     return basis, dual_basis, dual_basis @ matrix @ basis
+
+
+def _refined_inverse(matrix: Any, rough_inverse: Any) -> Any:
+    """Improve an approximate inverse X of a matrix M by two steps of Newton's iteration, `X <- X (2 I - M X)`.
+
+    Each step squares the error `I - M X`.
+    """
+    identity = np.eye(len(matrix))
+    inverse = rough_inverse
+    for _ in range(2):
+        inverse = inverse @ (2 * identity - matrix @ inverse)
+    return inverse
 
 
 def _decoupling_correction(matrix: Any, clusters: list[slice]) -> Any:
@@ -492,42 +513,45 @@ def _write_flow(sizes, numbers, t, out, at):  # pragma: no cover - compiled
             input of `_write_by_squaring` instead.
     """
     k, n_eigenvalues = sizes[0], sizes[1]
-    size = k * k
+    n_entries = k * k
     if n_eigenvalues == 0:
         _write_by_squaring(numbers, k, t, out, at)
         return
-    for i in range(size):
+    for i in range(n_entries):
         out[_unsigned(at) + _unsigned(i)] = 0.0
-    next_mode_offset = 2 * n_eigenvalues
+    mode_at = 2 * n_eigenvalues  # The modes follow the eigenvalues in `numbers`, in the order in which they are used.
     for index in range(n_eigenvalues):
-        real = numbers[2 * index]
-        imaginary = numbers[2 * index + 1]
-        # 1. Compute c_0. A real eigenvalue uses `c_if_real`, and a complex one the parts `re_c` and `im_c`.
-        c_if_real = math.expm1(real * t) if real != 0.0 else 0.0  # exp(real t) - 1
-        magnitude = 1.0 + c_if_real  # exp(real t) t^j
-        half_angle = imaginary * t / 2.0
+        re_e = numbers[2 * index]
+        im_e = numbers[2 * index + 1]
+        # 1. Compute c_0 = magnitude (cos a + i sin a) - 1, with magnitude = exp(re_e t) and the angle a = im_e t.
+        # The coefficient c_j of the current j is always in `c_if_real` if e is real, and else in `re_c` and `im_c`.
+        c_if_real = math.expm1(re_e * t) if re_e != 0.0 else 0.0  # magnitude - 1
+        magnitude = 1.0 + c_if_real
+        # Half angles avoid the cancellation in cos a - 1:
+        #     cos a = 1 - 2 sin_half^2 = cos_half^2 - sin_half^2
+        #     sin a = 2 sin_half cos_half
+        half_angle = im_e * t / 2.0
         if half_angle != 0.0:
-            sin_of_half = math.sin(half_angle)
-            cos_of_half = math.cos(half_angle)
+            sin_half = math.sin(half_angle)
+            cos_half = math.cos(half_angle)
         else:
-            sin_of_half, cos_of_half = 0.0, 1.0
-        # With the angle a = imaginary t, and the identities cos a = 1 - 2 sin^2(a/2) and sin a = 2 sin(a/2) cos(a/2):
-        re_c = c_if_real - 2.0 * sin_of_half * sin_of_half * magnitude  # magnitude cos a - 1
-        im_c = 2.0 * sin_of_half * cos_of_half * magnitude  # magnitude sin a
-        # 2. For each j, add c_j M_j to the result.
-        for _ in range(sizes[2 + index]):
-            if imaginary == 0.0:
-                add_scaled(out, at, c_if_real, numbers, next_mode_offset, size)
-                next_mode_offset += size
+            sin_half, cos_half = 0.0, 1.0
+        re_c = c_if_real - 2.0 * sin_half * sin_half * magnitude  # (magnitude - 1) + magnitude (cos a - 1)
+        im_c = 2.0 * sin_half * cos_half * magnitude  # magnitude sin a
+        for _j in range(sizes[2 + index]):  # the powers j of this eigenvalue
+            # 2. out += c_j M_j. Each call adds a coefficient times one mode, which has `n_entries` numbers.
+            if im_e == 0.0:
+                add_scaled(out, at, c_if_real, numbers, mode_at, n_entries)
+                mode_at += n_entries
             else:
-                add_scaled(out, at, re_c, numbers, next_mode_offset, size)
-                add_scaled(out, at, im_c, numbers, next_mode_offset + size, size)
-                next_mode_offset += 2 * size
-            # 3. Compute c_j for the next j. It is `magnitude (cos a + i sin a)`, without the -1 of c_0.
+                add_scaled(out, at, re_c, numbers, mode_at, n_entries)
+                add_scaled(out, at, im_c, numbers, mode_at + n_entries, n_entries)
+                mode_at += 2 * n_entries
+            # 3. For the next j, compute c_j = magnitude (cos a + i sin a), with magnitude = exp(re_e t) t^j.
             magnitude *= t
             c_if_real = magnitude
-            re_c = magnitude * (cos_of_half * cos_of_half - sin_of_half * sin_of_half)  # magnitude cos a
-            im_c = im_c * t  # magnitude sin a. The -1 never affected this part, so it only gains the factor t.
+            re_c = magnitude * (cos_half * cos_half - sin_half * sin_half)  # magnitude cos a
+            im_c = im_c * t  # magnitude sin a
     for i in range(k):
         out[_unsigned(at) + _unsigned(i * k + i)] += 1.0  # the I of the formula
 
@@ -566,12 +590,14 @@ def _write_by_squaring(numbers, k, t, out, at):  # pragma: no cover - compiled
         doublings = max(0, math.ceil(math.log2(2.0 * norm)))
     else:
         doublings = 0
-    _combine(numbers, k, x_at, t / 2.0**doublings, b_at, 0.0, b_at)  # X = B t / 2^doublings
-    # 2. Sum the Taylor series of F.
-    _combine(numbers, k, f_at, 1.0 / _TAYLOR_TERMS, x_at, 0.0, x_at)  # F = X / _TAYLOR_TERMS
-    for term in range(_TAYLOR_TERMS - 1, 0, -1):  # Horner: X/1 (1 + X/2 (1 + X/3 (...)))
+    # `_combine(numbers, k, z_at, p, u_at, q, w_at)` computes Z = p U + q W. To scale a single matrix, q is 0.
+    _combine(numbers, k, x_at, t / 2.0**doublings, b_at, 0.0, b_at)  # X = (t / 2^doublings) B + 0 B
+    # 2. Sum the Taylor series F = X + X^2/2! + X^3/3! + ... from its last term to its first (Horner's scheme).
+    # With three terms, F would be X/3, then (X F + X)/2, and then (X F + X)/1.
+    _combine(numbers, k, f_at, 1.0 / _TAYLOR_TERMS, x_at, 0.0, x_at)  # F = X / _TAYLOR_TERMS + 0 X
+    for term in range(_TAYLOR_TERMS - 1, 0, -1):
         _multiply_matrices(numbers, k, x_at, f_at, p_at)  # P = X F
-        _combine(numbers, k, f_at, 1.0 / term, p_at, 1.0 / term, x_at)  # F = (P + X) / term
+        _combine(numbers, k, f_at, 1.0 / term, p_at, 1.0 / term, x_at)  # F = P / term + X / term
     # 3. Double the step until it is B t.
     for _ in range(doublings):
         _multiply_matrices(numbers, k, f_at, f_at, p_at)  # P = F F

@@ -398,20 +398,18 @@ def _write_row_of_product(
 ):  # pragma: no cover - compiled
     """Compute one row of the product of a sparse matrix `[k, k]` and a node's k variables, for `size` coordinates.
 
-    The result is the sum of `matrix[row_at + j] * variable j` over the columns j that can differ from 0, in ascending
-    order. All arrays are flat.
+    All arrays are flat, and names that end in `_at` are offsets. For each coordinate c in `range(size)`:
 
-    Args:
-        out, out_at: the result goes to `out[out_at : out_at + size]`.
-        running_sum: working memory for sums of more than three terms.
-        v, v_at, dim: the coordinates of variable j start at `v[v_at + j * dim]`.
-        matrix, row_at: the array that holds the matrix, and the offset of the wanted row in it.
-        pattern, row_index: `pattern` lists the columns of each row that can differ from 0. `row_index` picks the row.
+        out[out_at + c] = sum over j of  matrix[row_at + j] * v[v_at + j * dim + c]
+
+    The sum only has the columns j that `pattern` lists for the row `row_index`, in ascending order. There is at least
+    one, because every pattern contains the diagonal. `running_sum` is working memory.
     """
-    k = len(pattern.counts)
+    k = len(pattern.counts)  # There is a count for each of the k rows.
     n_terms = pattern.counts[row_index]
+    # `pattern.columns` has k places for each row. The first `n_terms` of them hold its columns j0, j1, j2, ...
     columns_at = row_index * k
-    j0 = pattern.columns[columns_at]  # j0, j1 and j2 are the columns of the first three terms.
+    j0 = pattern.columns[columns_at]
     # The usual numbers of terms have their own loops, which write the result only once.
     if k == 6 and n_terms == 6:  # a full row of an algorithm with six variables, such as DADAO
         _sum_six_rows(out, out_at, v, v_at, dim, matrix, row_at, size)
@@ -491,9 +489,19 @@ def _load_tile(
     """
     for a in range(len(pattern.counts)):
         if applies_matrix:
-            # Variable a of the tile becomes row a of the matrix, times the node's variables.
+            # Variable a of the tile = (row a of the matrix) @ (the node's variables).
             _write_row_of_product(
-                tile, a * TILE, running_sum, v, v_at, dim, matrix, matrix_at + a * len(pattern.counts), pattern, a, size
+                tile,
+                a * TILE,  # the offset of variable a in `tile`
+                running_sum,
+                v,
+                v_at,
+                dim,
+                matrix,
+                matrix_at + a * len(pattern.counts),  # the offset of row a in `matrix`
+                pattern,
+                a,  # the row of `pattern`
+                size,
             )
         else:
             _copy(tile, a * TILE, v, v_at + a * dim, size)
@@ -504,9 +512,11 @@ def _multiply_part(v, at, dim, matrix, matrix_at, pattern, tile, running_sum, si
     """Compute `v <- matrix v` in place, for `size` coordinates of a node's k variables.
 
     Variable a starts at `v[at + a * dim]`, and the matrix `[k, k]` at `matrix[matrix_at]`. `pattern` lists its entries
-    that can differ from 0. The product is built in the buffer `tile`, and then copied back.
+    that can differ from 0. `tile` and `running_sum` are working memory.
     """
+    # 1. tile = matrix @ v. `_load_tile` multiplies while it loads, if its flag `applies_matrix` is true (`ALWAYS`).
     _load_tile(tile, running_sum, v, at, dim, matrix, matrix_at, pattern, ALWAYS, size)
+    # 2. v = tile, for each of the k = len(pattern.counts) variables. They are `TILE` apart in `tile`.
     for a in range(len(pattern.counts)):
         _copy(v, at + a * dim, tile, a * TILE, size)
 
@@ -575,10 +585,14 @@ def _write_exchange_factors(table, out, edge):  # pragma: no cover - compiled
 
 @inlined
 def _update_depths(depth, i, j):  # pragma: no cover - compiled
-    """Update the depths of both nodes: an exchange follows all earlier exchanges of either node."""
-    steps = max(depth[i], depth[j]) + 1
-    depth[i] = steps
-    depth[j] = steps
+    """Record an exchange between the rows i and j in `depth [rows]`.
+
+    A row's depth is the length of its longest chain of exchanges that had to happen one after another. The new exchange
+    had to wait for both rows, so it extends the longer of their two chains.
+    """
+    new_depth = max(depth[i], depth[j]) + 1
+    depth[i] = new_depth
+    depth[j] = new_depth
 
 
 @inlined
@@ -612,30 +626,41 @@ def gossip(state, table, buffers, i, j, edge, t):  # pragma: no cover - compiled
         size = min(TILE, dim - tile_start)
         offset_i = i * k * dim + tile_start
         offset_j = j * k * dim + tile_start
-        # tile_i = (flow matrix of i) @ v_i, or just v_i if it need not flow.
+        # In the calls below, an array is followed by an offset into it, and some by a stride: the distance between two
+        # variables, which is `dim` in v and `TILE` in a tile. The last argument is the number of coordinates.
+        # 1. tile_i = (flow matrix of i) @ v_i, or just v_i if it need not flow. Then the same for j.
         _load_tile(
             tile_i,
             buffers.running_sum,  # working memory
             v,
             offset_i,
-            dim,
+            dim,  # stride
             flow_matrices,
             NO_OFFSET,  # the offset of the matrix of i
             table.flow_pattern,  # the matrix's entries that can differ from 0
             must_flow_i,
             size,
         )
-        # The same for j, whose matrix has the offset `k * k`.
         _load_tile(
-            tile_j, buffers.running_sum, v, offset_j, dim, flow_matrices, k * k, table.flow_pattern, must_flow_j, size
+            tile_j,
+            buffers.running_sum,
+            v,
+            offset_j,
+            dim,  # stride
+            flow_matrices,
+            k * k,  # the offset of the matrix of j
+            table.flow_pattern,
+            must_flow_j,
+            size,
         )
-        # `difference` first gets the message of i, from which that of j is then subtracted.
-        _write_weighted_sum(difference, NO_OFFSET, table.message, tile_i, NO_OFFSET, TILE, size)
+        # 2. difference = table.message @ tile_i - table.message @ tile_j. In the two sums, `TILE` is the stride.
+        _write_weighted_sum(difference, NO_OFFSET, table.message, tile_i, NO_OFFSET, TILE, size)  # message_i for now
         _write_weighted_sum(message_j, NO_OFFSET, table.message, tile_j, NO_OFFSET, TILE, size)
-        add_scaled(difference, NO_OFFSET, -1.0, message_j, NO_OFFSET, size)
+        add_scaled(difference, NO_OFFSET, -1.0, message_j, NO_OFFSET, size)  # difference -= message_j
         # Only the first `n_sent_coordinates` are sent, so the difference is set to 0 in the others.
         _zero_local_coordinates(difference, table.n_sent_coordinates - tile_start, size)
         is_finite &= _all_finite(difference, NO_OFFSET, size)
+        # 3. v_i[a] = tile_i[a] + factors[a] difference, and v_j[a] = tile_j[a] - factors[a] difference.
         _store_tile(v, offset_i, dim, tile_i, factors, 1.0, difference, size)
         _store_tile(v, offset_j, dim, tile_j, factors, -1.0, difference, size)
     # A node's depth is its longest chain of exchanges so far. Both nodes get the larger depth, plus 1.
@@ -647,44 +672,53 @@ def gossip(state, table, buffers, i, j, edge, t):  # pragma: no cover - compiled
 def finish_dual_exchange(state, table, buffers, i, j, edge):  # pragma: no cover - compiled
     """Complete an exchange of dual gradients between rows i and j over an edge. Return whether it is finite.
 
-    Variable a of row i gains `factors[a] * (gradient of i - gradient of j)`, and that of row j loses as much. The
-    caller has put the gradient of i into `buffers.g`. For lack of a second such buffer, that of j is in `buffers.x`.
+    The caller has put the two gradients into the spare vectors `g` and `x` of `buffers`:
+
+        difference = buffers.g - buffers.x      (the gradient of i minus that of j)
+        v_i[a] += factors[a] difference         (for each of a row's k variables a)
+        v_j[a] -= factors[a] difference
+
+    The difference overwrites `buffers.g`.
     """
     dim = len(buffers.x)
     v = state.v
     factors = buffers.exchange_factors
-    add_scaled(buffers.g, NO_OFFSET, -1.0, buffers.x, NO_OFFSET, dim)  # `buffers.g` becomes the difference.
+    # `add_scaled(y, y_offset, factor, z, z_offset, dim)` computes y += factor * z, for `dim` numbers.
+    add_scaled(buffers.g, NO_OFFSET, -1.0, buffers.x, NO_OFFSET, dim)  # buffers.g -= buffers.x
     _write_exchange_factors(table, factors, edge)
-    # v is the flattened array `[rows, k, dim]`, with k = len(table.point) variables in each row.
-    for variable in range(len(table.point)):
-        if factors[variable] != 0.0:
-            add_scaled(v, (i * len(table.point) + variable) * dim, factors[variable], buffers.g, NO_OFFSET, dim)
-            add_scaled(v, (j * len(table.point) + variable) * dim, -factors[variable], buffers.g, NO_OFFSET, dim)
+    # v is the flattened array `[rows, k, dim]`, with k = len(table.point). So v_i[a] has the offset (i k + a) dim.
+    for a in range(len(table.point)):
+        if factors[a] != 0.0:
+            add_scaled(v, (i * len(table.point) + a) * dim, factors[a], buffers.g, NO_OFFSET, dim)
+            add_scaled(v, (j * len(table.point) + a) * dim, -factors[a], buffers.g, NO_OFFSET, dim)
     _update_depths(state.depth, i, j)
     return _all_finite(buffers.g, NO_OFFSET, dim)
 
 
 @inlined
 def _advance_and_combine(state, table, buffers, i, t, weights, out, out_at):  # pragma: no cover - compiled
-    """Advance the k variables of row i to the time t, and write their sum with `weights [k]` to `out[out_at:]`.
+    """Advance the k variables v_i of row i to the time t, and write a weighted sum of them to `out`.
 
-    To advance is to compute `v_i <- exp(A elapsed) v_i` in place. `state.v` is an array `[rows, k, dim]`, flattened.
-    Its coordinates are handled in tiles that fit into the cache.
+        v_i = exp(A elapsed) @ v_i                      (in place)
+        out[out_at : out_at + dim] = weights @ v_i
+
+    Both steps handle the coordinates in pieces (tiles) that fit into the cache.
     """
     k = len(table.point)  # `point` has a coefficient for each variable.
     dim = len(buffers.x)
-    v = state.v
-    # This call updates the row's time, and writes `exp(A elapsed)` to `buffers.flow_matrices`. It does not change v.
-    must_multiply = _advance_time(state, table, i, t, buffers.flow_matrices, NO_OFFSET)
+    v = state.v  # the array `[rows, k, dim]`, flattened
+    # Update the row's time, and write `exp(A elapsed)` to `buffers.flow_matrices`. The result is False if the variables
+    # stay as they are, because no time has elapsed or A is 0.
+    variables_change = _advance_time(state, table, i, t, buffers.flow_matrices, NO_OFFSET)
     for tile_start in range(0, dim, TILE):
         size = min(TILE, dim - tile_start)
-        offset_in_v = i * k * dim + tile_start
-        if must_multiply:
-            # v_i <- exp(A elapsed) v_i, for the coordinates of this tile.
+        offset_in_v = i * k * dim + tile_start  # the flat index of `v[i, 0, tile_start]`
+        if variables_change:
+            # v_i = exp(A elapsed) @ v_i
             _multiply_part(
                 v,
                 offset_in_v,
-                dim,
+                dim,  # the distance between two variables in v
                 buffers.flow_matrices,
                 NO_OFFSET,  # the offset of the matrix
                 table.flow_pattern,  # its entries that can differ from 0
@@ -692,6 +726,7 @@ def _advance_and_combine(state, table, buffers, i, t, weights, out, out_at):  # 
                 buffers.running_sum,  # working memory
                 size,
             )
+        # out = weights @ v_i. Again, `dim` is the distance between two variables.
         _write_weighted_sum(out, out_at + tile_start, weights, v, offset_in_v, dim, size)
 
 
@@ -731,11 +766,14 @@ def finish_remote_exchange(
 ):  # pragma: no cover - compiled
     """Update row i after an exchange with a node on another rank. Return whether the change is finite.
 
-    Variable a gains `factors[a] * (own message - other message)`, computed as `sign * factors[a] * difference`.
-    `difference` is the first node's message minus the second one's. All arrays are flat.
+        difference = (message of the edge's first node) - (message of its second node)
+        v_i[a] += sign * factors[a] * difference        (for each of the row's k variables a)
+
+    Both ranks subtract in this same order, so that their differences are identical bit for bit. All arrays are flat.
 
     Args:
         state, table, buffers: the nodes' variables, the algorithm's coefficients, and working memory.
+        edge: the number of the edge, on which the `factors` may depend.
         sign: 1 if i is the first node of the edge, otherwise -1.
         own_messages, own_at: the message of row i starts at `own_messages[own_at]`.
         inbox, other_at: the message of the other node starts at `inbox[other_at]`.
@@ -747,21 +785,22 @@ def finish_remote_exchange(
     difference = buffers.difference
     is_finite = True
     _write_exchange_factors(table, factors, edge)
+    # Each iteration handles the `size` coordinates from `tile_start` on. `difference` holds only these.
     for tile_start in range(0, dim, TILE):
         size = min(TILE, dim - tile_start)
-        # Both ranks subtract in the same order, so that their differences are identical bit for bit.
         if sign > 0.0:
-            _copy(difference, NO_OFFSET, own_messages, own_at + tile_start, size)
-            add_scaled(difference, NO_OFFSET, -1.0, inbox, other_at + tile_start, size)
+            _copy(difference, NO_OFFSET, own_messages, own_at + tile_start, size)  # difference = own
+            add_scaled(difference, NO_OFFSET, -1.0, inbox, other_at + tile_start, size)  # difference -= other
         else:
-            _copy(difference, NO_OFFSET, inbox, other_at + tile_start, size)
-            add_scaled(difference, NO_OFFSET, -1.0, own_messages, own_at + tile_start, size)
-        # Only the first `n_sent_coordinates` of a model are exchanged.
+            _copy(difference, NO_OFFSET, inbox, other_at + tile_start, size)  # difference = other
+            add_scaled(difference, NO_OFFSET, -1.0, own_messages, own_at + tile_start, size)  # difference -= own
+        # A model's coordinates from `n_sent_coordinates` on are not exchanged, so their difference is set to 0. The
+        # call counts from the start of this tile.
         _zero_local_coordinates(difference, table.n_sent_coordinates - tile_start, size)
         is_finite &= _all_finite(difference, NO_OFFSET, size)
-        # Variable a of row i starts at (i k + a) dim.
         for a in range(k):
             if factors[a] != 0.0:
+                # v_i[a] += sign * factors[a] * difference. In the flat v, v_i[a] has the offset (i k + a) dim.
                 add_scaled(state.v, (i * k + a) * dim + tile_start, sign * factors[a], difference, NO_OFFSET, size)
     state.depth[i] = max(state.depth[i], other_depth) + 1
     return is_finite
@@ -771,42 +810,45 @@ def finish_remote_exchange(
 def apply(state, table, buffers, i):  # pragma: no cover - compiled
     """Update the k variables v of row i with the gradient g in `buffers.g`. Return whether the update is finite.
 
-        g += sum_a residual[a] v[a]        (in place)
-        v = gradient_map[s] @ v            (if the algorithm has such matrices)
-        v[a] += gradient_jump[s, a] g
+        1. g += sum_a residual[a] v[a]        (in place)
+        2. v = gradient_map[s] @ v            (if the algorithm has such matrices)
+        3. v[a] += gradient_jump[s, a] g
 
     `table` holds `gradient_map [sets, k, k]` and `gradient_jump [sets, k]` as flat arrays. A node's first gradient uses
     the set s = 0, its second one s = 1, and so on. The last set applies to all later gradients.
     """
     k = len(table.point)
     dim = len(buffers.x)
-    v = state.v
+    v = state.v  # the array `[rows, k, dim]`, flattened
     g = buffers.g
     is_finite = True
-    # This is s = min(the row's number of gradients so far, sets - 1).
-    coefficient_set = min(state.gradients[i], len(table.gradient_jump) // k - 1)
-    # Coordinates are handled in tiles. In the flat v, the tile of variable a starts at `offset_in_v + a * dim`.
+    # `gradient_jump` has k numbers for each set, so this is min(the row's number of gradients so far, sets - 1).
+    s = min(state.gradients[i], len(table.gradient_jump) // k - 1)
+    # Each iteration handles the `size` coordinates from `tile_start` on.
     for tile_start in range(0, dim, TILE):
         size = min(TILE, dim - tile_start)
+        # This is the flat index of `v[i, 0, tile_start]`. The same coordinate of variable a is `a * dim` further on.
         offset_in_v = i * k * dim + tile_start
+        # 1. g += residual[a] v[a]. In `add_scaled`, each of the two arrays is followed by its offset.
         for a in range(k):
             if table.residual[a] != 0.0:
                 add_scaled(g, tile_start, table.residual[a], v, offset_in_v + a * dim, size)
+        # 2. v = gradient_map[s] @ v
         if len(table.gradient_map) > 0:
-            # v = gradient_map[s] @ v
             _multiply_part(
                 v,
                 offset_in_v,
-                dim,
+                dim,  # the distance between two variables in v
                 table.gradient_map,
-                coefficient_set * k * k,  # the offset of the matrix s
+                s * k * k,  # the offset of the matrix s
                 table.dense_pattern,  # All its entries may differ from 0.
                 buffers.tile,  # working memory
                 buffers.running_sum,  # working memory
                 size,
             )
+        # 3. v[a] += gradient_jump[s, a] g
         for a in range(k):
-            factor = table.gradient_jump[coefficient_set * k + a]
+            factor = table.gradient_jump[s * k + a]
             if factor != 0.0:
                 add_scaled(v, offset_in_v + a * dim, factor, g, tile_start, size)
         is_finite &= _all_finite(g, tile_start, size)
@@ -825,12 +867,15 @@ def gradient_event(gradient, state, table, data, buffers, i, t):  # pragma: no c
 @inlined
 def compute(gradient, state, data, buffers, i):  # pragma: no cover - compiled
     """Write the next gradient of row i at the point `buffers.x` to `buffers.g`, and return its number of records."""
-    batch_length, n_records = _sample_records(data, data.nodes[i], state.gradients[i])
+    # Sample a minibatch into `data.indices` and `data.weights`. The row's number of gradients so far selects the random
+    # numbers. `n_entries` is the used length of the two arrays. It equals `n_records`, with two exceptions: a gradient
+    # of all records has 0 entries, and an empty minibatch has one entry of weight 0.
+    n_entries, n_records = _sample_records(data, data.nodes[i], state.gradients[i])
     gradient(
         i,
         buffers.x,
-        data.indices[:batch_length],
-        data.weights[:batch_length],
+        data.indices[:n_entries],
+        data.weights[:n_entries],
         data.reals,
         data.ints,
         data.scratch,
@@ -845,12 +890,14 @@ def _sample_records(data, node, draw_index):  # pragma: no cover - compiled
 
     Return how many entries of these arrays the gradient should read (0: all records), and how many records it costs.
     """
+    # `draw_address` is the memory address of the compiled sampler `draw_batch`, or 0 if the run uses no minibatches.
     if data.draw_address == 0:
-        return 0, data.records[node]  # There is no minibatch to read, and all records of the node count.
+        return 0, data.records[node]
+    # Call the sampler at that address. It fills both arrays, and gives unused entries the weight 0.
     n_sampled = _draw_at(data.draw_address)(
         data.seed, node, draw_index, data.records[node], data.sampling_kind, data.batch_size, data.indices, data.weights
     )
-    # An empty minibatch must not be mistaken for all records. So the gradient reads one entry, whose weight is 0.
+    # A Poisson minibatch can be empty, but 0 entries would mean all records. So it gets one entry of weight 0.
     return max(n_sampled, 1), n_sampled
 
 

@@ -351,9 +351,12 @@ class FunctionRules:
         return FunctionRules(self._algorithm.in_round(n_earlier_gradients), self._n_sent_coordinates)
 
     def flow(self, v: Reals, elapsed: float) -> None:
+        """Let a node's variables `v [k, dim]` evolve, in place, for `elapsed` units of time without events."""
         if elapsed != 0.0:
             elapsed_as_tensor = torch.full((1, 1), elapsed, dtype=torch.float64)
-            self._write_variables(v, "flow", self._algorithm.flow(self._variables_by_name(v), elapsed_as_tensor))
+            evolved = self._algorithm.flow(self._variables_by_name(v), elapsed_as_tensor)
+            # An error message names the function "flow" if its result lacks a variable.
+            self._write_variables(v, "flow", evolved)
 
     def point(self, v: Reals) -> Reals:
         return self._algorithm.point(self._variables_by_name(v))[0].numpy()
@@ -371,7 +374,9 @@ class FunctionRules:
     def message(self, v: Reals, row: int) -> Reals:
         """Return the message `[dim]` that the algorithm computes from a node's variables `v [k, dim]`.
 
-        Raise RunError for another length, because costs are counted for `dim` numbers. Only other rules need `row`.
+        Raise RunError for another length, because costs are counted for `dim` numbers.
+
+        `row` is unused here. It is a part of the interface `Rules`.
         """
         sent = self._algorithm.message(self._variables_by_name(v))
         if tuple(sent.shape) != (1, v.shape[1]):

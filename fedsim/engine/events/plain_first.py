@@ -64,12 +64,15 @@ class PlainFirst:
         return -1
 
     def _play_plainly(self, events: Batch) -> int:
-        """Run events with uncompiled code, and return the index of the first with a non-finite value, or -1."""
+        """Run events with uncompiled code, and return the index of the first with a non-finite value, or -1.
+
+        If the run proves to be long, switch to compiled code for the later events.
+        """
         started = time.perf_counter()
-        # The time is booked as compilation, not as running time, so that first runs can be compared with others.
+        # This slow code replaces the wait for the compiler. So it is left out of the reported running time, as that
+        # wait would be.
         with COMPILATION.counted():
             first_non_finite = self._plain(events)
-        # A separate sum of seconds decides when to switch to compiled code. A diverged run ends, and needs no switch.
         has_diverged = first_non_finite >= 0
         if not has_diverged:
             self._compile_if_run_is_long(time.perf_counter() - started)

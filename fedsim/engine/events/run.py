@@ -143,10 +143,12 @@ class Events(Runner):
         self._gradients = RowGradients(self._problem, nodes, self._sampling, self._seed, self.counts, self._compiled)
 
     def _fastest_player(self) -> PlayerName:
-        """Return the fastest player that supports the algorithm and the problem."""
+        """Return the fastest player (implementation of the events) that supports the algorithm and the problem."""
+        # An algorithm is either a table of coefficients or a set of Python functions. Only "plain" can run the latter.
         if self._table is None:
             return "plain"
-        return "waves" if self._compiled is None else "kernel"
+        has_compiled_gradient = self._compiled is not None
+        return "kernel" if has_compiled_gradient else "waves"
 
     def _refuse_unsuitable_player(self) -> None:
         """Raise InputError if the chosen player does not support the algorithm or the problem."""
@@ -336,8 +338,12 @@ class Events(Runner):
     def _waves(self) -> Waves:
         """Return an object that runs events in waves: each wave runs all events whose nodes are not waiting.
 
-        A node waits for a message from another rank, or for a gradient that torch computes after the wave, in one
-        batch. With a compiled gradient, nodes need not wait for torch.
+        Two players need waves, for different reasons:
+
+            "waves"     Nodes wait for their gradients, which torch computes together after each wave.
+            "kernel"    Gradients are compiled and need no waiting. But on several ranks, nodes wait for messages.
+
+        With "waves" on several ranks, nodes wait for both.
         """
         compiled_gradient = self._compiled_gradient() if self.player == "kernel" else None
         has_other_ranks = self._layout.size > 1
@@ -508,17 +514,15 @@ class Events(Runner):
         self._n_events += int(np.count_nonzero(is_counted))
 
     def _count_exchanges(self, edges: Ints) -> None:
-        """Count one communication, which is a message in each direction, for each entry of `edges`.
-
-        Also update `counts.exchanges`. Despite its name, it only counts communications that must run one after another.
-        """
+        """Count one communication, which is a message in each direction, for each entry of `edges`."""
         counts = self.counts
         message_bytes = self._n_sent_coordinates * self.state.v.itemsize
         np.add.at(self._traffic, edges, 2.0 * message_bytes)
         counts.communications += len(edges)
         counts.messages += 2 * len(edges)
         counts.bytes += 2 * len(edges) * message_bytes
-        # A node's depth is its longest chain of such communications since the start. So it is assigned, not added.
+        # `counts.exchanges` is the length of the critical path: the longest chain of communications, since the start of
+        # the run, that had to wait for each other. `state.depth` has the longest such chain that ends at each node.
         counts.exchanges = int(self.state.depth.max())
 
     def _refuse_divergence(self, batch: Batch, first_non_finite: int) -> None:
@@ -526,18 +530,25 @@ class Events(Runner):
 
         `first_non_finite` is the index of this rank's first such event in the batch, or -1 if there is none.
         """
-
-        def n_own_events_before(moment: float) -> int:
-            """Count this rank's earlier events. The sum over all ranks is an event's number in the whole run."""
-            return self._n_events + _n_events_before(batch, moment)
-
         event = self._non_finite_event(batch, first_non_finite)
         if self._layout.size > 1:
-            event = earliest_of_all_ranks(event.time, event.node, n_own_events_before, self._layout)
-        has_happened = event.time < math.inf  # Without any such event, the time is infinite.
-        if has_happened:
+            event = self._earliest_on_any_rank(event, batch)
+        has_diverged = event.time < math.inf  # If all values are finite, `event` is a placeholder at an infinite time.
+        if has_diverged:
             label = self._layout.topology.label(event.node)
             raise Diverged(f"event {event.number} at time {event.time:g}, node {label!r}: a value is not finite")
+
+    def _earliest_on_any_rank(self, own_event: NonFiniteEvent, batch: Batch) -> NonFiniteEvent:
+        """Return the earliest of the non-finite events that the ranks pass as `own_event`. All ranks must call this.
+
+        A rank without such an event passes a placeholder at an infinite time. The result gets its number in the whole
+        run. For this, every rank counts its own earlier events.
+        """
+
+        def n_own_events_before(moment: float) -> int:
+            return self._n_events + _n_events_before(batch, moment)  # in earlier batches, and in this one
+
+        return earliest_of_all_ranks(own_event.time, own_event.node, n_own_events_before, self._layout)
 
     def _non_finite_event(self, batch: Batch, index: int) -> NonFiniteEvent:
         """Describe the event at `index` in the batch. The index -1 means none, and gives an infinite time."""

@@ -92,6 +92,28 @@ class _PassResult(NamedTuple):
     first_non_finite: int
 
 
+def _empty_wave(nodes: Nodes, waits_for_gradients: bool, has_other_ranks: bool) -> Wave:
+    """Allocate the buffers for the gradients and the messages that rows wait for, with room for every row.
+
+    The two large buffers, `point` and `message`, stay empty if the run does not need them.
+    """
+    n_rows = len(nodes.state.last)  # `last` has a time for each row.
+    dim = len(nodes.buffers.x)  # `x` holds one model.
+    dtype = nodes.state.v.dtype
+    return Wave(
+        # The event, the row and the point of each gradient that torch is asked to compute:
+        event=np.zeros(n_rows, np.int64),
+        row=np.zeros(n_rows, np.int64),
+        point=np.zeros((n_rows if waits_for_gradients else 0, dim), dtype),
+        # The rows whose further events must wait for the next pass:
+        is_blocked=np.zeros(n_rows, bool),
+        # The exchanges with other ranks that have started, the rows that await a reply, and what they have sent:
+        started_events=np.zeros(n_rows, np.int64),
+        awaits_reply=np.zeros(n_rows, bool),
+        message=np.zeros(n_rows * dim if has_other_ranks else 0, dtype),
+    )
+
+
 class Waves:
     """Runs a table of coefficients. On several ranks, it is a `fedsim.engine.events.cross_rank.LocalExecutor`.
 
@@ -113,33 +135,16 @@ class Waves:
         compiled_gradient: Compiled | None,
         has_other_ranks: bool,
     ) -> None:
-        """Allocate the wave: the gradients and messages for which nodes wait after a pass through the events."""
-        state = nodes.state
-        # `state.v` is flat. So the sizes come from `last`, with an entry for each row, and `x`, which holds one model.
-        n_rows = len(state.last)
-        dim = len(nodes.buffers.x)
-        n_points = 0 if compiled_gradient else n_rows  # No node waits for a compiled gradient.
+        """Prepare to run events in passes. Nodes wait for gradients from torch, unless there is a compiled gradient."""
         self._nodes = nodes
         self._uses_dual_gradients = dual
         self._gradients = gradients
-        self._state = state
+        self._state = nodes.state
         self._counts = counts
         self._compiled_gradient = compiled_gradient
-        # The exchanges with other ranks that the last pass started. They are copied from `Wave.started_events`, which
-        # is a buffer of fixed length that compiled code fills from the front.
-        self._started_events = np.zeros(0, np.int64)
-        self._wave = Wave(
-            # The event, the row and the point of each gradient that torch is asked to compute:
-            event=np.zeros(n_rows, np.int64),
-            row=np.zeros(n_rows, np.int64),
-            point=np.zeros((n_points, dim), state.v.dtype),
-            # The rows whose further events must wait for the next pass:
-            is_blocked=np.zeros(n_rows, bool),
-            # The exchanges with other ranks that have started, the rows that await a reply, and what they have sent:
-            started_events=np.zeros(n_rows, np.int64),
-            awaits_reply=np.zeros(n_rows, bool),
-            message=np.zeros(n_rows * dim if has_other_ranks else 0, state.v.dtype),
-        )
+        # The exchanges with other ranks that the last pass started, as indices into its batch of events.
+        self._exchanges_to_send = np.zeros(0, np.int64)
+        self._wave = _empty_wave(nodes, waits_for_gradients=not compiled_gradient, has_other_ranks=has_other_ranks)
 
     def play(self, batch: Batch) -> int:
         """Run a batch of events. Return the first one with a value that is not finite, or -1."""
@@ -169,7 +174,7 @@ class Waves:
         self._counts.gradients += result.n_computed_gradients
         self._counts.samples += result.n_samples
         # Record the started exchanges with other ranks. The caller sends their messages.
-        self._started_events = self._wave.started_events[: result.n_remote_exchanges].copy()
+        self._exchanges_to_send = self._wave.started_events[: result.n_remote_exchanges].copy()
 
         first_non_finite = result.first_non_finite
         if result.n_requested_gradients:
@@ -183,14 +188,12 @@ class Waves:
 
         Without a compiled gradient, the points at which torch must compute gradients are collected in `self._wave`.
         """
-        event_arguments = batch, remaining, self._wave, self._uses_dual_gradients
+        gradient, problem_data = self._compiled_gradient or (None, None)
+        arguments = gradient, self._nodes, problem_data, batch, remaining, self._wave, self._uses_dual_gradients
+        # Both branches run `_pass(*arguments)`. `with_gradient` compiles it once for the gradients of all problems.
         if self._compiled_gradient:
-            gradient, problem_data = self._compiled_gradient
-            return _PassResult(*with_gradient(_pass, gradient, self._nodes, problem_data, *event_arguments))
-        no_gradient = no_problem_data = None
-        return _PassResult(
-            *_pass_without_compiled_gradient(no_gradient, self._nodes, no_problem_data, *event_arguments)
-        )
+            return _PassResult(*with_gradient(_pass, *arguments))
+        return _PassResult(*_compiled_pass(*arguments))
 
     def started_exchanges(self, batch: Batch) -> tuple[Ints, NDArray, Ints]:
         """Return the exchanges with other ranks that the last pass started.
@@ -199,10 +202,10 @@ class Waves:
         sender's longest chain of exchanges so far (its depth).
         """
         # `REMOTE` is negative, so the larger row of an exchange is the one on this rank.
-        rows = np.maximum(batch.first_row[self._started_events], batch.second_row[self._started_events])
+        rows = np.maximum(batch.first_row[self._exchanges_to_send], batch.second_row[self._exchanges_to_send])
         dim = len(self._nodes.buffers.x)
         message_of_row = self._wave.message.reshape(-1, dim)
-        return self._started_events, message_of_row[rows], self._state.depth[rows]
+        return self._exchanges_to_send, message_of_row[rows], self._state.depth[rows]
 
     def complete_exchanges(self, batch: Batch, events: Ints, inbox: Inbox, slots: Ints) -> int:
         """Complete exchanges with other ranks. The reply to the event `events[i]` is in slot `slots[i]` of the inbox.
@@ -221,18 +224,19 @@ class Waves:
         )
 
     def _complete_awaited_events(self, batch: Batch, n_awaited: int) -> int:
-        """Compute, in one batch, the `n_awaited` gradients for which events are waiting, and resume those events.
+        """Compute the `n_awaited` gradients for which events are waiting, and resume those events.
 
-        Return the index of the first event with a value that is not finite, or else the number of events in the batch.
+        A dual method sends gradients as its messages. So this step also starts its exchanges with other ranks.
+
+        Return the index of the first event with a value that is not finite, or else the number of events in `batch`.
         """
         gradients = self._awaited_gradients(batch, n_awaited)
-        n_remote_exchanges, first_non_finite = _apply_awaited_gradients(
+        n_started_exchanges, first_non_finite = _apply_awaited_gradients(
             self._nodes, batch, self._wave, n_awaited, gradients
         )
-        if n_remote_exchanges:
-            # In a dual method the message is itself a gradient, so an exchange with another rank can only start now.
-            # Record these events, so that their messages are sent. Copy them, because the array is overwritten later.
-            self._started_events = self._wave.started_events[:n_remote_exchanges].copy()
+        if n_started_exchanges:
+            # The call has listed these exchanges at the front of the buffer `started_events`, which later calls reuse.
+            self._exchanges_to_send = self._wave.started_events[:n_started_exchanges].copy()
         return first_non_finite
 
     def _awaited_gradients(self, batch: Batch, n_awaited: int) -> NDArray:
@@ -257,24 +261,28 @@ class Waves:
         return gradients
 
 
-def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no cover - compiled
+def _pass(gradient, nodes, compiled_data, batch, remaining, wave, is_dual):  # pragma: no cover - compiled
     """Go once through the remaining events, and run those whose nodes are not waiting.
 
     An event has two rows. The second row of a gradient event is `NO_PEER`, and a node on another rank is `REMOTE`. Both
-    markers are negative. This is one function because it is the compiled inner loop. Its cases are:
+    markers are negative. This is one function because it is the compiled inner loop. The first case that fits applies:
 
-        1. any event with a waiting node                postpone it
-        2. gradient event, with a compiled gradient     run it
-        3. ordinary exchange with another rank          start it
-        4. ordinary exchange within this rank           run it
-        5. any other gradient event, or dual exchange   request the gradients from torch
+        case  event                                 action                        its rows afterwards
+        1     any event with a blocked row          postpone it                   blocked
+        2     gradient event, compiled              run it                        free
+        3     ordinary exchange with another rank   write its message             blocked until the reply arrives
+        4     ordinary exchange within this rank    run it                        free
+        5     gradient event, not compiled          request it from torch         blocked
+        5     exchange of a dual method             request messages from torch   blocked
+
+    A blocked row runs no further event in this pass. In the next pass, it is free again unless it awaits a reply.
 
     Args:
-        gradient, data: the compiled gradient function and its data. Both are None if there is none.
+        gradient, compiled_data: the compiled gradient function and its data. Both are None if there is none.
         nodes: the state, the algorithm's coefficients, and working memory.
         batch, remaining: all events, and the indices of those to run. Postponed ones move to the front of `remaining`.
         wave: collects the requested gradients and the started exchanges with other ranks, and marks the rows that wait.
-        dual: whether the exchanges are dual ones, whose messages are dual gradients.
+        is_dual: whether the method is a dual one, whose messages are gradients that torch computes.
 
     Returns:
         The fields of `_PassResult`, as a plain tuple.
@@ -286,7 +294,8 @@ def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no co
     n_computed_gradients = 0
     n_samples = 0
     first_non_finite = len(batch.time)
-    # This is a loop, because a slice assignment needs numba's runtime, which is off to save compilation time.
+    # At first, only the rows that await a reply are blocked. A slice assignment would need numba's runtime, which is
+    # off to save compilation time.
     for row in range(len(wave.is_blocked)):
         wave.is_blocked[row] = wave.awaits_reply[row]
     for place in range(len(remaining)):
@@ -295,19 +304,18 @@ def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no co
         second_row = batch.second_row[event]
         t = batch.time[event]
         is_finite = True
-        # An event blocks its rows for the rest of this pass, unless one of the cases below finishes it.
-        is_unfinished = True
+        blocks_its_rows = True  # Only the cases 2 and 4 finish the event, and leave its rows free.
         if (first_row >= 0 and wave.is_blocked[first_row]) or (second_row >= 0 and wave.is_blocked[second_row]):
-            # Case 1: a node is waiting. Each node runs its events in order, so the event is postponed.
+            # Case 1: a row is blocked. Each node runs its events in order, so the event is postponed.
             remaining[n_postponed] = event
             n_postponed += 1
-        elif second_row == NO_PEER and data is not None:
+        elif second_row == NO_PEER and compiled_data is not None:
             # Case 2: a gradient event, with a compiled gradient.
-            is_finite, n_event_samples = gradient_event(gradient, state, table, data, buffers, first_row, t)
+            is_finite, n_event_samples = gradient_event(gradient, state, table, compiled_data, buffers, first_row, t)
             n_computed_gradients = n_computed_gradients + 1
             n_samples = n_samples + n_event_samples
-            is_unfinished = False
-        elif (first_row == REMOTE or second_row == REMOTE) and not dual:
+            blocks_its_rows = False
+        elif (first_row == REMOTE or second_row == REMOTE) and not is_dual:
             # Case 3: an ordinary exchange with another rank. `max(first_row, second_row)` is the row on this rank.
             start_remote_exchange(
                 state,
@@ -321,13 +329,13 @@ def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no co
             wave.awaits_reply[max(first_row, second_row)] = True
             wave.started_events[n_remote_exchanges] = event
             n_remote_exchanges += 1
-        elif second_row != NO_PEER and not dual:
+        elif second_row != NO_PEER and not is_dual:
             # Case 4: an ordinary exchange within this rank.
             is_finite = gossip(state, table, buffers, first_row, second_row, batch.edge[event], t)
-            is_unfinished = False
+            blocks_its_rows = False
         else:
-            # Case 5: a gradient event without a compiled gradient, or a dual exchange. Request a gradient for each row
-            # on this rank, at the point that `read` writes to `buffers.x`.
+            # Case 5: all that is left, namely gradient events that are not compiled, and all exchanges of dual methods.
+            # Request a gradient for each row on this rank, at the point that `read` writes to `buffers.x`.
             for row in (first_row, second_row):
                 if row >= 0:
                     read(state, table, buffers, row, t)
@@ -336,16 +344,17 @@ def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no co
                     for c in range(len(buffers.x)):
                         wave.point[n_requested_gradients, c] = buffers.x[c]
                     n_requested_gradients += 1
-        if is_unfinished and first_row >= 0:
+        if blocks_its_rows and first_row >= 0:
             wave.is_blocked[first_row] = True
-        if is_unfinished and second_row >= 0:
+        if blocks_its_rows and second_row >= 0:
             wave.is_blocked[second_row] = True
         if not is_finite:
             first_non_finite = min(first_non_finite, event)
     return n_postponed, n_requested_gradients, n_remote_exchanges, n_computed_gradients, n_samples, first_non_finite
 
 
-_pass_without_compiled_gradient = njit(cache=True, error_model="numpy", _nrt=False)(_pass)
+# This version is for runs without a compiled gradient. Others call `_pass` through `with_gradient`.
+_compiled_pass = njit(cache=True, error_model="numpy", _nrt=False)(_pass)
 
 
 @lean
@@ -357,41 +366,47 @@ def _copy_row(matrix, row, out, out_at):  # pragma: no cover - compiled
 
 @njit(cache=True, error_model="numpy", _nrt=False)
 def _apply_awaited_gradients(nodes, batch, wave, n_gradients, gradients):  # pragma: no cover - compiled
-    """Resume the events that waited for `n_gradients` gradients, which torch has computed as the rows of `gradients`.
+    """Resume the events that waited for gradients, which torch has computed as `gradients [n_gradients, dim]`.
 
-    `wave` has the event and the row of each gradient. In a dual method, the messages of an exchange are gradients too.
+    `wave` has the event and the row of each gradient. Three kinds of events wait. Two of them are exchanges of a dual
+    method, in which each node sends a gradient as its message:
+
+        case  event                             gradients   action
+        1     gradient event                    one         the node takes its step
+        2     dual exchange with another rank   one         it becomes the message, and the node awaits the reply
+        3     dual exchange within this rank    two         both nodes are updated
+
     `nodes` has the state, the algorithm's coefficients, and working memory.
 
     Returns:
-        The number of exchanges with other ranks that start here, and the first event with a non-finite value (or else
-        the number of events).
+        The number of exchanges of case 2, which are listed in `wave.started_events`, and the first event with a
+        non-finite value (or else the number of events).
     """
     state, table, buffers = nodes
     n_remote_exchanges = 0
     first_non_finite = len(batch.time)
-    index = 0
+    index = 0  # the next unused row of `gradients`
     dim = len(buffers.x)
     while index < n_gradients:
         event = wave.event[index]
         row = wave.row[index]
         is_finite = True
         if batch.second_row[event] == NO_PEER:
-            # Case 1: a gradient event. The node takes its step.
+            # Case 1. `apply` reads the gradient from `buffers.g`.
             _copy_row(gradients, index, buffers.g, NO_OFFSET)
             is_finite = apply(state, table, buffers, row)
         elif batch.first_row[event] == REMOTE or batch.second_row[event] == REMOTE:
-            # Case 2: an exchange with another rank. The gradient is the message. The row then awaits the reply.
+            # Case 2. The flat array `wave.message` has `dim` numbers for each row.
             _copy_row(gradients, index, wave.message, row * dim)
             wave.awaits_reply[row] = True
             wave.started_events[n_remote_exchanges] = event
             n_remote_exchanges += 1
         else:
-            # Case 3: an exchange within this rank. The gradients of its two nodes follow each other.
-            # `finish_dual_exchange` expects them in `buffers.g` and `buffers.x`.
-            _copy_row(gradients, index, buffers.g, NO_OFFSET)
-            _copy_row(gradients, index + 1, buffers.x, NO_OFFSET)
+            # Case 3. `finish_dual_exchange` reads the two gradients from the spare vectors `buffers.g` and `buffers.x`.
+            _copy_row(gradients, index, buffers.g, NO_OFFSET)  # the first node's gradient
+            _copy_row(gradients, index + 1, buffers.x, NO_OFFSET)  # the second node's gradient
             is_finite = finish_dual_exchange(state, table, buffers, row, wave.row[index + 1], batch.edge[event])
-            index += 1  # This event has used a second gradient.
+            index += 1  # Skip the extra gradient that only this case uses.
         index += 1
         if not is_finite:
             first_non_finite = min(first_non_finite, event)
@@ -407,9 +422,10 @@ def _complete_remote_exchanges(nodes, batch, events, wave, inbox, depths, slots)
     Args:
         nodes: the state, the algorithm's coefficients, and working memory.
         batch, events: all events, and the indices of the exchanges to complete.
-        wave: has each row's own `message`, and the mark `awaits_reply`, which is cleared here.
-        inbox: the received messages as a flat array, with `dim` numbers in each slot.
-        depths: for each slot, the length of the sender's longest chain of exchanges.
+        wave: has the sent messages in the flat array `message [rows * dim]`. Its marks `awaits_reply` are cleared here.
+        inbox: the replies, as a flat array `[slots * dim]`.
+        depths: for each slot, the number of exchanges that had to happen one after another before its reply was sent.
+            A run reports the length of the longest such chain as a cost.
         slots: for each of the `events`, the slot of its reply.
     """
     state, table, buffers = nodes
@@ -426,9 +442,19 @@ def _complete_remote_exchanges(nodes, batch, events, wave, inbox, depths, slots)
         sign = 1.0 if is_first else -1.0
         edge = batch.edge[event]
         reply_at = slot * dim
-        # The call updates the row from its own message (in `wave.message`) and the reply. False means not finite.
+        # The call updates the row, and returns whether the change is finite.
         if not finish_remote_exchange(
-            state, table, buffers, row, edge, sign, wave.message, row * dim, inbox, reply_at, depths[slot]
+            state,
+            table,
+            buffers,
+            row,
+            edge,
+            sign,
+            wave.message,
+            row * dim,  # the offset of the row's own message in `wave.message`
+            inbox,
+            reply_at,  # the offset of the reply in `inbox`
+            depths[slot],
         ):
             first_non_finite = min(first_non_finite, event)
     return first_non_finite
