@@ -97,18 +97,29 @@ class RowBlocks:
         Block k has the rows `ends[k]:ends[k + 1]`. With `ends = [0, 4, 10]`, the rows 3:6 are the rows 3:4 of block 0
         and the rows 0:2 of block 1.
         """
-        first_block = bisect_right(self.ends, begin) - 1
-        last_block = bisect_right(self.ends, end - 1) - 1
+        first_block = self._block_number_of(begin)
+        last_block = self._block_number_of(end - 1)
         parts = []
         for k in range(first_block, last_block + 1):
             block_start = self.ends[k]
             parts.append(self._blocks[k][max(begin - block_start, 0) : end - block_start])
         return parts
 
+    def _block_number_of(self, row: int) -> int:
+        """Return the number of the block that holds a row.
+
+        `ends` begins with 0. With `ends = [0, 4, 10]`, block 0 holds the rows 0 to 3, and block 1 the rows 4 to 9.
+        """
+        n_blocks_begun = bisect_right(self.ends, row)  # those that begin at this row or before it
+        return n_blocks_begun - 1
+
     def address_of_shared_row(self, row: int) -> int | None:
-        """Return the memory address of row number `row` if its block is one expanded row, and otherwise None."""
-        block = self._blocks[bisect_right(self.ends, row) - 1]
-        return block.data_ptr() if isinstance(block, torch.Tensor) and alike(block) else None
+        """Return the memory address of row number `row` if its whole block repeats one stored row, and else None."""
+        block = self._blocks[self._block_number_of(row)]
+        if isinstance(block, Deferred):
+            return None
+        repeats_one_row = alike(block)
+        return block.data_ptr() if repeats_one_row else None
 
     def uses_of_shared_rows(self) -> Counter[int]:
         """Return the number of stored blocks that repeat each row, by the memory address of that row."""
@@ -261,38 +272,49 @@ def combined(sources: Sequence[RowBlocks], whole: Callable[..., torch.Tensor], r
     """
 
     def models_of(row_numbers: torch.Tensor) -> torch.Tensor:
-        """Build the models of some consecutive rows."""
+        """Build the models of a range of nodes, such as `[3, 4]`, or of a single node, such as `[0]`."""
         begin = int(row_numbers[0])
         end = begin + len(row_numbers)
         return whole(*(source.between(begin, end).cpu() for source in sources))
 
-    # Each node is represented by a row number. Nodes that share their stored rows in all sources get the same number.
+    # `deferred` only stores a row number for each node, in two kinds of blocks:
+    #   [3, 4]       The nodes have different models. It calls `models_of([3, 4])` whenever they are read.
+    #   [0, 0, 0]    The nodes all have the model of node 0. It calls `models_of([0])` now, and repeats the result.
     row_numbers_by_block = _blocks_of_row_numbers(sources)
-    # `deferred` calls `models_of` on these numbers when a block is read. For a repeated number, it builds one model
-    # at once, which the nodes share.
     return deferred(row_numbers_by_block, models_of, row_bytes)
 
 
 def _blocks_of_row_numbers(sources: Sequence[RowBlocks]) -> list[torch.Tensor]:
-    """Return the row numbers 0, 1, 2, ... of the nodes, cut into blocks wherever a block of any source ends.
+    """Return for each node the number of the row from which its model is built, in blocks of consecutive nodes.
 
-    Nodes that share their stored rows in all sources need only one model, so they all get the first one's number. If
-    this holds for nodes 0, 1, 2, 5 and 6, the result is `[0, 0, 0]`, `[3, 4]`, `[0, 0]`.
+    This is usually the node's own number. But nodes whose rows share their memory in every source have equal models, so
+    they all get the number of the first such node. For example, if nodes 0, 1, 2, 5 and 6 share their memory:
+
+        nodes     0  1  2    3  4    5  6
+        result   [0, 0, 0]  [3, 4]  [0, 0]
     """
     row_numbers = torch.arange(len(sources[0]))
     blocks = []
-    first_row_by_addresses: dict[tuple[int | None, ...], int] = {}
-    borders = sorted({border for source in sources for border in source.ends})
-    for begin, end in pairwise(borders):
-        # A source gives the address of the one row that these nodes share, or None if each has a separate row.
+    first_node_by_addresses: dict[tuple[int | None, ...], int] = {}
+    for begin, end in _ranges_within_blocks(sources):
+        # Each source gives the address of the one row that the nodes `begin:end` share, or None if they share none.
         addresses = tuple(source.address_of_shared_row(begin) for source in sources)
-        has_distinct_rows = None in addresses
-        if has_distinct_rows:
+        if None in addresses:
             blocks.append(row_numbers[begin:end])
-        else:
-            first_row = first_row_by_addresses.setdefault(addresses, begin)
-            blocks.append(repeated(row_numbers[first_row : first_row + 1], end - begin))
+            continue
+        # An earlier range with the same addresses has the same model.
+        if addresses not in first_node_by_addresses:
+            first_node_by_addresses[addresses] = begin
+        first_node = first_node_by_addresses[addresses]
+        blocks.append(repeated(row_numbers[first_node : first_node + 1], end - begin))
     return blocks
+
+
+def _ranges_within_blocks(sources: Sequence[RowBlocks]) -> Iterator[tuple[int, int]]:
+    """Cut all rows into consecutive ranges `(begin, end)`, each of which lies within one block of every source."""
+    # `ends` has all borders of a source's blocks, from 0 to the number of rows.
+    borders = sorted({border for source in sources for border in source.ends})
+    return pairwise(borders)
 
 
 Models = torch.Tensor | RowBlocks
@@ -340,6 +362,8 @@ def each_model(models: Models, device_of_shared: str) -> Iterator[torch.Tensor]:
 
 def as_tensor(models: Models) -> torch.Tensor:
     """Return the models as one tensor on the CPU, which may need a copy of all of them."""
-    if isinstance(models, RowBlocks):
-        return separate(joined([block.cpu() for block in models.blocks]))
-    return models
+    if not isinstance(models, RowBlocks):
+        return models  # By the definition of `Models`, a plain tensor is already on the CPU.
+    all_rows = joined([block.cpu() for block in models.blocks])
+    # `separate` does not split the tensor. It ensures that it is contiguous, and that no two rows share memory.
+    return separate(all_rows)

@@ -54,8 +54,9 @@ class Runner(Protocol):
     def may_run_ahead(self) -> bool:
         """Whether the run may continue before the metrics of an observation have been computed.
 
-        If these metrics show a divergence, the result must end at that observation. fedsim can reset the counts, since
-        the observation has recorded them. So return True only if counts are all that later steps add to the result.
+        These metrics may then show that the run had already diverged. The steps since that observation must then be
+        removed from the result. fedsim can remove their costs from `counts`, but nothing else. So return False if steps
+        leave any other trace in the result, such as entries in `logs` or `facts`.
         """
         return False
 
@@ -110,7 +111,13 @@ class Runner(Protocol):
     def open(
         self, folder: Path, again: bool, saved: Mapping[str, np.ndarray], observed: Callable[[str], float]
     ) -> None:
-        """Start to use files in the run's folder; see `Feature.open`."""
+        """Open any files that the runner keeps in the run's `folder`, such as a privacy ledger. By default, do nothing.
+
+        Args:
+            again: whether the run is resumed, so that existing files must be continued.
+            saved: the arrays of the checkpoint from which the run resumes. It is empty if there is none.
+            observed: given the name of a metric, returns its largest value before the interruption, or 0 in a new run.
+        """
 
     def finish(self) -> None:
         """Check a run that has reached its end. All ranks call this.

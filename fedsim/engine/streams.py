@@ -139,13 +139,15 @@ class Streams:
     def uniform(self, what: str, nodes: NDArray[np.int64], step: int, count: int) -> NDArray[np.float64]:
         """Return `[rows, count]` in [0, 1)."""
         out = np.empty((len(nodes), count))
-        _fill(self.seed, purpose(what), nodes, step, False, out)
+        is_normal = False
+        _fill(self.seed, purpose(what), nodes, step, is_normal, out)
         return out
 
     def normal(self, what: str, nodes: NDArray[np.int64], step: int, count: int) -> NDArray[np.float64]:
         """Return `[rows, count]`, standard normal."""
         out = np.empty((len(nodes), count))
-        _fill(self.seed, purpose(what), nodes, step, True, out)
+        is_normal = True
+        _fill(self.seed, purpose(what), nodes, step, is_normal, out)
         return out
 
     def integers(
@@ -193,13 +195,17 @@ class RoundDraws:
         self.step = step
         self._device = device
         self._dtype = dtype
-        # Each random stream has a name. A call such as `normal(3)` gives none, so a name is generated. For example,
-        # "round, request 2, rows 1" is the first draw for the nodes' rows after the second request to the network.
-        self._scope = scope  # the prefix of generated names
+
+        # Each random stream has a name. A call such as `normal(3)` gives none, so a name is generated from these three.
+        self._scope = scope  # the prefix of the name
         self._n_requests = 0  # the algorithm's requests to the network so far in this round
-        self._n_generated_names: dict[tuple[str, int, str], int] = {}  # by (prefix, number of requests, kind of draw)
-        self._n_fresh_calls: dict[str, int] = {}  # `fresh("noise")` counts here: "noise, call 1", "noise, call 2"
-        self._used_names: set[tuple[str, bool]] = set()  # (name of a stream, whether all nodes share it)
+        self._n_generated_names: dict[tuple[str, int, str], int] = {}  # running numbers; see `_next_numbered_name`
+
+        # An algorithm can also choose a name, and call the method `fresh` to append a running number to it.
+        self._n_fresh_calls: dict[str, int] = {}  # by chosen name
+
+        # To report a stream that is used twice, this has pairs (its name, whether all nodes share it).
+        self._used_names: set[tuple[str, bool]] = set()
 
     def uniform(self, purpose: Any = None, count: Any = None, *, dtype: torch.dtype | None = None) -> torch.Tensor:
         """Return `[rows, count]` uniform numbers in [0, 1).
@@ -227,8 +233,13 @@ class RoundDraws:
         return self.streams.shared(name, self.step)
 
     def new_name(self, is_shared: bool = False) -> str:
-        """Return a stream name that no other call has in this round, for draws of the rows or for a shared draw."""
-        # A block without rows may skip calls for rows, so shared ones are counted separately.
+        """Return a new name for a random stream, such as "round, request 2, rows 1".
+
+        The last number starts again after each request to the network. The name is still unique in this round, because
+        it also contains the number of requests. Set `is_shared` for a stream that is the same on all nodes.
+        """
+        # All blocks of nodes must get the same name for a shared stream. But an empty block may skip the draws for its
+        # rows. Shared names therefore have their own running number, which those draws do not advance.
         return self._next_numbered_name("shared" if is_shared else "rows")
 
     def fresh(self, name: str) -> str:

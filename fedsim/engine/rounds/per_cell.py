@@ -123,11 +123,17 @@ def merged(values: Sequence[Any], n: int) -> Any:
     return PerCell(values, n)
 
 
-def _merged_dataclass(objects: Sequence[Any], n: int) -> Any:
-    """Return a copy of the first run's dataclass, in which each field is merged over the `objects` of all runs."""
-    first = objects[0]
-    # `_changing` holds the schedules. It is skipped, because they have already set the step sizes of this round.
+def _merged_dataclass(object_by_run: Sequence[Any], n_nodes: int) -> Any:
+    """Merge one dataclass object of each run into a single object, field by field.
+
+    A float that differs between the runs becomes a `PerCell`, which repeats its values for each of the `n_nodes` nodes.
+    """
+    first = object_by_run[0]
+    # An algorithm keeps its schedules (functions of the round) in `_changing`. They need no merging, because their
+    # values for the current round are already in ordinary fields, such as the step size.
     names = vars(first).keys() - {"_changing"}
-    values_by_field = {name: [vars(object_of_run)[name] for object_of_run in objects] for name in names}
-    merged_fields = {name: merged(values_of_runs, n) for name, values_of_runs in values_by_field.items()}
+    merged_fields = {}
+    for name in names:
+        value_by_run = [vars(object_of_run)[name] for object_of_run in object_by_run]
+        merged_fields[name] = merged(value_by_run, n_nodes)
     return with_fields(first, **merged_fields)

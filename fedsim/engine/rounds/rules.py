@@ -242,14 +242,23 @@ class CheckedPlayer(Player):
         return answers
 
     def _check_downloads(self, state: Any) -> None:
-        """Warn of shared fields of the state that clients have read, although no counted download contains them."""
-        if self._download_checker is not None and (names := self._download_checker.unsent_fields(state)):
-            fields = " and ".join(f"{type(state).__name__}.{name}" for name in names)
-            self._note_once(
-                "unsent fields",
-                f"sampled clients read {fields} {self._when}, which is more than they receive. If they need all of it,"
-                f" bytes_down is too small: send a field by `await Serve(None, lambda _, nodes: (s.{names[0]}, None))`",
-            )
+        """Warn the user if sampled clients have read more of the server's state than the server has sent them.
+
+        An algorithm can read a shared field of `state` without any message. A real client would have to download that
+        field, so the run then counts too few bytes.
+        """
+        if self._download_checker is None:
+            return
+        unsent_names = self._download_checker.unsent_fields(state)
+        if not unsent_names:
+            return
+        fields = " and ".join(f"{type(state).__name__}.{name}" for name in unsent_names)
+        code_that_sends_a_field = f"await Serve(None, lambda _, nodes: (s.{unsent_names[0]}, None))"
+        self._note_once(
+            "unsent fields",
+            f"sampled clients read {fields} {self._when}, which is more than they receive. If they need all of it,"
+            f" bytes_down is too small: send a field by `{code_that_sends_a_field}`",
+        )
 
     def _draws(self, nodes: NDArray[np.int64], step: int) -> RoundDraws:
         draws = super()._draws(nodes, step)
@@ -467,8 +476,10 @@ def _looks_like_rows_of_block(n_rows: int, oracle: BlockOracle, n_blocks: int) -
     if n_blocks > 1:
         return False  # Such rows would differ between the blocks, which another check reports.
     n_nodes_in_block = len(oracle.nodes)
-    # One row for each of all n nodes is not suspicious, because a server may keep such a table.
-    return n_rows == n_nodes_in_block and n_nodes_in_block < oracle.n
+    # Even a single block may lack nodes: those of other ranks, and clients that were not sampled for this round.
+    block_lacks_nodes = n_nodes_in_block < oracle.n
+    # If the block has all n nodes, n rows are not suspicious, because a server may keep a table of all nodes.
+    return block_lacks_nodes and n_rows == n_nodes_in_block
 
 
 def _share_memory(one_per_block: Sequence[torch.Tensor]) -> bool:

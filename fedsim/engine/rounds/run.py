@@ -192,18 +192,13 @@ class Rounds(Runner):
 
     @property
     def row_names(self) -> frozenset[str]:
-        """The names of all arrays that have one row for each node, in results and in checkpoints.
-
-        A field of the state has its bare name in results, and the prefix "state." in checkpoints.
-        """
+        """The names of all arrays that have one row for each node, in results and in checkpoints."""
         is_per_node_by_field = states.state_fields(type(self._states[0]))
-        names = [name for name, is_per_node in is_per_node_by_field.items() if is_per_node]
-        has_server = self._clients is not None
-        if has_server:
-            # A checkpoint omits clients that have never participated, so its arrays do not have one row for each node.
-            return self._features.row_names.union(names)
-        checkpoint_names = [f"state.{name}" for name in names]
-        return self._features.row_names.union(names, checkpoint_names)
+        names_in_results = [name for name, is_per_node in is_per_node_by_field.items() if is_per_node]
+        # With a server, a checkpoint only stores the rows of clients that have participated, and not one for each node.
+        checkpoint_has_all_rows = self._clients is None
+        names_in_checkpoints = [f"state.{name}" for name in names_in_results] if checkpoint_has_all_rows else []
+        return self._features.row_names.union(names_in_results, names_in_checkpoints)
 
     @property
     def may_run_ahead(self) -> bool:
@@ -221,18 +216,23 @@ class Rounds(Runner):
             InputError: the start alone exceeds a bound of `stop`.
         """
         try:
-            # Features have one context around any number of steps, and one around each single step.
+            # Features treat the start as a round with the number `START`, so it runs in the same contexts as a round.
             with self._features.advancing(), self._features.playing(START):
                 self._states = self._start_states()
         except Spent as interruption:
             raise exceeded_at_start(interruption.bound, interruption.limit) from None
+        self._accept_start()
+        self._check_bounds_after_start()
+
+    def _accept_start(self) -> None:
+        """Add the costs of the start to the run's totals, free spare memory, and check that the state has a model."""
         self._costs.commit(self.counts)
         self._free_initial_models()
         states.deduplicate_shared_fields(self._states)
         field_names = states.state_fields(type(self._states[0]))
         states.refuse_missing_model(field_names, self._algorithm)
+        # Features have no separate hook for the end of the start. They finish it as they finish a round.
         self._features.call("end_round")
-        self._check_bounds_after_start()
 
     def _free_initial_models(self) -> None:
         """Replace the initial models by an empty tensor. Only their type and device are needed from now on."""
@@ -249,15 +249,17 @@ class Rounds(Runner):
         self.reached_limit = None if bound is None else bound.name
 
     def _start_states(self) -> list[Any]:
-        """Run the algorithm's start, and return the first state of each block of nodes.
+        """Run `algorithm.start`, and return the first state of each block of nodes.
 
-        With a server (`_clients`), a single state holds all clients. `START` stands in for the number of the round.
+        The start borrows the step sizes of round 0. But it has its own random numbers, which `START` selects.
         """
         algorithm = self._algorithm.in_round(0)
         if self._clients:
+            # With a server, a single state holds all clients.
             return [self._clients.start(algorithm, START)]
-        points = [self._x0[rows] for rows in self._blocks]
-        return self.player.play(START, algorithm.start, points, self._oracles)
+        x0_by_block = [self._x0[rows] for rows in self._blocks]
+        # The player calls `algorithm.start` once for each block, with that block's initial models and oracle.
+        return self.player.play(START, algorithm.start, x0_by_block, self._oracles)
 
     def advance(self, until: float) -> None:
         """Run rounds up to number `until`, or until a limit of the run is used up (`self.reached_limit`).
@@ -310,30 +312,35 @@ class Rounds(Runner):
             end_round()
 
     def _try_round(self, k: int) -> bool:
-        """Run round k, and return whether it stays within the limits of the run, such as a budget of bytes.
+        """Run round k, and return whether it stays within the limits of the run.
 
-        Some limits interrupt the round by raising `Spent`. Others are checked afterwards, and undo the round.
+        There are two kinds of limit. Some interrupt the round by raising `Spent`. Others, such as a budget of bytes,
+        are checked when the round has ended or was interrupted. If one of these is exceeded, the round is undone.
         """
-        checks_after_round = bool(self._hooks.check_bounds)
-        # States are never modified, only replaced, so a reference is enough to undo the round.
-        states_for_undo = self._states if checks_after_round else []
+        checks_limits_afterwards = bool(self._hooks.check_bounds)
+        # Without such a check, nothing is undone. Keep no reference then, so that the round can free the old states.
+        states_for_undo = self._states if checks_limits_afterwards else None
         try:
             self._copy_or_play_round(k)
         except Spent as interruption:
             self._stop_after_interruption(interruption, states_for_undo)
             return False
 
-        if not checks_after_round:
+        if states_for_undo is None:
             return True
         is_undone = self._undo_if_exceeded(states_for_undo)
         return not is_undone
 
-    def _stop_after_interruption(self, interruption: Spent, states_for_undo: list[Any]) -> None:
-        """End the run because a limit has interrupted a round. That round has produced no new state."""
+    def _stop_after_interruption(self, interruption: Spent, states_for_undo: list[Any] | None) -> None:
+        """End the run because a limit has interrupted a round. That round has produced no new state.
+
+        `states_for_undo` are the states before the round, or None if the run has no limit that can undo a round.
+        """
         # Features forget the steps that they have recorded in the unfinished round.
         self._features.call("discard_steps")
         # The costs of the unfinished round stay counted, unless they exceed another limit, such as a budget of bytes.
-        self._undo_if_exceeded(states_for_undo)
+        if states_for_undo is not None:
+            self._undo_if_exceeded(states_for_undo)
         self.reached_limit = interruption.bound  # the name of the interrupting limit
         self.reason = interruption.reason
 
@@ -366,11 +373,16 @@ class Rounds(Runner):
             self._is_known_finite = False  # From now on, this run must check its own values.
             return False
         self._adopt_round(result, run_index)
-        # Correct the run's measured time, so that every run pays an equal share of the round, whichever computed it.
-        measured_seconds = time.perf_counter() - begun
-        equal_share_seconds = result.seconds
-        self.shared_seconds += equal_share_seconds - measured_seconds
+        self._correct_reported_time(measured_seconds=time.perf_counter() - begun, share_seconds=result.seconds)
         return True
+
+    def _correct_reported_time(self, measured_seconds: float, share_seconds: float) -> None:
+        """Let this run report its equal share of a round that several runs use, instead of the time that it has taken.
+
+        The reported time of a run is its measured time plus `self.shared_seconds`. If one run computes a round for four
+        runs in 8 ms, each share is 2 ms. The correction is -6 ms for that run, and about +2 ms for each of the others.
+        """
+        self.shared_seconds += share_seconds - measured_seconds
 
     def _can_trust_stack(self, stack: Stack, run_index: int, k: int) -> bool:
         """Return whether this run may take the result of round k from `stack`, instead of computing it.
@@ -403,11 +415,13 @@ class Rounds(Runner):
     def _play_round(self, k: int) -> None:
         """Run round k with the nodes that are available. The others keep their state."""
         algorithm = self.player.for_round(k)
-        may_lack_nodes = bool(self._hooks.present)
-        is_present = self._features.present() if may_lack_nodes else None
+        has_feature_that_excludes_nodes = bool(self._hooks.present)
+        # This is a mask `[n]` of the available nodes, or None if all are available.
+        is_present = self._features.present() if has_feature_that_excludes_nodes else None
         needs_old_state = self._may_undo_round() or is_present is not None
 
         if self._clients:
+            # With a server, a single state holds all clients. `Clients` selects the participants, and runs only them.
             self._states = [self._clients.round(algorithm, self._states[0], k, is_present, needs_old_state)]
         else:
             self._play_blocks(algorithm, k, is_present, needs_old_state)
@@ -478,7 +492,7 @@ class Rounds(Runner):
             return False
         # Features drop what they have recorded in this round, and return to their own earlier state.
         self._features.call("discard_steps")
-        self._states = old_states
+        self._states = old_states  # A round never modifies these states, it only replaces them.
         self._features.call("undo_round")
         self._network.forget_remote_copies()
         # Function values stay counted, because they have been evaluated.
@@ -504,7 +518,11 @@ class Rounds(Runner):
         return self._outputs.models(self._states, self._latest_round, name)
 
     def state_metrics(self) -> dict[str, float | None]:
-        """Return the columns of features, and the means over all nodes of the algorithm's own metrics."""
+        """Return the columns of features, and the means over all nodes of the algorithm's own metrics.
+
+        All ranks call this together. They also use the occasion to tell each other which rules a custom algorithm has
+        violated. That does not affect the metrics, but lets `notes` report the violations of all ranks.
+        """
         self.player.share_findings()
         return self._features.merged("columns") | self._outputs.metrics(self._states, self._latest_round)
 

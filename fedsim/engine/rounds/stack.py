@@ -154,44 +154,63 @@ def play_together(
     """
     algorithm_by_run = algorithms()
     n_runs = len(algorithm_by_run)
-    joint_counts = Counts()
-    streams = Streams(seed)
-    oracle = _StackedOracle(problem, layout.nodes.repeat(n_runs), streams, joint_counts)
+    joint_counts = Counts()  # The oracle and the network keep adding the costs of all runs to these totals.
+    oracle = _StackedOracle(problem, layout.nodes.repeat(n_runs), Streams(seed), joint_counts)
     network = _StackedNetwork(layout, matrices, joint_counts, n_runs)
     exchanges_of_round = _record_exchanges(network, n_runs)  # The network appends to this list.
-
-    joint_algorithm = _joint_algorithm(algorithm_by_run, k=0, n_nodes=layout.n)
     x0 = x0.repeat_interleave(n_runs, dim=0)
-    joint_state = drive_one(joint_algorithm.start(x0, oracle, RoundDraws(streams, oracle.nodes, START)), network)
-    has_schedules = any(algorithm_of_run._changing for algorithm_of_run in algorithm_by_run)
-    free_bytes = _memory_budget()
-    counts_per_run = _counts_of_one_run(joint_counts, n_runs)
-    for k in itertools.count():
-        # Run round k once for all runs.
-        begun = time.perf_counter()
-        if has_schedules:
-            joint_algorithm = _joint_algorithm(algorithm_by_run, k, layout.n)
-        exchanges_of_round.clear()
-        network.at_round(k)
-        draws = RoundDraws(streams, oracle.nodes, k)
-        joint_state = drive_one(joint_algorithm.round(joint_state, k, oracle, draws), network)
+    joint_states = _joint_states(algorithm_by_run, x0, oracle, network, layout.n)
 
-        # Divide its state, costs and time among the runs.
-        state_by_run, stored_tensors = _split_by_run(joint_state, n_runs, layout.n)
-        free_bytes -= _bytes_to_keep(stored_tensors, n_runs)
+    next(joint_states)  # This runs the start.
+    free_bytes = _memory_budget()
+    counts_before_round = _counts_of_one_run(joint_counts, n_runs)
+    while True:
+        begun = time.perf_counter()
+        exchanges_of_round.clear()
+        joint_state = next(joint_states)  # This runs one round.
+        # The states of the runs are views of `backing_tensors`.
+        state_by_run, backing_tensors = _split_by_run(joint_state, n_runs, layout.n)
+        free_bytes -= _bytes_to_keep(backing_tensors, n_runs)
         if free_bytes < 0:
             return
-        counts_before_round = counts_per_run
-        counts_per_run = _counts_of_one_run(joint_counts, n_runs)
+        counts_after_round = _counts_of_one_run(joint_counts, n_runs)
         yield Played(
             states=state_by_run,
-            counts=counts_per_run,
-            costs=_increases(counts_before_round, counts_per_run),
+            counts=counts_after_round,
+            costs=_increases(counts_before_round, counts_after_round),
             draws=oracle.draws,
             exchanges=[*exchanges_of_round],
-            is_finite=all(map(states.is_finite, stored_tensors)),
+            is_finite=all(map(states.is_finite, backing_tensors)),
             seconds=(time.perf_counter() - begun) / n_runs,
         )
+        counts_before_round = counts_after_round
+
+
+def _joint_states(
+    algorithm_by_run: Sequence[SyncAlgorithm],
+    x0: torch.Tensor,
+    oracle: BlockOracle,
+    network: LocalNetwork,
+    n_nodes: int,
+) -> Iterator[Any]:
+    """Run the algorithms of several runs as a single one. Yield its state after the start, and after every round.
+
+    In `x0` and in the states, every node has one row for each run.
+    """
+    algorithm = _joint_algorithm(algorithm_by_run, k=0, n_nodes=n_nodes)
+    draws = RoundDraws(oracle.streams, oracle.nodes, START)
+    state = drive_one(algorithm.start(x0, oracle, draws), network)
+    # `_changing` lists the parameters that follow a schedule. With a schedule, each round needs a new joint algorithm.
+    has_schedules = any(algorithm_of_run._changing for algorithm_of_run in algorithm_by_run)
+    yield state
+
+    for k in itertools.count():
+        if has_schedules:
+            algorithm = _joint_algorithm(algorithm_by_run, k, n_nodes)
+        network.at_round(k)
+        draws = RoundDraws(oracle.streams, oracle.nodes, k)
+        state = drive_one(algorithm.round(state, k, oracle, draws), network)
+        yield state
 
 
 def _joint_algorithm(algorithm_by_run: Sequence[SyncAlgorithm], k: int, n_nodes: int) -> Any:
@@ -237,24 +256,25 @@ def _counts_of_one_run(counts: Counts, n_runs: int) -> dict[str, int]:
 
 
 def _split_by_run(state: Any, n_runs: int, n_nodes: int) -> tuple[list[Any], list[torch.Tensor]]:
-    """Split the joint state of several runs of a sweep into one state for each run.
+    """Split the joint state of several runs of a sweep. Return a state for each run, and the tensors behind them.
 
-    The new states are views of copies, which no later round can change. These copies are returned too, so that the
-    caller can measure their memory and check their values.
+    Each tensor `[nodes * runs, ...]` is copied to the shape `[runs, nodes, ...]`, so that no later round can change it.
+    Run r gets the view `copy[r]`. The caller needs the copies to measure their memory and to check their values.
     """
     copies = []
-    # If two fields are the same tensor, it is copied once, and they are the same tensor in the new states too.
     views_by_tensor_id = dict[int, Sequence[torch.Tensor]]()
-    run_values_by_field = dict[str, Sequence[Any]]()
+    run_values_by_field = dict[str, Sequence[Any]]()  # such as {"x": (x of run 0, x of run 1)}
     for name, value, is_per_node in states.parts_of(state):
         if not (isinstance(value, torch.Tensor) and is_per_node):
             run_values_by_field[name] = _shared_value_by_run(value, n_runs)
-            continue
-        if id(value) not in views_by_tensor_id:
-            copy = _copy_by_run(value, n_runs, n_nodes)
+        elif id(value) in views_by_tensor_id:
+            # An earlier field is the same tensor. The two stay the same tensor in each run's state.
+            run_values_by_field[name] = views_by_tensor_id[id(value)]
+        else:
+            copy = _copy_with_runs_first(value, n_runs, n_nodes)
             copies.append(copy)
-            views_by_tensor_id[id(value)] = copy.unbind()
-        run_values_by_field[name] = views_by_tensor_id[id(value)]
+            view_by_run = copy.unbind()
+            run_values_by_field[name] = views_by_tensor_id[id(value)] = view_by_run
     return _states_of_runs(type(state), run_values_by_field, n_runs), copies
 
 
@@ -267,8 +287,8 @@ def _states_of_runs(state_class: type, run_values_by_field: dict[str, Sequence[A
     return run_states
 
 
-def _copy_by_run(rows: torch.Tensor, n_runs: int, n_nodes: int) -> torch.Tensor:
-    """Return a copy `[cells, n, ...]` of rows that are ordered by node and then by cell."""
+def _copy_with_runs_first(rows: torch.Tensor, n_runs: int, n_nodes: int) -> torch.Tensor:
+    """Return a copy `[runs, nodes, ...]` of rows that are ordered by node and then by run."""
     return rows.unflatten(0, (n_nodes, n_runs)).transpose(0, 1).clone(memory_format=torch.contiguous_format)
 
 

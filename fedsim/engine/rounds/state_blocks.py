@@ -40,14 +40,20 @@ def _large_fields(state_by_block: Sequence[Any], n_nodes: int) -> dict[str, RowB
     large: dict[str, RowBlocks] = {}
     for name, value, is_per_node in states.parts_of(state_by_block[0]):
         if isinstance(value, ClientRows) and are_large(n_nodes, value.row_bytes):
-            # Reading the clients' rows may need new memory, to store those of the last round. To keep the peak low,
-            # first return unused memory to the system.
-            release_free_memory()
-            large[name] = RowBlocks(value.blocks())
+            # A method with a server has only this one state, so `value` already holds the rows of all clients.
+            large[name] = _rows_of_all_clients(value)
         elif is_per_node and isinstance(value, torch.Tensor) and are_large(n_nodes, row_bytes=value[:1].nbytes):
-            # Each block's state has a tensor with its own rows.
+            # Without a server, each state only holds the rows of its own block.
             large[name] = RowBlocks([getattr(state, name) for state in state_by_block])
     return large
+
+
+def _rows_of_all_clients(field: ClientRows) -> RowBlocks:
+    """Return all rows of a large field of a server's clients."""
+    # `field.blocks()` may first write the last round's results to the field's store, which takes more memory. To keep
+    # the peak low, return unused memory to the system before that.
+    release_free_memory()
+    return RowBlocks(field.blocks())
 
 
 def pieces_of_clients(state: Any, rows: int, row_bytes: int, copies: bool) -> Iterator[tuple[slice, Any]]:
@@ -83,13 +89,11 @@ def _ranges_after_first_client(state: Any, n_clients: int, row_bytes: int, copie
 def _borders_after_first_client(fields: Sequence[RowBlocks], n_clients: int, row_bytes: int) -> list[int]:
     """Return sorted borders that cut the clients into ranges of a limited size, such as `[1, 5, 9]` for 1:5 and 5:9.
 
-    Client 0 is left out, because `pieces_of_clients` yields it separately.
-
-    A range also ends wherever a stored block of a field ends. Clients that have never taken part are stored in blocks
-    of their own, so no range mixes them with the others.
+    The ranges are also cut wherever two stored blocks of a field meet. Clients that have never taken part are stored in
+    blocks of their own, so no range mixes them with the others.
     """
-    borders = {n_clients, *range(1, n_clients, rows_of_piece(row_bytes))}
-    for field in fields:
-        _start_of_first_block, *block_ends = field.ends
-        borders.update(block_ends)
-    return sorted(borders)
+    first_border = 1  # Client 0 is left out, because `pieces_of_clients` yields it separately.
+    max_clients_per_range = rows_of_piece(row_bytes)
+    regular_borders = range(first_border, n_clients, max_clients_per_range)
+    block_borders = [border for field in fields for border in field.ends if border >= first_border]
+    return sorted({*regular_borders, *block_borders, n_clients})
