@@ -116,76 +116,78 @@ class FirstCalls:
     """
 
     def __init__(self) -> None:
-        self._made_client_kinds: set[tuple[int, str]] = set()
+        self._warmed_up: set[tuple[int, str]] = set()  # the pairs (client, kind) that need no further warm-up
 
     def take_warm_up_calls(
         self, call: Call, first_calls_of_run: Sequence[Call], unanswered: Container[tuple[int, str]] = ()
     ) -> list[Call]:
-        """Return the past calls that this process must repeat as a warm-up before `call`, and record them as made.
+        """Return the past calls that this process must repeat before `call`. Each one is only returned once.
 
-        Many apps load their data into global variables in their first call. The warm-up gives every process the same
-        data, in two parts:
-
-        1. For the data that all clients share, it repeats the run's first call of each kind of message.
-        2. For the data of `call.client`, it repeats this client's first call of each kind. Such a call is a rehearsal,
-           which ends at the first step of an optimiser.
+        Many apps load data into global variables at their first message of each kind, such as "train" or "evaluate".
+        Repeating those calls (the warm-up) gives every process the same data.
 
         Args:
             call: the next call.
-            first_calls_of_run: the candidates for part 1, in order. Of each kind, the earliest answered one is used.
+            first_calls_of_run: the run's first calls of each kind, in order. The first one that gets a reply is used.
             unanswered: the pairs (client, kind) whose calls get no reply. They are not repeated.
         """
+        # The first calls of the whole run load the data that all clients share.
         first_of_run_by_kind = _first_answered_by_kind(first_calls_of_run, unanswered)
-        warm_up = self._take_first_calls_of_run(list(first_of_run_by_kind.values()), call)
-        warm_up += self._take_rehearsals(call, first_of_run_by_kind, unanswered)
-        return [past_call._replace(is_warm_up=True) for past_call in warm_up]
+        for_shared_data = [first for first in first_of_run_by_kind.values() if self._must_repeat(first, next_call=call)]
+        self._warmed_up |= {(first.client, first.kind) for first in first_of_run_by_kind.values()}
 
-    def _take_first_calls_of_run(self, first_calls: Sequence[Call], next_call: Call) -> list[Call]:
-        """Return those of the run's first calls that this process has not made yet, and record all as made.
+        # The first calls of this client load the data that only it uses.
+        for_client_data = self._missing_rehearsals(call, first_of_run_by_kind, unanswered)
+        # This settles all kinds of the client: each is made by now, is about to be made, or cannot be repeated.
+        self._warmed_up |= {(call.client, kind) for kind in call.first_position_by_kind}
 
-        The caller then makes them, so that the app loads the same data as in other processes. `next_call` is left out,
-        because it is about to be made anyway.
-        """
-        unmade = [call for call in first_calls if (call.client, call.kind) not in self._made_client_kinds]
-        self._made_client_kinds |= {(call.client, call.kind) for call in first_calls}
-        return [call for call in unmade if call.identity != next_call.identity]
+        return [past_call._replace(is_warm_up=True) for past_call in for_shared_data + for_client_data]
 
-    def _take_rehearsals(
+    def _must_repeat(self, first_call: Call, next_call: Call) -> bool:
+        """Return whether this process must make `first_call` as a warm-up, before it makes `next_call`."""
+        if (first_call.client, first_call.kind) in self._warmed_up:
+            return False
+        is_about_to_be_made_anyway = first_call.identity == next_call.identity
+        return not is_about_to_be_made_anyway
+
+    def _missing_rehearsals(
         self, call: Call, template_by_kind: Mapping[str, Call], unanswered: Container[tuple[int, str]]
     ) -> list[Call]:
-        """Return rehearsals of the client's earlier calls, for the kinds of call that this process has not made for it.
+        """Return a rehearsal of the client's first call of each kind, if another process has made that call.
 
-        A rehearsal lets the client load its data in this process, and ends at the first step of an optimiser. Each pair
-        (client, kind) is recorded as made, so that it is not rehearsed again.
+        A rehearsal imitates a past call, up to the first step of an optimiser. It lets the client load its data here.
 
         Args:
             call: the next call of the client.
-            template_by_kind: for each kind, a call whose message the rehearsal reuses.
+            template_by_kind: for each kind of message, a call whose message the rehearsal reuses.
             unanswered: the pairs (client, kind) whose calls get no reply. They are not rehearsed.
         """
         rehearsals = []
-        # A client's calls have the positions 0, 1, 2, ...
-        current_position = call.n_earlier_messages
-        for kind, first_position in call.first_position_by_kind.items():
+        # `n_messages_before_first` counts the messages that the client had received before its first one of this kind.
+        for kind, n_messages_before_first in call.first_position_by_kind.items():
             client_and_kind = call.client, kind
-            had_earlier_call = first_position < current_position
-            needs_rehearsal = had_earlier_call and client_and_kind not in self._made_client_kinds
+            is_in_the_past = n_messages_before_first < call.n_earlier_messages
+            needs_rehearsal = is_in_the_past and client_and_kind not in self._warmed_up
             can_be_rehearsed = client_and_kind not in unanswered and kind in template_by_kind
             if needs_rehearsal and can_be_rehearsed:
-                rehearsals.append(_rehearsal(template_by_kind[kind], call, first_position))
-            self._made_client_kinds.add(client_and_kind)
+                rehearsals.append(_rehearsal(template_by_kind[kind], call, n_messages_before_first))
         return rehearsals
 
 
 def _first_answered_by_kind(calls: Sequence[Call], unanswered: Container[tuple[int, str]]) -> dict[str, Call]:
-    """Return the earliest answered call of each kind. `unanswered` has the pairs (client, kind) that get no reply."""
+    """Return the earliest answered call of each kind. `unanswered` has the pairs (client, kind) that get no reply.
+
+    The kinds are ordered by their last answered call. For example, the calls A (train), B (evaluate) and C (train) give
+    `{"evaluate": B, "train": A}`. A process warms up in this order, so the order can affect the data that an app loads.
+    """
     earliest: dict[str, Call] = {}
     for call in calls:
         if (call.client, call.kind) in unanswered:
             continue
-        # Keep the earliest call, but move its kind to the end. A process repeats the calls in the dictionary's order.
-        earliest_of_kind = earliest.pop(call.kind, call)
-        earliest[call.kind] = earliest_of_kind
+        if call.kind in earliest:
+            earliest[call.kind] = earliest.pop(call.kind)  # This only moves the entry to the end.
+        else:
+            earliest[call.kind] = call
     return earliest
 
 
@@ -237,7 +239,12 @@ class ClientCalls(Caller):
         self._first_calls = FirstCalls()
 
     def replies(self, calls: Sequence[Call], first_calls_of_run: Sequence[Call]) -> list[TracedReply]:
-        """Return the reply to each call, after the warm-up that makes the app load the same data in every process."""
+        """Return the reply to each call. Before each one, repeat any past calls that this process needs as a warm-up.
+
+        Many apps load and randomly split their data in their first call, and keep them in global variables. To get the
+        same data, every process must therefore begin with the same calls. They are taken from `first_calls_of_run`,
+        which has the run's first calls for each kind of message.
+        """
         replies = []
         for call in calls:
             warm_up_calls = self._first_calls.take_warm_up_calls(call, first_calls_of_run)

@@ -289,13 +289,15 @@ class SimulatedGrid(internals.Grid):
     def _next_call_of(self, client: int, kind: str, message: Any) -> Call:
         """Return the call that delivers a message to a client, and count the message as received."""
         n_earlier_messages = self._n_received[client]
-        first_position_by_kind = self._first_position_by_kind[client]
-        first_position_by_kind.setdefault(kind, n_earlier_messages)
+        # A new process must repeat the client's first call of each kind, in which the app may load data. It needs that
+        # call's position among the client's messages (0, 1, 2, ...), because the position determines the seed.
+        if kind not in self._first_position_by_kind[client]:
+            self._first_position_by_kind[client][kind] = n_earlier_messages
         call = Call(
             client=client,
             kind=kind,
             n_earlier_messages=n_earlier_messages,
-            first_position_by_kind=first_position_by_kind,
+            first_position_by_kind=self._first_position_by_kind[client],
             message=internals.encoded(message),  # the content with its metadata
             state=self._states[client],
         )

@@ -59,6 +59,14 @@ def _clock_notes(clock: AppClock) -> list[str]:
     return notes
 
 
+def _with_one_message_per_kind(calls: Sequence[Call]) -> list[Call]:
+    """Return copies of the calls, in which each has the message of the first call of its kind."""
+    first_message_by_kind: dict[str, bytes] = {}
+    for call in calls:
+        first_message_by_kind.setdefault(call.kind, call.message)
+    return [call._replace(message=first_message_by_kind[call.kind]) for call in calls]
+
+
 class _RoundOutcome(NamedTuple):
     """What rank 0 tells the other ranks after a round."""
 
@@ -422,22 +430,17 @@ class AppRunner(Runner):
         self.counts.failures += sum(bool(reply.error) for reply in replies)
 
     def _warm_up_candidates(self, calls: Sequence[Call]) -> list[Call]:
-        """Return the calls from which each process chooses its warm-up, given the `calls` that are about to be made.
+        """Return every call that is, or may become, the run's first answered call of its kind.
 
-        To let the app load its data, each process makes one warm-up call for each kind of message. The candidates are:
-
-        - for a kind that a client has already answered, the first answered call;
-        - for a new kind, all `calls` of this kind, because it is not yet known which client will answer.
+        Each process repeats that call as a warm-up, so that the app loads the same data everywhere. `calls` are about
+        to be made. If their kind is new, any of them may become the first answered one, since those before it may time
+        out or crash.
         """
-        candidates = list(self._first_call_by_kind.values())
+        known_first_calls = list(self._first_call_by_kind.values())
         calls_of_new_kinds = [call for call in calls if call.kind not in self._first_call_by_kind]
-        # The reply to a warm-up call is not used. So the candidates of a kind can all carry the first one's message,
-        # which is then sent to other processes only once.
-        shared_message_by_kind: dict[str, bytes] = {}
-        for call in calls_of_new_kinds:
-            shared_message = shared_message_by_kind.setdefault(call.kind, call.message)
-            candidates.append(call._replace(message=shared_message))
-        return candidates
+        # The reply to a warm-up call is not used, so one message for each kind is enough. It is then sent to other
+        # processes only once.
+        return known_first_calls + _with_one_message_per_kind(calls_of_new_kinds)
 
     def _record_metrics(self) -> dict[str, float | None]:
         """Record the app's metrics of the current round, and return a value for every column that has existed so far.
@@ -479,12 +482,14 @@ class AppRunner(Runner):
         A round only ends when the app sends the messages of the next one. By then, the app may have started another
         strategy, which must not count yet.
         """
-        has_later_round = not self.reason  # `reason` says why the run has stopped.
-        # Before any training, all strategies count: they file the metrics of round 0 without having sent a message.
-        is_training_underway = self._round != 0 and self._n_strategies_at_last_exchange != 0
-        if has_later_round and is_training_underway:
-            return self._strategy_results[: self._n_strategies_at_last_exchange]
-        return self._strategy_results
+        has_app_ended = bool(self.reason)
+        if has_app_ended:
+            return self._strategy_results  # There is no later round.
+        n_strategies_so_far = self._n_strategies_at_last_exchange  # as counted at this round's last message
+        if self._round == 0 or n_strategies_so_far == 0:
+            # No strategy has trained yet. But one may have evaluated its initial model, which needs no message.
+            return self._strategy_results
+        return self._strategy_results[:n_strategies_so_far]
 
     def _take_client_averages(self) -> dict[str, float]:
         """Return and forget the averaged metrics of the clients, for an app without a strategy."""
