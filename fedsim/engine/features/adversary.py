@@ -83,19 +83,32 @@ def _check_forged_shape(forged: Any, byzantine: torch.Tensor) -> None:
         raise RunError(f"adversary.kind: the function must return a tensor {list(byzantine.shape)}, or one row for all")
 
 
+def _message_index_of(nodes: Nodes, senders: Nodes) -> NDArray[np.int64]:
+    """Return the index of each node in the sorted list `senders`. A node that is not in it gets some valid index."""
+    last_index = len(senders) - 1
+    return senders.searchsorted(nodes).clip(max=last_index)
+
+
 def _places_among(all_senders: Nodes, senders: Nodes) -> NDArray[np.int64]:
     """Return the index of each of this rank's messages in the list of all ranks' messages.
 
     The arguments have the sender of each message. `all_senders` is sorted, and the messages of one sender keep their
     order. With `all_senders = [0, 2, 5, 5]` and `senders = [5, 2, 5]`, the result is `[2, 1, 3]`.
     """
-    order = np.argsort(senders, kind="stable")
-    sorted_senders = senders[order]  # [2, 5, 5]
-    n_earlier_of_same_sender = np.arange(len(senders)) - sorted_senders.searchsorted(sorted_senders)  # [0, 0, 1]
-    first_place_of_sender = all_senders.searchsorted(sorted_senders)  # [1, 2, 2]
-    places = np.empty(len(senders), np.int64)
-    places[order] = first_place_of_sender + n_earlier_of_same_sender
-    return places
+    first_place_of_sender = all_senders.searchsorted(senders)
+    return first_place_of_sender + _n_earlier_occurrences(senders)
+
+
+def _n_earlier_occurrences(nodes: Nodes) -> NDArray[np.int64]:
+    """Return for each entry how often its node occurs earlier in the list: `[5, 2, 5]` gives `[0, 0, 1]`."""
+    order = np.argsort(nodes, kind="stable")
+    sorted_nodes = nodes[order]
+    # Sorting puts equal nodes into one group. The count of an entry is its distance from the start of its group.
+    group_starts = sorted_nodes.searchsorted(sorted_nodes)
+    sorted_counts = np.arange(len(nodes)) - group_starts
+    counts = np.empty(len(nodes), np.int64)
+    counts[order] = sorted_counts  # Undo the sorting.
+    return counts
 
 
 def _requested_facts(custom_attack: Callable[..., torch.Tensor]) -> list[str]:
@@ -122,7 +135,7 @@ class Adversary(Feature):
         self._attack_keywords = [] if self._custom_attack is None else _requested_facts(self._custom_attack)
         self._round = -1
         self._request_number = 0  # counts the attacked requests of this round
-        self._n_requests_to_skip = 0  # the next requests, whose values have been forged in advance
+        self._n_requests_forged_in_advance = 0  # how many of the next requests send values that are already forged
         # If no honest node sends, the attack uses earlier honest messages, or their statistics.
         # Their key is the text "<number of the request in its round>.<length of a message>".
         self._honest_of_earlier_rounds: dict[str, torch.Tensor] = {}
@@ -146,7 +159,7 @@ class Adversary(Feature):
 
     def begin_round(self, k: int) -> None:
         self._round = k
-        self._request_number = self._n_requests_to_skip = 0
+        self._request_number = self._n_requests_forged_in_advance = 0
         self._honest_of_this_round = {}
 
     def begin_blocks(self, oracles: Sequence[Any], cohort: Any) -> None:
@@ -192,21 +205,27 @@ class Adversary(Feature):
         return notes
 
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
-        """Replace the rows of Byzantine nodes in everything that is sent between nodes or to a server."""
+        """Replace the rows of Byzantine nodes in everything that is sent between nodes or to a server.
+
+        With the request `Attacked`, an algorithm has its values forged before it sends them. The requests that then
+        send these values are not attacked a second time.
+        """
         first = requests[0]
         if not isinstance(first, WithValues):
             return pass_on(requests)
         self._refuse_byzantine_server(first)
         if isinstance(first, Attacked):
-            # The algorithm has its values forged now, and will send them in its next `covers` requests.
-            self._n_requests_to_skip = first.covers
-        elif self._n_requests_to_skip:
-            # This is one of those requests, so its values must not be forged a second time.
-            self._n_requests_to_skip -= 1
+            self._n_requests_forged_in_advance = first.covers
+            return self._answer_with_attack(requests, pass_on)
+        if self._n_requests_forged_in_advance:
+            self._n_requests_forged_in_advance -= 1
             return pass_on(requests)
-        # Honest messages are remembered for later rounds under the number of the attacked request in its round.
+        return self._answer_with_attack(requests, pass_on)
+
+    def _answer_with_attack(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
+        """Forge the messages of the Byzantine nodes in these requests, and return the answers."""
         self._request_number += 1
-        if isinstance(first, Route):  # A node may send any number of items here, instead of one row.
+        if isinstance(requests[0], Route):  # A node may send any number of items here, instead of one row.
             return pass_on(self._with_forged_items(requests))
         return self._answer_with_forged_rows(requests, pass_on)
 
@@ -218,8 +237,8 @@ class Adversary(Feature):
     def _answer_with_forged_rows(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
         """Answer requests that have one row for each node, with forged rows in place of the Byzantine ones."""
         first = requests[0]
-        # These are the rows that receivers would use. With compression, a message may only update the receiver's copy
-        # of the sender's vector (`request.copies`). The attack then forges that whole copy.
+        # The attack forges the vectors that receivers compute with. If nodes send compressed changes of their vectors,
+        # it thus forges the whole vectors, and not the changes.
         true_rows = [rows_for_receivers(request) for request in requests]
         self._note_upload_of_models(first, true_rows[0])
 
@@ -302,16 +321,15 @@ class Adversary(Feature):
     def _rows_of_custom_attack(self, v: torch.Tensor, nodes: Nodes, sends: NDArray[np.bool_]) -> torch.Tensor | None:
         """Return the messages `v` of this rank's `nodes` after the user's attack, or None if no Byzantine node sends.
 
-        The attack sees the messages of all ranks, but only those in the mask `sends`.
+        The mask `sends` marks the nodes that send. The others get an arbitrary row, which no other node will receive.
         """
+        # The attack gets the sent messages of all ranks, sorted by sender.
         all_messages, all_senders = self._network.gather_rows_by_node(v[torch.from_numpy(sends)], nodes[sends])
         if not self._is_byzantine[all_senders].any():
             self._remember_honest_messages(all_messages, all_senders)  # The attack may need them in a later round.
             return None
         attacked_messages = self._apply_custom_attack(all_messages, all_senders, receiver=None)
-        # Find each node among the sorted senders. A node that sends nothing may get any row, but needs a valid index.
-        places = all_senders.searchsorted(nodes).clip(max=len(all_messages) - 1)
-        return attacked_messages[places].to(v.device)
+        return attacked_messages[_message_index_of(nodes, all_senders)].to(v.device)
 
     def _row_of_statistical_attack(
         self, v: torch.Tensor, nodes: Nodes, sends: NDArray[np.bool_]
@@ -455,18 +473,30 @@ class Adversary(Feature):
     def _forgeries(
         self, messages: torch.Tensor, senders: Nodes, neighbours: Any, receivers: Nodes
     ) -> Iterator[_Forgery]:
-        """Yield the forgeries that each receiver gets, given the true `messages` of all `senders` (sorted).
+        """Run the attack for each of a block's nodes that has Byzantine neighbours, and yield what that node receives.
 
-        `neighbours.nodes` has the sender on each incoming edge. The edges of the r-th receiver run from
-        `neighbours.offsets[r]` up to `neighbours.offsets[r + 1]`.
+        Args:
+            messages, senders: the true messages of all ranks, and the sender of each, sorted by sender.
+            neighbours: the block's incoming edges. `neighbours.nodes[e]` is the sender on edge e.
+            receivers: the node in each row of the block.
         """
-        for receiver_index, receiver in enumerate(receivers.tolist()):
-            edges = np.arange(neighbours.offsets[receiver_index], neighbours.offsets[receiver_index + 1])
-            byzantine_edges = edges[self._is_byzantine[neighbours.nodes[edges]]]
-            if len(byzantine_edges):
-                message_indices = senders.searchsorted(neighbours.nodes[byzantine_edges])
-                forged = self._apply_custom_attack(messages, senders, receiver)[message_indices]
-                yield _Forgery(receiver_index, byzantine_edges, forged, true=messages[message_indices])
+        for row, receiver in enumerate(receivers.tolist()):
+            edges = self._edges_from_byzantine_nodes(neighbours, row)
+            if not len(edges):
+                continue
+            byzantine_neighbours = neighbours.nodes[edges]
+            their_message_indices = senders.searchsorted(byzantine_neighbours)
+            forged = self._apply_custom_attack(messages, senders, receiver)[their_message_indices]
+            yield _Forgery(row, edges, forged, true=messages[their_message_indices])
+
+    def _edges_from_byzantine_nodes(self, neighbours: Any, row: int) -> NDArray[np.int64]:
+        """Return the numbers of the edges that lead from a Byzantine node to the node in this row of a block.
+
+        `neighbours` lists the block's incoming edges, row after row.
+        """
+        incoming_edges = np.arange(neighbours.offsets[row], neighbours.offsets[row + 1])
+        senders = neighbours.nodes[incoming_edges]
+        return incoming_edges[self._is_byzantine[senders]]
 
     def _with_forged_items(self, requests: list[Any]) -> list[Any]:
         """Return `Route` requests in which the items (addressed messages) of Byzantine nodes are forged."""
@@ -518,20 +548,24 @@ class Adversary(Feature):
             items, own_senders, receivers: this rank's messages, and the sender and the receiver of each.
             all_items, all_senders: the messages of all ranks, which the function gets, and their sorted senders.
         """
-        own_indices = _places_among(all_senders, own_senders)  # of `items` within `all_items`
-        if "receiver" not in self._attack_keywords:
-            # An attack that treats all receivers alike is called once.
-            return self._apply_custom_attack(all_items, all_senders, receiver=None)[own_indices].to(items.device)
+        places_in_all_items = _places_among(all_senders, own_senders)
 
-        # Otherwise it is called for each receiver of a Byzantine message, and this rank may have none.
-        # Remember the honest messages in any case: the attack needs them in a later round if no honest node sends.
+        def after_attack(selection: slice | NDArray[np.bool_], receiver: int | None) -> torch.Tensor:
+            """Return `items[selection]` as they are after an attack on `all_items`."""
+            places = places_in_all_items[selection]
+            return self._apply_custom_attack(all_items, all_senders, receiver)[places].to(items.device)
+
+        attack_differs_by_receiver = "receiver" in self._attack_keywords
+        if not attack_differs_by_receiver:
+            return after_attack(selection=slice(None), receiver=None)
+
+        # Later rounds may need the honest items. `after_attack` stores them, but the loop below may never call it.
         self._remember_honest_messages(all_items, all_senders)
         is_byzantine = self._is_byzantine[own_senders]
         forged = items.clone()
         for receiver in np.unique(receivers[is_byzantine]).tolist():
             to_forge = is_byzantine & (receivers == receiver)
-            indices = own_indices[to_forge]
-            forged[to_forge] = self._apply_custom_attack(all_items, all_senders, receiver)[indices].to(items.device)
+            forged[to_forge] = after_attack(to_forge, receiver)
         return forged
 
     def _item_of_statistical_attack(self, items: torch.Tensor, senders: Nodes) -> torch.Tensor:

@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.requests import Collect, Mean, Mix, OfRows, Route, Serve, Sum
+from fedsim.api.requests import Collect, Gather, Mean, Mix, OfRows, Route, Serve, Sum
 from fedsim.api.rows import alike, repeated
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine.client_rows import ClientRows, Kept, zeros
@@ -51,7 +51,14 @@ def _median(rows: torch.Tensor) -> torch.Tensor:
 
 
 class _Averaged(Feature):
-    """Remembers the last exchange of a round, to average buffers in the same way."""
+    """Averages the buffers at the end of a round, in the same way as the round's last exchange.
+
+    Any exchange may turn out to be the last one. So each of them plans the average anew, as requests without values.
+    `_average` sends the latest plan, with the buffers as its values.
+
+    After a `Serve`, clients may train again in the same round. So they get the mean buffers at once, in a provisional
+    download. The next exchange or the end of the round counts its bytes if a client has trained, or else undoes it.
+    """
 
     def join(self, run: Run) -> None:
         """Attach this feature to a run, and determine how many of a model's buffers are sent to other nodes."""
@@ -71,11 +78,10 @@ class _Averaged(Feature):
     def _reset_round_state(self, oracles: Sequence[BlockOracle]) -> None:
         """Forget the last round's exchanges, and remember the buffers with which these blocks start a round."""
         self._averaging_requests: list[Any] = []  # for each block, the request that will average its buffers
-        self._is_timed_separately = False  # whether the simulated clock treats buffers as messages of their own
+        # The simulated clock times the buffers as a part of the last exchange's messages, or else as separate messages.
+        self._can_extend_last_messages = True
         # A client whose buffers later differ from these has trained. Training replaces tensors, so no copy is needed.
         self._buffers_when_last_received = [oracle.buffers for oracle in oracles]
-        # After a `Serve`, clients get mean buffers in case they train next. This download is provisional: if none of
-        # them trains, it was not needed, and is undone instead of counted.
         self._provisional_download: _ProvisionalDownload | None = None
 
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
@@ -86,13 +92,12 @@ class _Averaged(Feature):
         """
         first = requests[0]
         has_buffers_to_send = self._n_sent_buffers > 0
+        # Only exchanges matter: a `Route`, or a request that sends one row for each node (`OfRows`), such as `Mean`.
         if not has_buffers_to_send or not isinstance(first, OfRows | Route):
             return pass_on(requests)
         self._pass_on = pass_on  # Keep it, to send the buffers in the same way, now or at the end of the round.
 
-        # After the previous exchange, clients may have got a provisional download of mean buffers, to train with. Any
-        # training between the two exchanges is over now, so it is known whether they needed that download.
-        self._count_or_undo_provisional_download()
+        self._finish_previous_serve()
         answers = pass_on(requests)
         if isinstance(first, Route):
             self._send_with_route(requests)
@@ -101,37 +106,28 @@ class _Averaged(Feature):
         return answers
 
     def _plan_average_like_exchange(self, requests: list[Any]) -> None:
-        """Prepare the requests that will average the buffers in the same way as this exchange of the algorithm.
-
-        They use the same nodes and weights. `NO_VALUES_YET` is replaced by the buffers when they are sent.
-        """
-        first = requests[0]
-        # The simulated clock appends the buffers to the exchange's uploads and downloads. A `Serve` may lack one of the
-        # two, and so have no message to append to. After a `Serve`, the buffers are therefore timed separately.
-        self._is_timed_separately = isinstance(first, Serve)
-        if isinstance(first, Collect | Serve):
-            self._plan_average_after_server_function(requests)
-        elif isinstance(first, Sum | Mean):
-            self._averaging_requests = [Mean(NO_VALUES_YET, request.weight, request.rows) for request in requests]
-        else:
-            # Nodes on a graph average with their neighbours. The weights of the matrix "row" sum to 1 for each node.
-            # The mask `rows` covers all nodes, and is the same in every block's request.
-            self._averaging_requests = [Mix(NO_VALUES_YET, matrix="row", rows=first.rows) for _ in requests]
-
-    def _plan_average_after_server_function(self, requests: list[Any]) -> None:
-        """Plan the average of the buffers after a `Collect` or `Serve`, whose server aggregates in an unknown way.
-
-        Every case sets `_averaging_requests`. The buffers replace `NO_VALUES_YET` when these requests are sent.
-        """
-        if self._run.algorithm.aggregates_robustly:
-            # A server with a robust rule takes the median of the buffers.
-            self._averaging_requests = [Collect(NO_VALUES_YET, _median) for _ in requests]
-        elif isinstance(requests[0], Serve) and self._is_inside_round:
-            # Clients may train with the server's reply in this same round, so they cannot wait for the round's end.
+        """Plan how to average the buffers if this exchange of the algorithm is the last one of the round."""
+        is_serve = isinstance(requests[0], Serve)
+        # Extending messages needs both an upload and a download, but a `Serve` can send in one direction only.
+        self._can_extend_last_messages = not is_serve
+        if is_serve and self._is_inside_round and not self._run.algorithm.aggregates_robustly:
+            # Clients may train right after the server's reply, so they cannot wait for the end of the round.
             self._plan_mean_and_download_it_now()
         else:
-            # It is unknown how the function weights the clients, so the buffers get an unweighted mean.
-            self._averaging_requests = [Mean(NO_VALUES_YET) for _ in requests]
+            self._averaging_requests = self._average_like(requests)
+
+    def _average_like(self, requests: list[Any]) -> list[Any]:
+        """Return for each block a request, still without values, that averages over the same nodes as `requests`."""
+        first = requests[0]
+        if isinstance(first, Sum | Mean):
+            return [Mean(NO_VALUES_YET, request.weight, request.rows) for request in requests]
+        if isinstance(first, Mix | Gather):
+            # An average needs weights that sum to 1 for each node, so it always uses the row-stochastic matrix.
+            return [Mix(NO_VALUES_YET, matrix="row", rows=first.rows) for _ in requests]
+        # In a `Collect` or `Serve`, a function of the algorithm aggregates, and its weights are unknown.
+        if self._run.algorithm.aggregates_robustly:
+            return [Collect(NO_VALUES_YET, _median) for _ in requests]
+        return [Mean(NO_VALUES_YET) for _ in requests]
 
     @contextmanager
     def playing(self, step: int) -> Iterator[None]:
@@ -147,17 +143,18 @@ class _Averaged(Feature):
             self._is_inside_round = False
 
     def _plan_mean_and_download_it_now(self) -> None:
-        """Plan the mean of the buffers of the clients that have trained, and also give it to all clients at once.
-
-        Only sending the planned requests counts costs, so this download is provisional and free for now.
-        `_count_or_undo_provisional_download` counts it if a client trains with these buffers, and otherwise undoes it.
-        """
+        """Plan a mean of the buffers. If any clients have trained, also give their mean buffers to all clients now."""
         weights = self._ones_for_trained_clients()
         n_trained_here = sum(int(weight.sum()) for weight in weights)
         n_clients_here = len(self._run.network.nodes)
         n_trained, n_clients = self._run.total(np.array([n_trained_here, n_clients_here]))  # over all ranks
-        have_all_or_none_trained = n_trained in (0, n_clients)
-        self._plan_weighted_mean(weights, are_weights_equal=have_all_or_none_trained)
+
+        only_some_have_trained = n_trained not in (0, n_clients)
+        all_are_present = self._run.network.here is None  # Otherwise, `here` is the mask of the present clients.
+        if only_some_have_trained and all_are_present:
+            self._plan_mean_of_trained_clients(weights)
+        else:
+            self._plan_mean_of_present_clients(n_blocks=len(weights))
         if n_trained:
             self._download_mean_provisionally(weights, int(n_trained))
 
@@ -182,19 +179,16 @@ class _Averaged(Feature):
             for oracle, received in zip(self._oracles, self._buffers_when_last_received, strict=True)
         ]
 
-    def _plan_weighted_mean(self, weights: Sequence[torch.Tensor], are_weights_equal: bool) -> None:
-        """Store each block's request for the mean of the buffers. `weights` is 1 for clients that have trained, else 0.
+    def _plan_mean_of_trained_clients(self, weights: Sequence[torch.Tensor]) -> None:
+        """Plan a mean of the buffers with each block's `weights`: 1 for a client that has trained, and else 0."""
+        self._averaging_requests = [Mean(NO_VALUES_YET, weight) for weight in weights]
 
-        The buffers replace `NO_VALUES_YET` when the requests are sent.
-        """
-        # `network.here` is the mask of the present clients, if some may be absent. The mask then takes the place of the
-        # weights: the network averages over all present clients.
-        masks_absent_clients = self._run.network.here is not None
-        is_unweighted = are_weights_equal or masks_absent_clients
-        self._averaging_requests = [Mean(NO_VALUES_YET, None if is_unweighted else weight) for weight in weights]
+    def _plan_mean_of_present_clients(self, n_blocks: int) -> None:
+        """Plan an unweighted mean of the buffers of all present clients, whether they have trained or not."""
+        self._averaging_requests = [Mean(NO_VALUES_YET) for _ in range(n_blocks)]
 
-    def _count_or_undo_provisional_download(self) -> None:
-        """Keep or undo a provisional download of mean buffers to the clients.
+    def _finish_previous_serve(self) -> None:
+        """If the previous exchange was a `Serve` that gave the clients mean buffers, count or undo that download.
 
         When a server replies, it is not known whether clients will train next, and so need the mean buffers. They get
         them in any case. The download is kept and counted if any client has trained since.
@@ -216,17 +210,13 @@ class _Averaged(Feature):
                 oracle.buffers = old_buffers
 
     def _keep_provisional_download(self, download: _ProvisionalDownload) -> None:
-        """Count the costs of a provisional download of mean buffers, and plan the next average.
-
-        After a `Serve`, the clients got the mean of `download.before` without any costs. Their buffers then were
-        `download.downloaded`. A client has since trained with them, so the download was needed.
-        """
-        # Send the planned average only so that the network counts its bytes. The clients already have the result.
+        """Count the bytes of a provisional download, because clients have trained with it. Plan the next average."""
+        # The network only counts what it sends. So let it average the old buffers, and ignore its answer.
         self._send_buffers(self._averaging_requests, download.before)
+        # From now on, a client counts as trained if its buffers differ from the downloaded ones.
         self._buffers_when_last_received = download.downloaded
-        # The weights in these requests mark the clients that had trained before the download. Others may have trained
-        # since then, so the next average is unweighted.
-        self._averaging_requests = [Mean(NO_VALUES_YET) for _ in self._averaging_requests]
+        # The old plan may be limited to some clients, but others may have trained since.
+        self._plan_mean_of_present_clients(n_blocks=len(self._averaging_requests))
 
     def _send_with_route(self, requests: list[Route]) -> None:
         """Send each sender's buffers along with its routed messages. A node takes the mean of those it receives.
@@ -239,8 +229,7 @@ class _Averaged(Feature):
         senders_buffers = [
             oracle.buffers[request.source] for oracle, request in zip(self._oracles, requests, strict=True)
         ]
-        # The route is now the latest exchange. Until the next one, the simulated clock appends buffers to its messages.
-        self._is_timed_separately = False
+        self._can_extend_last_messages = True  # The buffers are sent as a part of this route's messages.
         answers = self._send_buffers(requests, senders_buffers)
         means = [self._means_of_received(oracle, answer) for oracle, answer in zip(self._oracles, answers, strict=True)]
         self._set_shared_buffers(means)
@@ -271,8 +260,7 @@ class _Averaged(Feature):
 
         The result is None if the round had no such exchange.
         """
-        # After a `Serve`, clients may have got mean buffers in advance. Count these if they were used, or else undo it.
-        self._count_or_undo_provisional_download()
+        self._finish_previous_serve()
         if not self._averaging_requests:
             return None
         # The planned requests, such as `Mean` or `Mix`, are sent with the buffers as their values.
@@ -285,16 +273,14 @@ class _Averaged(Feature):
         """
         sent = [rows[:, : self._n_sent_buffers].contiguous() for rows in buffers]
         buffer_requests = [replace(request, v=v) for request, v in zip(requests, sent, strict=True)]
-        with self._appending_to_last_messages():
+        with self._counting_only_bytes():
             return self._pass_on(buffer_requests)
 
     @contextmanager
-    def _appending_to_last_messages(self) -> Iterator[None]:
+    def _counting_only_bytes(self) -> Iterator[None]:
         """Count only the bytes of what is sent in this context, and no further messages."""
-        # With `extends_messages`, the simulated clock adds the bytes to the messages of the last exchange. If that was
-        # a `Serve` (a call of a server function), the upload or the download may not exist. `_is_timed_separately` is
-        # then true, and the buffers are timed as separate messages.
-        self._run.extends_messages = not self._is_timed_separately
+        # This flag does not affect the counts. It tells the simulated clock to time the bytes with the last messages.
+        self._run.extends_messages = self._can_extend_last_messages
         with self._run.costs.only(("bytes", "bytes_up", "bytes_down")):
             yield
         self._run.extends_messages = False
@@ -454,12 +440,12 @@ class ClientBuffers(_Averaged):
         must_store = self._have_changed(oracles) or cohort.has_moved_clients
         if not must_store:
             return
-        is_in_time = self._run.network.rows_in_time(cohort)  # a mask of `cohort.rows`; None: all are in time
-        row_indices = cohort.rows if is_in_time is None else cohort.rows[is_in_time]
-        # `changed_parts` communicates: it sends each state back to the rank that stores it. It then keeps those in the
-        # mask `changes`, which are the clients whose stored state is to change.
-        states_to_store_here = changed_parts(self._personal_states(oracles), cohort, changes=is_in_time)
-        self._client_rows = self._client_rows.with_rows(rows=row_indices, latest=states_to_store_here)
+        participant_rows = cohort.rows  # the indices of the round's clients in this rank's `_client_rows`
+        is_in_time = self._run.network.rows_in_time(cohort)  # a mask of `participant_rows`; None: all are in time
+        rows_in_time = participant_rows if is_in_time is None else participant_rows[is_in_time]
+        # The ranks exchange states here. This rank gets the new state of each of `rows_in_time`, in the same order.
+        states_in_time = changed_parts(self._personal_states(oracles), cohort, is_in_time)
+        self._client_rows = self._client_rows.with_rows(rows=rows_in_time, latest=states_in_time)
 
     def _have_changed(self, oracles: Sequence[BlockOracle]) -> bool:
         """Return whether any block has replaced the buffers or layers with which it started the round."""

@@ -77,25 +77,19 @@ class _ServerWithoutLayers:
         uploaded_tensors = _parts(request.v)
         self._upload_shapes = [dense(tensor).shape[1:] for tensor in uploaded_tensors]
         self.column_ranges = column_ranges
-        # For each tensor of the server's result, `compute` appends the index of an upload of the same shape, or None.
+        # This will have an entry for each tensor of the server's result: the index of an upload of its shape, or None.
         self.matching_uploads: list[int | None] = []
 
     def compute(self, uploads: Any, *client_ids: Any) -> Any:
         """Call the algorithm's server function on whole models, and cut the local layers from its result.
 
-        The call also fills `matching_uploads`.
-
         Args:
-            uploads: a tensor or a tuple of tensors, without the local layers. The function gets zeros in their place.
+            uploads: a tensor or a tuple of tensors, without the local layers.
             client_ids: for a `Serve`, one array with the ids of the clients. A `Collect` passes nothing.
         """
         server_function = self._request.of
-        padded = [
-            _with_gaps_filled(upload, ranges, own=None)  # Without `own` rows to copy from, the gaps get zeros.
-            for upload, ranges in zip(_parts(uploads), self.column_ranges, strict=True)
-        ]
-        result = server_function(_packed_like(uploads, padded), *client_ids)
-        if isinstance(self._request, Collect):  # The result is one vector for all clients, or a tuple of such vectors.
+        result = server_function(self._with_zeros_as_local_layers(uploads), *client_ids)
+        if isinstance(self._request, Collect):
             return self._cut_collect_result(result)
         # The function of a `Serve` returns a row for each client (or None), and what the server keeps to itself.
         replies, server_memory = result
@@ -103,34 +97,39 @@ class _ServerWithoutLayers:
             return None, server_memory
         return self._cut_serve_replies(replies), server_memory
 
-    def _cut_collect_result(self, result: Any) -> Any:
-        """Cut the local layers from the result of a `Collect`: a vector, or a tuple of vectors.
+    def _with_zeros_as_local_layers(self, uploads: Any) -> Any:
+        """Return the uploads, a tensor or a tuple of tensors, with zeros in the columns that were not sent."""
+        pairs = zip(_parts(uploads), self.column_ranges, strict=True)
+        return _packed_like(uploads, [_with_gaps_filled(upload, ranges, own=None) for upload, ranges in pairs])
 
-        Each vector is cut like an uploaded tensor of the same shape, whose index is appended to `matching_uploads`.
-        """
-        shortened = []
-        for index, vector in enumerate(_parts(result)):
-            single_row = vector[None]  # `_cut_and_record_match` works on rows.
-            shortened.append(self._cut_and_record_match(single_row, index)[0])
-        return _packed_like(result, shortened)
+    def _cut_collect_result(self, result: Any) -> Any:
+        """Cut the local layers from the result of a `Collect`: a vector, or a tuple of vectors."""
+        # Cutting works on matrices, so each vector becomes a matrix with a single row, and then a vector again.
+        matrices = [vector[None] for vector in _parts(result)]
+        short_vectors = [matrix[0] for matrix in self._match_and_cut(matrices)]
+        return _packed_like(result, short_vectors)
 
     def _cut_serve_replies(self, replies: Any) -> Any:
         """Cut the local layers from the replies of a `Serve`: rows, or a tuple of such parts."""
-        shortened = [self._cut_and_record_match(part, index) for index, part in enumerate(_parts(replies))]
-        return _packed_like(replies, shortened)
+        return _packed_like(replies, self._match_and_cut(_parts(replies)))
 
-    def _cut_and_record_match(self, tensor: Any, index: int) -> Any:
-        """Cut the local layers from the tensor at `index` in the result of the server's function.
+    def _match_and_cut(self, results: Sequence[Any]) -> list[Any]:
+        """Return the tensors of the server's result without their local layers, and set `matching_uploads`.
 
-        That function gets uploads padded with zeros, so its result has columns for the local layers, too. The tensor is
-        cut like an uploaded tensor whose rows have the same shape. Without such an upload, nothing is cut.
+        An upload of the same shape shows which columns of a tensor are local layers. Without one, nothing is cut.
         """
-        upload_index = self._matching_upload(tensor, index)
-        # Record which upload matches. The clients later fill the cut columns from their own rows of that upload.
-        self.matching_uploads.append(upload_index)
-        if upload_index is None:
-            return tensor
-        return _without_local_layers(tensor, self.column_ranges[upload_index])
+        self.matching_uploads = [self._matching_upload(tensor, place) for place, tensor in enumerate(results)]
+        pairs = zip(results, self.ranges_of_result(), strict=True)
+        return [_without_local_layers(tensor, ranges) for tensor, ranges in pairs]
+
+    def ranges_of_result(self) -> list[ColumnRanges]:
+        """Return for each tensor of the result the column ranges of its matching upload. Call it after `compute`."""
+        nothing_is_cut = ()
+        return [nothing_is_cut if index is None else self.column_ranges[index] for index in self.matching_uploads]
+
+    def in_order_of_result(self, uploads: Sequence[torch.Tensor]) -> list[torch.Tensor | None]:
+        """Return for each tensor of the result its match among these `uploads`, or None. Call it after `compute`."""
+        return [None if index is None else uploads[index] for index in self.matching_uploads]
 
     def _matching_upload(self, tensor: Any, preferred_index: int) -> int | None:
         """Return the index of an uploaded tensor whose rows have the same shape, or None if there is none."""
@@ -175,25 +174,21 @@ class LocalLayers(Feature):
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
         """Cut the local layers from the requests, pass the rest on, and put the layers back into the answers.
 
-        If a message is a tuple, its tensors are cut one by one, and then concatenated. The network leaves this
-        concatenation to the feature.
-
         Raises:
             Unsupported: the request does not support local layers.
         """
         first = requests[0]
         if not isinstance(first, WithValues):  # The request has no message from which to cut anything.
             return pass_on(requests)
-        column_ranges = self._column_ranges(first)  # a list for each tensor, which is empty if it holds no model
-        has_local_layers = any(column_ranges)
-        if not has_local_layers:
-            return _pass_on_joined(requests, pass_on)
+        column_ranges = self._column_ranges(first)
+        if not any(column_ranges):  # No tensor of the message holds a model, so there is nothing to cut.
+            return _pass_on_joining_tuples(requests, pass_on)
 
         self._refuse_unsupported(first)
-        shortened = [self._shortened(request, column_ranges) for request in requests]
         if isinstance(first, Serve | Collect):  # A function at the server needs whole models.
-            return self._through_server(requests, shortened, column_ranges, pass_on)
-        short_answers = _pass_on_joined(shortened, pass_on)
+            return self._through_server(requests, column_ranges, pass_on)
+        shortened = [self._shortened(request, column_ranges) for request in requests]
+        short_answers = _pass_on_joining_tuples(shortened, pass_on)
         pairs = zip(short_answers, requests, strict=True)
         return [self._completed_answer(answer, request, column_ranges) for answer, request in pairs]
 
@@ -207,9 +202,9 @@ class LocalLayers(Feature):
             return self._with_layers_of_receivers(answer, request, column_ranges)
         own_rows = _uncut_rows(request)
         if isinstance(request, Attacked):
-            # The answer is the nodes' own messages, perhaps forged. So they get their own local layers back.
+            # This request sends nothing. Each node gets its own row back, perhaps forged, and keeps its local layers.
             return _with_layers_from(own_rows, answer, column_ranges)
-        # The answer combines several nodes. They get their own layers, too, but the clients of a server get zeros.
+        # The answer is a sum or an average of the rows of several nodes.
         return self._completed_aggregate(answer, column_ranges, own_rows)
 
     def _refuse_unsupported(self, request: Any) -> None:
@@ -225,19 +220,23 @@ class LocalLayers(Feature):
             )
 
     def _column_ranges(self, request: Any) -> list[ColumnRanges]:
-        """Find the models in a request's message. For each tensor, return a list that divides its columns into ranges.
+        """Find the models in a request's message, and return the ranges of columns for each of its tensors.
 
-        The ranges follow each other, so each only has a width and a number of sent columns. A model of 100 columns,
-        whose last 10 are local layers, gives `[(width=100, n_sent=90)]`. A tensor without any model gives `[]`.
+        If a model has 100 columns, and the last 10 are local layers, then a tensor gives:
+
+            one model                  [(width=100, n_sent=90)]
+            two models side by side    [(width=100, n_sent=90), (width=100, n_sent=90)]
+            no model                   []
         """
-        # 1. The request may have a flag for each tensor, which says whether it is a model.
-        if request.models is not None:
+        # 1. The request may declare which tensors are models.
+        declared_flags = request.models
+        if declared_flags is not None:
             self._check_declared_models(request)
-            return self._ranges_from_flags(are_models=request.models)
+            return self._ranges_from_flags(are_models=declared_flags)
         # 2. A single tensor that is wider than a model may contain models side by side.
         message = request.v
-        dim = self._model_range.width
-        is_one_long_tensor = not isinstance(message, tuple) and dense(message).shape[1:].numel() > dim
+        model_width = self._model_range.width
+        is_one_long_tensor = not isinstance(message, tuple) and dense(message).shape[1:].numel() > model_width
         if is_one_long_tensor:
             return [self._ranges_of_long_tensor(request)]
         # 3. Otherwise, every tensor with the shape of a model counts as one.
@@ -309,57 +308,43 @@ class LocalLayers(Feature):
     def _with_layers_of_receivers(self, answer: Any, request: Any, column_ranges: Sequence[ColumnRanges]) -> Any:
         """Return the answer to `Gather` or `Route`, with the receiver's own local layers added to each received model.
 
-        The answer and `column_ranges` have an entry for each tensor of the message.
+        For each tensor of the message, the answer has `values`, with a row for each received model, and `offsets`,
+        which say who has received these rows.
         """
         received_parts = _parts(answer)
-        receivers = _receiving_rows(received_parts[0].offsets)  # All tensors have the same offsets.
-        own_rows_by_tensor = _models_of_receivers(request, receivers)
+        receiver_of_each_model = _receiving_rows(received_parts[0].offsets)  # All tensors have the same offsets.
+        # Like `values`, these have a row for each received model. The row is the whole model of its receiver.
+        own_models_by_tensor = _models_of_receivers(request, receiver_of_each_model)
         completed = []
-        for received, ranges, own_rows in zip(received_parts, column_ranges, own_rows_by_tensor, strict=True):
-            whole_models = _with_gaps_filled(received.values, ranges, own_rows)
-            completed.append(replace(received, values=whole_models))
+        for received, ranges, own_models in zip(received_parts, column_ranges, own_models_by_tensor, strict=True):
+            with_own_layers = _with_gaps_filled(received.values, ranges, own=own_models)
+            completed.append(replace(received, values=with_own_layers))
         return _packed_like(answer, completed)
 
-    def _through_server(
-        self, requests: list[Any], shortened: list[Any], column_ranges: Sequence[ColumnRanges], pass_on: PassOn
-    ) -> list[Any]:
-        """Answer `Serve` or `Collect`. The server sees zeros in place of the local layers, and does not send them.
+    def _through_server(self, requests: list[Any], column_ranges: Sequence[ColumnRanges], pass_on: PassOn) -> list[Any]:
+        """Answer each block's `Serve` or `Collect`, without sending local layers in either direction.
 
-        Args:
-            requests: the original request of each block.
-            shortened: the same requests without the local layers, which nodes never send.
-            column_ranges: for each tensor of the message, which of its columns are sent.
-            pass_on: answers the requests: a `Collect` with a reply, and a `Serve` with `(reply, server's memory)`.
+        `column_ranges` says for each tensor of the message which of its columns are sent.
         """
         server = _ServerWithoutLayers(requests[0], column_ranges)
-        # The field `of` is the server's function. Its wrapper pads the uploads, and cuts the result.
-        forwarded_requests = [replace(request, of=server.compute) for request in shortened]
-        answers = _pass_on_joined(forwarded_requests, pass_on)
-        pairs = zip(answers, requests, strict=True)
+        # The algorithm's server function (`of`) expects whole models, so `server.compute` takes its place.
+        shortened = [replace(self._shortened(request, column_ranges), of=server.compute) for request in requests]
+        pairs = zip(_pass_on_joining_tuples(shortened, pass_on), requests, strict=True)
         if isinstance(requests[0], Collect):
-            return [self._completed_reply(answer, request, server) for answer, request in pairs]
+            return [self._completed_reply(reply, request, server) for reply, request in pairs]
+        # The answer to a `Serve` also has the server's memory.
         return [(self._completed_reply(reply, request, server), memory) for (reply, memory), request in pairs]
 
     def _completed_reply(self, reply: Any, request: Any, server: _ServerWithoutLayers) -> Any:
-        """Put a block's own local layers into the server's reply, which lacks them. A missing reply stays None.
+        """Put a block's own local layers into a reply that `server` has computed. A missing reply stays None.
 
-        `request` has the tensors that the block has uploaded, still with their local layers. Each tensor of the reply
-        takes its local layers from the upload of the same shape.
+        `request` has the block's uploads, still with their local layers. Each tensor of the reply takes its local
+        layers from the upload of the same shape.
         """
         if reply is None:
             return None
-        # Both lists get an entry for each tensor of the reply.
-        column_ranges: list[ColumnRanges] = []  # which columns were sent, and which were cut
-        own_rows: list[torch.Tensor | None] = []  # the rows that supply the cut columns
-        # While it computed the reply, `server` recorded for each of its tensors the index of the matching upload.
-        for upload_index in server.matching_uploads:
-            if upload_index is None:  # No upload has this shape, so nothing was cut from the tensor.
-                column_ranges.append(())
-                own_rows.append(None)
-            else:
-                column_ranges.append(server.column_ranges[upload_index])
-                own_rows.append(_uncut_rows(request)[upload_index])
-        return self._completed_aggregate(reply, column_ranges, own_rows)
+        own_rows = server.in_order_of_result(uploads=_uncut_rows(request))
+        return self._completed_aggregate(reply, server.ranges_of_result(), own_rows)
 
 
 class ServerLayers(LocalLayers):
@@ -390,12 +375,16 @@ def _with_layers_from(
     return _packed_like(answer, [_with_gaps_filled(tensor, ranges, rows) for tensor, ranges, rows in triples])
 
 
-def _pass_on_joined(requests: list[Any], pass_on: PassOn) -> list[Any]:
-    """Pass the requests on with any tuple of tensors joined into one, and split the answers again.
+def _pass_on_joining_tuples(requests: list[Any], pass_on: PassOn) -> list[Any]:
+    """Pass the requests on, and return the answers. Later features and the network only handle single tensors.
 
-    A single tensor needs no joining, except that the server's function in `Serve` or `Collect` may return a tuple.
+    So `answered_together` joins each tuple of tensors before it is sent, and splits it again on arrival. This holds for
+    the nodes' messages, and for a server's reply.
     """
-    if isinstance(requests[0].v, tuple) or isinstance(requests[0], Serve | Collect):
+    first = requests[0]
+    nodes_send_tuple = isinstance(first.v, tuple)
+    server_may_send_tuple = isinstance(first, Serve | Collect)
+    if nodes_send_tuple or server_may_send_tuple:
         return answered_together(requests, pass_on)
     return pass_on(requests)
 
@@ -410,12 +399,11 @@ def _packed_like(v: Any, parts: Sequence[Any]) -> Any:
 
 
 def _uncut_rows(request: Any) -> list[torch.Tensor]:
-    """Return the senders' whole rows, with their local layers, for each tensor that a request sends."""
-    if request.copies is not None:
-        # The message is only a compressed change of each sender's public copy of its model. The request mixes these
-        # copies and not the changes, so the answer must get the local layers of the copies.
-        return [request.copies]
-    return [dense(part) for part in _parts(request.v)]
+    """Return the rows from which the answer to a request takes its local layers, for each tensor of the message."""
+    if request.copies is None:
+        return [dense(part) for part in _parts(request.v)]
+    # The nodes send only compressed changes of `copies`. The answer is a mixture of `copies`, and not of the changes.
+    return [request.copies]
 
 
 def _receiving_rows(offsets: np.ndarray) -> np.ndarray:
@@ -424,18 +412,20 @@ def _receiving_rows(offsets: np.ndarray) -> np.ndarray:
     return np.repeat(np.arange(len(n_messages_by_row)), n_messages_by_row)
 
 
-def _models_of_receivers(request: Any, receivers: np.ndarray) -> list[torch.Tensor]:
+def _models_of_receivers(request: Gather | Route, receivers: np.ndarray) -> list[torch.Tensor]:
     """Return the own model of each message's receiver, as `[messages, width]` for each tensor of the request.
 
     `receivers` has the receiving row of each message. If row 3 receives two messages, its model occurs twice.
     """
-    if isinstance(request, Gather):  # Each node sends its own model.
-        return [models[receivers] for models in _uncut_rows(request)]
-    if request.own is not None:  # A `Route` may name the nodes' own models.
-        return [models[receivers] for models in _parts(request.own)]
-    # Otherwise every receiver must also be a sender. Its first outgoing message is taken to be its own model.
-    message_indices = _first_message_sent_by(receivers, request.source)
-    return [models[message_indices] for models in _uncut_rows(request)]
+    if isinstance(request, Gather):
+        # Every node sends its own model, so the sent tensors have a row for each node.
+        return [dense(sent)[receivers] for sent in _parts(request.v)]
+    if request.own is not None:
+        # This `Route` provides the own models separately, with a row for each node.
+        return [own[receivers] for own in _parts(request.own)]
+    # The sent tensors of a `Route` have a row for each message. A node's first message is taken to be its own model.
+    first_messages = _first_message_sent_by(receivers, request.source)
+    return [dense(sent)[first_messages] for sent in _parts(request.v)]
 
 
 def _first_message_sent_by(rows: np.ndarray, sender_of_message: np.ndarray) -> np.ndarray:
@@ -460,28 +450,31 @@ def _without_local_layers(message: Any, column_ranges: ColumnRanges) -> Any:
     return torch.cat(kept, dim=1)
 
 
-def _packet_without_local_layers(wrapped: Any, column_ranges: ColumnRanges) -> Any:
+def _packet_without_local_layers(message: Any, column_ranges: ColumnRanges) -> Any:
     """Return a compressed message without the columns of the local layers.
 
-    `wrapped` has two parts: the whole models (`dense`), and an inner `packet`, which encodes only the sent columns.
-
-    Raises:
-        Unsupported: the packet encodes the local layers.
+    The message must be a `WrappedPacket`: whole models, and a packet that encodes only their sent columns.
     """
-    n_sent = sum(columns.n_sent for columns in column_ranges)
-    # `packet.dense` has the decoded values of the inner packet, so its width is the number of encoded columns.
-    if not isinstance(wrapped, WrappedPacket) or wrapped.packet.dense.shape[1] != n_sent:
-        raise Unsupported(
-            "problem.local: this algorithm encodes whole models, which would send the local layers. Remove them, or"
-            " pass setting.tensor_sizes to `compressed` in a custom method"
-        )
-    # The inner packet is already the wanted message, but its values are always on the CPU.
-    whole_models = wrapped.dense
+    _refuse_encoded_local_layers(message, column_ranges)
+    whole_models, short_packet = message.dense, message.packet
     if whole_models.is_cpu:
-        return wrapped.packet
-    # On another device, wrap it again, together with the sent columns on that device.
-    sent_columns = _without_local_layers(whole_models, column_ranges)
-    return WrappedPacket(sent_columns, wrapped.packet)
+        return short_packet
+    # The packet's decoded values are on the CPU, but the nodes need them on the device of their models.
+    values_on_device = _without_local_layers(whole_models, column_ranges)
+    return WrappedPacket(dense=values_on_device, packet=short_packet)
+
+
+def _refuse_encoded_local_layers(message: Any, column_ranges: ColumnRanges) -> None:
+    """Raise Unsupported unless a compressed message wraps a packet that encodes only the sent columns."""
+    if isinstance(message, WrappedPacket):
+        n_encoded = message.packet.dense.shape[1]
+        n_sent = sum(columns.n_sent for columns in column_ranges)
+        if n_encoded == n_sent:
+            return
+    raise Unsupported(
+        "problem.local: this algorithm encodes whole models, which would send the local layers. Remove them, or"
+        " pass setting.tensor_sizes to `compressed` in a custom method"
+    )
 
 
 def _with_gaps_filled(answer: torch.Tensor, column_ranges: ColumnRanges, own: torch.Tensor | None) -> torch.Tensor:
