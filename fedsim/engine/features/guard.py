@@ -213,15 +213,15 @@ class Guard(Feature):
     def _check_sampling(self, request: Release | Perturb) -> None:
         """Check the claim that a noisy result uses only a secret random sample of the workers or records.
 
-        The claim is a sampling rate below 1 in `request.charge`, and it lowers the privacy cost. If the algorithm has
-        not drawn such a sample, `notes` warns of it later. A sample that the server can see is an error.
+        The claim is a sampling rate below 1 in `request.charge`, and it lowers the privacy cost. A sample that the
+        server can see is an error.
         """
         charge = request.charge
         if self.privacy is None or charge.rate == 1:
             return
         samples = self._samples_drawn_for(request)
-        if self._leak_checker and not samples:
-            self._leak_checker.see_missing_sample(charge)
+        if self._leak_checker and not samples:  # Only custom algorithms have a leak checker.
+            self._leak_checker.see_missing_sample(charge)  # This adds a warning to the run's result.
         has_sampled_workers = any(sample.of == "workers" for sample in samples)
         server_sees_who_sends = self.privacy.trust == "local"
         if has_sampled_workers and server_sees_who_sends:
@@ -249,9 +249,15 @@ class Guard(Feature):
             )
 
     def deviation(self, charge: Charge, radius: float) -> float:
-        """Return the standard deviation of the noise of a sum over workers: multiplier times sensitivity."""
+        """Return the standard deviation of the noise of a sum over workers: multiplier times sensitivity.
+
+        The sum has a term for each protected unit (a record, or a whole worker), which is clipped to `radius`.
+        """
         assert self.privacy is not None
-        sensitivity = self.privacy.factor * radius * float(self._unit_weights.max()) / charge.rate
+        largest_change_of_term = self.privacy.factor * radius  # 2 radii if a unit is replaced, and otherwise 1
+        largest_weight_of_term = float(self._unit_weights.max())
+        # Sampled terms are divided by the sampling rate to keep the sum unbiased, and so are their changes.
+        sensitivity = largest_change_of_term * largest_weight_of_term / charge.rate
         return self.multipliers[charge.name] * sensitivity
 
     def message_deviations(self, charge: Charge, radius: float) -> NDArray[np.float64]:
@@ -261,22 +267,32 @@ class Guard(Feature):
         name and the sampling rate of the sum.
         """
         assert self.privacy is not None
-        # These are the workers that run on this rank now. If only some take part, they differ from `layout.nodes`.
-        nodes = self._network.nodes
-        worker_weights = self._worker_weights[nodes]
         if self.privacy.trust == "local":
-            # The server sees each message, so the deviation is the noise multiplier times the message's sensitivity:
-            # the largest change that one protected unit (a record, or the whole worker) can cause. It has three parts.
-            # 1. Changing a unit moves its clipped term by at most 1 or 2 radii.
-            n_radii = self.privacy.factor
-            # 2. The term has a weight in the message: its weight in the sum, without the worker's weight.
-            unit_weight_in_message = self._unit_weights[nodes] / worker_weights
-            # 3. Sampled terms are divided by the sampling rate, which keeps the message unbiased.
-            return self.multipliers[charge.name] * n_radii * radius * unit_weight_in_message / charge.rate
-        # In a secure sum, the weighted noise of the honest workers must add up to the noise of a trusted server.
+            return self._deviations_with_local_trust(charge, radius, self.privacy)
+        return self._deviations_in_secure_sum(charge, radius, self.privacy)
+
+    def _deviations_with_local_trust(self, charge: Charge, radius: float, privacy: Privacy) -> NDArray[np.float64]:
+        """Return the standard deviations with which each message is private by itself: multiplier times sensitivity.
+
+        A message is a mean with a term for each protected unit (a record, or the whole worker), clipped to `radius`.
+        """
+        nodes = self._network.nodes  # the workers that run on this rank in this round
+        n_radii = privacy.factor  # Changing a unit moves its term by at most 1 or 2 radii.
+        # The weight of a term in the mean is 1 / (number of records), or 1 if the unit is the whole worker.
+        weight_of_term = self._unit_weights[nodes] / self._worker_weights[nodes]
+        # Sampled terms are divided by the sampling rate, which keeps the message unbiased.
+        return self.multipliers[charge.name] * n_radii * radius * weight_of_term / charge.rate
+
+    def _deviations_in_secure_sum(self, charge: Charge, radius: float, privacy: Privacy) -> NDArray[np.float64]:
+        """Return the standard deviations with which the honest workers together add the noise of a trusted server.
+
+        The sum needs the deviation s. Variances add up, so each of h honest workers contributes `s / sqrt(h)`. The sum
+        multiplies a message by its worker's weight w, so the message itself needs `s / (w * sqrt(h))`.
+        """
+        nodes = self._network.nodes  # the workers that run on this rank in this round
         deviation_of_sum = self.deviation(charge, radius)
-        n_honest = self._layout.n if self.privacy.honest is None else self.privacy.honest
-        return deviation_of_sum / (worker_weights * math.sqrt(n_honest))
+        n_honest = self._layout.n if privacy.honest is None else privacy.honest
+        return deviation_of_sum / (self._worker_weights[nodes] * math.sqrt(n_honest))
 
     def deviations(self, request: Release | Perturb) -> NDArray[np.float64]:
         """Return the standard deviations of the noise that an observer of a release sees.
@@ -453,37 +469,30 @@ class Guard(Feature):
     def _draws_of_workers(self, request: Subsample) -> NDArray[np.float64]:
         """Return a uniform random number for each worker, `[n]`, which decides whether the worker is sampled.
 
-        `request.charge` identifies the release (noisy result) that the sample is for. Different releases of a round
-        need independent samples, so each of them has a separate random stream.
+        A round may sample workers for several noisy results (releases). The first sample depends only on the round.
+        Further samples must be independent of it, so they also depend on the name and the step of their release.
         """
-        first_of_round = next(sample for sample in self._sample_requests_of_round if sample.of == "workers")
-        if request.charge == first_of_round.charge:
-            # A round has only one first release, so the round's number suffices as the counter of its stream.
+        first_request = next(sample for sample in self._sample_requests_of_round if sample.of == "workers")
+        is_for_first_release = request.charge == first_request.charge
+        if is_for_first_release:
             return self.noise.common_uniform("workers", request.round, self._layout.n)
-        # Further releases use a stream with the release's name, and a counter that combines the round and the step.
         name = self._stream_name(request, "sample of workers")
-        return self.noise.common_uniform(f"workers {name}", self._noise_counter(request), self._layout.n)
+        round_and_step = self._noise_counter(request)
+        return self.noise.common_uniform(f"workers {name}", round_and_step, self._layout.n)
 
     def _stream_name(self, request: Release | Perturb | Subsample, kind: str) -> str:
         """Return the name of the random stream for a request, such that no two releases use the same random numbers.
 
-        `request.charge` describes a release (noisy result) by its name, step and worker. The stream usually has that
-        name, such as "gradient". If a release with another owner (see below) has taken it in this round and step, the
-        owner is appended: "gradient for worker 3". `kind` says what is sampled, such as "noise of workers".
+        A stream is named after its release (noisy result), such as "gradient". If another owner has already taken it in
+        this round and step, the name becomes "gradient for worker 3". `kind` is its purpose, as in "noise of workers".
         """
-        charge = request.charge
-        if charge.worker is None:
-            owner = "worker None"  # The release concerns all workers.
-        elif isinstance(request, Release):
-            # A sum uses the noise of the server or of all senders, even if it only has the data of one worker.
-            owner = f"worker {charge.worker}"
-        else:
-            # A stream has separate numbers for each worker. A request for one worker only needs that worker's numbers,
-            # so all such requests can share one stream.
-            owner = "single workers"
-        key = kind, charge.name, self._noise_counter(request)
-        first_owner = self._first_owner_of_stream.setdefault(key, owner)
-        return charge.name if owner == first_owner else f"{charge.name} for {owner}"
+        name = request.charge.name
+        owner = _stream_owner(request)
+        stream = kind, name, self._noise_counter(request)
+        if stream not in self._first_owner_of_stream:
+            self._first_owner_of_stream[stream] = owner
+        is_first_owner = owner == self._first_owner_of_stream[stream]
+        return name if is_first_owner else f"{name} for {owner}"
 
     @staticmethod
     def _noise_counter(request: Release | Perturb | Subsample) -> int:
@@ -501,10 +510,13 @@ class Guard(Feature):
 
     @property
     def _n_rounds_reached(self) -> int:
-        """The number of rounds up to the last release that the run has reached, and at least 1."""
+        """The number of rounds up to and including that of the run's latest release, or 1 before any release."""
         assert self.ledger is not None
-        reached = self.ledger.reached
-        return self.ledger.entries[reached - 1].round + 1 if reached else 1
+        n_releases = self.ledger.reached  # The ledger of a resumed run may have more entries, which it will repeat.
+        if not n_releases:
+            return 1
+        latest_release = self.ledger.entries[n_releases - 1]
+        return latest_release.round + 1  # Rounds are numbered from 0.
 
     def columns(self) -> dict[str, float]:
         """Return epsilon of the most exposed worker, against an observer of the broadcasts and against the server."""
@@ -525,13 +537,13 @@ class Guard(Feature):
     def _fast_bound_of_epsilon(self, ledger: Ledger, n_rounds_of_run: float) -> float:
         """Return a fast upper bound of the epsilon so far, in a run that will have `n_rounds_of_run` rounds in all.
 
-        The exact epsilon is slow to compute for each new number of releases. So the ledger rounds these numbers up, and
-        many rounds share one cached result.
+        The bound is the epsilon of slightly more releases than have been made. The ledger rounds their number up, so
+        that many rounds share one cached result.
         """
-        # Rounding should not count more releases than the whole run will make. Their number is assumed to grow in
-        # proportion to the rounds, so after 95 of 100 rounds it may be rounded up by the factor 100 / 95 at most.
-        largest_rounding_factor = max(1.0, n_rounds_of_run / self._n_rounds_reached)
-        return ledger.rough_epsilon(largest_rounding_factor)
+        # Assume that every round makes equally many releases. Their number will then still grow by this factor.
+        growth_until_end = max(1.0, n_rounds_of_run / self._n_rounds_reached)
+        # The ledger rounds up by at most `growth`, so it does not count more releases than the whole run will make.
+        return ledger.rough_epsilon(growth=growth_until_end)
 
     def notes(self) -> Sequence[str]:
         """Warn of ways in which a custom algorithm may leak more than its epsilon says."""
@@ -689,10 +701,24 @@ class Guard(Feature):
         }
 
 
+def _stream_owner(request: Release | Perturb | Subsample) -> str:
+    """Return a label for the user of a random stream. Requests with different labels must not share a stream."""
+    worker = request.charge.worker
+    if worker is None:  # The request concerns all workers.
+        return "worker None"
+    if isinstance(request, Release):
+        # A sum takes the noise of the server or of all senders. Sums for two workers would take the same numbers.
+        return f"worker {worker}"
+    # These requests take only their own worker's numbers from the stream, so they do not overlap.
+    return "single workers"
+
+
 def _require_local_trust(charge: Charge, privacy: Privacy) -> None:
-    """Raise RunError if every worker publishes its own noisy row, but the guarantee is not made for that case."""
-    concerns_all_workers = charge.worker is None  # Otherwise only the named worker publishes its row.
-    if concerns_all_workers and privacy.trust != "local":
+    """Raise RunError if a `Perturb` with this charge adds noise to the rows of all workers, without local trust."""
+    if charge.worker is not None:
+        return  # The ledger charges a single named worker in full, whatever the trust.
+    # Each noisy row is visible by itself. Without local trust, the ledger would assume that only their sum is visible.
+    if privacy.trust != "local":
         raise RunError("privacy.trust: every worker adds noise to its own row in this method. Set trust: local")
 
 

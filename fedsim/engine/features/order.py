@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     import torch
     from numpy.typing import NDArray
 
+    from fedsim.api.problem import Minibatch
+    from fedsim.engine.oracle import BlockOracle
     from fedsim.engine.row_blocks import Models
 
 
@@ -165,7 +167,10 @@ class Features:
     def _add_needed_features(self) -> None:
         """Create the features that the run needs although the scenario does not name them."""
         for entry in FEATURES:
-            if entry.used and entry.name not in self._active and entry.used(self._run):
+            is_needed_by = entry.used  # a function of the run, or None if the feature has no such test
+            if is_needed_by is None or entry.name in self._active:
+                continue
+            if is_needed_by(self._run):
                 self._active[entry.name] = import_feature_class(entry)()
 
     def get(self, name: str) -> Any:
@@ -187,12 +192,13 @@ class Features:
         self._chain_answers()
 
     def _set_triggers_of_waiting_features(self) -> None:
-        """Make each feature that does not exist yet join the run at the first call of the hook that it waits for."""
+        """Put a trigger into each hook that a feature waits for. Its first call creates the feature and calls it."""
         for entry in self._waiting_for_first_call.values():
             hook_name = entry.waits_for
             assert hook_name is not None
-            create_and_call = partial(self._join_late, entry)
-            setattr(self.hooks, hook_name, (create_and_call,))  # A hook is a tuple of functions.
+            trigger = partial(self._join_late, entry)
+            # A hook is a tuple of functions. This one is still empty, because no other feature implements it.
+            setattr(self.hooks, hook_name, (trigger,))
 
     def _implementations(self, hook: str) -> Called:
         """Return the methods of the active features that override a hook."""
@@ -305,11 +311,14 @@ class Features:
         return {name: value for method in self._methods(hook) for name, value in method(*arguments).items()}
 
 
-def _standalone_values(*arguments: Any) -> torch.Tensor:
-    """Answer the hook `query` for an oracle outside a run, with a new `FunctionValues` feature that has no limit."""
-    entry = next(entry for entry in FEATURES if entry.waits_for == "query")
-    function_values = import_feature_class(entry)()
-    return function_values.query(*arguments)
+def _standalone_values(
+    oracle: BlockOracle, points: torch.Tensor, rows: NDArray[np.bool_] | None, batch: Minibatch | None
+) -> torch.Tensor:
+    """Return the function values at `points` for an oracle that belongs to no run. Its queries have no limit."""
+    # Like every feature, this one is only imported when it is needed.
+    from fedsim.engine.features.queries import FunctionValues
+
+    return FunctionValues().query(oracle, points, rows, batch)
 
 
 STANDALONE = FeatureCalls()

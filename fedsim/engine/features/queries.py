@@ -135,12 +135,13 @@ class FunctionValues(Feature):
         return oracle.memory[self.name]
 
     def _new_queries(self, n: int) -> Queries:
-        """Return counts and a log of queries for an oracle that has none yet, in a problem with n nodes."""
+        """Return counts and a log of queries for an oracle that has none yet, in a problem with n nodes.
+
+        In a run, this only concerns the clients of the round with the first query. Their oracles were copied from
+        `run.oracles` before that query made this feature join, and `join` only gives counts to `run.oracles`.
+        """
         if self._run is None:  # The oracle is used outside any run, so there are no earlier queries.
             return Queries(n, self._limit)
-        # A round of clients has temporary oracles. They usually get a copy of the run's counts when the round begins.
-        # But this feature only joins at the first query, in the middle of a round, so that round's oracles copy now.
-        # The run's counts are stored in the first of its permanent oracles, `run.oracles`.
         queries_of_run = self._run.oracles[0].memory[self.name]
         return queries_of_run.copy()
 
@@ -222,7 +223,9 @@ class FunctionValues(Feature):
     def asked(self) -> Ints:
         """Number of values that every node has requested, int64 `[n]` by node number."""
         assert self._run is not None
-        return self.of(self._run.oracles[0]).asked
+        # Every oracle counts the queries of all n nodes, and not only of its own rows. So any of them will do.
+        any_oracle = self._run.oracles[0]
+        return self.of(any_oracle).asked
 
     def log(self) -> dict[str, NDArray]:
         """Return the log of this rank's nodes; see `Queries.columns`."""

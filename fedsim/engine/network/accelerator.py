@@ -25,7 +25,7 @@ from fedsim.api.requests import Gathered
 from fedsim.engine.network.answers import LocalNetwork
 from fedsim.engine.network.device_sums import Fused, Passes, can_fuse
 from fedsim.engine.network.exchange_plans import Plan
-from fedsim.engine.network.halo import Ints
+from fedsim.engine.network.halo import Ints, Underway
 from fedsim.engine.network.request_rows import rows_for_receivers
 from fedsim.engine.network.routes import Groups, Routes, merged, rows_at
 from fedsim.engine.sums import finish, intervals
@@ -138,14 +138,18 @@ class DeviceNetwork(LocalNetwork):
     def _decoded_ghosts(self, requests: list[Any], values: list[torch.Tensor], plan: Plan) -> torch.Tensor:
         """Exchange compressed rows through the CPU. Return those of other ranks (ghosts), decoded and on the device."""
         on_cpu = [value.cpu() for value in values]
-        # The CPU's exchange is reused here. To avoid copies, it identifies sent and received rows by memory addresses.
-        base_address, own_row_offsets = self._base_and_row_offsets(on_cpu)
-        transfer = self._start_exchange(requests, on_cpu, base_address, own_row_offsets, plan)
-        assert transfer is not None
-        transfer.finish()  # This waits for the packets, and decodes them.
-        received_row_addresses = transfer.addresses
-        # `rows_at` copies the rows at these addresses into one tensor.
-        return rows_at(received_row_addresses, like=on_cpu[0]).to(self._device)
+        incoming = self._start_cpu_exchange(requests, on_cpu, plan)
+        incoming.finish()  # This waits for the packets, and decodes them.
+        # `incoming.addresses` says where each ghost is in memory. `rows_at` copies them into one tensor.
+        return rows_at(incoming.addresses, like=on_cpu[0]).to(self._device)
+
+    def _start_cpu_exchange(self, requests: list[Any], on_cpu: list[torch.Tensor], plan: Plan) -> Underway:
+        """Start to exchange the blocks' rows `on_cpu` with other ranks, and return a handle to wait for theirs."""
+        # The exchange finds row i of this rank at the memory address `base_address + row_offsets[i]`.
+        base_address, row_offsets = self._base_and_row_offsets(on_cpu)
+        incoming = self._start_exchange(requests, on_cpu, base_address, row_offsets, plan)
+        assert incoming is not None  # It is only None with a single rank, which has no ghosts to exchange.
+        return incoming
 
     def _start_device_exchange(self, local: torch.Tensor, plan: Plan) -> tuple[torch.Tensor, Callable[[], None]]:
         """Start to send rows between devices. Return `local` with room for the ghosts, and a function that waits.
@@ -171,19 +175,17 @@ class DeviceNetwork(LocalNetwork):
     def _total_of_cohort(self, terms: torch.Tensor, cohort: Cohort) -> torch.Tensor:
         """Return the sum of the rows of all participating clients. The terms are overwritten.
 
-        Rows are added in pairs along a fixed binary tree. Each rank first sums the subtrees (tiles) that it holds.
+        Rows are added in pairs along a fixed binary tree. Each rank first sums the subtrees (tiles) that it holds. If
+        the devices support an all-reduce, it adds the ranks' sums in any order. Otherwise the tree gives the order.
         """
-        additions_by_level, rows_of_tile_sums = cohort.additions
-        for target_rows, added_rows in additions_by_level:
-            terms[target_rows] += terms[added_rows]
-        tile_sums = terms[rows_of_tile_sums]
-        reduced = self._all_reduced(tile_sums)
+        tile_sums = _sums_of_own_tiles(terms, cohort)
+        reduced = self._all_reduced(tile_sums)  # None with one rank, on the CPU, or if the links have no all-reduce
         if reduced is not None:
             return reduced
-        # Without an all-reduce, every rank gathers all sums of tiles, and adds them along the rest of the tree.
         if self._layout.size > 1:
-            tile_sums = torch.cat(self._links.all_gather(tile_sums, cohort.counts()))
-        return cohort.whole(tile_sums)
+            n_tiles_by_rank = cohort.counts()
+            tile_sums = torch.cat(self._links.all_gather(tile_sums, n_tiles_by_rank))
+        return cohort.whole(tile_sums)  # This adds the sums of the tiles of all ranks, up to the tree's root.
 
     def _total_of_all_nodes(self, terms: torch.Tensor) -> torch.Tensor:
         """Return the sum of the rows of all nodes.
@@ -211,6 +213,15 @@ class DeviceNetwork(LocalNetwork):
         if self._layout.size == 1 or self._device.type == "cpu":
             return None
         return self._links.all_reduce(sums.sum(dim=0))
+
+
+def _sums_of_own_tiles(terms: torch.Tensor, cohort: Cohort) -> torch.Tensor:
+    """Sum the rows of this rank's clients in place. Return a row for each tile (subtree of the tree of sums)."""
+    # For each level of the tree, the cohort lists the pairs of rows to add. It also knows where the sums end up.
+    pairs_by_level, rows_with_sums = cohort.additions
+    for target_rows, added_rows in pairs_by_level:
+        terms[target_rows] += terms[added_rows]
+    return terms[rows_with_sums]
 
 
 def _rows_of_tile(tile: tuple[int, int], layout: Layout) -> slice:
