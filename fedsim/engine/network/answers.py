@@ -49,6 +49,8 @@ if TYPE_CHECKING:
 
 # If the parts of a tuple have this many columns, a separate message for each costs less than copying them into one.
 LONG_PART = 1 << 16
+# `Gather` takes its neighbours and their weights from the matrix of this name, which is the row-stochastic one.
+_MATRIX_OF_GATHER = "row"
 
 
 @lru_cache(16)
@@ -201,8 +203,8 @@ class LocalNetwork:
     def answer(self, requests: list[Any]) -> list[Any]:
         """Return each block's answer to its request. Requests pass through the run's features, and then `respond`.
 
-        `respond` usually needs single tensors. But a message may be a tuple, and so may a server's reply in `Serve` or
-        `Collect`. `answered_together(requests, f)` joins such tuples, calls `f`, and splits the answers again.
+        A message or a server's reply may be a tuple of tensors. `answered_together(requests, f)` joins each tuple into
+        one tensor, calls `f`, and splits the answers again.
 
         Raises:
             RunError: blocks make different requests, or a request does not fit its block.
@@ -212,14 +214,20 @@ class LocalNetwork:
             # Nothing is uploaded, so the features have no message to act on. The server's reply may still be a tuple.
             return answered_together(requests, self.respond)
 
+        # If any features act on requests, `hooks.answer` calls them in turn, and the last one calls `respond`.
         features_then_respond = self.hooks.answer or self.respond
         if isinstance(first, WithValues):  # The request has a message.
             self._check_requests(requests)
             may_have_tuples = isinstance(first.v, tuple) or isinstance(first, Serve | Collect)
-            # Tuples are joined here, unless a feature does it (`joins_parts` is off) or their parts are summed singly.
-            if may_have_tuples and self.joins_parts and not self._sums_parts_separately(first):
+            if may_have_tuples and self._must_join_tuples(first):
                 return answered_together(requests, features_then_respond)
         return features_then_respond(requests)
+
+    def _must_join_tuples(self, request: Any) -> bool:
+        """Return whether the network must join the tuples of a request into single tensors before it answers."""
+        if not self.joins_parts:  # A feature joins them instead.
+            return False
+        return not self._sums_parts_separately(request)
 
     def _sums_parts_separately(self, request: Any) -> bool:
         """Return whether to sum each tensor of a tuple separately, which avoids copying large models into one tensor.
@@ -249,10 +257,8 @@ class LocalNetwork:
         """Answer each block's request by the network alone, without features, and count the communication."""
         if isinstance(requests[0], Attacked):  # This request sends nothing. It only lets an adversary change values.
             return [request.v for request in requests]
-        # `rows` is the algorithm's mask of participating nodes, and `here` the mask of those present in this round.
-        # Absent nodes are removed from `rows`, and so are clients that missed the deadline. These late clients still
-        # have to download the result of a sum later, so the server needs the original mask to count their downloads.
-        requested_nodes = requests[0].rows
+        requested_nodes = requests[0].rows  # the mask of the nodes that the algorithm wants to take part
+        # Some of these nodes may be absent from this round. `here` is the mask of the present ones.
         if self.here is not None and isinstance(requests[0], Mix | Gather | Sum | Mean):
             requests = _only_among(self.here, requests)
         if len(requests) > 1:
@@ -262,27 +268,30 @@ class LocalNetwork:
             self._layout.transport.next_request(describe(requests[0]))
         if isinstance(requests[0], Mix | Gather | Route):
             return self._respond_between_nodes(requests)
-        return self._respond_as_server(requests, requested_nodes)
+        if isinstance(requests[0], Sum | Mean):
+            # Clients that have missed the deadline are absent too, but their download of the result must be counted.
+            n_late_clients = self._n_late_among(requested_nodes)
+            return self._sum(requests, n_late_clients)
+        return self._respond_with_server_function(requests)
 
     def _respond_between_nodes(self, requests: list[Any]) -> list[Any]:
-        """Answer `Mix`, `Gather` or `Route`."""
+        """Answer `Mix`, `Gather` or `Route`.
+
+        The first two need a plan, which lists the rows that this rank sends and receives for a mixing matrix.
+        """
         first = requests[0]
-        if self._cohort is not None:
+        are_clients_of_server = self._cohort is not None
+        if are_clients_of_server:
             raise Unsupported(f"{describe(first)}: clients communicate with the server only; use Sum, Mean or Serve")
         if isinstance(first, Mix):
             return self._mix(requests, self._plan(first))
         if isinstance(first, Gather):
-            return self._gather(requests, self._plans.of("row", first.rows))
+            return self._gather(requests, self._plans.of(_MATRIX_OF_GATHER, participants=first.rows))
         return self._route(requests)
 
-    def _respond_as_server(self, requests: list[Any], requested_nodes: NDArray[np.bool_] | None) -> list[Any]:
-        """Answer `Sum`, `Mean`, `Serve` or `Collect`. Raise Unsupported for any other request.
-
-        `requested_nodes` is the algorithm's own mask `rows`, which still has the absent nodes.
-        """
+    def _respond_with_server_function(self, requests: list[Any]) -> list[Any]:
+        """Answer `Serve` or `Collect`, whose function `of` runs on the server. Raise Unsupported for other requests."""
         first = requests[0]
-        if isinstance(first, Sum | Mean):
-            return self._sum(requests, requested_nodes)
         if isinstance(first, Serve):
             return self._serve(requests, first)
         if isinstance(first, Collect):
@@ -387,25 +396,22 @@ class LocalNetwork:
         return 0, np.concatenate([v.data_ptr() + row_offsets[: len(v)] for v in values])
 
     def _gather(self, requests: list[Any], plan: Plan) -> list[Gathered]:
-        """Return the rows of each node's neighbours, by block, and count the messages.
-
-        Row i is at the memory address `base + all_offsets[i]`. Rows that arrive from other ranks follow this rank's.
-        """
+        """Return the rows of each node's neighbours, by block, and count the messages."""
         messages = [dense(request.v).detach().contiguous() for request in requests]
         self._charge_edges(requests, messages, plan)
         base, own_offsets = self._base_and_row_offsets(messages)
         incoming = self._start_exchange(requests, messages, base, own_offsets, plan)
-        if incoming is None:  # There are no other ranks.
-            all_offsets = own_offsets
-        else:
+
+        # List the memory address of every available row: first this rank's rows, and then those from other ranks.
+        row_addresses = base + own_offsets
+        if incoming is not None:
             incoming.finish()
-            received_offsets = incoming.addresses - base
-            all_offsets = np.concatenate([own_offsets, received_offsets])
+            row_addresses = np.concatenate([row_addresses, incoming.addresses])
 
-        def copy_rows_at(indices: NDArray[np.int64]) -> torch.Tensor:
-            return rows_at(base + all_offsets[indices], like=messages[0])
+        def copy_of_rows(indices_in_list: NDArray[np.int64]) -> torch.Tensor:
+            return rows_at(row_addresses[indices_in_list], like=messages[0])
 
-        return self._neighbours(plan, rows_of=copy_rows_at)
+        return self._neighbours(plan, rows_of=copy_of_rows)
 
     def _neighbours(self, plan: Plan, rows_of: Callable[[NDArray[np.int64]], torch.Tensor]) -> list[Gathered]:
         """Return the values, node numbers and weights of every node's neighbours, for each block of nodes.
@@ -433,43 +439,41 @@ class LocalNetwork:
         """
         masks = [mask for mask in (request.rows, self.here) if mask is not None]
         participants = np.logical_and.reduce(masks) if masks else None
-        # A `Gather` names no matrix. It always uses the row-stochastic one, which is called "row".
-        matrix_name = request.matrix or "row"
+        matrix_name = request.matrix or _MATRIX_OF_GATHER  # Only a `Mix` names its matrix.
         plan = self._plans.of(matrix_name, participants)
-        # `_neighbours` needs a function from the neighbours' indices to their values. No values are needed here, so
-        # this one just returns the indices as a tensor.
-        placeholder_values_of = torch.from_numpy
-        return self._neighbours(plan, rows_of=placeholder_values_of)
 
-    def _sum(self, requests: list[Any], requested_nodes: NDArray[np.bool_] | None) -> list[Any]:
+        def placeholder_values(neighbour_indices: NDArray[np.int64]) -> torch.Tensor:
+            """Return an arbitrary number for each neighbour, in place of the row that it would send."""
+            return torch.from_numpy(neighbour_indices)
+
+        return self._neighbours(plan, rows_of=placeholder_values)
+
+    def _sum(self, requests: list[Any], n_late_clients: int) -> list[Any]:
         """Compute the weighted sum or mean `[1, dim]` of the participating rows, and count its costs.
 
-        Every block gets the same result. A message that is a tuple gets a tuple of results.
-
-        Args:
-            requests: each block's request. Absent nodes have already been removed from its mask `rows`.
-            requested_nodes: that mask before the removal. It is only passed on to count the costs.
+        Every block gets the same result. A message that is a tuple gets a tuple of results. This rank's
+        `n_late_clients` have missed the deadline, and only download the result.
         """
         first = requests[0]
         weight = None if first.weight is None else _summable(torch.cat([request.weight for request in requests]))
-        # The two masks mark the same participants: one among all nodes, and the other among this rank's rows.
-        mask_of_all_nodes = first.rows
-        mask_of_own_rows = None if mask_of_all_nodes is None else mask_of_all_nodes[self.nodes]
+        # `first.rows` marks the participants among all nodes (None: all). Take the entries of this rank's nodes.
+        own_participants = None if first.rows is None else first.rows[self.nodes]
 
         def sum_or_mean(part_by_block: Sequence[Any]) -> torch.Tensor:
-            total = self._weighted_total([_summable(dense(v)) for v in part_by_block], weight, mask_of_own_rows)
+            total = self._weighted_total([_summable(dense(v)) for v in part_by_block], weight, own_participants)
             if not isinstance(first, Mean):
                 return total
-            return _divided(total, self._total_weight(weight, mask_of_own_rows, mask_of_all_nodes), request=first)
+            return _divided(total, self._total_weight(weight, own_participants, first.rows), request=first)
 
         message_by_block = [request.v for request in requests]
         if _sends_tuple(first):
             result = tuple(sum_or_mean(part_by_block) for part_by_block in zip(*message_by_block, strict=True))
+            # A tuple only gets here if its result is sent as it is, without compression or a change of type.
             result_bytes = sum(part.nbytes for part in result)
         else:
             result = sum_or_mean(message_by_block)
             result_bytes = _bytes_of_result(result, request=first)
-        self._charge_sum(requests, weight, mask_of_own_rows, result_bytes, requested_nodes)
+        self._charge_sum(requests, weight, own_participants, result_bytes, n_late_clients)
         return [result] * len(requests)
 
     def _weighted_total(
@@ -518,7 +522,8 @@ class LocalNetwork:
         uploads_of_all_ranks, _ = self.gather_rows_by_node(values)
         answer = server_function(uploads_of_all_ranks)[None].to(values.device)
         is_present = None if self.here is None else self.here[self.nodes]
-        self._charge_sum(requests, weight=None, mask=is_present, result_bytes=answer.nbytes)
+        n_late = self._n_late_among(None)  # `Collect` has no mask, so all late clients download its result.
+        self._charge_sum(requests, weight=None, participants=is_present, result_bytes=answer.nbytes, n_late=n_late)
         return [answer] * len(requests)
 
     def _serve(self, requests: list[Any], first: Serve) -> list[tuple[torch.Tensor | None, Any]]:
@@ -685,38 +690,40 @@ class LocalNetwork:
         self,
         requests: list[Any],
         weight: torch.Tensor | None,
-        mask: NDArray[np.bool_] | None,
+        participants: NDArray[np.bool_] | None,
         result_bytes: int,
-        requested_nodes: NDArray[np.bool_] | None = None,
+        n_late: int,
     ) -> None:
-        """Count the uploads to the server and the downloads of its result, and report them to the features.
+        """Count this rank's uploads to the server and its downloads of the result, and report them to the features.
 
         Args:
             weight: the weight of each of this rank's rows, or None. Rows with the weight 0 upload nothing.
-            mask: this rank's participating rows (None: all). They all download the result.
+            participants: a mask of this rank's rows (None: all). They all download the result.
             result_bytes: the size of the result.
-            requested_nodes: the mask `[n]` of the nodes that the algorithm asked for, including late ones (None: all).
+            n_late: the number of this rank's clients that missed the deadline. They download the result before their
+                next round. This is counted now, but it takes no time in this round, so no feature is told of it.
         """
         bytes_by_row = lengths(requests)
-        is_participant = np.ones(len(bytes_by_row), bool) if mask is None else mask
+        is_participant = np.ones(len(bytes_by_row), bool) if participants is None else participants
         is_uploader = is_participant if weight is None else is_participant & (weight.cpu().numpy() != 0)
         bytes_by_upload = bytes_by_row[is_uploader]
-        total_up = int(bytes_by_upload.sum())
+        bytes_up = int(bytes_by_upload.sum())
 
-        # Clients that missed the deadline do not participate, but they fetch the result before their next round. That
-        # download is counted now. It takes no time in this round, so the features below are not told of it.
-        n_downloads = int(is_participant.sum()) + self._n_late_among(requested_nodes)
-        # With `forward`, the server replies with all uploaded packets if they have fewer bytes than the result.
-        reply_bytes = self._bytes_of_shorter_reply(total_up, result_bytes) if requests[0].forward else result_bytes
-        total_down = n_downloads * reply_bytes
+        reply_bytes = result_bytes
+        if requests[0].forward:
+            # Compressed uploads can together be smaller than their sum. The server then forwards them instead.
+            bytes_up_of_all_ranks = reduce_counts({"up": bytes_up}, self._layout)["up"]
+            reply_bytes = int(min(bytes_up_of_all_ranks, result_bytes))
+        n_downloads = int(is_participant.sum()) + n_late
+        bytes_down = n_downloads * reply_bytes
 
-        self._counts.charge_sum(len(bytes_by_upload), n_downloads, total_up, total_down)
+        self._counts.charge_sum(len(bytes_by_upload), n_downloads, bytes_up, bytes_down)
         for listener in self.hooks.summed:
             receivers_now = self.nodes[is_participant]
             gradients_while_waiting = requests[0].behind
             listener(self.nodes[is_uploader], bytes_by_upload, receivers_now, reply_bytes, gradients_while_waiting)
-        if self._layout.rank == 0:
-            # There is one upload and one download. Counts are summed over ranks, so only one rank counts them.
+        if self._layout.rank == 0:  # Counts are summed over ranks, so only one rank counts the exchanges.
+            # All uploads together are one exchange, and all downloads are another.
             self._counts.charge(exchanges=2)
 
     def _n_late_among(self, requested_nodes: NDArray[np.bool_] | None) -> int:
@@ -728,11 +735,3 @@ class LocalNetwork:
             return 0
         is_late = self.late if requested_nodes is None else self.late & requested_nodes
         return int(is_late[self.nodes].sum())
-
-    def _bytes_of_shorter_reply(self, bytes_up: int, result_bytes: int) -> int:
-        """Return the bytes of the server's shorter reply: the result itself, or the uploaded packets of all ranks.
-
-        `bytes_up` has only this rank's uploads.
-        """
-        bytes_of_all_packets = reduce_counts({"up": bytes_up}, self._layout)["up"]
-        return int(min(bytes_of_all_packets, result_bytes))

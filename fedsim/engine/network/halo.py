@@ -173,14 +173,15 @@ class Ghosts:
 
         Args:
             row_addresses: the memory address of each own row. Rows must not change until the exchange has finished.
-            like: this rank's first row. It shows the size of all rows, and is sent itself if it is the only one.
+            like: this rank's first row, as an array.
         """
         if self._layout.size == 1:
             return None
-        row_bytes = like.nbytes
+        row_bytes = like.nbytes  # All rows have the same size.
         has_one_node_per_rank = self._layout.size == self._layout.n
         if row_bytes >= LONG_ROW_BYTES and has_one_node_per_rank:
-            # Sending a long row without a copy is faster, although its header then needs a separate message.
+            # The first row is then all that this rank has to send. It is so long that sending it without a copy is
+            # faster, although its header then needs a separate message.
             return self._send_only_row(like)
 
         # Each message is a header that identifies the request, followed by copies of rows.

@@ -64,30 +64,45 @@ def _pointer(_context: Any, _address: Any, like: Any = None) -> Any:
     return target(types.int64, like), code
 
 
-def _prefetch(write: int) -> Any:
-    """Return a numba intrinsic that loads a cache line without waiting: for reading (`write` is 0) or writing (1)."""
+def _emit_prefetch(builder: Any, address: Any, for_writing: bool) -> None:
+    """Emit the LLVM instruction that starts to load the cache line at an integer `address`, and does not wait."""
+    from llvmlite import ir
 
-    @intrinsic
-    def fetch(_context: Any, _address: Any = None) -> Any:
-        """Return what numba needs of an intrinsic: its signature `void(address)`, and a function that emits it."""
-        from llvmlite import ir
+    byte_pointer = ir.IntType(8).as_pointer()
+    int32 = ir.IntType(32)
+    function_type = ir.FunctionType(ir.VoidType(), [byte_pointer, int32, int32, int32])
+    prefetch = builder.module.declare_intrinsic("llvm.prefetch", [byte_pointer], function_type)
 
-        def code(context: Any, builder: Any, _signature: Any, args: Any) -> Any:
-            """Emit a call of `llvm.prefetch` for the address `args[0]`, for reading (`write` is 0) or writing (1)."""
-            byte_pointer = ir.IntType(8).as_pointer()
-            int32 = ir.IntType(32)
-            function_type = ir.FunctionType(ir.VoidType(), [byte_pointer, int32, int32, int32])
-            prefetch = builder.module.declare_intrinsic("llvm.prefetch", [byte_pointer], function_type)
-            # The last two arguments say: keep the line in all caches, and it holds data.
-            builder.call(prefetch, [builder.inttoptr(args[0], byte_pointer), int32(write), int32(3), int32(1)])
-            return context.get_dummy_value()
-
-        return types.void(types.int64), code
-
-    return fetch
+    # LLVM defines the meaning of these numbers.
+    read_or_write = int32(1 if for_writing else 0)
+    keep_in_all_caches = int32(3)
+    is_data = int32(1)
+    builder.call(prefetch, [builder.inttoptr(address, byte_pointer), read_or_write, keep_in_all_caches, is_data])
 
 
-_fetch, _fetch_for_writing = _prefetch(0), _prefetch(1)
+@intrinsic
+def _fetch(_context: Any, _address: Any = None) -> Any:
+    """Define the numba intrinsic `_fetch(address)`, which prefetches a cache line for reading.
+
+    numba calls this function at compile time. It expects the signature, and a function that emits the instructions.
+    """
+
+    def code(context: Any, builder: Any, _signature: Any, args: Any) -> Any:
+        _emit_prefetch(builder, address=args[0], for_writing=False)
+        return context.get_dummy_value()
+
+    return types.void(types.int64), code
+
+
+@intrinsic
+def _fetch_for_writing(_context: Any, _address: Any = None) -> Any:
+    """Define a numba intrinsic like `_fetch`, for a cache line that will be written."""
+
+    def code(context: Any, builder: Any, _signature: Any, args: Any) -> Any:
+        _emit_prefetch(builder, address=args[0], for_writing=True)
+        return context.get_dummy_value()
+
+    return types.void(types.int64), code
 
 
 @intrinsic
@@ -133,8 +148,11 @@ def _fence(_context: Any = None) -> Any:
 def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma: no cover - compiled
     """Write rows `first..first + len(out)` of `W v` to `out [count, dim]`.
 
-    The work is divided into passes. Each pass computes `pass_width` columns of all rows. Everything that concerns
-    caches only affects the speed, and never the sums.
+    The outer loop makes one pass for every `pass_width` columns. The inner loop computes these columns of each row.
+    For very large arrays, one of two flags is set. They only affect the speed, and never the sums:
+
+    - `prefetches_input`: v exceeds all caches. Each pass loads the next pass's columns of v in advance.
+    - `bypasses_caches`: `out` exceeds all caches. Each sum is formed in a buffer, and then written directly to memory.
 
     Args:
         offsets, columns, weights: this process's rows of W in CSR form.
@@ -145,22 +163,21 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
     itemsize = out.itemsize
     out_address = out.ctypes.data
 
-    # Choose one of three modes, each with its own `pass_width`.
-    # Mode 1 is for a v that exceeds all caches. A pass takes the largest multiple of 32 columns for which all rows fit
-    # into the second-level cache. Each number is then loaded from memory once, not once per neighbour.
+    # With `prefetches_input`, a pass takes the largest multiple of 32 columns for which all rows of v fit into the
+    # second-level cache. Each number is then loaded from memory once, not once per neighbour.
     pass_width = CACHE // (len(addresses) * itemsize) // 32 * 32
     prefetches_input = pass_width >= MIN_PASS_COLUMNS and len(addresses) * dim * itemsize > BEYOND_CACHE_BYTES
-    # Mode 2 is for an `out` that exceeds all caches. Each sum is formed in a buffer, and written directly to memory.
     bypasses_caches = (
         not prefetches_input and dim >= STREAMED_COLUMNS and out.shape[0] * dim * itemsize > BEYOND_CACHE_BYTES
     )
+    # Without `prefetches_input`, a pass has a fixed width instead.
     if bypasses_caches:
         pass_width = STREAMED_COLUMNS
     elif not prefetches_input:
-        pass_width = TILE  # Mode 3 is for all other cases.
+        pass_width = TILE
     streaming_buffer = np.empty(STREAMED_COLUMNS if bypasses_caches else 1, out.dtype)
 
-    # In any mode, output rows of a medium length are prefetched for writing.
+    # Regardless of the flags, rows of `out` are prefetched if they have a medium length.
     if PREFETCHED_ROW_BYTES[0] <= dim * itemsize <= PREFETCHED_ROW_BYTES[1]:
         output_prefetch_bytes = dim * itemsize
     else:
@@ -169,18 +186,19 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
     for first_column in range(0, dim, pass_width):
         n_columns = min(pass_width, dim - first_column)
         column_offset = first_column * itemsize
+        # In row j of v, this pass's columns start at the address `input_base + addresses[j]`.
         input_base = base + column_offset
-        # Mode 1 prefetches the next pass's columns. That pass may be narrower, or there may be none.
+        # These are the bytes of a row in the next pass. That pass may be narrower, or there may be none.
         input_prefetch_bytes = min(pass_width, dim - first_column - n_columns) * itemsize if prefetches_input else 0
         for row in range(out.shape[0]):
-            # Prefetch this row of v, from the end of the current `n_columns` on. A cache line has 64 bytes.
-            for line in range(0, input_prefetch_bytes, 64):
-                _fetch(input_base + addresses[first + row] + n_columns * itemsize + line)
-            # Prefetch `out[row + 2]`.
-            for line in range(0, output_prefetch_bytes, 64):
-                _fetch_for_writing(out_address + (row + 2) * dim * itemsize + line)
+            # Step 1: prefetch, one cache line of 64 bytes at a time. In row `first + row` of v, skip this pass's
+            # `n_columns` to reach those of the next pass. In `out`, take the row after the next one.
+            for byte in range(0, input_prefetch_bytes, 64):
+                _fetch(input_base + addresses[first + row] + n_columns * itemsize + byte)
+            for byte in range(0, output_prefetch_bytes, 64):
+                _fetch_for_writing(out_address + (row + 2) * dim * itemsize + byte)
 
-            # The rest of the loop computes this row's weighted sum in `total`.
+            # Step 2: compute this row's weighted sum in `total`, which points to the buffer or directly into `out`.
             entry = offsets[first + row]  # the next entry of this row of the matrix
             end = offsets[first + row + 1]
             target_address = out_address + row * dim * itemsize + column_offset
@@ -238,6 +256,8 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
             while entry < end:
                 _add(n_columns, total, _pointer(input_base + addresses[columns[entry]], out), weights[entry])
                 entry += 1
+
+            # Step 3: if the sum is in the buffer, copy it to `out`.
             if bypasses_caches:
                 _stream_to_memory(streaming_buffer, n_columns, target_address)
     if bypasses_caches:
@@ -249,16 +269,19 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
 def _stream_to_memory(piece, count, target_address):  # pragma: no cover - compiled
     """Copy `count` numbers of `piece` to a memory address, bypassing the caches where possible.
 
-    The numbers `lines_begin:lines_end` fill whole cache lines (64 bytes) of the target, and go directly to memory.
-    Those before and after them are copied one by one.
+    Only whole cache lines (64 bytes) of the target can go directly to memory. They get `piece[lines_begin:lines_end]`.
+    The numbers before and after them are copied one by one.
+
+    For example, take 20 numbers of 8 bytes and the address 16. The next line starts 48 bytes later, so `lines_begin`
+    is 6. The remaining 14 numbers fill one whole line of 8 numbers, so `lines_end` is 14.
     """
     itemsize = piece.itemsize
     source_address = piece.ctypes.data
     target_pointer = _pointer(target_address, piece)
-    # `-target_address % 64` is the distance in bytes to the next start of a line. `// itemsize` counts it in numbers.
-    lines_begin = min(count, -target_address % 64 // itemsize)
-    # The remaining bytes are rounded down to whole lines, and converted back to a count of numbers.
-    lines_end = lines_begin + (count - lines_begin) * itemsize // 64 * 64 // itemsize
+    # This is (bytes up to the next start of a line) // itemsize.
+    lines_begin = min(count, ((-target_address) % 64) // itemsize)
+    # This adds (remaining bytes, rounded down to a multiple of 64) // itemsize.
+    lines_end = lines_begin + (((count - lines_begin) * itemsize) // 64 * 64) // itemsize
     for i in range(lines_begin):
         target_pointer[i] = piece[i]
     for byte_offset in range(lines_begin * itemsize, lines_end * itemsize, 64):

@@ -45,23 +45,24 @@ def answered_together(requests: list[Any], answer: Callable[[list[Any]], list[An
     return _split_answers(requests, forms, answer)
 
 
-def _split_answers(requests: list[Any], forms: Sequence[_Form], answer: Callable[[list[Any]], list[Any]]) -> list[Any]:
-    """Answer requests whose tensors (parts) were joined into one message, and split each answer into parts again.
+def _split_answers(
+    requests: list[Any], sent_forms: Sequence[_Form], answer: Callable[[list[Any]], list[Any]]
+) -> list[Any]:
+    """Answer requests whose tuples have been joined into single tensors, and split each answer into a tuple again.
 
-    `forms` has the shape and type of each part as it was sent. For `Sum` and `Mean`, `requests[0]` is replaced in the
-    given list.
+    `sent_forms` has the shape and type of each part of the original tuple.
     """
     first = requests[0]
-    # With `copies`, a message is a compressed change of one model that receivers store. It cannot have several parts.
-    if first.copies is not None:
+    if first.copies is not None:  # This option of `Mix` only works for a message that is a single packet.
         raise RunError("Mix: got copies for a message with several parts. Use one request for each packet")
     if isinstance(first, Gather | Route):
-        return [_split_received(received, forms) for received in answer(requests)]
+        return [_split_received(received, sent_forms) for received in answer(requests)]
 
-    answer_forms = _forms_of_answer(first, forms)
+    answer_forms = _forms_of_answer(first, sent_forms)  # These differ from `sent_forms` only in the type of integers.
     if isinstance(first, Sum | Mean):
-        # A server sends the result back. The network takes the size of that reply from the first request only.
-        requests[0] = _with_reply_size(first, sent_forms=forms, answer_forms=answer_forms)
+        # The joined tensor does not show the true bytes of the server's reply. So state them in the first request,
+        # which is the only one in which the network looks for them.
+        requests = [_with_reply_size(first, sent_forms, answer_forms), *requests[1:]]
     return [_split(joined, answer_forms) for joined in answer(requests)]
 
 
@@ -108,21 +109,38 @@ def _reply_bytes_function(
 
 
 def _answer_serve(
-    requests: list[Any], forms: Sequence[_Form] | None, answer: Callable[[list[Any]], list[Any]]
+    requests: list[Any], upload_forms: Sequence[_Form] | None, answer: Callable[[list[Any]], list[Any]]
 ) -> list[Any]:
-    """Answer `Serve` requests whose uploads or replies may be tuples of tensors. `answer` only handles single tensors.
+    """Answer `Serve` requests whose uploads or replies may be tuples, although `answer` only handles single tensors.
 
-    `forms` has the shape and type of each uploaded tensor, or is None if the upload is no tuple.
+    `upload_forms` has the shape and type of each uploaded tensor, or is None if the upload is no tuple.
     """
-    server = _TupleServer(server_function=requests[0].of, upload_forms=forms)
-    # The network only calls the server function (`of`) of the first request, so only that one is wrapped.
-    answers = answer([replace(requests[0], of=server.serve), *requests[1:]])
-    reply_forms = server.reply_forms  # `server.serve` has recorded these shapes and types during the call above.
-    return [(_split(reply, reply_forms), server_memory) for reply, server_memory in answers]
+    server = _TupleServer(server_function=requests[0].of, upload_forms=upload_forms)
+    joined_answers = answer(_with_server_function(requests, server.serve))
+    return [(server.split_reply(reply), server_memory) for reply, server_memory in joined_answers]
+
+
+def _answer_collect(
+    requests: list[Any], upload_forms: Sequence[_Form] | None, answer: Callable[[list[Any]], list[Any]]
+) -> list[Any]:
+    """Answer `Collect` requests whose uploads or result may be tuples, although `answer` only handles single tensors.
+
+    `upload_forms` has the shape and type of each uploaded tensor, or is None if the upload is no tuple.
+    """
+    server = _TupleServer(server_function=requests[0].of, upload_forms=upload_forms)
+    joined_answers = answer(_with_server_function(requests, server.collect))
+    return [server.split_reply(reply) for reply in joined_answers]
+
+
+def _with_server_function(requests: list[Any], function: Callable[..., Any]) -> list[Any]:
+    """Return the requests with another server function. The network only calls that of the first request."""
+    return [replace(requests[0], of=function), *requests[1:]]
 
 
 class _TupleServer:
     """Adapts a server function that takes and returns tuples of tensors to a network that sends single tensors.
+
+    The network calls `serve` or `collect`, which join the function's reply. `split_reply` later undoes this.
 
     Attributes:
         reply_forms: the shape and type of each tensor of the replies, once they are joined; None if they are no tuple.
@@ -149,32 +167,20 @@ class _TupleServer:
         broadcast_replies = [_repeated_for_clients(part, n_rows) for part in replies]
         return _joined(broadcast_replies, request_name="Serve"), memory
 
-
-def _answer_collect(
-    requests: list[Any], forms: Sequence[_Form] | None, answer: Callable[[list[Any]], list[Any]]
-) -> list[Any]:
-    """Answer `Collect` requests whose uploads or result may be tuples, by packing each tuple into one tensor.
-
-    `forms` has the shape and type of each uploaded tensor, or is None if the upload is no tuple.
-    """
-    server_function = requests[0].of
-    result_forms = None  # This stays None if the result is no tuple.
-
-    def collect_joined(uploads: torch.Tensor) -> torch.Tensor:
-        """Split the uploads into their tensors, call the algorithm's server function, and join its result."""
-        nonlocal result_forms
-        result = server_function(_split(uploads, forms))
+    def collect(self, uploads: torch.Tensor) -> torch.Tensor:
+        """Split the uploads into their tensors, call the algorithm's server function, and join its result vectors."""
+        result = self._server_function(_split(uploads, self._upload_forms))
         if not isinstance(result, tuple):
-            return result
-        # `_joined` works on rows, so each vector becomes a single row, and the joined row becomes a vector again.
-        single_rows = tuple(part[None] for part in result)
-        result_forms = _forms_of_parts(single_rows)
-        return dense(_joined(single_rows, request_name="Collect"))[0]
+            return result  # There is nothing to join.
+        # `_joined` needs tensors with rows, so each vector becomes a matrix with one row.
+        matrices = tuple(vector[None] for vector in result)
+        self.reply_forms = _forms_of_parts(matrices)  # `split_reply` needs these shapes and types.
+        joined_matrix = dense(_joined(matrices, request_name="Collect"))
+        return joined_matrix[0]  # The network expects a vector.
 
-    # The network only calls the server function (`of`) of the first request, so only that one is wrapped.
-    joined_answers = answer([replace(requests[0], of=collect_joined), *requests[1:]])
-    # During that call, `collect_joined` has recorded the shapes and types of the result in `result_forms`.
-    return [_split(joined, result_forms) for joined in joined_answers]
+    def split_reply(self, reply: Any) -> Any:
+        """Return a block's reply as a tuple if the server function has returned one, and otherwise unchanged."""
+        return _split(reply, self.reply_forms)
 
 
 def _repeated_for_clients(part: Part, rows: int) -> Part:

@@ -25,7 +25,6 @@ def refuse_misfit(request: Any, n_block_rows: int, n: int) -> None:
     """Check the shapes and types of a request from a block of `n_block_rows` nodes, in a run of `n` nodes.
 
     Compiled code does not check them. It would read beyond the end of an array, or compute something else silently.
-    `request.models` says for each tensor of the message whether it is a model.
 
     Raises:
         RunError: the request does not fit. The message contains the actual and the expected shape or type.
@@ -35,8 +34,9 @@ def refuse_misfit(request: Any, n_block_rows: int, n: int) -> None:
         return  # There is no message to check. An object that is no valid request is rejected later.
     is_tuple = isinstance(request.v, tuple)
     parts: Any = request.v if is_tuple else (request.v,)
+    # The option `models` has a truth value for each part, which says whether that part is a model.
     has_wrong_number_of_flags = request.models is not None and len(request.models) != len(parts)
-    if not parts or has_wrong_number_of_flags:
+    if len(parts) == 0 or has_wrong_number_of_flags:  # An empty tuple gets the same error, which says "0 parts".
         raise RunError(f"{name} got {len(parts)} parts, and models={request.models}. Give one truth value for each")
     for part in parts:
         values = part if isinstance(part, torch.Tensor) else getattr(part, "dense", None)

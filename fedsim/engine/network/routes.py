@@ -1,4 +1,7 @@
-"""All-to-all transfer of items between nodes. Items arrive sorted by destination, source and place in the source."""
+"""All-to-all transfer of items between nodes. Items arrive sorted by destination, source and place in the source.
+
+All items that one node sends to one destination are called a group. A group counts as one message.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +59,8 @@ class Groups(NamedTuple):
 class Routes:
     """Sorts items by destination, sends them to the ranks of their destinations, and sorts the received ones.
 
-    Every rank receives three messages: the number of its groups of items, these groups, and the items.
+    A group is all items from one node to another. `Groups` has only the two nodes and the size of each group, without
+    the items. Every rank receives three messages: the number of its groups, their `Groups`, and the items.
     """
 
     def __init__(self, layout: Layout, blocks: Sequence[slice], counts: Account) -> None:
@@ -78,7 +82,9 @@ class Routes:
             values = torch.cat([dense(r.v) for r in requests])
         values = values.detach().contiguous()
         to, source = self._destinations_and_sources(requests, len(values))
-        order, groups = sorted_items(to, source, self._layout.n)  # `order` is None if the items are sorted already.
+        # `order` sorts the items by destination and source, and is None if they are sorted already. Items with the same
+        # destination and source form a group, which counts as one message.
+        order, groups = sorted_items(to, source, self._layout.n)
         group_bytes = _bytes_by_group(requests, order, groups, plain_item_bytes=_item_bytes(values))
         self._charge(groups, group_bytes, listeners)
         if self._layout.size > 1:
@@ -125,13 +131,15 @@ class Routes:
         Args:
             values: the items to send, one in each row.
             order: the indices that sort the items by destination and source; None if they are sorted.
-            outgoing: the groups of the sorted items.
+            outgoing: the destination, source and size of each group. A group is all items from one node to another.
 
         Returns:
             The received items, sorted by destination and source, and their groups.
         """
+        # Before any item is sent, the ranks tell each other which groups to expect.
         incoming_by_rank = self._exchange_groups(outgoing, _item_bytes(values))
-        # Each rank holds one range of the destinations. So rank r gets the sorted items `bounds[r]:bounds[r + 1]`.
+        # Rank r holds the destinations from `ranges[r]` on. Counting the items for earlier destinations gives bounds,
+        # such that rank r gets the sorted items `bounds[r]:bounds[r + 1]`.
         bounds = outgoing.n_items_before(self._layout.ranges)
         if order is None:
             return self._exchange_presorted(values, bounds, incoming_by_rank)
@@ -164,21 +172,23 @@ class Routes:
 
         Args:
             send_order, bounds: rank r gets the range `bounds[r]:bounds[r + 1]` of `items[send_order]`.
-            incoming_by_rank: the groups of the items from each rank.
+            incoming_by_rank: the groups that each rank sends here. A group is all items from one node to another.
         """
         rank = self._layout.rank
-        # `final_order` sorts a list that has the items from other ranks first, and the staying ones last.
-        from_other_ranks = incoming_by_rank[:rank] + incoming_by_rank[rank + 1 :]
-        final_order, groups = merged([*from_other_ranks, incoming_by_rank[rank]])
         arrived = self._exchange_with_other_ranks(items, send_order, bounds, incoming_by_rank)
-
-        # Build that list from the memory addresses of the items, sort it, and only then copy the items.
         staying_indices = send_order[bounds[rank] : bounds[rank + 1]]
+
+        # List the items by their memory addresses, and list their groups. In both lists, the staying ones come last.
         staying_addresses = addresses_of(items.numpy())[staying_indices]
         addresses = np.concatenate([addresses_of(arrived.numpy()), staying_addresses])
+        arrived_groups = incoming_by_rank[:rank] + incoming_by_rank[rank + 1 :]
+        unsorted_groups = [*arrived_groups, incoming_by_rank[rank]]
+
+        # Sort the addresses by destination and source, and only then copy the items from them into one tensor.
+        final_order, sorted_groups = merged(unsorted_groups)
         if final_order is not None:  # Otherwise they are sorted already.
             addresses = addresses[final_order]
-        return rows_at(addresses, like=items), groups
+        return rows_at(addresses, like=items), sorted_groups
 
     def _exchange_with_other_ranks(
         self, items: torch.Tensor, send_order: Ints, bounds: Ints, incoming_by_rank: list[Groups]
@@ -247,13 +257,16 @@ class Routes:
 
     def _charge(self, groups: Groups, group_bytes: Ints, listeners: Called) -> None:
         """Count a message for each group, and report the ends and sizes of all messages to the `listeners`."""
-        receivers = self._layout.topology.order[groups.destinations]
+        # `groups` has its sources as node numbers, but its destinations as positions in the stored order of the nodes.
+        node_at_position = self._layout.topology.order
+        senders = groups.sources
+        receivers = node_at_position[groups.destinations]
         # Items that a node sends to itself are no messages.
-        is_message = (receivers != groups.sources) & (group_bytes != 0)
+        is_message = (receivers != senders) & (group_bytes != 0)
         sizes = group_bytes[is_message]
         self._counts.charge(messages=len(sizes), communications=len(sizes), bytes=int(sizes.sum()))
         for listener in listeners:
-            listener((groups.sources[is_message], receivers[is_message]), sizes)
+            listener((senders[is_message], receivers[is_message]), sizes)
         # The whole request is one exchange. Counts are summed over ranks, so only one rank counts it.
         if self._layout.rank == 0:
             self._counts.charge(exchanges=1)
@@ -306,10 +319,15 @@ def taken(values: torch.Tensor, order: Ints) -> torch.Tensor:
 
 
 def rows_at(addresses: Ints, like: torch.Tensor) -> torch.Tensor:
-    """Return the rows at these addresses, with the shape of the rows of `like`."""
+    """Copy rows from anywhere in memory into a new tensor.
+
+    Args:
+        addresses: a raw memory pointer to the first byte of each row.
+        like: a tensor whose rows have the same shape and type. Its values are not read.
+    """
     # Memory of NumPy is faster here than that of torch, because NumPy requests huge pages.
     rows = np.empty((len(addresses), *like.shape[1:]), like.numpy().dtype)
-    copy_rows(addresses, _item_bytes(like), rows.ctypes.data)
+    copy_rows(addresses, _item_bytes(like), rows.ctypes.data)  # The last argument points to the target.
     return torch.from_numpy(rows)
 
 
@@ -362,20 +380,32 @@ def _counting_sort(keys, n_keys):  # pragma: no cover - compiled
 def merged(groups_by_rank: list[Groups]) -> tuple[Ints | None, Groups]:
     """Return the indices that sort the items from all ranks by destination and source, and the sorted groups.
 
-    The items arrive rank by rank, and those of each rank are sorted. The indices are None if no item has to move.
+    A group is all items from one node to another. The items arrive rank by rank, and those of each rank are sorted.
+    The indices are None if no item has to move.
 
     For example, nodes 0 and 1 are on different ranks, and each sends one item to A and one to B. The items arrive as
     `[0A, 0B, 1A, 1B]`. The indices `[0, 2, 1, 3]` sort them into `[0A, 1A, 0B, 1B]`.
     """
-    arrived = Groups(*(np.concatenate(field_by_rank) for field_by_rank in zip(*groups_by_rank, strict=True)))
-    group_order = np.lexsort((arrived.sources, arrived.destinations))  # by destination, and then by source
-    if _is_ascending(group_order):
+    arrived = Groups(
+        destinations=np.concatenate([groups.destinations for groups in groups_by_rank]),
+        sources=np.concatenate([groups.sources for groups in groups_by_rank]),
+        sizes=np.concatenate([groups.sizes for groups in groups_by_rank]),
+    )
+    order = np.lexsort((arrived.sources, arrived.destinations))  # by destination, and then by source
+    if _is_ascending(order):
         return None, arrived
-    groups = Groups(arrived.destinations[group_order], arrived.sources[group_order], arrived.sizes[group_order])
-    # All items of a group move by the same distance, so an item's old index is its new index plus its group's shift.
-    old_starts = arrived.starts[group_order]
-    shift_by_item = np.repeat(old_starts - groups.starts, groups.sizes)
-    return np.arange(len(shift_by_item)) + shift_by_item, groups
+    sorted_groups = Groups(arrived.destinations[order], arrived.sources[order], arrived.sizes[order])
+    # Each group is a range of the arrived items. List these ranges in the new order of the groups.
+    item_order = _concatenated_ranges(starts=arrived.starts[order], sizes=sorted_groups.sizes)
+    return item_order, sorted_groups
+
+
+def _concatenated_ranges(starts: Ints, sizes: Ints) -> Ints:
+    """Return the numbers of several ranges. The starts `[7, 0]` with the sizes `[2, 3]` give `[7, 8, 0, 1, 2]`."""
+    # The comments show the values for this example.
+    starts_in_result = np.cumsum(sizes) - sizes  # [0, 2]
+    shifts = np.repeat(starts - starts_in_result, sizes)  # [7, 7, -2, -2, -2]
+    return np.arange(len(shifts)) + shifts  # [0, 1, 2, 3, 4] + shifts
 
 
 def _item_bytes(values: torch.Tensor) -> int:
