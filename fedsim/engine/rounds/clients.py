@@ -8,7 +8,6 @@ the data of the clients between their rounds.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
 from inspect import signature
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
@@ -127,8 +126,14 @@ class Clients:
             return state
 
     def _play_round(self, algorithm: SyncAlgorithm, state: Any, k: int, cohort: Cohort, needs_old_state: bool) -> Any:
-        """Run round k on the clients of a cohort, and return the state of all nodes. See `round` for the arguments."""
-        states_of_blocks = partial(self._protected_states, state, cohort, needs_old_state)
+        """Run round k on the clients of a cohort, and return the new state of all nodes.
+
+        `needs_old_state` says whether the caller may read `state` after the round, for example to undo it.
+        """
+
+        # `_play` divides the clients into blocks. It gets their states from the first function, and runs the second.
+        def states_of_blocks(blocks: Sequence[slice]) -> list[Any]:
+            return self._protected_states(state, cohort, needs_old_state, blocks)
 
         def run_block(block_state: Any, oracle: BlockOracle, draws: RoundDraws) -> Any:
             return algorithm.round(block_state, k, oracle, draws)
@@ -139,7 +144,8 @@ class Clients:
             self._oracle_of_all.may_overwrite = is_state_replaced and comes_with_fedsim(algorithm)
             return self._play(cohort, before=state, step=k, inputs_by_block=states_of_blocks, run_block=run_block)
         finally:
-            # A deadline may have masked out late clients during this round.
+            # If the round has a deadline, `cluster/deadline.py` sets these masks of the punctual and the late clients.
+            # They must not apply to the next round.
             self._network.here = self._network.late = None
             self._oracle_of_all.may_overwrite = False
 
@@ -160,13 +166,14 @@ class Clients:
         """
 
         def protected(tensor: torch.Tensor) -> torch.Tensor:
-            # One stored row may stand for many clients, such as all that have not participated yet. A write to it
-            # would change all of them.
-            repeats_one_stored_row = tensor.dim() > 0 and alike(tensor)
-            must_stay_intact = needs_old_state or repeats_one_stored_row
+            # `alike` tests whether all rows are the same memory, as after `expand`. Clients that have not participated
+            # yet share a row in this way, so a write to it would change all of them.
+            rows_share_memory = tensor.dim() > 0 and alike(tensor)
+            must_stay_intact = needs_old_state or rows_share_memory
             return self._player.cloned_if_custom(tensor) if must_stay_intact else tensor
 
-        states_by_block = taken(state, cohort, blocks)  # Each has only the rows of its block's clients.
+        # Cut each block's rows out of the state of all nodes. Then replace every tensor t in them by `protected(t)`.
+        states_by_block = taken(state, cohort, blocks)
         return copies(states_by_block, of_tensor=protected)
 
     def _sample_clients(self, algorithm: SyncAlgorithm, state: Any, k: int) -> NDArray[np.int64]:
@@ -210,8 +217,8 @@ class Clients:
                 for notify_feature in self._network.hooks.end_blocks:
                     notify_feature(oracles, cohort)
         finally:
-            # The blocks' oracles are temporary, but their counts of minibatches and of queries must be kept. Every
-            # block keeps these counts for the whole run, so the first one suffices.
+            # Save the counts of minibatches and of queries, because the blocks' oracles are discarded after the round.
+            # Each of them has counted for all nodes, so the counts of the first one are complete.
             self._oracle_of_all.take_over(oracles[0])
 
         self._free_copies_and_old_model(states, oracles)
@@ -228,9 +235,14 @@ class Clients:
             oracle.server = None
 
     def _block_bytes_at_start(self, cohort: Cohort) -> int:
-        """Return the bytes of one variable in a block at the start. It is larger, since all clients compute."""
+        """Return the wanted bytes of one variable in a block, for the algorithm's `start`.
+
+        `start` runs on all clients, and every block copies the server's point. To limit these copies, blocks grow
+        beyond the usual `BLOCK_BYTES` if there would be more than `BLOCKS_AT_START` of them.
+        """
         row_bytes = self._x0[:1].numel() * self._x0.element_size()
-        return max(BLOCK_BYTES, len(cohort.nodes) * row_bytes // BLOCKS_AT_START)
+        bytes_of_all_rows = len(cohort.nodes) * row_bytes
+        return max(BLOCK_BYTES, bytes_of_all_rows // BLOCKS_AT_START)
 
     def _blocks_of(self, cohort: Cohort, block_bytes: int) -> list[slice]:
         least_rows = self._oracle_of_all.problem.rows_at_once()

@@ -59,15 +59,22 @@ class Player:
         return drive(coroutines, self, self._free_shared_copies)
 
     def _free_shared_copies(self, finished_states: Sequence[Any]) -> None:
-        """Let the block that has just finished use the shared fields of the first block.
+        """Let the latest finished block use the shared fields of the first one, which frees its own copies.
+
+        `drive` calls this whenever a block finishes, with the states of all blocks that have finished so far.
 
         Every block computes the same shared values. With one node in each block, all copies of a server's model would
         take as much memory as a variable of all nodes.
         """
-        deduplicate_shared_fields([finished_states[0], finished_states[-1]])
+        first_state, latest_state = finished_states[0], finished_states[-1]
+        deduplicate_shared_fields([first_state, latest_state])
 
     def answer(self, requests: list[Any]) -> list[Any]:
-        """Return the answer of the network to each block."""
+        """Return the network's answer to each block, and tell the blocks' random draws that a request has passed.
+
+        A draw without a name selects its random stream by its place in the round, such as "request 2, rows 1". So the
+        draws must count the requests.
+        """
         answers = self._run.network.answer(requests)
         for draws in self._draws_by_block:
             draws.after_request()

@@ -100,15 +100,16 @@ class Downloads:
         """Return the names of shared fields that clients have used in this round, but may not have received.
 
         A client must download each field that it uses and that the round changes (`state` is the new state). Downloads
-        carry no names, so only the total sizes can be compared. If clients lack at least one model's worth of numbers,
-        all these fields are returned, and otherwise none.
+        carry no names, so only the total sizes can be compared. The result is therefore all these fields, or none.
         """
-        needed_large_fields = sorted(self._fields_needed_by_clients & self._fingerprint_by_field.keys())
-        changed_fields = [name for name in needed_large_fields if self._has_changed(state, name)]
-        n_numbers_needed = sum(self._sizes[name] for name in changed_fields)
-        shortfall = n_numbers_needed - self._n_numbers_received
-        # Each of these fields is at least as large as a model, so a smaller shortfall cannot be a whole missing field.
-        return changed_fields if shortfall >= self._model_size else []
+        # Only shared fields that are at least as large as a model are tracked, and have a fingerprint.
+        tracked_fields = self._fingerprint_by_field.keys()
+        used_fields = sorted(self._fields_needed_by_clients & tracked_fields)
+        fields_to_download = [name for name in used_fields if self._has_changed(state, name)]
+        n_numbers_needed = sum(self._sizes[name] for name in fields_to_download)
+        n_numbers_missing = n_numbers_needed - self._n_numbers_received
+        may_lack_whole_field = n_numbers_missing >= self._model_size  # No tracked field is smaller than that.
+        return fields_to_download if may_lack_whole_field else []
 
     def _has_changed(self, new_state: Any, name: str) -> bool:
         """Return whether the round has replaced a large shared field by another tensor, or has changed it in place."""

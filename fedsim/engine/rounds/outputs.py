@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from copy import copy
+from functools import partial
 from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any
 
@@ -38,6 +39,24 @@ def _is_servers_model(x: torch.Tensor, state: Any) -> bool:
     return states.is_shared(x, state) and is_one_row
 
 
+def _assembled_models(
+    stored_rows: torch.Tensor, rows_with_buffers: torch.Tensor, replacements: list[tuple[slice, torch.Tensor]]
+) -> torch.Tensor:
+    """Return the whole models `[parameters | buffers]` of some clients.
+
+    Args:
+        stored_rows: their parameters, with or without buffers behind them.
+        rows_with_buffers: rows of the width of a whole model. Their last columns supply any missing buffers.
+        replacements: pairs (columns, values). These columns get the same values in all models.
+    """
+    n_stored_columns = stored_rows.shape[1]
+    missing_buffers = rows_with_buffers[:, n_stored_columns:]
+    models = torch.cat([stored_rows, missing_buffers], dim=1)
+    for columns, values in replacements:
+        models[:, columns] = values
+    return models
+
+
 class Outputs:
     """Computes the models of all nodes from the states of the blocks.
 
@@ -52,7 +71,7 @@ class Outputs:
         self._features = features
         self._streams = streams
         self._has_custom_algorithm = not comes_with_fedsim(run.algorithm)
-        self._has_no_custom_code = comes_with_fedsim(run.problem) and not self._has_custom_algorithm
+        self._has_custom_code = not comes_with_fedsim(run.problem) or self._has_custom_algorithm
         self._has_state_metrics = type(run.algorithm).state_metrics is not SyncAlgorithm.state_metrics
         self._row_bytes = run.problem.dim * run.start.element_size()
         self._uncounted_oracles = [self._uncounted_oracle(oracle.nodes) for oracle in run.oracles]
@@ -85,36 +104,45 @@ class Outputs:
             node_states.undo()
 
     def _models(self, blocks: Sequence[Any], algorithm: SyncAlgorithm, name: str | None) -> Models:
-        """Return the models with this name, or for None those that the nodes use."""
+        """Return each node's model. If the algorithm has named models, `name` selects one (None: the one in use)."""
         functions_by_name = algorithm.models()
-        if not functions_by_name:  # The algorithm has no named models to choose from.
+        if not functions_by_name:
             return self._default_models(blocks, algorithm)
-        if name is not None:
-            return self._computed_models(blocks, functions_by_name[name])
-        field = self._field_to_read_directly(algorithm)
-        if not field:
-            return self._computed_models(blocks, algorithm.local_model)
-        return self._models_from_field(blocks, algorithm, field)
+        if name is None:
+            return self._models_in_use(blocks, algorithm)
+        return self._computed_models(blocks, functions_by_name[name])
+
+    def _models_in_use(self, blocks: Sequence[Any], algorithm: SyncAlgorithm) -> Models:
+        """Return the results of `local_model`, for an algorithm that also has named models.
+
+        A built-in method may already store these results in the field of its state that `_model_field` names. Large
+        models are read from there, because computing them would copy them.
+        """
+        # Custom code gets no such shortcut. It could override `local_model`, or change the stored models.
+        wants_stored_models = not self._has_custom_code and are_large(self._run.layout.rows, self._row_bytes)
+        field = getattr(algorithm, "_model_field", None) if wants_stored_models else None
+        if field:
+            return self._models_from_field(blocks, algorithm, field)
+        return self._computed_models(blocks, algorithm.local_model)
 
     def _models_from_field(self, blocks: Sequence[Any], algorithm: SyncAlgorithm, field: str) -> Models:
-        """Return the models that a field of the state stores, without computing them by `local_model`."""
-        stored_models = getattr(blocks[0], field)
+        """Return the models of a server's clients from a field of the state. The field stores one of three things:
+
+        1. Several models of the server, `[1, models, dim + buffers]`, if the method has a function `_model_choice`
+           that chooses one for each client.
+        2. A model for each client. The method may replace some columns in all of them, such as a linear head.
+        3. The server's only model.
+        """
+        state = blocks[0]  # A single state holds the server and all its clients.
+        stored_models = getattr(state, field)
         choose = getattr(algorithm, "_model_choice", None)
         if choose is not None:
-            # The field has several models of the server, `[1, models, dim + buffers]`, from which the clients choose.
             return self._chosen_models(blocks, candidates=stored_models[0], choose=choose)
-        if not isinstance(stored_models, ClientRows):
-            # The field is the server's only model.
-            return self._models_of_server(stored_models)
-        # The field has a row for each client. The method may replace some columns of all rows, such as a linear head.
-        replacements = algorithm._replaced_columns(blocks[0], self._uncounted_oracles[0])  # type: ignore[attr-defined]
-        return self._models_of_clients(stored_models.blocks(), replacements)
-
-    def _field_to_read_directly(self, algorithm: SyncAlgorithm) -> str | None:
-        """Return the field of the state that holds large models, if a built-in method names one. This saves a copy."""
-        if self._has_no_custom_code and are_large(self._run.layout.rows, self._row_bytes):
-            return getattr(algorithm, "_model_field", None)
-        return None
+        if isinstance(stored_models, ClientRows):
+            replacements = algorithm._replaced_columns(state, self._uncounted_oracles[0])  # type: ignore[attr-defined]
+            tensors_of_rows = stored_models.blocks()
+            return self._models_of_clients(tensors_of_rows, replacements)
+        return self._models_of_server(stored_models)
 
     def _chosen_models(self, blocks: Sequence[Any], candidates: torch.Tensor, choose: Model) -> Models:
         """Return the models of clients that each use one of the server's models, such as that of their cluster.
@@ -138,28 +166,18 @@ class Outputs:
         """Return the clients' models, built from their stored rows without a copy to the device.
 
         Args:
-            rows: the blocks of a field of the state, with or without buffers (such as running statistics).
+            rows: the clients' rows, in several tensors. They have all parameters, including any personal layers, but
+                may lack the buffers (such as running statistics).
             replacements: pairs (columns, values). These columns get the same values in the models of all clients.
         """
         if not replacements and not self._needs_buffers_or_layers(rows[0]):
-            return self._as_models(rows)
+            return self._as_models(rows)  # The rows already are whole models.
         replacements_on_cpu = [(columns, values.cpu()) for columns, values in replacements]
-
-        def whole_models(stored_rows: torch.Tensor, full_width_rows: torch.Tensor) -> torch.Tensor:
-            """Append any buffers that the stored rows lack, and then apply the replacements.
-
-            `full_width_rows` are as wide as a whole model, `[parameters | buffers]`, and end in the clients' buffers.
-            """
-            n_stored_columns = stored_rows.shape[1]
-            missing_buffers = full_width_rows[:, n_stored_columns:]
-            models = torch.cat([stored_rows, missing_buffers], dim=1)
-            for columns, values in replacements_on_cpu:
-                models[:, columns] = values
-            return models
-
-        # `combined` only calls `whole_models` when models are read, and passes it their rows of both sources.
-        sources = [RowBlocks(rows), self._stored_layers_and_buffers()]
-        return combined(sources, whole_models, self._row_bytes)
+        assemble = partial(_assembled_models, replacements=replacements_on_cpu)
+        stored_rows = RowBlocks(rows)
+        rows_with_buffers = self._stored_layers_and_buffers()
+        # To save memory, `combined` calls `assemble(stored_rows, rows_with_buffers)` only on the rows that are read.
+        return combined([stored_rows, rows_with_buffers], assemble, self._row_bytes)
 
     def _default_models(self, blocks: Sequence[Any], algorithm: SyncAlgorithm) -> Models:
         """Return the models of an algorithm without named models: from `final_model`, or else from `local_model`."""
@@ -169,35 +187,40 @@ class Outputs:
         return self._local_models(blocks, algorithm)
 
     def _local_models(self, blocks: Sequence[Any], algorithm: SyncAlgorithm) -> Models:
-        """Return the results of `local_model`, with buffers. To save memory, it is called for some nodes at a time."""
+        """Return the results of `local_model`, with buffers. To save memory, it is called for some nodes at a time.
+
+        If it returns the server's model, all clients use that model, so the results for other clients are not needed.
+        """
+        has_server = algorithm.plays_in_cohorts
+        original_state = blocks[0]  # The server's model is one of its shared fields.
         parts = []
-        for _rows, state, oracle in self._states_by_range(blocks):
-            x = algorithm.local_model(state, oracle)
-            has_server = algorithm.plays_in_cohorts
-            uses_servers_model = has_server and states.is_shared(x, blocks[0])  # x is a shared field of the state.
-            if uses_servers_model:
-                return self._models_of_server(x.detach())  # All other clients use it too.
+        for _rows, state_of_range, oracle in self._states_by_range(blocks):
+            x = algorithm.local_model(state_of_range, oracle)
+            is_servers_model = has_server and states.is_shared(x, original_state)
+            if is_servers_model:
+                return self._models_of_server(x.detach())
             parts.append(self._on_observing_device(x.detach() if x.requires_grad else x))
         return self._with_buffers_and_layers(parts)
 
     def _trained_models(self, blocks: Sequence[Any], compute_models: Model) -> Models:
         """Return the results of `compute_models` with their buffers, computed for some nodes at a time.
 
-        The function may fine-tune, so its oracle has copies of the nodes' personal layers and buffers. If it returns
-        the server's model, all nodes use that model, and no further calls are made.
+        If it returns the server's model, all nodes use that model, and no further calls are made.
         """
-        parts = []
+        original_state = blocks[0]  # The server's model is one of its shared fields.
         layers_and_buffers = self._stored_layers_and_buffers()
-        for rows, state, block_oracle in self._states_by_range(blocks):
+        parts = []
+        for rows, state_of_range, oracle_of_range in self._states_by_range(blocks):
+            # The function may fine-tune, so it gets a new oracle with the nodes' personal layers and buffers.
             stored_rows = layers_and_buffers.between(rows.start, rows.stop)
-            oracle = self._fine_tuning_oracle(block_oracle.nodes, stored_rows)
-            x = compute_models(state, oracle).detach()
-            self._check_model_shape(x, stored_rows)
-            # `state` may only be a view, so the test looks for the server's model in the original state.
-            if _is_servers_model(x, blocks[0]):
+            tuning_oracle = self._fine_tuning_oracle(oracle_of_range.nodes, stored_rows)
+            x = compute_models(state_of_range, tuning_oracle).detach()
+
+            n_nodes, dim_with_buffers = stored_rows.shape
+            self._check_model_shape(x, n_nodes, dim_with_buffers)
+            if _is_servers_model(x, original_state):
                 return self._models_of_server(x)
-            # Fine-tuning has left its buffers in the oracle.
-            parts.append(self._on_observing_device(self._with_trained_buffers(x, oracle)))
+            parts.append(self._on_observing_device(self._with_trained_buffers(x, tuning_oracle)))
         return self._as_models(parts)
 
     def _with_trained_buffers(self, x: torch.Tensor, oracle: BlockOracle) -> torch.Tensor:
@@ -211,17 +234,20 @@ class Outputs:
         return x.expand(len(oracle.nodes), -1)
 
     def _on_observing_device(self, models: torch.Tensor) -> torch.Tensor:
-        """Return the models of a server's clients on the CPU, and those of other nodes where they are.
+        """Move models to the CPU if the algorithm has a server. Otherwise, leave them where they are.
 
-        Call it for each range of clients as soon as it is computed, because a device may not have room for all.
+        A device may not have room for the models of all clients. So call this as soon as some of them are computed.
         """
-        return moved(models, "cpu") if self._run.algorithm.plays_in_cohorts else models
+        has_server = self._run.algorithm.plays_in_cohorts
+        return moved(models, "cpu") if has_server else models
 
     def _stored_layers_and_buffers(self) -> RowBlocks:
         """Return a model for each node that is zero, except for the node's personal layers and buffers."""
         problem = self._run.problem
-        zeros = repeated(torch.zeros(1, problem.dim, dtype=problem.dtype), self._run.layout.rows)
-        return in_blocks(self._features.complete(zeros))
+        zero_parameters = repeated(torch.zeros(1, problem.dim, dtype=problem.dtype), self._run.layout.rows)
+        # The run's features store the personal layers and buffers. `complete` adds them to any parameters.
+        with_layers_and_buffers = self._features.complete(zero_parameters)
+        return in_blocks(with_layers_and_buffers)
 
     def _fine_tuning_oracle(self, nodes: NDArray[np.int64], whole_models: torch.Tensor) -> BlockOracle:
         """Return an oracle whose work is not counted, with the buffers and personal layers of `whole_models`.
@@ -242,10 +268,9 @@ class Outputs:
             oracle.layers = moved(whole_models[:, personal_columns], device)
         return oracle
 
-    def _check_model_shape(self, x: torch.Tensor, whole_models: torch.Tensor) -> None:
+    def _check_model_shape(self, x: torch.Tensor, n_nodes: int, dim_with_buffers: int) -> None:
         """Raise RunError unless x has one row or one for each node, of parameters with or without buffers."""
         dim = self._run.problem.dim
-        n_nodes, dim_with_buffers = whole_models.shape
         has_rows = x.dim() == 2 and len(x) in (1, n_nodes)
         if not has_rows or x.shape[1] not in (dim, dim_with_buffers):
             raise RunError(
@@ -278,9 +303,12 @@ class Outputs:
 
     def _models_of_server(self, x: torch.Tensor) -> Models:
         """Return the models of nodes that all use the first row of x, with their buffers and personal layers."""
-        needs_copy = not self._has_no_custom_code  # Custom code could change the row in place.
-        rows = repeated(x[:1].to("cpu", copy=needs_copy), self._run.layout.rows)
-        return self._features.complete(rows) if self._needs_buffers_or_layers(x) else rows
+        # Custom code could change the server's model in place, so it gets a copy.
+        server_model = x[:1].to("cpu", copy=self._has_custom_code)
+        models = repeated(server_model, self._run.layout.rows)
+        if self._needs_buffers_or_layers(models):
+            return self._features.complete(models)
+        return models
 
     def _needs_buffers_or_layers(self, x: torch.Tensor) -> bool:
         """Return whether features must still add the nodes' buffers or personal layers to the rows x.
@@ -309,10 +337,14 @@ class Outputs:
             return torch.cat(parts).cpu()
         is_copy_costly = not parts[0].is_cpu or are_large(self._run.layout.rows, self._row_bytes)
         if is_copy_costly:
-            return RowBlocks(parts)
+            return RowBlocks(parts)  # These are only read until the next round, so they need no copy.
+        return self._as_one_tensor(parts)
+
+    def _as_one_tensor(self, parts: list[torch.Tensor]) -> torch.Tensor:
+        """Concatenate the models of all blocks. For a built-in algorithm, the result may share their memory."""
         if self._has_custom_algorithm:
-            return torch.cat(parts)  # Its next round could change the models, so they are copied.
-        return joined(parts)  # This avoids a copy where possible.
+            return torch.cat(parts)  # Its next round could change the parts in place, so they are copied.
+        return joined(parts)  # Unlike `torch.cat`, this returns a view if the parts follow each other in memory.
 
     def _models_of_coroutine(self, blocks: Sequence[Any], model: Callable[[Any, Any], Any]) -> list[torch.Tensor]:
         """Return the models of each block from an algorithm's method that may communicate.
@@ -353,9 +385,11 @@ class Outputs:
         The engine stores the rows of a server's clients compactly, and not as tensors. A `View` builds the tensor of a
         field when the field is read.
         """
-        if self._run.algorithm.plays_in_cohorts:
-            rows = np.arange(self._run.layout.rows)
-            return [states.View(s, rows, copies=self._has_custom_algorithm) for s in blocks]
+        has_server = self._run.algorithm.plays_in_cohorts
+        if has_server:
+            all_clients = np.arange(self._run.layout.rows)
+            # A custom algorithm could change the tensors in place, so its view returns copies of the clients' rows.
+            return [states.View(s, all_clients, copies=self._has_custom_algorithm) for s in blocks]
         if self._has_custom_algorithm:
             return [copy(s) for s in blocks]  # An assignment such as `s.x = ...` must not reach the next round.
         return blocks
