@@ -38,16 +38,19 @@ class Inequalities(Protocol):
 
 
 def fastest(inequalities: Inequalities, above: Fraction = SLOWEST, digits: int = DIGITS) -> Fraction | None:
-    """Return the largest proved speed, or None if no speed of at least `above` has a proof.
+    """Return the largest speed of convergence that has a proof, or None if no speed of at least `above` has one.
+
+    The speed is the relative decrease of the error, per round or per unit of time.
 
     Args:
         inequalities: the inequalities of the proof.
         above: smallest speed of interest.
         digits: number of digits of the result.
     """
-    # The solver works with floats, so a solution only counts after an exact check.
-    for speed, theta in reversed(_solutions_by_bisection(inequalities, above, digits)):
-        if proves(inequalities, speed, theta):
+    slowest_first = _solutions_by_bisection(inequalities, above, digits)
+    # The solver works with floats, so its solution only counts after an exact check.
+    for speed, solution in reversed(slowest_first):
+        if proves(inequalities, speed, solution):
             return speed
     return None
 
@@ -98,29 +101,41 @@ def _rounded_down(speed: float, digits: int) -> Fraction:
 
 
 def _blocks(inequalities: Inequalities, speed: float) -> list[NDArray[np.float64]]:
-    """Return the input of the solver for this speed of convergence: a list of blocks `[unknowns, m, m]`.
+    """Return the constraints that the solver must satisfy to prove this speed of convergence.
 
-    A block demands that `sum_k theta[k] block[k]` is positive definite, for the vector theta of all unknowns.
-
-    Each multiplier is an unknown matrix: a combination of its `basis` matrices, with a slice of theta as the
-    coefficients. The first blocks are the inequalities, to which the multipliers add terms. The `cone_blocks` follow.
-    Each of them restricts one multiplier to its cone, for example to positive definite matrices.
+    The solver searches for a vector theta of unknown numbers. Each constraint is a block `[unknowns, m, m]`, which
+    demands that the matrix `sum_k theta[k] block[k]` is positive definite.
     """
     multipliers = list(inequalities.multipliers(speed))
     n_unknowns = sum(len(multiplier.basis) for multiplier in multipliers)
-    inequality_blocks = [np.zeros((n_unknowns, size, size)) for size in inequalities.sizes]
-    cone_blocks = []
+    return _inequality_blocks(multipliers, inequalities.sizes, n_unknowns) + _cone_blocks(multipliers, n_unknowns)
+
+
+def _inequality_blocks(
+    multipliers: list[Multiplier], sizes: tuple[int, ...], n_unknowns: int
+) -> list[NDArray[np.float64]]:
+    """Return a block `[unknowns, size, size]` for each inequality. `block[k]` is the term that `theta[k]` multiplies.
+
+    Each unknown `theta[k]` is the coefficient of one basis matrix of one multiplier.
+    """
+    blocks = [np.zeros((n_unknowns, size, size)) for size in sizes]
     for multiplier, its_unknowns in _with_slices_of_theta(multipliers):
-        basis = multiplier.basis.astype(float)
-        # A form maps the multiplier linearly to its term in one inequality. So applying it to the stack of basis
-        # matrices gives the term of each unknown.
-        for inequality, form in multiplier.forms.items():
-            inequality_blocks[inequality][its_unknowns] = form(basis)
-        for constraint in _cone_constraints(multiplier.cone, basis):
+        basis_matrices = multiplier.basis.astype(float)
+        for inequality, term_of in multiplier.forms.items():
+            blocks[inequality][its_unknowns] = term_of(basis_matrices)  # one term for each basis matrix
+    return blocks
+
+
+def _cone_blocks(multipliers: list[Multiplier], n_unknowns: int) -> list[NDArray[np.float64]]:
+    """Return the blocks `[unknowns, m, m]` for the multipliers' own constraints, such as being positive definite."""
+    blocks = []
+    for multiplier, its_unknowns in _with_slices_of_theta(multipliers):
+        for constraint in _cone_constraints(multiplier.cone, multiplier.basis.astype(float)):
+            # The solver needs a matrix for every unknown. Those of the other multipliers are 0.
             block = np.zeros((n_unknowns, *constraint.shape[1:]))
             block[its_unknowns] = constraint
-            cone_blocks.append(block)
-    return [*inequality_blocks, *cone_blocks]
+            blocks.append(block)
+    return blocks
 
 
 def _with_slices_of_theta(multipliers: Iterable[Multiplier]) -> Iterator[tuple[Multiplier, slice]]:
@@ -133,18 +148,17 @@ def _with_slices_of_theta(multipliers: Iterable[Multiplier]) -> Iterator[tuple[M
 
 
 def _cone_constraints(cone: str, basis: NDArray[np.float64]) -> list[NDArray[np.float64]]:
-    """Return the constraints on a multiplier `sum_k theta_k basis[k]`, as blocks for the solver.
+    """Return the constraints on the multiplier `sum_k theta[k] basis[k]`, as blocks for the solver.
 
-    A block `[k, m, m]` demands that the m x m matrix `sum_k theta_k block[k]` is positive definite. The cone is
-    "definite" (the multiplier is positive definite), "positive" (its entries are positive) or "free" (no constraint).
+    A block demands that the matrix `sum_k theta[k] block[k]` is positive definite. The cone is "definite" (the
+    multiplier is positive definite), "positive" (its entries are positive) or "free" (no constraint).
     """
     if cone == "definite":
         return [basis]
     if cone == "positive":
-        # Each entry that can differ from 0 is a matrix of size 1.
-        can_be_nonzero = basis.any(axis=0)
-        coefficients_by_entry = basis[:, can_be_nonzero].T
-        return [coefficients[:, None, None] for coefficients in coefficients_by_entry]
+        # A positive entry is a positive definite 1 x 1 matrix. Entries that are 0 in all basis matrices are exempt.
+        used_entries = np.argwhere(basis.any(axis=0))
+        return [basis[:, row, column].reshape(-1, 1, 1) for row, column in used_entries]
     return []
 
 

@@ -24,15 +24,16 @@ def as_simple_fraction(value: float) -> Fraction | None:
     """
     if value == round(value):
         return Fraction(value)
-    short_fraction = Fraction(value).limit_denominator(MAX_DENOMINATOR)
-    short_decimal = Fraction(f"{value:.{DIGITS}g}")
-    for candidate in (short_fraction, short_decimal):
-        # A simple fraction may come from a difference such as 1 - 0.999, so it may have the rounding error of a number
-        # near 1. Other decimals only get a relative tolerance, because nearly every small float would match otherwise.
-        is_simple = candidate.denominator <= MAX_DENOMINATOR
-        error_scale = max(1.0, abs(value)) if is_simple else abs(value)
-        if abs(float(candidate) - value) <= _FLOAT_ACCURACY * error_scale:
-            return candidate
+
+    # A small value may come from a difference such as 1 - 0.999, so allow at least the rounding error of 1.
+    fraction = Fraction(value).limit_denominator(MAX_DENOMINATOR)
+    if abs(float(fraction) - value) <= _FLOAT_ACCURACY * max(1.0, abs(value)):
+        return fraction
+
+    # Here, the allowed error shrinks with the value. Otherwise, nearly every small float would pass as a short decimal.
+    decimal = Fraction(f"{value:.{DIGITS}g}")
+    if abs(float(decimal) - value) <= _FLOAT_ACCURACY * abs(value):
+        return decimal
     return None
 
 
@@ -148,9 +149,12 @@ def positive_definite(matrix: Exact) -> bool:
 
 
 def _column_basis(columns: Exact, tolerance: Fraction) -> Exact:
-    """Return a basis of the column space. Each basis vector has an entry 1 where all others have 0."""
-    reduced, pivots = _reduced_echelon_form(columns.T, columns.shape[0], tolerance)
-    return reduced[: len(pivots)].T
+    """Return independent columns with the same span as `columns`. For example, (2, 4) and (3, 6) give only (1, 2)."""
+    # Gaussian elimination works on rows. It leaves one nonzero row for each pivot, and these rows come first.
+    rows = columns.T
+    reduced_rows, pivots = _reduced_echelon_form(rows, width=rows.shape[1], tolerance=tolerance)
+    independent_rows = reduced_rows[: len(pivots)]
+    return independent_rows.T
 
 
 def _reduced_echelon_form(matrix: Exact, width: int, tolerance: Fraction) -> tuple[Exact, list[int]]:

@@ -64,21 +64,21 @@ SCALAR_BASIS = np.ones((1, 1, 1), object)  # the basis of a number
 def convexity_form(points: Array, gradients: Array, factors: ConvexityFactors) -> Form:
     """Return a function that maps weights to the matrix of a weighted sum of convexity inequalities.
 
-    `points` and `gradients` have one row for each point. Let dy be the difference of the points a and b, and du that of
-    their gradients. With the four `factors`, `weights[a, b]` multiplies this lower bound on `linear (f_a - f_b)`:
+    `points` has a row for each point y, and `gradients` a row for its gradient u. For two points a and b, let
+    `dy = y_a - y_b` and `du = u_a - u_b`. Then `weights[a, b]` multiplies the right side of their inequality:
 
-        linear <gradient_b, dy> + gradient |du|^2 + point |dy|^2 - 2 cross <du, dy>
+        linear (f_a - f_b) >= gradient |du|^2 + point |dy|^2 + linear <u_b, dy> - 2 cross <du, dy>
     """
-    linear_factor, gradient_factor, point_factor, cross_factor = factors
+    u, y = gradients, points
 
     def form(weights: Array) -> Array:
-        # Between `gradients.T` and `points`, these matrices give the sums of <du, dy> and of <gradient_b, dy>.
-        laplacian, linear_terms = _sums_over_pairs(weights)
-        gradient_squares = gradients.T @ laplacian @ gradients  # the sum of |du|^2
-        point_squares = points.T @ laplacian @ points  # the sum of |dy|^2
-        # The sum of `linear_factor <gradient_b, dy> - 2 cross_factor <du, dy>`.
-        cross_terms = gradients.T @ (linear_factor * linear_terms - 2 * cross_factor * laplacian) @ points
-        return gradient_factor * gradient_squares + point_factor * point_squares + symmetrised(cross_terms)
+        # D takes differences on both sides: `u' D y` is the weighted sum of <du, dy>.
+        # S takes them only on the right: `u' S y` is the weighted sum of <u_b, dy>.
+        D, S = _sums_over_pairs(weights)
+        du_squared = u.T @ D @ u
+        dy_squared = y.T @ D @ y
+        last_two_terms = u.T @ (factors.linear * S - 2 * factors.cross * D) @ y
+        return factors.gradient * du_squared + factors.point * dy_squared + symmetrised(last_two_terms)
 
     return form
 
@@ -88,19 +88,20 @@ def _sums_over_pairs(weights: Array) -> tuple[Array, Array]:
 
     With the points y and their gradients u:
 
-    - `u' D y` is the sum of `weights[a, b] (u_a - u_b) (y_a - y_b)`. So D is a graph Laplacian.
+    - `u' D y` is the sum of `weights[a, b] (u_a - u_b) (y_a - y_b)`.
     - `u' S y` is the sum of `weights[a, b] u_b (y_a - y_b)`.
 
-    The last row and column of the weights belong to the optimum, where u and y are 0. D and S leave them out.
+    The last point is the optimum. Its u and y are 0, so D and S need no row and no column for it.
     """
-    # A mixed product `u_a y_b` is 0 if either point is the optimum.
-    between_points = weights[..., :-1, :-1]
-    # The products `u_a y_a` (rows) and `u_b y_b` (columns) remain even if the other point is the optimum.
-    row_sums = _diagonal(weights.sum(axis=-1)[..., :-1])
-    column_sums = _diagonal(weights.sum(axis=-2)[..., :-1])
-    laplacian = row_sums + column_sums - between_points - _transposed(between_points)
-    linear_terms = _transposed(between_points) - column_sums
-    return laplacian, linear_terms  # D and S
+    # Multiplying out gives four products. Each one has its own matrix: `u' ua_yb y` sums `weights[a, b] u_a y_b`.
+    # The slices `:-1` drop the optimum.
+    ua_yb = weights[..., :-1, :-1]
+    ub_ya = _transposed(ua_yb)
+    ua_ya = _diagonal(weights.sum(axis=-1)[..., :-1])  # summed over all b
+    ub_yb = _diagonal(weights.sum(axis=-2)[..., :-1])  # summed over all a
+    D = ua_ya + ub_yb - ua_yb - ub_ya
+    S = ub_ya - ub_yb
+    return D, S
 
 
 def error_bound_form(error: Operator) -> Form:
