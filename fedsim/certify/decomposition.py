@@ -7,7 +7,10 @@ difference between the sums of all trackers and of all gradients.
 
 An operator is a step such as a gradient, a mixing or a compression error. Its `kind` names that step. The results of
 the operators are the inputs of a recursion. Every quantity is a row of coefficients over the columns (states, inputs).
-This includes an operator's `argument`, and its result, which is called `value`.
+This includes an operator's `argument`, and its result, which is called `value`. For example, gradient descent has the
+state x and the input g. Its transition `x - 0.1 g` is the row `[1, -0.1]`.
+
+A tied pair consists of two combinations u and v of the states that always satisfy `v = W u`.
 """
 
 from __future__ import annotations
@@ -67,12 +70,19 @@ class ExactRecursion:
         return self.transition.shape[1] - self.n_states
 
     def in_coordinates(self, old_from_new: Exact, transition: Exact) -> ExactRecursion:
-        """Return the recursion in new coordinates for its states and inputs. `transition` is already in these."""
+        """Return the recursion in new coordinates for its states and inputs, without tied pairs.
+
+        Args:
+            old_from_new: the matrix with `old (states, inputs) = old_from_new @ new (states, inputs)`. So a row of
+                coefficients becomes `row @ old_from_new`.
+            transition: the transition of the result, already in the new coordinates.
+        """
         return ExactRecursion(
-            transition,
-            self.output @ old_from_new,
-            tuple(o.in_coordinates(old_from_new) for o in self.operators),
-            self.tolerance,
+            transition=transition,
+            output=self.output @ old_from_new,
+            operators=tuple(operator.in_coordinates(old_from_new) for operator in self.operators),
+            tolerance=self.tolerance,
+            tied_pairs=(),
         )
 
 
@@ -91,13 +101,9 @@ def _recursion_of_mean(first: Recursion, later: Recursion) -> ExactRecursion:
     """Return the minimal recursion of the nodes' mean, from those of the first and of the later rounds."""
     # On the mean, communication only multiplies by a known factor, so these operators can be eliminated.
     factor_by_kind = {"W": 1, "mean": 1, "laplacian": 0}
-    # The elimination can also drop states that are known to be 0. The mean has none, so both masks are all False.
-    mask_of_x0 = np.array([False])  # x0 is the only state before the first rounds
-    mask_of_states = np.zeros_like(later.is_shared)  # one False for each state of the later rounds
-    return _minimal_recursion(
-        _without_known_operators(first, factor_by_kind, zero_before=mask_of_x0, zero_after=mask_of_states),
-        _without_known_operators(later, factor_by_kind, zero_before=mask_of_states, zero_after=mask_of_states),
-    )
+    exact_first = _without_known_operators(first, factor_by_kind)
+    exact_later = _without_known_operators(later, factor_by_kind)
+    return _minimal_recursion(exact_first, exact_later)
 
 
 def _recursion_of_disagreement(first: Recursion, later: Recursion, spectrum: dict[str, Interval]) -> ExactRecursion:
@@ -106,43 +112,48 @@ def _recursion_of_disagreement(first: Recursion, later: Recursion, spectrum: dic
     `first` describes the first rounds together, and `later` each round after them. `spectrum` has the interval of the
     eigenvalues of each mixing matrix, by its name.
     """
-    # An operator is known, and can be eliminated, if it only multiplies the disagreement by a number. For a matrix with
-    # a single eigenvalue, that is the eigenvalue. For the operator "mean", which averages over all nodes, it is 0.
+    # Averaging multiplies the deviations by 0. A matrix with a single eigenvalue multiplies them by that eigenvalue.
     single_eigenvalues = {matrix_name: low for matrix_name, (low, high) in spectrum.items() if low == high}
     factor_by_kind = {"mean": 0} | single_eigenvalues
-    # `is_shared` marks the states that are equal on all nodes when a recursion starts. Their disagreement is 0.
-    zero_at_start = first.is_shared
-    zero_in_between = later.is_shared
-    return _minimal_recursion(
-        _without_known_operators(first, factor_by_kind, zero_before=zero_at_start, zero_after=zero_in_between),
-        _without_known_operators(later, factor_by_kind, zero_before=zero_in_between, zero_after=zero_in_between),
-    )
+    exact_first = _without_known_operators(first, factor_by_kind)
+    exact_later = _without_known_operators(later, factor_by_kind)
+
+    # A shared state is equal on all nodes, so its deviation is 0. Both recursions end in the states of `later`.
+    exact_first = _with_zero_states(exact_first, at_start=first.is_shared, at_end=later.is_shared)
+    exact_later = _with_zero_states(exact_later, at_start=later.is_shared, at_end=later.is_shared)
+    return _minimal_recursion(exact_first, exact_later)
 
 
-def _without_known_operators(
-    recursion: Recursion,
-    factor_by_kind: Mapping[str, Fraction | int],
-    zero_before: NDArray[np.bool_],
-    zero_after: NDArray[np.bool_],
+def _with_zero_states(
+    recursion: ExactRecursion, at_start: NDArray[np.bool_], at_end: NDArray[np.bool_]
 ) -> ExactRecursion:
-    """Return a recursion in exact fractions, with the results of known operators substituted.
+    """Return a recursion in which some states are 0. The two masks mark them at the start and the end of its rounds."""
+    # Replace the marked states by 0 wherever the rounds read them. All other states and inputs stand for themselves.
+    substitution = identity(recursion.transition.shape[1])
+    substitution[np.flatnonzero(at_start)] = 0
+    result = _substituted(recursion, substitution)
+    # Each row of the transition computes one state at the end.
+    result.transition[at_end] = 0
+    return result
 
-    Args:
-        recursion: the recursion in floats.
-        factor_by_kind: the known operators, which only multiply their argument. With `{"W": 1}`, mixing does nothing.
-        zero_before: mask of the states that are 0 before the rounds.
-        zero_after: mask of the states that are 0 after the rounds.
+
+def _without_known_operators(recursion: Recursion, factor_by_kind: Mapping[str, Fraction | int]) -> ExactRecursion:
+    """Return a recursion in exact fractions, without the operators that only multiply by a known factor.
+
+    For example, `factor_by_kind = {"W": 1}` replaces `W x` by x everywhere, so `W x` is no longer an input.
     """
     exact = _in_fractions(recursion)
-    # The rows of the transition are the states after the rounds, and its columns are the quantities before them.
-    exact.transition[zero_after] = 0
-    # Only the columns change: from (states, all results) to (states, unknown results). Multiplying a row by
-    # `old_from_new` replaces the known results by their formulas, and the states `zero_before` by 0.
-    old_from_new = _substitution(recursion.n_states, exact.operators, factor_by_kind, is_zero_state=zero_before)
-    new_transition = exact.transition @ old_from_new
-    unknown_operators = tuple(operator for operator in exact.operators if operator.kind not in factor_by_kind)
-    # `in_coordinates` converts the remaining rows in the same way: those of the output and of the operators.
-    return replace(exact, operators=unknown_operators).in_coordinates(old_from_new, new_transition)
+    substitution = _substitution(recursion.n_states, exact.operators, factor_by_kind)
+    remaining_operators = tuple(operator for operator in exact.operators if operator.kind not in factor_by_kind)
+    return _substituted(replace(exact, operators=remaining_operators), substitution)
+
+
+def _substituted(recursion: ExactRecursion, old_from_new: Exact) -> ExactRecursion:
+    """Return a recursion that reads new states and inputs, given `old (states, inputs) = old_from_new @ new ones`.
+
+    Each row of coefficients becomes `row @ old_from_new`. The transition keeps its rows, so it computes the old states.
+    """
+    return recursion.in_coordinates(old_from_new, transition=recursion.transition @ old_from_new)
 
 
 def _in_fractions(recursion: Recursion) -> ExactRecursion:
@@ -166,114 +177,102 @@ def _in_fractions(recursion: Recursion) -> ExactRecursion:
 
 
 def _substitution(
-    n_states: int,
-    operators: tuple[Operator, ...],
-    factor_by_kind: Mapping[str, Fraction | int],
-    is_zero_state: NDArray[np.bool_],
+    n_states: int, operators: tuple[Operator, ...], factor_by_kind: Mapping[str, Fraction | int]
 ) -> Exact:
-    """Return a matrix that expresses each state and each operator's result by the states and the unknown results.
+    """Return the matrix that expresses all states and inputs by those that remain without the known operators.
 
-    Its rows are (states, all results), and its columns are (states, unknown results). A result is known if its
-    operator's kind is in `factor_by_kind`. It is then this factor times the operator's argument.
+    A known operator multiplies its argument by the factor in `factor_by_kind`. For example, with the state x, the
+    inputs g and `W (x - g)`, and the factor 2 for W, only x and g remain:
+
+                     x   g
+        x          [ 1,  0]
+        g          [ 0,  1]
+        W (x - g)  [ 2, -2]
     """
-    unknown_places = [place for place, operator in enumerate(operators) if operator.kind not in factor_by_kind]
-    matrix = zeros(n_states + len(operators), n_states + len(unknown_places))
-    # States and unknown results stay as they are, except for the states that are always 0.
-    matrix[:n_states, :n_states] = identity(n_states)
-    matrix[np.flatnonzero(is_zero_state)] = 0
-    for column, place in enumerate(unknown_places, start=n_states):
-        row = n_states + place
-        matrix[row, column] = 1
-    # An argument has a coefficient for each row of the matrix, so `argument @ matrix` expresses it by the columns. It
-    # depends only on states and earlier results, so the rows that are not filled yet have the coefficient 0.
+    remains = [True] * n_states + [operator.kind not in factor_by_kind for operator in operators]
+    matrix = _unit_columns(np.array(remains))  # This leaves the rows of the known operators at 0.
     for row, operator in enumerate(operators, start=n_states):
         if operator.kind in factor_by_kind:
-            matrix[row] = factor_by_kind[operator.kind] * (operator.argument @ matrix)
+            # The argument is a combination of the rows above this one, which are finished.
+            argument = operator.argument[:row] @ matrix[:row]
+            matrix[row] = factor_by_kind[operator.kind] * argument
     return matrix
 
 
 def _minimal_recursion(first: ExactRecursion, later: ExactRecursion) -> ExactRecursion:
-    """Return the recursion of the `later` rounds with as few states and inputs as possible.
+    """Return the recursion of the `later` rounds with as few states and inputs as possible, and with its tied pairs.
 
-    `first` leads from x0 to the state where `later` begins. The result only has states that can be reached from there,
-    and that influence an operator or the output. Its `tied_pairs` are the states u and v that always satisfy `v = W u`.
+    A run applies `first` once to x0, and then `later` in every round. So `first` decides which states can occur.
     """
     tolerance = max(first.tolerance, later.tolerance)
     first = _without_zero_inputs(first)
-    starts = first.transition  # Its columns span the states at which the later rounds can begin.
-    # The states shrink in two steps: original -> reachable -> minimal. A matrix `a_from_b` converts b to a.
-    reachable, original_from_reachable = _reachable_part(later, starts, tolerance)
-    minimal, minimal_from_reachable = _observable_part(reachable, tolerance)
-
-    # The search for tied pairs needs the starts in minimal states, so they take the same two steps. The first step
-    # solves `original_from_reachable @ reachable_starts = starts`, which is possible because starts are reachable.
-    reachable_starts = _existing_solution(original_from_reachable, starts, tolerance)
-    minimal_starts = minimal_from_reachable @ reachable_starts
-    minimal_first = replace(first, transition=minimal_starts)
-    return replace(minimal, tied_pairs=tuple(_pairs_tied_by_mixing(minimal_first, minimal)))
+    first, later = _reachable_part(first, later, tolerance)
+    first, later = _observable_part(first, later, tolerance)
+    return replace(later, tied_pairs=tuple(_pairs_tied_by_mixing(first, later)))
 
 
 def _without_zero_inputs(first: ExactRecursion) -> ExactRecursion:
-    """Return the recursion of the first rounds without the inputs (results of operators) that are 0 for every x0.
+    """Return the recursion of the first rounds without the inputs (results of operators) that are 0 for every x0."""
+    # The first rounds read a single state, x0. It can have any value, so its basis is the 1 x 1 identity.
+    is_nonzero_input = _nonzero_inputs(first, state_basis=identity(1))
+    is_kept = np.concatenate([[True], is_nonzero_input])  # for x0, and then for each input
+    return _substituted(first, _unit_columns(is_kept))
 
-    Its only state is x0, so its columns are `[x0, inputs]`.
+
+def _reachable_part(
+    first: ExactRecursion, later: ExactRecursion, tolerance: Fraction
+) -> tuple[ExactRecursion, ExactRecursion]:
+    """Return both recursions with only the states that a run can reach. `later` also loses inputs that are always 0.
+
+    The reachable states form a subspace. The new states are coordinates in it: `old states = basis @ new states`.
     """
-    any_x0 = identity(1)  # a basis of the whole state space
-    is_nonzero_input = _nonzero_inputs(first, state_basis=any_x0)
-    is_kept_column = np.concatenate([[True], is_nonzero_input])
-    column_selection = identity(len(is_kept_column))[:, is_kept_column]
-    # `in_coordinates` selects the columns of the output and the operators, but expects a finished transition.
-    return first.in_coordinates(old_from_new=column_selection, transition=first.transition[:, is_kept_column])
+    basis, is_nonzero_input = _reachable_states_and_inputs(later, starts=first.transition, tolerance=tolerance)
+    # Let a later round read the new states and the nonzero inputs.
+    later = _substituted(later, _block_diagonal(basis, _unit_columns(is_nonzero_input)))
+    # Both transitions still compute the old states. Solve `basis @ new = old` for the new ones.
+    first = replace(first, transition=_existing_solution(basis, first.transition, tolerance))
+    later = replace(later, transition=_existing_solution(basis, later.transition, tolerance))
+    return first, later
 
 
-def _reachable_part(recursion: ExactRecursion, starts: Exact, tolerance: Fraction) -> tuple[ExactRecursion, Exact]:
-    """Keep the states that rounds reach from the columns `starts`, and the inputs that can differ from 0.
+def _observable_part(
+    first: ExactRecursion, later: ExactRecursion, tolerance: Fraction
+) -> tuple[ExactRecursion, ExactRecursion]:
+    """Return both recursions with only the states that influence an operator or the output of a later round.
 
-    Returns:
-        The smaller recursion, and the basis `[old states, new states]` of its states.
+    These are combinations of the old states: `new states = projection @ old states`.
     """
-    basis, is_nonzero_input = _reachable_states_and_inputs(recursion, starts, tolerance)
-    input_selection = identity(len(is_nonzero_input))[:, is_nonzero_input]
-    old_from_new = _block_diagonal(basis, input_selection)
-    # The new transition solves `basis @ next_in_basis = transition @ old_from_new`.
-    next_in_basis = _existing_solution(basis, recursion.transition @ old_from_new, tolerance)
-    return recursion.in_coordinates(old_from_new, next_in_basis), basis
-
-
-def _observable_part(recursion: ExactRecursion, tolerance: Fraction) -> tuple[ExactRecursion, Exact]:
-    """Keep the states that influence an operator or the output, and all inputs.
-
-    Returns:
-        The smaller recursion, and the matrix `[new states, old states]` that gives its states.
-    """
-    projection = _observable_rows(recursion, tolerance)  # [new states, old states]
-    # Old states with the same projection behave alike, so any right inverse can lead back to the old states.
-    right_inverse = _existing_solution(projection, identity(len(projection)), tolerance)  # [old states, new states]
-    old_from_new = _block_diagonal(right_inverse, identity(recursion.n_inputs))
-    reduced_transition = projection @ recursion.transition @ old_from_new
-    return recursion.in_coordinates(old_from_new, reduced_transition), projection
+    projection = _observable_rows(later, tolerance)
+    # Let a later round read the new states. Going back to the old ones cannot restore the part that the projection
+    # drops, but that part influences nothing. So any matrix with `projection @ old_from_new = I` will do.
+    old_from_new = _existing_solution(projection, identity(len(projection)), tolerance)
+    later = _substituted(later, _block_diagonal(old_from_new, identity(later.n_inputs)))
+    # Both transitions still compute the old states. Project them to the new ones.
+    first = replace(first, transition=projection @ first.transition)
+    later = replace(later, transition=projection @ later.transition)
+    return first, later
 
 
 def _reachable_states_and_inputs(
     recursion: ExactRecursion, starts: Exact, tolerance: Fraction
 ) -> tuple[Exact, NDArray[np.bool_]]:
-    """Return a basis of the states that rounds reach from the columns `starts`, and which inputs can be nonzero.
+    """Return a basis of the states that rounds reach from the columns of `starts`, and a mask of the nonzero inputs.
 
-    `recursion.transition` maps the states and the inputs of a round to the next states. Numbers below `tolerance` count
-    as 0.
+    A round computes `A @ states + B @ inputs`. The two results depend on each other. An input such as `W x` can only be
+    nonzero if the rounds reach a nonzero x. In turn, a nonzero input makes its column of B reachable.
     """
-    from_states, from_inputs = np.hsplit(recursion.transition, [recursion.n_states])
-    space = invariant_space(from_states, starts, tolerance)
-    is_nonzero_input = _nonzero_inputs(recursion, space)
+    A, B = np.hsplit(recursion.transition, [recursion.n_states])
+    reachable = invariant_space(A, starts, tolerance)  # the span of starts, A starts, A^2 starts, ...
+    is_nonzero_input = _nonzero_inputs(recursion, reachable)
     if len(is_nonzero_input) == 0:  # The round has no inputs.
-        return space, is_nonzero_input
-    # Nonzero inputs enlarge the space, and a larger space can make further inputs nonzero. Repeat until none is new.
+        return reachable, is_nonzero_input
+    # Update both in turn, until no further input becomes nonzero.
     while True:
-        space = invariant_space(from_states, np.hstack([space, from_inputs[:, is_nonzero_input]]), tolerance)
+        reachable = invariant_space(A, np.hstack([reachable, B[:, is_nonzero_input]]), tolerance)
         was_nonzero_input = is_nonzero_input
-        is_nonzero_input = _nonzero_inputs(recursion, space)
+        is_nonzero_input = _nonzero_inputs(recursion, reachable)
         if np.array_equal(was_nonzero_input, is_nonzero_input):
-            return space, is_nonzero_input
+            return reachable, is_nonzero_input
 
 
 def _observable_rows(recursion: ExactRecursion, tolerance: Fraction) -> Exact:
@@ -295,52 +294,56 @@ def _observable_rows(recursion: ExactRecursion, tolerance: Fraction) -> Exact:
 def _pairs_tied_by_mixing(first: ExactRecursion, later: ExactRecursion) -> Iterator[Operator]:
     """Yield each pair (u, v) that always satisfies `v = W u`, as an `Operator` with the argument u and the value v.
 
-    u and v are linear combinations of the states. W stands for the mixing matrix or the Laplacian. For example, a
-    method such as LEAD may add a vector z to u in every round, and `W z` to v.
-
-    The relation follows by induction from two conditions:
-
-    1. After the `first` rounds, u is a combination of arguments of W, and v the same combination of their results.
-    2. The same is true for the changes of u and v in a `later` round.
+    u and v are linear combinations of the states, and W is the mixing matrix or the Laplacian. If both start at 0, and
+    v gains `W z` whenever u gains a vector z, then `v = W u` holds for ever. LEAD is a method with such a pair.
     """
-    n_states, n_states_and_inputs = later.transition.shape
-    state_rows = identity(n_states_and_inputs)[:n_states]  # each state as a row over (states, inputs)
-    change_in_later_round = later.transition - state_rows
-    value_after_first_rounds = first.transition
-    # Both conditions are solved at once, with the columns `[condition 2 | condition 1]`. The value after the first
-    # rounds counts as a change from 0.
-    changes = np.hstack([change_in_later_round, value_after_first_rounds])
+    # A row says what one state gains: in a later round (left columns), and in the first rounds (right columns).
+    changes = np.hstack([_state_changes(later), first.transition])
+    state_rows = _state_rows(later)
     for kind in ("W", "laplacian"):
+        # The rounds compute `W z` for some vectors z. The arguments are these z, and the values are their `W z`.
         later_arguments, later_values = _rows_of_operators(later, kind)
         if len(later_arguments) == 0:
             continue
         first_arguments, first_values = _rows_of_operators(first, kind)
-        # Each condition has its own uses of W, with their own weights, so these rows only fill its own columns.
+        # Give them the same columns as `changes`: the later round on the left, and the first rounds on the right.
         arguments = _block_diagonal(later_arguments, first_arguments)
         values = _block_diagonal(later_values, first_values)
-        # The weights satisfy `u_weights @ changes = c @ arguments` and `v_weights @ changes = c @ values`, for some c.
         for u_weights, v_weights in _matching_combinations(changes, arguments, values, later.tolerance):
             yield Operator(kind, argument=u_weights @ state_rows, value=v_weights @ state_rows)
+
+
+def _state_rows(recursion: ExactRecursion) -> Exact:
+    """Return each state as a row over (states, inputs). Two states and one input give `[[1, 0, 0], [0, 1, 0]]`."""
+    n_states, n_states_and_inputs = recursion.transition.shape
+    return identity(n_states_and_inputs)[:n_states]
+
+
+def _state_changes(recursion: ExactRecursion) -> Exact:
+    """Return a row for each state: its value after a round minus its value before."""
+    return recursion.transition - _state_rows(recursion)
 
 
 def _matching_combinations(
     changes: Exact, arguments: Exact, values: Exact, tolerance: Fraction
 ) -> Iterator[tuple[Exact, Exact]]:
-    """Yield pairs (a, b) of weights of the states, such that the change of combination b is W times that of a.
+    """Yield weights (a, b) for two combinations of the states, of which one gains a vector z, and the other `W z`.
 
-    A row of `changes` says how one state changes. `arguments` and `values` have a row for each use of a mixing matrix
-    W: a vector z, and `W z`. All three have the same columns.
+    Row i of `changes` is the gain of state i. The rows of `arguments` are the vectors that the method multiplies by W,
+    and the rows of `values` are the products. So the weights must satisfy, with some further weights c:
 
-    A pair qualifies if some weights c satisfy `a @ changes = c @ arguments` and `b @ changes = c @ values`. The yielded
-    pairs span all such pairs. Numbers below `tolerance` count as 0.
+        a @ changes = c @ arguments    (this is z)
+        b @ changes = c @ values       (this is W z)
+
+    The yielded pairs span all solutions. Numbers below `tolerance` count as 0.
     """
     n_states = len(changes)
-    # Both conditions together are `[a, b, c] @ equations = 0`, with these rows of blocks:
-    #     a: [ changes,    0      ]
-    #     b: [ 0,          changes]
-    #     c: [-arguments, -values ]
-    equations = np.vstack([_block_diagonal(changes, changes), -np.hstack([arguments, values])])
-    for solution in null_space(equations.T, tolerance).T:
+    # Transposed, these are the usual linear equations `matrix @ (a, b, c) = 0`.
+    zero = zeros(*changes.T.shape)
+    equation_of_a = np.hstack([changes.T, zero, -arguments.T])
+    equation_of_b = np.hstack([zero, changes.T, -values.T])
+    solutions = null_space(np.vstack([equation_of_a, equation_of_b]), tolerance)  # one in each column
+    for solution in solutions.T:
         a, b, _c = np.split(solution, [n_states, 2 * n_states])
         yield a, b
 
@@ -352,24 +355,26 @@ def _rows_of_operators(recursion: ExactRecursion, kind: str) -> tuple[Exact, Exa
 
 
 def _nonzero_inputs(recursion: ExactRecursion, state_basis: Exact) -> NDArray[np.bool_]:
-    """Return for each input whether it can be nonzero, if the state is in the span of `state_basis`.
+    """Return for each input whether it can be nonzero, if the state is in the span of the columns of `state_basis`.
 
-    Each input is the result of one operator. Gradients and compression errors can always be nonzero. Mixing and
-    subgradients need a nonzero argument. For a subgradient, think of the disagreement, where 0 means equal on all
-    nodes: nodes that pass the same point to a prox get the same result.
+    Each input is the result of one operator. A gradient or a compression error can always be nonzero. Mixing needs a
+    nonzero argument. So does a subgradient: if the arguments of a prox do not differ between the nodes, neither do its
+    results.
     """
-    n_operators = len(recursion.operators)
-    # This matrix converts a row over (states, inputs) into a row over (basis vectors, inputs).
-    to_basis = _block_diagonal(state_basis, identity(n_operators))
-    is_nonzero_basis_vector = np.ones(state_basis.shape[1], bool)  # the state may contain any of them
-    is_nonzero = np.zeros(n_operators, bool)
+    n_states = len(state_basis)
+    is_nonzero = np.zeros(len(recursion.operators), bool)
+    # An argument is computed from the states and from earlier inputs, so the inputs can be decided in their order.
     for place, operator in enumerate(recursion.operators):
-        # An argument depends only on the state and on earlier inputs, which are already decided.
-        nonzero_columns = np.concatenate([is_nonzero_basis_vector, is_nonzero])
-        argument_coefficients = (operator.argument @ to_basis)[nonzero_columns]
-        has_nonzero_argument = (abs(argument_coefficients) > recursion.tolerance).any()
+        state_coefficients, input_coefficients = np.split(operator.argument, [n_states])
+        contributions = np.concatenate([state_coefficients @ state_basis, input_coefficients[is_nonzero]])
+        has_nonzero_argument = (abs(contributions) > recursion.tolerance).any()
         is_nonzero[place] = operator.kind in ("gradient", "error") or has_nonzero_argument
     return is_nonzero
+
+
+def _unit_columns(is_kept: NDArray[np.bool_]) -> Exact:
+    """Return the marked columns of the identity matrix. So `row @ result` has only the marked entries of a row."""
+    return identity(len(is_kept))[:, is_kept]
 
 
 def _existing_solution(matrix: Exact, right: Exact, tolerance: Fraction) -> Exact:
@@ -390,10 +395,16 @@ def _block_diagonal(upper: Exact, lower: Exact) -> Exact:
 def rests_at_optimum(
     mean: ExactRecursion, disagreement: ExactRecursion, spectrum: dict[str, Interval], matrices_may_change: bool
 ) -> bool:
-    """Return whether the minimiser is a fixed point for all possible gradients of the nodes at this point.
+    """Return whether a method has a fixed point at which the model of every node is the minimiser.
 
-    `mean` and `disagreement` are the recursions of the nodes' mean and of their disagreement. `spectrum` has the range
-    of the eigenvalues of each matrix.
+    This needs two things. The mean model must stay at the minimiser. The nodes must also keep equal models, although
+    their own gradients at the minimiser differ.
+
+    Args:
+        mean: the recursion of the nodes' mean.
+        disagreement: the recursion of their deviations from the mean.
+        spectrum: the interval of the eigenvalues of the mixing matrix "W" and of the "laplacian", by these names.
+        matrices_may_change: whether every round may use another mixing matrix or Laplacian.
     """
     return _mean_stays_at_optimum(mean) and _nodes_can_agree(disagreement, spectrum, matrices_may_change)
 
@@ -401,13 +412,13 @@ def rests_at_optimum(
 def _mean_stays_at_optimum(mean: ExactRecursion) -> bool:
     """Return whether every optimum is a fixed point of the recursion of the nodes' mean.
 
-    The recursion treats all coordinates alike, so an optimum is three numbers (point, gradient, subgradient) with
-    `gradient + subgradient = 0`. Each such triple is a combination of (1, 0, 0) and (0, -1, 1). The recursion is
-    linear, so it is enough to test these two. Without a composite term, only the first one occurs.
+    The recursion is linear, so a test with the number 1 covers all values, and two tests cover their sums. It contains
+    no mixing matrix, so the tests need no eigenvalues.
     """
-    # The recursion of the mean contains no mixing matrices, so it needs no eigenvalues.
+    # The optimum can be any point, and the gradient is 0 there.
     if not _has_fixed_point(mean, point=1, gradient=0, subgradient=0, eigenvalues={}):
         return False
+    # With a composite term, the gradient can also be nonzero. A subgradient of that term then cancels it.
     has_composite = any(operator.kind == "subgradient" for operator in mean.operators)
     return not has_composite or _has_fixed_point(mean, point=0, gradient=-1, subgradient=1, eigenvalues={})
 
@@ -418,11 +429,12 @@ def _nodes_can_agree(disagreement: ExactRecursion, spectrum: dict[str, Interval]
     The recursion describes deviations from the nodes' mean. Equal models are `point=0`, and equal subgradients of the
     composite term are `subgradient=0`. The recursion is linear, so `gradient=1` stands for any nonzero deviation.
     """
-    if matrices_may_change:  # one fixed point must fit all matrices, so no eigenvalue may be assumed
+    if matrices_may_change:
+        # One fixed point must fit all matrices. If it gets no eigenvalues, the test demands that the nodes only mix
+        # vectors on which they already agree. Then the matrix does not matter.
         return _has_fixed_point(disagreement, point=0, gradient=1, subgradient=0, eigenvalues={})
 
-    # The fixed point may depend on the eigenvalues. It exists if certain polynomials in them are 0. A polynomial is
-    # either 0 everywhere or has few roots, so testing enough samples covers the whole spectrum.
+    # With constant matrices, each eigenvalue may have a different fixed point.
     samples = _sample_eigenvalues(disagreement, spectrum)
     return all(
         _has_fixed_point(disagreement, point=0, gradient=1, subgradient=0, eigenvalues=sample) for sample in samples
@@ -432,20 +444,21 @@ def _nodes_can_agree(disagreement: ExactRecursion, spectrum: dict[str, Interval]
 def _sample_eigenvalues(recursion: ExactRecursion, spectrum: dict[str, Interval]) -> Iterator[dict[str, Fraction]]:
     """Yield enough eigenvalues to test for a fixed point in all of `spectrum`, as `{name of the matrix: eigenvalue}`.
 
-    A fixed point exists if certain determinants are 0. These are polynomials in the eigenvalues. A polynomial that is
-    0 at `degree + 1` values is 0 in the whole interval, so a grid with that many values for each matrix is enough.
+    A fixed point solves a linear system, in which k equations contain an eigenvalue. The determinants that decide
+    whether it has a solution are therefore polynomials of degree at most k. If such a polynomial is 0 at k + 1 values,
+    it is 0 everywhere. So k + 1 samples for each matrix are enough.
     """
+    # Each operator and each tied pair has at most one equation with an eigenvalue: `value = eigenvalue * argument`.
+    max_degree = len(recursion.operators) + len(recursion.tied_pairs)
+    n_samples = max_degree + 1
+
     # The kind of an operator that applies a matrix is the name of this matrix, such as "W".
     used_names = {operator.kind for operator in recursion.operators}
     matrix_names = [name for name in spectrum if name in used_names]
-    # Each operator gives at most one equation `value = eigenvalue * argument`. So does each tied pair, which is two
-    # combinations of states with `v = W u`. Each such row raises the degree of a determinant by at most 1.
-    max_degree = len(recursion.operators) + len(recursion.tied_pairs)
-    n_samples = max_degree + 1
     grids = []
     for name in matrix_names:
         low, high = spectrum[name]
-        grids.append([low + (high - low) * Fraction(k, n_samples) for k in range(n_samples)])
+        grids.append([low + (high - low) * Fraction(step, n_samples) for step in range(n_samples)])
     for eigenvalues in itertools.product(*grids):
         yield dict(zip(matrix_names, eigenvalues, strict=True))
 
@@ -460,10 +473,9 @@ def _has_fixed_point(
     operator kinds, such as "W".
     """
     # An equation `(row, value)` means `row @ (states, results of operators) = value`.
-    state_changes = recursion.transition - identity(recursion.transition.shape[1])[: recursion.n_states]
-    equations: list[tuple[Exact, int]] = [(change, 0) for change in state_changes]
+    equations: list[tuple[Exact, int]] = [(change, 0) for change in _state_changes(recursion)]
     equations.append((recursion.output, point))
-    # A tied pair is two combinations of states with `v = W u`. It gives the same equation as an operator W.
+    # Tied pairs are operators, too. They say that one state is W times another one.
     for operator in (*recursion.operators, *recursion.tied_pairs):
         if operator.kind in eigenvalues:
             equations.append((operator.value - eigenvalues[operator.kind] * operator.argument, 0))
