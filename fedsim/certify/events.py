@@ -9,14 +9,17 @@ tangents at the minimiser. The function
 changes by the flow between events, by a jump at each gradient event of a node (rate 1), and by another jump at each
 exchange (at the rate of the edge). The constants of the network bound the quadratic form of `Lam^+` at a jump: by
 `chi1` for a gradient event, and by `2 chi2` for an exchange. In a direction of disagreement, `Lam` is a number between
-its extreme eigenvalues. `v / Lam` and `Lam m`, with the message m, are separate variables that satisfy this bound.
+its extreme eigenvalues. `Lam^+ v` and `Lam m`, with the message m, are separate variables that satisfy this bound.
 
 The events change a node's state v as follows. `residual` and `message` are linear functions of v.
 
 - A gradient event adds `gradient_jump * e`, where `e = gradient + residual`.
 - An exchange (gossip) adds `gossip_jump * (m_i - m_j)`, where m is the `message` of each of the two nodes.
 
-`v / Lam` is short for `Lam^+ v`, with the pseudo-inverse `Lam^+`.
+`Lam^+` is the pseudo-inverse of `Lam`. Names in the code call `Lam^+ v` the state "over the Laplacian".
+
+The code represents a vector, such as e, by its row of coefficients over the variables of an inequality. A quadratic
+expression is then a matrix. For example, `np.outer(e, e)` stands for `|e|^2`.
 
 References: Nabli & Oyallon, JMLR 26(207), 2025, for the events, `chi1` and `chi2`. The inequality was derived for
 fedsim.
@@ -38,7 +41,6 @@ from fedsim.certify.inequalities import (
     SCALAR_BASIS,
     Array,
     ConvexityFactors,
-    Form,
     Multiplier,
     convexity_form,
     eigenvalue_form,
@@ -91,33 +93,51 @@ class Table:
 def split(dynamics: Dynamics, common_start: bool) -> tuple[Table, Table]:
     """Return two tables of a method's coefficients: one for the nodes' mean, and one for their disagreement.
 
-    Both are in exact fractions, and have as few variables as possible (a minimal realisation). A direction of the state
-    only stays if the vectors `entering` the state can reach it, and if it affects one of the `readouts`.
+    Both are in exact fractions, and have as few variables as possible (a minimal realisation). `common_start` says
+    whether all nodes start from the same point x0.
 
     Raises:
         Unsupported: the table has features without a known inequality, or the minimiser is not a fixed point.
     """
     _refuse_unsupported_features(dynamics)
     table, start_columns, tolerance = _in_fractions(dynamics)  # numbers below `tolerance` count as 0
-    # These are coefficients, with one entry for each variable. A node's first state is their combination with its x0,
-    # its own gradient and the mean gradient.
-    x0, own_gradient, mean_gradient = start_columns
-    # The method reads its state in these rows: where to take a gradient, what to add to it, and the output model.
-    readouts = [table.point, table.residual, table.output]
-
-    # Averaged over the nodes, their own gradients are the mean gradient, and exchanges cancel.
-    entering_mean = [table.gradient_jump, x0, own_gradient + mean_gradient]
-    mean = _minimal_table(table, entering=entering_mean, readouts=readouts, tolerance=tolerance)
-
-    # Of the start, only what differs between the nodes enters their disagreement.
-    differing_starts = [own_gradient] if common_start else [x0, own_gradient]
-    entering_disagreement = [table.gradient_jump, table.gossip_jump, *differing_starts]
-    disagreement = _minimal_table(
-        table, entering=entering_disagreement, readouts=[*readouts, table.message], tolerance=tolerance
-    )
-
+    mean = _table_of_mean(table, start_columns, tolerance)
+    disagreement = _table_of_disagreement(table, start_columns, common_start, tolerance)
     _check_minimiser_is_fixed_point(mean, disagreement, tolerance)
-    return replace(mean, gossip_jump=0 * mean.gossip_jump), disagreement  # exchanges do not change the mean
+    return mean, disagreement
+
+
+def _table_of_mean(table: Table, start_columns: list[Exact], tolerance: Fraction) -> Table:
+    """Return the smallest table that describes the mean of the nodes' states.
+
+    A node's first state has three terms: each of the `start_columns` times x0, its own gradient or the mean gradient.
+    """
+    x0_column, own_gradient_column, mean_gradient_column = start_columns
+    # On average, the nodes' own gradients are the mean gradient, so these two columns multiply the same vector.
+    gradient_column = own_gradient_column + mean_gradient_column
+    mean = _minimal_table(
+        table,
+        entering=[table.gradient_jump, x0_column, gradient_column],
+        readouts=[table.point, table.residual, table.output],
+        tolerance=tolerance,
+    )
+    return replace(mean, gossip_jump=0 * mean.gossip_jump)  # Exchanges do not change the mean.
+
+
+def _table_of_disagreement(table: Table, start_columns: list[Exact], common_start: bool, tolerance: Fraction) -> Table:
+    """Return the smallest table that describes the deviations of the nodes' states from their mean.
+
+    A node's first state has three terms: each of the `start_columns` times x0, its own gradient or the mean gradient.
+    """
+    x0_column, own_gradient_column, _ = start_columns
+    # The mean gradient is equal on all nodes, so it causes no deviation. With a common start, neither does x0.
+    differing_starts = [own_gradient_column] if common_start else [x0_column, own_gradient_column]
+    return _minimal_table(
+        table,
+        entering=[table.gradient_jump, table.gossip_jump, *differing_starts],
+        readouts=[table.point, table.residual, table.output, table.message],
+        tolerance=tolerance,
+    )
 
 
 def _refuse_unsupported_features(dynamics: Dynamics) -> None:
@@ -135,12 +155,16 @@ def _refuse_unsupported_features(dynamics: Dynamics) -> None:
 def _check_minimiser_is_fixed_point(mean: Table, disagreement: Table, tolerance: Fraction) -> None:
     """Raise `Unsupported` unless the nodes can stay at the minimiser. Numbers below `tolerance` count as 0.
 
-    The two tables describe the nodes' mean, and their deviations from it.
+    There, all nodes have the same model x, and their gradients g_i have the mean 0. So the two tables see:
+
+                        point   gradient
+        mean            x       0
+        disagreement    0       g_i
+
+    The tables are linear, so a test with x = 1 and g_i = 1 covers all values.
     """
-    # The mean model is the minimiser, and the mean gradient is 0. The tables are linear, so 1 stands for any value.
     mean_stays = _has_fixed_point(mean, point=1, gradient=0, must_be_zero=[], tolerance=tolerance)
-    # The nodes' gradients deviate from their mean, but their models do not. Neither may their messages, or else an
-    # exchange would move the nodes. The mean needs no such condition, because exchanges never change it.
+    # An exchange moves two nodes unless their messages are equal. So the disagreement of the messages must be 0.
     disagreement_stays = _has_fixed_point(
         disagreement, point=0, gradient=1, must_be_zero=[disagreement.message], tolerance=tolerance
     )
@@ -182,23 +206,26 @@ def _fractions_by_name(blocks: dict[str, Array]) -> tuple[dict[str, Exact], Frac
 
 
 def _minimal_table(table: Table, entering: list[Exact], readouts: list[Exact], tolerance: Fraction) -> Table:
-    """Return a method's table of coefficients with as few variables as possible.
+    """Return a table without the directions of the state that are never reached, or never read.
 
     `entering` has the vectors that are added to the state (starts and jumps). `readouts` has the rows that read from
     it, such as the output. Numbers below `tolerance` count as 0.
     """
-    # Keep the directions that the flow can reach from the entering vectors.
-    old_from_reachable = invariant_space(table.flow, np.stack(entering).T, tolerance)  # [old, reachable]
-    reachable_from_old = _left_inverse(old_from_reachable, tolerance)
-    reachable_flow = reachable_from_old @ table.flow @ old_from_reachable
-    reachable_readouts = np.stack(readouts) @ old_from_reachable
+    # The flow carries the entering vectors through a subspace. Use the coordinates in its basis as the variables.
+    basis = invariant_space(table.flow, np.column_stack(entering), tolerance)  # [old variables, new variables]
+    reachable_table = table.in_coordinates(new_from_old=_left_inverse(basis, tolerance), old_from_new=basis)
+    reachable_readouts = np.stack(readouts) @ basis
+    return _observable_table(reachable_table, reachable_readouts, tolerance)
 
-    # Of these, keep those that ever influence a readout. `invariant_space` takes columns, hence the transposes.
-    new_from_reachable = invariant_space(reachable_flow.T, reachable_readouts.T, tolerance).T  # [new, reachable]
-    reachable_from_new = _right_inverse(new_from_reachable, tolerance)
-    return table.in_coordinates(
-        new_from_old=new_from_reachable @ reachable_from_old, old_from_new=old_from_reachable @ reachable_from_new
-    )
+
+def _observable_table(table: Table, readouts: Exact, tolerance: Fraction) -> Table:
+    """Return a table with only those directions of the state that the rows of `readouts` read, now or later.
+
+    The new variables are a basis of the rows `readouts`, `readouts @ flow`, `readouts @ flow @ flow`, and so on.
+    """
+    # `invariant_space` works with columns, so the rows are transposed and back.
+    rows = invariant_space(table.flow.T, readouts.T, tolerance).T  # [new variables, old variables]
+    return table.in_coordinates(new_from_old=rows, old_from_new=_right_inverse(rows, tolerance))
 
 
 def _left_inverse(basis: Exact, tolerance: Fraction) -> Exact:
@@ -290,17 +317,18 @@ class EventInequalities:
 
     @property
     def sizes(self) -> tuple[int, ...]:
-        """Sizes of the matrices of the six inequalities, which have a row for each of their variables.
-
-        The state v and `v / Lam` have one row for each variable of the table. The gradient u and `Lam m` have one row.
-        """
-        n_mean = len(self.mean.flow)
-        n_disagreement = len(self.disagreement.flow)
-        mean_decrease = mean_bound = n_mean + 1  # v, u
-        disagreement_bound = n_disagreement + 1 + n_disagreement  # v, u, v / Lam
-        disagreement_decrease = disagreement_bound + 1  # also Lam m
-        gradient_jump = gossip_jump = 1  # these two inequalities compare numbers
-        return mean_decrease, disagreement_decrease, mean_bound, disagreement_bound, gradient_jump, gossip_jump
+        """Sizes of the matrices of the six inequalities, which have a row for each of their variables."""
+        # The state has p entries, and so does `Lam^+` times the state. The gradient and the message have one each.
+        p_mean = len(self.mean.flow)
+        p_disagreement = len(self.disagreement.flow)
+        return (
+            p_mean + 1,  # decrease for the mean: state, gradient
+            2 * p_disagreement + 2,  # decrease for the disagreement: state, gradient, Lam^+ state, Lam message
+            p_mean + 1,  # lower bound for the mean: state, gradient
+            2 * p_disagreement + 1,  # lower bound for the disagreement: state, gradient, Lam^+ state
+            1,  # scalar inequality for the gradient jump
+            1,  # scalar inequality for the gossip jump
+        )
 
     def in_floats(self) -> EventInequalities:
         return replace(
@@ -325,195 +353,172 @@ class EventInequalities:
         yield self._multiplier_of_disagreement(speed, variables_of)
         yield self._multiplier_over_laplacian(speed, variables_of)
         # The others bring in known facts about the events, the nodes' functions, and the Laplacian.
-        yield from self._bounds_of_jumps(variables_of)
+        yield self._bound_of_gradient_jumps(variables_of)
+        yield self._bound_of_gossip_jumps(variables_of)
         yield self._convexity_multiplier(speed, variables_of)
         yield from self._laplacian_multipliers(variables_of)
 
     def _multiplier_of_mean(self, speed: Any, variables_of: _VariablesByInequality) -> Multiplier:
-        """Return the `Multiplier` for the matrix P of the term `T = v' P v` of V, where v is the nodes' mean state.
+        """Return the unknown matrix P of the term `T = n v' P v` of V, where v is the mean state of the n nodes.
 
-        T enters the lower bound as it is. It enters the decrease as `-(speed T + expected rate of change of T)`.
+        The lower bound of V gets T. The decrease gets `-(speed T + expected rate of change of T)`.
+
+        A jump d at one node moves v by `d / n`. So it changes T by `2 v' P d` (first order) plus `d' P d / n` (second
+        order). Only gradient events count, because exchanges do not move the mean.
         """
+        mean = variables_of.mean_decrease
+        disagreement = variables_of.disagreement_decrease
+        bound = variables_of.mean_bound
         jump = self.mean.gradient_jump
-        one_over_n = self.network.one_over_n
 
-        def squared_jumps(P: Array, variables: _Variables) -> Array:
-            """Return `(1/n) (jump' P jump) e^2`, the second-order change of T by gradient events.
+        def second_order(P: Array, variables: _Variables) -> Array:
+            return self.network.one_over_n * variables.squared_gradient_jumps(P, jump)
 
-            An event adds `jump * e` at a single node. The share 1/n of its square belongs to the mean.
-            """
-            e = variables.gradient_plus_residual
-            return one_over_n * _scaled_product(_squared_jump(P, jump), e, e)
-
-        def decrease(P: Array) -> Array:
-            variables = variables_of.mean_decrease
-            drift = variables.drift(P, variables.state, speed)  # `speed T` plus the first-order change of T
-            return -drift - squared_jumps(P, variables)
-
+        # The second order is a sum of squares over the nodes. Such a sum has one part from the nodes' mean, and one
+        # from their disagreement, so it enters both inequalities of the decrease.
         forms = {
-            _MEAN_DECREASE: decrease,
-            # The squares of e are summed over the nodes, so the disagreement in e counts, too.
-            _DISAGREEMENT_DECREASE: lambda P: -squared_jumps(P, variables_of.disagreement_decrease),
-            _MEAN_BOUND: lambda P: _bilinear_form(variables_of.mean_bound.state, P, variables_of.mean_bound.state),
+            _MEAN_DECREASE: lambda P: -mean.drift(P, mean.state, speed) - second_order(P, mean),
+            _DISAGREEMENT_DECREASE: lambda P: -second_order(P, disagreement),
+            _MEAN_BOUND: lambda P: _bilinear_form(bound.state, P, bound.state),
         }
         return Multiplier(basis=symmetric_basis(len(jump)), cone="free", forms=forms)
 
     def _multiplier_of_disagreement(self, speed: Any, variables_of: _VariablesByInequality) -> Multiplier:
-        """Return the `Multiplier` for the matrix P of the term `T = v' P v` of V, where v is the nodes' disagreement.
+        """Return the unknown matrix P of the term `T = v' P v` of V, where v is the nodes' deviation from their mean.
 
-        T enters the lower bound as it is. It enters the decrease as `-(speed T + expected rate of change of T)`. A jump
-        d changes T by `2 v' P d` (first order) plus `d' P d` (the squared jump).
+        The lower bound of V gets T. The decrease gets `-(speed T + expected rate of change of T)`.
+
+        A jump d at one node changes T by `2 v' P d` (first order) plus `(1 - 1/n) d' P d` (second order). The share 1/n
+        is missing because the mean moves along with the node.
         """
-        gradient_jump = self.disagreement.gradient_jump
-        gossip_jump = self.disagreement.gossip_jump
-        share_of_other_nodes = 1 - self.network.one_over_n
+        mean = variables_of.mean_decrease
+        disagreement = variables_of.disagreement_decrease
+        bound = variables_of.disagreement_bound
+        jump = self.disagreement.gradient_jump
 
-        def squared_gradient_jumps(P: Array, variables: _Variables) -> Array:
-            """Return `(1 - 1/n) (gradient_jump' P gradient_jump) e^2`.
+        def second_order_of_gradients(P: Array, variables: _Variables) -> Array:
+            return (1 - self.network.one_over_n) * variables.squared_gradient_jumps(P, jump)
 
-            An event adds `gradient_jump * e` at a single node. The share 1/n of its square belongs to the mean, and the
-            rest to the disagreement.
-            """
-            e = variables.gradient_plus_residual
-            return share_of_other_nodes * _scaled_product(_squared_jump(P, gradient_jump), e, e)
-
-        def decrease(P: Array) -> Array:
-            """Return `-(speed * T + expected rate of change of T)` for the term `T = v' P v`, as a quadratic form."""
-            variables = variables_of.disagreement_decrease
-            m, laplacian_m = variables.message, variables.laplacian_times_message
-            # This is `speed * T`, plus the first-order change by the flow and by gradient events.
-            drift = variables.drift(P, variables.state, speed)
-            without_exchanges = drift + squared_gradient_jumps(P, variables)
-            # Summed over the edges with their rates, the differences `m_i - m_j` give `Lam m`, and their squares give
-            # `m' Lam m`. An exchange moves both of its nodes, so each square counts twice.
-            first_order_exchanges = variables.exchange(P, laplacian_m)
-            squared_exchanges = 2 * _scaled_product(_squared_jump(P, gossip_jump), laplacian_m, m)
-            return -(without_exchanges + first_order_exchanges + squared_exchanges)
-
-        def lower_bound(P: Array) -> Array:
-            v = variables_of.disagreement_bound.state
-            return _bilinear_form(v, P, v)
-
+        # The second order is a sum of squares over the nodes. Such a sum has one part from the nodes' mean, and one
+        # from their disagreement, so it enters both inequalities of the decrease.
         forms = {
-            # The squares of e are summed over the nodes, so the mean of e counts, too.
-            _MEAN_DECREASE: lambda P: -squared_gradient_jumps(P, variables_of.mean_decrease),
-            _DISAGREEMENT_DECREASE: decrease,
-            _DISAGREEMENT_BOUND: lower_bound,
+            _MEAN_DECREASE: lambda P: -second_order_of_gradients(P, mean),
+            _DISAGREEMENT_DECREASE: lambda P: (
+                -(
+                    disagreement.drift(P, disagreement.state, speed)
+                    + second_order_of_gradients(P, disagreement)
+                    + disagreement.first_order_of_exchanges(P)
+                    + disagreement.second_order_of_exchanges(P)
+                )
+            ),
+            _DISAGREEMENT_BOUND: lambda P: _bilinear_form(bound.state, P, bound.state),
         }
-        return Multiplier(basis=symmetric_basis(len(gradient_jump)), cone="free", forms=forms)
+        return Multiplier(basis=symmetric_basis(len(jump)), cone="free", forms=forms)
 
     def _multiplier_over_laplacian(self, speed: Any, variables_of: _VariablesByInequality) -> Multiplier:
-        """Return the `Multiplier` for the matrix P of the term `T = v' P Lam^+ v` of V, for the nodes' disagreement v.
+        """Return the unknown matrix P of the term `T = v' P Lam^+ v` of V, where v is the nodes' disagreement.
 
-        T enters the lower bound as it is. It enters the decrease as `-(speed T + expected rate of change of T)`, but
-        here only with the first-order changes.
+        The lower bound of V gets T. The decrease gets `-(speed T + first-order change of T)`.
 
-        The squared jumps take a detour through the scalar inequalities `s - jump' P jump > 0`. This multiplier supplies
-        their part `-jump' P jump`. `_bounds_of_jumps` supplies s, and subtracts the squared jumps from the decrease.
+        The second-order change depends on the node or edge of an event, so other multipliers bound it. They need a
+        number s with `s - jump' P jump > 0`, for each of the two jumps. P adds `-jump' P jump` to this inequality.
         """
+        disagreement = variables_of.disagreement_decrease
+        bound = variables_of.disagreement_bound
         gradient_jump = self.disagreement.gradient_jump
         gossip_jump = self.disagreement.gossip_jump
 
         def decrease(P: Array) -> Array:
-            """Return `-(speed * T + first-order change of T)`, as a quadratic form."""
-            variables = variables_of.disagreement_decrease
-            # This is `speed * T`, plus the change by the flow and by gradient events.
-            drift = variables.drift(P, variables.state_over_laplacian, speed)
-            # Exchanges move the state along `Lam m`. In T, `Lam^+` cancels this Lam, which leaves the message m.
-            first_order_exchanges = variables.exchange(P, variables.message)
-            return -drift - first_order_exchanges
-
-        def lower_bound(P: Array) -> Array:
-            variables = variables_of.disagreement_bound
-            return _bilinear_form(variables.state_over_laplacian, P, variables.state)
+            # This is `speed T`, plus the change of T by the flow and by gradient events.
+            drift = disagreement.drift(P, disagreement.state_over_laplacian, speed)
+            # Exchanges move v at the rate `gossip_jump * Lam m`, for the messages m. So they move `Lam^+ v` at the rate
+            # `move = gossip_jump * m`, which changes T by `2 v' P move`.
+            move = np.outer(gossip_jump, disagreement.message)
+            exchanges = 2 * _bilinear_form(disagreement.state, P, move)
+            return -drift - exchanges
 
         forms = {
             _DISAGREEMENT_DECREASE: decrease,
-            _DISAGREEMENT_BOUND: lower_bound,
+            _DISAGREEMENT_BOUND: lambda P: _bilinear_form(bound.state_over_laplacian, P, bound.state),
             _GRADIENT_JUMP: lambda P: -_squared_jump(P, gradient_jump),
             _GOSSIP_JUMP: lambda P: -_squared_jump(P, gossip_jump),
         }
         return Multiplier(basis=symmetric_basis(len(gradient_jump)), cone="free", forms=forms)
 
-    def _bounds_of_jumps(self, variables_of: _VariablesByInequality) -> Iterator[Multiplier]:
-        """Yield two positive unknowns s, one for gradient events and one for exchanges.
+    def _bound_of_gradient_jumps(self, variables_of: _VariablesByInequality) -> Multiplier:
+        """Return the unknown number s that bounds the second-order change of `T = v' P Lam^+ v` by gradient events.
 
-        Each s is an upper bound of `jump' P jump`, for the term `v' P Lam^+ v` of V. The scalar inequality
-        `s - jump' P jump > 0` ensures this. It gets s from here, and the rest from the multiplier of P.
-
-        With the network's constants chi1 and chi2, the squared jumps then raise this term of V by at most:
-
-        - `chi1 s e^2` for gradient events;
-        - `2 chi2 s m' Lam m` for exchanges.
-
-        These amounts are subtracted from the decrease of V.
+        An event adds `jump * e` to a node's state. If `s > jump' P jump`, the squares of these jumps raise T at a rate
+        of at most `chi1 s |e|^2`. So the decrease of V loses this amount.
         """
-        mean = variables_of.mean_decrease
-        disagreement = variables_of.disagreement_decrease
-        chi1, chi2 = self.network.chi1, self.network.chi2
-
-        def minus_gradient_rise(s: Array, variables: _Variables) -> Array:
-            e = variables.gradient_plus_residual
-            return -chi1 * s * np.outer(e, e)
-
-        def minus_exchange_rise(s: Array) -> Array:
-            return -2 * chi2 * _scaled_product(s, disagreement.laplacian_times_message, disagreement.message)
-
-        # The sum of e^2 over the nodes splits into a part for the mean of e, and one for its disagreement.
-        gradient_forms = {
-            _MEAN_DECREASE: lambda s: minus_gradient_rise(s, mean),
-            _DISAGREEMENT_DECREASE: lambda s: minus_gradient_rise(s, disagreement),
-            _GRADIENT_JUMP: lambda s: s,
+        chi1 = self.network.chi1
+        # `|e|^2` sums over the nodes. It has one part from their mean, and one from their disagreement.
+        e_mean = variables_of.mean_decrease.gradient_plus_residual
+        e_disagreement = variables_of.disagreement_decrease.gradient_plus_residual
+        forms = {
+            _MEAN_DECREASE: lambda s: -chi1 * s * np.outer(e_mean, e_mean),
+            _DISAGREEMENT_DECREASE: lambda s: -chi1 * s * np.outer(e_disagreement, e_disagreement),
+            _GRADIENT_JUMP: lambda s: s,  # the first term of `s - jump' P jump > 0`
         }
-        yield Multiplier(basis=SCALAR_BASIS, cone="positive", forms=gradient_forms)
-        exchange_forms = {_DISAGREEMENT_DECREASE: minus_exchange_rise, _GOSSIP_JUMP: lambda s: s}
-        yield Multiplier(basis=SCALAR_BASIS, cone="positive", forms=exchange_forms)
+        return Multiplier(basis=SCALAR_BASIS, cone="positive", forms=forms)
+
+    def _bound_of_gossip_jumps(self, variables_of: _VariablesByInequality) -> Multiplier:
+        """Return the unknown number s that bounds the second-order change of `T = v' P Lam^+ v` by exchanges.
+
+        An exchange adds `jump * (m_i - m_j)` to a node's state. If `s > jump' P jump`, the squares of these jumps raise
+        T at a rate of at most `2 chi2 s <Lam m, m>`. So the decrease of V loses this amount.
+        """
+        chi2 = self.network.chi2
+        m = variables_of.disagreement_decrease.message
+        laplacian_m = variables_of.disagreement_decrease.laplacian_times_message
+        forms = {
+            _DISAGREEMENT_DECREASE: lambda s: -2 * chi2 * (s * _inner_product(laplacian_m, m)),
+            _GOSSIP_JUMP: lambda s: s,  # the first term of `s - jump' P jump > 0`
+        }
+        return Multiplier(basis=SCALAR_BASIS, cone="positive", forms=forms)
 
     def _laplacian_multipliers(self, variables_of: _VariablesByInequality) -> Iterator[Multiplier]:
-        """Yield the multipliers for the fact that the eigenvalues of the Laplacian Lam lie between `low` and `high`.
+        """Yield the unknowns that link vectors x with `Lam x`, which are otherwise unrelated variables of the proof.
 
-        The proof treats a vector x and `Lam x` as separate variables, and `eigenvalue_form` states the fact for such
-        pairs.
+        There are two such vectors. One is `x = Lam^+ v` for the state v, with `Lam x = v`. The other is the message.
+        """
+        variables = variables_of.disagreement_decrease
+        x = np.vstack([variables.state_over_laplacian, variables.message])
+        laplacian_x = np.vstack([variables.state, variables.laplacian_times_message])
+        yield self._eigenvalue_multiplier(_DISAGREEMENT_DECREASE, x, laplacian_x)
+
+        # The lower bound of V involves no messages.
+        variables = variables_of.disagreement_bound
+        yield self._eigenvalue_multiplier(_DISAGREEMENT_BOUND, variables.state_over_laplacian, variables.state)
+
+    def _eigenvalue_multiplier(self, inequality: int, x: Array, laplacian_x: Array) -> Multiplier:
+        """Return the unknown matrix R with which one inequality uses the range `[low, high]` of Lam's eigenvalues.
+
+        This range implies `(Lam x - low x)' R (Lam x - high x) <= 0` for every positive definite R. So the proof may
+        add this term to the inequality.
         """
         low = 1 / self.network.chi1  # the smallest positive eigenvalue: deviations from the mean avoid the eigenvalue 0
         high = self.network.eigenvalue_bound
-
-        def multiplier(inequality: int, x: Array, laplacian_x: Array) -> Multiplier:
-            return Multiplier(
-                symmetric_basis(len(x)), "definite", {inequality: eigenvalue_form(x, laplacian_x, low, high)}
-            )
-
-        # The decrease has two pairs: (v / Lam, v) for the state v, and (m, Lam m) for the message m.
-        decrease = variables_of.disagreement_decrease
-        yield multiplier(
-            _DISAGREEMENT_DECREASE,
-            x=np.vstack([decrease.state_over_laplacian, decrease.message]),
-            laplacian_x=np.vstack([decrease.state, decrease.laplacian_times_message]),
-        )
-        # The lower bound involves no messages.
-        yield multiplier(
-            _DISAGREEMENT_BOUND,
-            x=variables_of.disagreement_bound.state_over_laplacian,
-            laplacian_x=variables_of.disagreement_bound.state,
-        )
+        forms = {inequality: eigenvalue_form(x, laplacian_x, low, high)}
+        return Multiplier(basis=symmetric_basis(len(x)), cone="definite", forms=forms)
 
     def _convexity_multiplier(self, speed: Any, variables_of: _VariablesByInequality) -> Multiplier:
-        """Return the `Multiplier` that brings in the smoothness and strong convexity of the nodes' functions.
+        """Return the unknown that brings in the smoothness and strong convexity of the nodes' functions.
 
-        Its value is one matrix with the weights of the convexity inequalities, and with the weight a of the term `a F`
-        of V. They are not independent: a quadratic form cannot contain the function value F, so the inequalities must
-        cancel it. In the decrease, F comes with the factor `speed * a`, which is why the basis depends on the speed.
+        It is a row of five positive numbers, the `_FunctionWeights`. Two weight the convexity inequalities in the
+        decrease of V, two weight them in its lower bound, and the last is the a of the term `a F` of V.
         """
         L = self.network.L
         factors = smooth_convexity(L, self.network.mu)
-        # `factors.linear` is the coefficient of the function values in a convexity inequality.
-        basis = _basis_of_function_weights(speed, value_factor=factors.linear)
+        mean_decrease, disagreement_decrease, mean_bound, disagreement_bound = variables_of
         forms = {
-            _MEAN_DECREASE: _function_terms_in_decrease(variables_of.mean_decrease, factors, L),
-            _DISAGREEMENT_DECREASE: _function_terms_in_decrease(variables_of.disagreement_decrease, factors, L),
-            _MEAN_BOUND: _function_terms_in_bound(variables_of.mean_bound, factors),
-            _DISAGREEMENT_BOUND: _function_terms_in_bound(variables_of.disagreement_bound, factors),
+            _MEAN_DECREASE: lambda row: _function_terms_in_decrease(row, mean_decrease, factors, L),
+            _DISAGREEMENT_DECREASE: lambda row: _function_terms_in_decrease(row, disagreement_decrease, factors, L),
+            _MEAN_BOUND: lambda row: _function_terms_in_bound(row, mean_bound, factors),
+            _DISAGREEMENT_BOUND: lambda row: _function_terms_in_bound(row, disagreement_bound, factors),
         }
+        # A quadratic form cannot contain the function value F. So the basis only spans the weights that cancel it.
+        basis = _basis_of_function_weights(speed, value_factor=factors.linear)
         return Multiplier(basis=basis, cone="positive", forms=forms)
 
 
@@ -537,25 +542,19 @@ class _Variables:
 
     @classmethod
     def of(cls, table: Table, n_variables: int) -> _Variables:
-        """Return each variable of an inequality as a unit row of length `n_variables`.
+        """Return the variables of an inequality as unit rows: variable k has a 1 in column k.
 
-        The full list is: state v (p rows), gradient u, `v / Lam` (p rows), `Lam m`. Smaller inequalities only have the
-        beginning of this list:
-
-        - `2 p + 2` variables: all of them. This is the inequality for the decrease of V in the nodes' disagreement.
-        - `2 p + 1` variables: no `Lam m`. This is the lower bound of V in the disagreement.
-        - `p + 1` variables: only v and u. These are the two inequalities for the nodes' mean.
+        The variables are the p entries of the state v, the gradient, the p entries of `Lam^+ v`, and `Lam m`. An
+        inequality only has the first `n_variables` of them. The rows of the others are 0.
         """
-        unit_rows = identity(n_variables).astype(table.flow.dtype)
-        p = len(table.flow)  # the length of v
+        p = len(table.flow)
+        rows = identity(p + 1 + p + 1)[:, :n_variables].astype(table.flow.dtype)
         return cls(
             table,
-            state=unit_rows[:p],
-            gradient=unit_rows[p],
-            state_over_laplacian=unit_rows[p + 1 : 2 * p + 1],  # empty if the inequality ends after u
-            # Without `Lam m`, this is the row of another variable. That is harmless: lower bounds do not read it, and
-            # for the mean it is multiplied by a gossip jump of 0.
-            laplacian_times_message=unit_rows[-1],
+            state=rows[:p],
+            gradient=rows[p],
+            state_over_laplacian=rows[p + 1 : -1],
+            laplacian_times_message=rows[-1],
         )
 
     @property
@@ -574,116 +573,136 @@ class _Variables:
         return self.table.point @ self.state
 
     def drift(self, P: Array, left: Array, speed: Any) -> Array:
-        """Return `speed * T` plus the first-order change of a term T of V by the flow and by gradient events.
+        """Return the matrix of the quadratic form `speed T + dT/dt`, for `T = left' P v` with the state v.
 
-        T is `left' P v`, where `left` is the state v, or `Lam^+ v`. In both cases, T is a symmetric quadratic form in
-        v, because P and `Lam^+` are symmetric. So a change dv of the state changes T by `2 left' P dv`.
+        `dT/dt` is only the first-order change by the flow and by gradient events. `left` is v or `Lam^+ v`. In both
+        cases, T is a symmetric form in v, so `dT/dt = 2 left' P dv/dt`.
         """
+        v, e = self.state, self.gradient_plus_residual
         # Gradient events have the rate 1, and each one adds `gradient_jump * e`.
-        dv = self.table.flow @ self.state + np.outer(self.table.gradient_jump, self.gradient_plus_residual)
-        return symmetrised(left.T @ P @ (speed * self.state + 2 * dv))
+        dv_dt = self.table.flow @ v + np.outer(self.table.gradient_jump, e)
+        return _bilinear_form(left, P, speed * v + 2 * dv_dt)
 
-    def exchange(self, P: Array, weight: Array) -> Array:
-        """Return the first-order change of a term of V by exchanges, as the symmetric matrix of a quadratic form.
+    def squared_gradient_jumps(self, P: Array, jump: Array) -> Array:
+        """Return the matrix of the quadratic form `d' P d`, for the change `d = jump * e` at a gradient event."""
+        e = self.gradient_plus_residual
+        return _squared_jump(P, jump) * _inner_product(e, e)
 
-        The form is `2 (v' P gossip_jump) w`, and the argument `weight` is the row of the variable w. Exchanges move the
-        state by `gossip_jump * Lam m`, for the message m. So w depends on the term:
+    def first_order_of_exchanges(self, P: Array) -> Array:
+        """Return the matrix of the quadratic form `2 v' P dv/dt`, the first-order change of `v' P v` by exchanges.
 
-        - For `v' P v`, it is `Lam m`.
-        - For `v' P Lam^+ v`, it is m, because `Lam^+` cancels Lam.
+        An exchange with node j adds `gossip_jump * (m_i - m_j)` to the state of node i. Summed over all j with their
+        rates, these differences are `Lam m`, by the definition of the Laplacian.
         """
-        return 2 * symmetrised(self.state.T @ P @ np.outer(self.table.gossip_jump, weight))
+        dv_dt = np.outer(self.table.gossip_jump, self.laplacian_times_message)
+        return 2 * _bilinear_form(self.state, P, dv_dt)
+
+    def second_order_of_exchanges(self, P: Array) -> Array:
+        """Return the matrix of the quadratic form for the second-order change of `v' P v` by exchanges.
+
+        An exchange moves both of its nodes, and each move adds `(gossip_jump' P gossip_jump) |m_i - m_j|^2`.
+        """
+        # The sum of `|m_i - m_j|^2` over the edges, with their rates, is `<Lam m, m>`.
+        squared_differences = _inner_product(self.laplacian_times_message, self.message)
+        return 2 * (_squared_jump(P, self.table.gossip_jump) * squared_differences)
 
     def bound_on_change_of_values(self, L: Any) -> Array:
-        """Return an upper bound on the change of the function values, as a symmetric quadratic form.
+        """Return an upper bound on the rate of change of the nodes' function values, as a quadratic form."""
+        return self._value_change_without_exchanges(L) + self._value_change_by_exchanges(L)
 
-        A move d of the gradient's point changes a function by at most `<gradient, d> + L/2 |d|^2`. The continuous flow
-        only has the first term, and the jumps at events have both.
+    def _value_change_without_exchanges(self, L: Any) -> Array:
+        """Return a quadratic form that bounds the change of the function values by the flow and by gradient events.
+
+        If a node's point moves by d, its value rises by at most `<gradient, d> + L/2 |d|^2`. The flow is continuous, so
+        it only has the first term.
         """
-        table = self.table
-        gradient = self.gradient
-        # `table.point` is a row. Multiplying it by a change of the state gives the move of the point.
-        flow_move = table.point @ table.flow @ self.state
+        table, e = self.table, self.gradient_plus_residual
+        flow_move = table.point @ table.flow @ self.state  # the velocity of the point between events
+        step = table.point @ table.gradient_jump  # a number: a gradient event moves the point by `step * e`
+        first_order = _inner_product(self.gradient, flow_move + step * e)
+        second_order = L / 2 * step**2 * np.outer(e, e)
+        return first_order + second_order
 
-        # A gradient event adds `gradient_jump * e` to the state, so it moves the point by `gradient_step * e`.
-        gradient_step = table.point @ table.gradient_jump
-        e = self.gradient_plus_residual
-        first_order = symmetrised(np.outer(gradient, flow_move + gradient_step * e))
-        second_order = L / 2 * gradient_step**2 * np.outer(e, e)
+    def _value_change_by_exchanges(self, L: Any) -> Array:
+        """Return a quadratic form that bounds the change of the function values by exchanges.
 
-        # An exchange moves the points of both its nodes, each by `gossip_step` times the difference of their messages
-        # m. So the term with L/2 occurs twice, and the sum over the edges is
-        # `gossip_step <Lam m, gradient> + L gossip_step^2 <Lam m, m>`.
-        gossip_step = table.point @ table.gossip_jump
-        m, laplacian_m = self.message, self.laplacian_times_message
-        exchanges = gossip_step * symmetrised(np.outer(laplacian_m, gradient + L * gossip_step * m))
-        return first_order + second_order + exchanges
+        An exchange moves the point of node i by `d = step (m_i - m_j)`, and that of node j by -d. By smoothness, their
+        two values rise by at most
+
+            <d, gradient_i - gradient_j> + L |d|^2  =  step <m_i - m_j, w_i - w_j>,    with w = gradient + L step m.
+
+        The sum over the edges, with their rates, is `step <Lam m, w>`.
+        """
+        step = self.table.point @ self.table.gossip_jump  # a number
+        w = self.gradient + L * step * self.message
+        return step * _inner_product(self.laplacian_times_message, w)
 
 
-# The diagonal blocks of the matrix of `_basis_of_function_weights`.
-_DECREASE_SLICE = slice(0, 2)
-_BOUND_SLICE = slice(2, 4)
-_VALUE_SLICE = slice(4, 5)
+class _FunctionWeights(NamedTuple):
+    """The five unknown weights with which the nodes' functions enter a proof.
+
+    Convexity bounds the function value F from both sides, with a known number c and known quadratic forms Q:
+
+        from below:  Q_below - c F <= 0
+        from above:  Q_above + c F <= 0
+
+    The proof adds both left sides to the decrease of V, and to the lower bound of V. That takes four weights. The fifth
+    is the a of the term `a F` of V.
+    """
+
+    below_in_decrease: Any = 0
+    above_in_decrease: Any = 0
+    below_in_bound: Any = 0
+    above_in_bound: Any = 0
+    a: Any = 0
+
+    @classmethod
+    def of(cls, row: Array) -> _FunctionWeights:
+        """Return the entries of a row `[..., 1, 5]` by name, each as `[..., 1, 1]`."""
+        return cls(*np.split(row, len(cls._fields), axis=-1))
 
 
 def _basis_of_function_weights(speed: Any, value_factor: Any) -> Array:
-    """Return a basis `[3, 5, 5]` of the weights with which the function value F cancels from the inequalities.
+    """Return three rows `[3, 1, 5]` that span the `_FunctionWeights` for which the function value F cancels.
 
-    F is the value at the current point, and is 0 at the optimum. Convexity gives two facts, with quadratic forms Q:
+    With `c = value_factor`, the two convexity inequalities add `c (above - below) F` to an inequality. The term `a F`
+    of V adds `-speed a F` to the decrease, and `a F` to the lower bound. So F cancels from both if:
 
-        entry (0, 1):   value_factor F >= Q_01
-        entry (1, 0):  -value_factor F >= Q_10
-
-    A matrix of weights has three diagonal blocks:
-
-    - 2 x 2, the weights of these two facts in the decrease of the Lyapunov function V at the rate `speed`;
-    - 2 x 2, their weights in the lower bound of V;
-    - 1 x 1, the weight a of the term `a F` of V.
+        above_in_decrease = below_in_decrease + a speed / c
+        below_in_bound    = above_in_bound    + a / c
     """
-    # With equal weights of both facts, F cancels.
-    both_directions = [[0, 1], [1, 0]]
-    for_decrease = np.zeros((5, 5), object)
-    for_decrease[_DECREASE_SLICE, _DECREASE_SLICE] = both_directions
-    for_bound = np.zeros((5, 5), object)
-    for_bound[_BOUND_SLICE, _BOUND_SLICE] = both_directions
-
-    # The third basis matrix has a = 1.
-    for_values = np.zeros((5, 5), object)
-    for_values[_VALUE_SLICE, _VALUE_SLICE] = 1
-    # The decrease then contains `-speed F`, which the fact (1, 0) replaces by a quadratic form.
-    for_values[_DECREASE_SLICE, _DECREASE_SLICE] = [[0, 0], [speed / value_factor, 0]]
-    # The lower bound contains `+F`, which the fact (0, 1) replaces.
-    for_values[_BOUND_SLICE, _BOUND_SLICE] = [[0, 1 / value_factor], [0, 0]]
-    return np.stack([for_decrease, for_bound, for_values])
+    solutions = [
+        _FunctionWeights(above_in_decrease=1, below_in_decrease=1),
+        _FunctionWeights(below_in_bound=1, above_in_bound=1),
+        _FunctionWeights(a=1, above_in_decrease=speed / value_factor, below_in_bound=1 / value_factor),
+    ]
+    return np.array(solutions, dtype=object)[:, None, :]
 
 
-def _function_terms_in_decrease(variables: _Variables, factors: ConvexityFactors, L: Any) -> Form:
-    """Return the `Form` by which the nodes' objectives enter the inequality for the decrease of V.
+def _function_terms_in_decrease(row: Array, variables: _Variables, factors: ConvexityFactors, L: Any) -> Array:
+    """Return the quadratic form that the nodes' functions add to the decrease of V, for a `row` of five weights."""
+    weights = _FunctionWeights.of(row)
+    convexity = _convexity_with_optimum(weights.below_in_decrease, weights.above_in_decrease, variables, factors)
+    # V contains `a F`, for the sum F of the function values. So any rise of F counts against the decrease of V.
+    return convexity - weights.a * variables.bound_on_change_of_values(L)
 
-    The form takes a `[..., 5, 5]` matrix of unknown weights, and reads two of its diagonal blocks. It returns the
-    weighted convexity inequalities, minus a bound on the change of the term `a F` of V.
 
-    `factors` are the known coefficients inside a convexity inequality, which follow from L and mu.
+def _function_terms_in_bound(row: Array, variables: _Variables, factors: ConvexityFactors) -> Array:
+    """Return the quadratic form that the nodes' functions add to the lower bound of V, for a `row` of five weights."""
+    weights = _FunctionWeights.of(row)
+    return _convexity_with_optimum(weights.below_in_bound, weights.above_in_bound, variables, factors)
+
+
+def _convexity_with_optimum(below: Array, above: Array, variables: _Variables, factors: ConvexityFactors) -> Array:
+    """Return the weighted sum of the two convexity inequalities between the current point and the optimum.
+
+    One bounds the value at the current point from below, and the other from above. `below` and `above` are their
+    weights, each `[..., 1, 1]`. The result is the matrix of a quadratic form.
     """
-    convexity_terms = _convexity_with_optimum(variables, factors)
-
-    def form(weights: Array) -> Array:
-        convexity_weights = weights[..., _DECREASE_SLICE, _DECREASE_SLICE]  # [..., 2, 2]
-        weight_of_values = weights[..., _VALUE_SLICE, _VALUE_SLICE]  # a, as [..., 1, 1]
-        return convexity_terms(convexity_weights) - weight_of_values * variables.bound_on_change_of_values(L)
-
-    return form
-
-
-def _function_terms_in_bound(variables: _Variables, factors: ConvexityFactors) -> Form:
-    """Return the convexity inequalities in the lower bound of V, as a function of the matrix of weights."""
-    convexity_terms = _convexity_with_optimum(variables, factors)
-    return lambda weights: convexity_terms(weights[..., _BOUND_SLICE, _BOUND_SLICE])
-
-
-def _convexity_with_optimum(variables: _Variables, factors: ConvexityFactors) -> Form:
-    """Return the sum of the inequalities between the current point and the optimum, for 2 x 2 weights."""
-    return convexity_form(variables.point[None], variables.gradient[None], factors)
+    weighted_sum = convexity_form(variables.point[None], variables.gradient[None], factors)
+    # Entry (i, j) weights the inequality `f_i - f_j >= ...`. Point 0 is the current one, and point 1 is the optimum.
+    zero = np.zeros_like(below)
+    return weighted_sum(np.block([[zero, below], [above, zero]]))
 
 
 def _bilinear_form(left: Array, P: Array, right: Array) -> Array:
@@ -696,6 +715,6 @@ def _squared_jump(P: Array, jump: Array) -> Array:
     return jump[None] @ P @ jump[:, None]
 
 
-def _scaled_product(number: Array, a: Array, b: Array) -> Array:
-    """Return `number` `[..., 1, 1]` times the symmetric matrix of the product `(a @ x) (b @ x)` of two rows."""
-    return number * symmetrised(np.outer(a, b))
+def _inner_product(a: Array, b: Array) -> Array:
+    """Return the symmetric matrix of the quadratic form `<a, b>`, for two vectors given as rows of coefficients."""
+    return symmetrised(np.outer(a, b))
