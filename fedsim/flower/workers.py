@@ -94,35 +94,31 @@ class Workers(Caller):
         return [reply_by_index[index] for index in range(len(calls))]
 
     def _reply(self, worker: _Worker, call: Call, first_calls_of_run: Sequence[Call]) -> TracedReply:
-        """Warm a worker up, and return its reply to a call, with the traceback if the client has failed.
-
-        The warm-up repeats past calls, such as `first_calls_of_run`, because many apps load their data in their first
-        call.
-        """
-        # If a warm-up call times out or crashes, a new process starts the warm-up again, but skips that call. So the
-        # attempts cannot fail for ever.
-        is_warm = False
-        while not is_warm:
-            is_warm = self._try_to_warm_up(worker, call, first_calls_of_run)
+        """Warm a worker up, and return its reply to a call, with the traceback if the client has failed."""
+        self._warm_up(worker, call, first_calls_of_run)
         outcome = worker.reply(call, self._timeout)
+        # Later warm-ups repeat a client's first call of each kind. They must not wait for one that gets no answer.
         if outcome.reply.is_unanswered and _is_first_of_its_kind(call):
-            # Later warm-ups would repeat this call, and must not wait for it again.
-            self._unanswered.add((call.client, call.kind))
+            self._exclude_from_warm_ups(call)
         return outcome
 
-    def _try_to_warm_up(self, worker: _Worker, call: Call, first_calls_of_run: Sequence[Call]) -> bool:
-        """Let a worker make the warm-up calls that it still lacks for `call`. Return False if one times out or crashes.
+    def _warm_up(self, worker: _Worker, call: Call, first_calls_of_run: Sequence[Call]) -> None:
+        """Let a worker's process repeat the past calls that it still lacks before `call`. Their replies are not used.
 
-        Many apps load their data into global variables in their first call, so each process repeats such past calls.
-        Later attempts skip a call that has got no answer.
+        Many apps load their data into global variables in their first call, so each process must make such calls.
         """
-        warm_up_calls = worker.first_calls.take_warm_up_calls(call, first_calls_of_run, self._unanswered)
-        for warm_up_call in warm_up_calls:
-            reply, _ = worker.reply(warm_up_call, self._timeout)
+        pending = worker.first_calls.take_warm_up_calls(call, first_calls_of_run, self._unanswered)
+        while pending:
+            past_call = pending.pop(0)
+            reply, _ = worker.reply(past_call, self._timeout)
             if reply.is_unanswered:
-                self._unanswered.add((warm_up_call.client, warm_up_call.kind))
-                return False
-        return True
+                # The process has timed out or crashed, and was replaced. The new one starts over, without this call.
+                self._exclude_from_warm_ups(past_call)
+                pending = worker.first_calls.take_warm_up_calls(call, first_calls_of_run, self._unanswered)
+
+    def _exclude_from_warm_ups(self, call: Call) -> None:
+        """Record that a call got no answer, so that warm-ups no longer send this kind of message to this client."""
+        self._unanswered.add((call.client, call.kind))
 
     def close(self) -> None:
         """End all processes."""

@@ -217,23 +217,17 @@ def decimal_point(file: str, cells: Iterable[str], delimiter: str | None) -> str
     proven_marks, ambiguous_number_by_mark = _evidence_of_decimal_marks(cells)
     if proven_marks:
         return "," if proven_marks == {","} else "."
-    if delimiter != ";":
-        _refuse_ambiguous(file, ambiguous_number_by_mark.get(","))
-        return "."
-    # Countries with decimal commas separate their cells by semicolons. A point may then separate thousands.
-    if "," in ambiguous_number_by_mark:
+    # Countries with decimal commas separate their cells by semicolons, and may separate thousands by points.
+    if delimiter == ";" and "," in ambiguous_number_by_mark:
         return ","
-    _refuse_ambiguous(file, ambiguous_number_by_mark.get("."))
-    return "."
-
-
-def _refuse_ambiguous(file: str, ambiguous: str | None) -> None:
-    """Raise an InputError for an ambiguous number such as 1,250. None means that the table has no such number."""
-    if ambiguous is not None:
+    possible_thousands_mark = "." if delimiter == ";" else ","
+    if possible_thousands_mark in ambiguous_number_by_mark:
+        ambiguous = ambiguous_number_by_mark[possible_thousands_mark]
         raise InputError(
             f"{file}: {ambiguous!r} may be {re.sub('[.,]', '', ambiguous)} or {ambiguous.replace(',', '.')}. Write"
             " numbers without thousands separators"
         )
+    return "."
 
 
 def _evidence_of_decimal_marks(cells: Iterable[str]) -> tuple[set[str], dict[str, str]]:

@@ -206,7 +206,7 @@ def check_algorithm(load: Load, length: int, starts: Sequence[str | None]) -> Re
         reference_states = trials.choose_start_and_run(starts, length)
     report = Report(f"algorithm {algorithm.called} on {prepared.problem.kind}", notes=list(trials.notes))
     unit = "rounds" if prepared.kind.in_rounds else "units of time"
-    completed_length = len(reference_states) - 1  # The first state is the start.
+    completed_length = len(reference_states[1:])  # The first state, if there is any, is the start.
     _report_if_diverged(report, completed_length, length, unit)
     report.subject += f", {completed_length} {unit}"
 
@@ -264,18 +264,17 @@ def _report_unchanged_inputs(report: Report) -> None:
 def _report_if_diverged(report: Report, completed: int, length: int, unit: str) -> None:
     """Add a note to the report if a run has diverged after `completed` of its `length` steps.
 
-    `completed` is -1 if the run has diverged at its start.
-
     Raises:
-        Diverged: not even one step can be checked.
+        Diverged: the run has not completed any step, so nothing can be checked. The note is then the error message.
     """
     if completed < length:
         report.notes.append(
-            f"the run diverges after {max(completed, 0)} {unit}. Reduce the step size, or look for a wrong"
+            f"the run diverges after {completed} {unit}. Reduce the step size, or look for a wrong"
             " sign with fedsim.steps"
         )
-    if completed < 1:
-        raise Diverged(f"testing.check: {report.notes[-1]}")
+    if completed == 0:
+        note_on_divergence = report.notes[-1]  # It was added above, since a run has a `length` of at least 1.
+        raise Diverged(f"testing.check: {note_on_divergence}")
 
 
 def _check_event_functions(algorithm: EventAlgorithm, problem: Problem, first_seed: int, report: Report) -> None:
@@ -313,13 +312,14 @@ def _check_blocks(
 
     Args:
         reference: the states of a run that has computed all nodes at once for `length` rounds.
-        extra_start_kind: a second value of `start.kind`, or None for the scenario's value. A short comparison is
-            repeated with these starting points.
+        extra_start_kind: other starting points, from which the first steps are compared again. It is a value of
+            `start.kind`. None selects the starting points that the scenario defines.
     """
     for block in BLOCKS:
         end_of_error_message = f"in blocks of {block} rows than in one of all rows{HINT}"
         _assert_same_states(trials, reference, trials.run(length, block=block), end_of_error_message)
-    _compare_short_runs(extra_start_kind, trials, length, how=f"in blocks of 1 row{HINT}", block=1)
+    # From the other starting points, only blocks of 1 row are compared with all rows.
+    _compare_first_steps_from(extra_start_kind, trials, length, how=f"in blocks of 1 row{HINT}", block=1)
     report.held.append(f"blocks of {', '.join(map(str, BLOCKS))} and all rows give identical results and counts")
 
 
@@ -332,16 +332,16 @@ def _check_players(
 
     Args:
         reference: the states of a run of the fast loop for `length` units of time.
-        extra_start_kind: a second value of `start.kind`, or None for the scenario's value. A short comparison is
-            repeated with these starting points.
+        extra_start_kind: other starting points, from which the first steps are compared again. It is a value of
+            `start.kind`. None selects the starting points that the scenario defines.
     """
     end_of_error_message = "by the plain loop than by the fast player"
     _assert_same_states(trials, reference, trials.run(length, player="plain"), end_of_error_message)
-    _compare_short_runs(extra_start_kind, trials, length, end_of_error_message, player="plain")
+    _compare_first_steps_from(extra_start_kind, trials, length, end_of_error_message, player="plain")
     report.held.append("the plain loop and the fast runner give identical results and counts")
 
 
-def _compare_short_runs(start_kind: str | None, trials: _Trials, length: int, how: str, **engine: Any) -> None:
+def _compare_first_steps_from(start_kind: str | None, trials: _Trials, length: int, how: str, **engine: Any) -> None:
     """Make two short runs with other starting points, with and without the `engine` options, and compare their states.
 
     The main comparison usually starts each node at a different point. It then misses cases such as an algorithm that

@@ -38,6 +38,7 @@ LATE_ROUNDS = (16, 64, 256, 1000)  # lengths of the longer trials
 LATE_SECONDS = 4.0  # a longer trial only starts if the last one predicts less time than this
 GRADIENTS_PER_POINT = 4  # of each row
 SECONDS = 2.0  # time limit for checking a problem
+_ASSUMED_GRADIENTS_PER_NODE = SEEDS  # in the estimate of the time that the trials of an algorithm take
 MAX_STATE_SIZE = 100_000  # in numbers. With a larger problem, an algorithm is checked on the default problem.
 
 
@@ -132,13 +133,16 @@ def _finding_in_algorithm(algorithm: Algorithm, problem: Problem, device: str) -
 
 
 def _is_cheap(problem: Problem) -> bool:
-    """Return whether a problem is small and fast enough for the trials of an algorithm."""
+    """Return whether a problem is small and fast enough for the trials of an algorithm.
+
+    It is fast enough if the estimated time of the trials is below the time limit, `SECONDS`.
+    """
     if not problem.has_gradient:  # The values of a black box may be expensive.
         return False
     if problem.n * problem.dim > MAX_STATE_SIZE:
         return False
-    seconds_for_all_nodes = _gradient_seconds(problem) * problem.n
-    return seconds_for_all_nodes * SEEDS < SECONDS
+    estimated_seconds = _gradient_seconds(problem) * problem.n * _ASSUMED_GRADIENTS_PER_NODE
+    return estimated_seconds < SECONDS
 
 
 def _finding_in_functions(algorithm: EventAlgorithm, problem: Problem) -> str | None:

@@ -534,18 +534,20 @@ def _averaged_in_common_coordinates(gradients: torch.Tensor, problem: Problem) -
 
 
 def _check_dual_gradient(subject: _Subject) -> str | None:
-    """Assert that the dual gradient, applied to the gradients at random points, gives these points back.
+    """Assert that `dual_gradient(gradient(x))` is x, at the random points `subject.x`.
 
     Return a description of the passed check, or None if the problem has no dual gradient.
     """
     if not subject.has_dual:
         return None
+    # The subject has stored the gradients at x, and this method applies the problem's dual gradient to them.
+    recovered_x = subject.dual_gradient(subject.all_nodes)
     _assert_close(
         "dual_gradient is not the inverse of gradient",
-        subject.dual_gradient(subject.all_nodes),
-        subject.x,
-        subject.tolerance(1e-7),
-        _row_magnitudes(subject.x),
+        got=recovered_x,
+        expected=subject.x,
+        tolerance=subject.tolerance(for_float64=1e-7),
+        scale=_row_magnitudes(subject.x),
     )
     return "the dual gradient is the inverse of the gradient"
 

@@ -171,37 +171,38 @@ class Mesh:
         if not received:
             raise RunError(f"rank {rank} exited during a run in real time")
         self._inbox[rank] = buffer, filled + received
-        self._arrived_frames.extend((rank, frame) for frame in self._take_complete_frames(rank))
+        while (frame := self._take_frame(rank)) is not None:
+            self._arrived_frames.append((rank, frame))
 
-    def _take_complete_frames(self, rank: int) -> Iterator[Frame]:
-        """Remove the complete frames from a rank's buffer, and yield them. Their messages are views, not copies.
+    def _take_frame(self, rank: int) -> Frame | None:
+        """Remove the first frame from a rank's buffer and return it. Return None if it has not fully arrived yet.
 
-        Two kinds of frame consist only of a header: one whose message is in shared memory, and one that says that the
-        rank has finished (`QUIET`).
+        The frame's message is a view of the buffer or of shared memory, not a copy. A `QUIET` frame only says that the
+        rank has finished, so its message has no meaning.
         """
         header_bytes = FRAME.size
         buffer, n_received = self._inbox[rank]
-        while n_received >= header_bytes:
-            kind, edge, offer_number, depth = FRAME.unpack_from(buffer.data)
-            if kind not in (OFFER, ANSWER, QUIET):
-                raise RunError(f"rank {rank} sent bytes that are not a message of a live run")
-            frame_bytes = header_bytes if self._is_header_only(kind, edge) else self._full_frame_bytes
-            if n_received < frame_bytes:
-                return
+        if n_received < header_bytes:
+            return None
+        kind, edge, offer_number, depth = FRAME.unpack_from(buffer.data)
+        if kind not in (OFFER, ANSWER, QUIET):
+            raise RunError(f"rank {rank} sent bytes that are not a message of a live run")
+        frame_bytes = header_bytes if self._is_header_only(kind, edge) else self._full_frame_bytes
+        if n_received < frame_bytes:
+            return None
 
-            # The message may be a view of `buffer`, which must not be overwritten. Later bytes go to a new buffer.
-            n_left = n_received - frame_bytes
-            next_buffer = np.empty(self._full_frame_bytes, np.uint8)
-            next_buffer[:n_left] = buffer[frame_bytes:n_received]
-            self._inbox[rank] = next_buffer, n_left
+        # Later frames must not overwrite this one's message, so the bytes after it move to a new buffer.
+        n_left = n_received - frame_bytes
+        new_buffer = np.empty(self._full_frame_bytes, np.uint8)
+        new_buffer[:n_left] = buffer[frame_bytes:n_received]
+        self._inbox[rank] = new_buffer, n_left
 
-            is_in_shared_memory = edge in self.slots
-            if is_in_shared_memory:
-                message = self.slots[edge].incoming
-            else:
-                message = buffer[header_bytes:frame_bytes].view(self._dtype)
-            yield Frame(kind, edge, offer_number, depth, message)
-            buffer, n_received = self._inbox[rank]  # The remaining bytes may hold another frame.
+        is_in_shared_memory = edge in self.slots
+        if is_in_shared_memory:
+            message = self.slots[edge].incoming
+        else:
+            message = buffer[header_bytes:frame_bytes].view(self._dtype)
+        return Frame(kind, edge, offer_number, depth, message)
 
     def _is_header_only(self, kind: bytes, edge: int) -> bool:
         """Whether the connection only carries the header of a message."""

@@ -108,15 +108,35 @@ def _write_message(state, table, scratch, i, t, m):  # pragma: no cover - compil
 
 
 @njit(cache=True, error_model="numpy", nogil=True, _nrt=False)
-def _finish_exchange(state, table, scratch, i, t, edge, first, own, theirs, depth):  # pragma: no cover - compiled
-    """Do the work of `Moves.finish_exchange` for row i. See there for the arguments."""
-    advance_row_to_time(state, table, scratch, i, t)
-    # The sign is 1 for the first node of the edge. Each 0 is the offset at which a message starts in its array.
-    return finish_remote_exchange(state, table, scratch, i, edge, 1.0 if first else -1.0, own, 0, theirs, 0, depth)
+def _finish_exchange(
+    state, table, scratch, row, t, edge, is_first_end, own_message, other_message, other_depth
+):  # pragma: no cover - compiled
+    """Update a row to the time t, and then from both messages of an exchange. Return whether the change is finite."""
+    advance_row_to_time(state, table, scratch, row, t)
+    return finish_remote_exchange(
+        state,
+        table,
+        scratch,
+        row,
+        edge,
+        1.0 if is_first_end else -1.0,  # tells the kernel which of the edge's two nodes this row is
+        own_message,
+        0,  # The message starts at index 0 of this array.
+        other_message,
+        0,  # So does this one.
+        other_depth,  # the length of the longest chain of exchanges that led to `other_message`
+    )
 
 
 def gradient_of(gradients: RowGradients, row: int, point: NDArray, moves: Moves) -> NDArray:
-    """Return the gradient `[dim]` of one row at `point [dim]`, on the row's next minibatch."""
-    # The number of gradients that the row has applied determines its next minibatch.
-    n_applied = moves.state.gradients[row : row + 1]
-    return gradients.primal(np.array([row]), torch.from_numpy(point[None]), n_applied)[0].numpy()
+    """Return the gradient `[dim]` of one row at `point [dim]`, on the row's next minibatch.
+
+    Args:
+        gradients: the object that computes gradients.
+        moves: its state counts the gradients that each row has applied. This count determines the next minibatch.
+    """
+    # `primal` computes ordinary gradients, as opposed to dual ones. It takes a list of rows, which has one entry here.
+    rows = np.array([row])
+    points = torch.from_numpy(point[None])  # `[1, dim]`
+    counts = moves.state.gradients[row : row + 1]  # `[1]`
+    return gradients.primal(rows, points, counts)[0].numpy()

@@ -192,12 +192,15 @@ def _play_table(move_table: MoveTable, nodes: Moves, gradients: RowGradients, n_
 def _messages_first(kind, edge, offer_number, by_node, begins, n_edges):  # pragma: no cover - compiled
     """Return an order of the entries in which every message is sent before it is received.
 
-    An entry is one logged event of a node. An exchange has three: OFFER sends a message, ACCEPT receives it and sends
-    one back, and ANSWER receives that. Only one end of an edge makes offers, and it waits for each answer. So an edge
-    has at most one message under way, and at most one waiting node.
+    An entry is one logged event of a node. An exchange over an edge has three entries:
 
-    Each node advances through its entries until it lacks a message, and continues when that has been sent. Entries that
-    wait for a message that is never sent are left out.
+        entry     node               needs the message of    sends a message
+        OFFER     the starting end   -                       yes
+        ACCEPT    the other end      the OFFER               yes
+        ANSWER    the starting end   the ACCEPT              no
+
+    The function picks a node, and appends its entries to the order until one needs a message that has not been sent.
+    The node then waits until that message is sent. If this never happens, its remaining entries are left out.
 
     Args:
         kind, edge: the kind and the edge of each entry.
@@ -207,43 +210,47 @@ def _messages_first(kind, edge, offer_number, by_node, begins, n_edges):  # prag
     """
     n_nodes = len(begins) - 1
     n_ready = n_nodes
-    result = np.empty(len(kind), np.int64)
+    order = np.empty(len(kind), np.int64)
     n_ordered = 0
-    # Node i has yet to make the entries `by_node[cursor[i]:begins[i + 1]]`.
-    cursor = begins[:-1].copy()
-    # `ready_stack[:n_ready]` is a stack of the nodes that can advance. At the start, all can.
-    ready_stack = np.arange(n_nodes)
-    # These two describe the message under way on each edge, by the entry that has sent it.
-    sent_kind = np.full(n_edges, -1)  # -1: no message is under way
-    sent_number = np.full(n_edges, -1)
-    waiting_node = np.full(n_edges, -1)  # -1: no node waits for a message on this edge
+    # The next entry of node i is `by_node[next_place[i]]`.
+    next_place = begins[:-1].copy()
+    # `ready_nodes[:n_ready]` is a stack of the nodes that are not waiting. At the start, it has all nodes.
+    ready_nodes = np.arange(n_nodes)
+    # The exchanges over an edge never overlap, so each edge has at most one message under way and one waiting node.
+    # -1 means none. A message is identified by the kind and the offer number of the entry that has sent it.
+    kind_under_way = np.full(n_edges, -1)
+    number_under_way = np.full(n_edges, -1)
+    waiting_node = np.full(n_edges, -1)
     while n_ready > 0:
-        # Pop a node from the stack, and advance it as far as possible.
+        # Pop a node from the stack, and go through its remaining entries.
         n_ready -= 1
-        node = ready_stack[n_ready]
-        while cursor[node] < begins[node + 1]:
-            entry = by_node[cursor[node]]
+        node = ready_nodes[n_ready]
+        while next_place[node] < begins[node + 1]:
+            entry = by_node[next_place[node]]
             its_edge = edge[entry]
-            # An entry that receives must wait until its message is under way.
+
+            # Step 1: take the message that the entry needs off the edge, or wait for it.
             if kind[entry] == ACCEPT or kind[entry] == ANSWER:
-                expected_kind = OFFER if kind[entry] == ACCEPT else ACCEPT
-                if sent_kind[its_edge] != expected_kind or sent_number[its_edge] != offer_number[entry]:
+                needed_kind = OFFER if kind[entry] == ACCEPT else ACCEPT
+                if kind_under_way[its_edge] != needed_kind or number_under_way[its_edge] != offer_number[entry]:
                     waiting_node[its_edge] = node
                     break
-                sent_kind[its_edge] = -1  # The message has arrived.
-            # An entry that sends puts its message on the edge.
+                kind_under_way[its_edge] = -1
+
+            # Step 2: put the entry's message on the edge. An ACCEPT takes both steps, since it receives and replies.
             if kind[entry] == OFFER or kind[entry] == ACCEPT:
-                sent_kind[its_edge] = kind[entry]
-                sent_number[its_edge] = offer_number[entry]
-                # If the other end waits, push it onto the stack.
-                if waiting_node[its_edge] >= 0:
-                    ready_stack[n_ready] = waiting_node[its_edge]
+                kind_under_way[its_edge] = kind[entry]
+                number_under_way[its_edge] = offer_number[entry]
+                if waiting_node[its_edge] >= 0:  # The other end has waited, and is ready again.
+                    ready_nodes[n_ready] = waiting_node[its_edge]
                     n_ready += 1
                     waiting_node[its_edge] = -1
-            result[n_ordered] = entry
+
+            # Step 3: append the entry to the order.
+            order[n_ordered] = entry
             n_ordered += 1
-            cursor[node] += 1
-    return result[:n_ordered]
+            next_place[node] += 1
+    return order[:n_ordered]
 
 
 def play(gradient, state, coefficients, scratch, data, underway, moves):  # pragma: no cover - compiled
@@ -274,36 +281,37 @@ def play(gradient, state, coefficients, scratch, data, underway, moves):  # prag
 
 @njit(cache=True, error_model="numpy", nogil=True, _nrt=False)
 def play_on(state, coefficients, scratch, underway, moves, move_index):  # pragma: no cover - compiled
-    """Replay moves from `move_index` on. Return the index at which the replay stops, and whether values are finite.
+    """Replay moves from `move_index` on, until one needs a gradient or gives a value that is not finite.
 
     A move is one event of a node: READ takes the point for a gradient, APPLY uses that gradient later, and the others
-    are steps in an exchange of messages. The possible results are:
+    are steps in an exchange of messages. The caller computes the gradients:
 
-    - `(i, True)`: move i needs a gradient that the caller must compute. It has not been made.
-    - `(i, False)`: move i has been made, and gave a value that is not finite.
-    - `(len(moves.time), True)`: all moves have been made.
+    1. A READ stores its point in `underway.gradients`, and sets `underway.known[row]` to False.
+    2. This function returns before the row's APPLY.
+    3. The caller replaces the point with its gradient, sets `known[row]` to True, and calls this function again.
 
     Args:
         state, coefficients, scratch: the state of the rows, the algorithm's coefficients, and working memory.
-        underway: the gradients and exchanges that have started and not ended. While `underway.known[row]` is False,
-            the row's part of `underway.gradients` holds a point. The caller replaces it with the gradient there.
+        underway: the gradients and exchanges that have started and not ended.
+
+    Returns:
+        The index at which the replay has stopped, and whether all results were finite.
     """
     dim = len(scratch.x)
     while move_index < len(moves.time):
         row = moves.row[move_index]
         if moves.kind[move_index] == READ:
-            read(state, coefficients, scratch, row, moves.time[move_index])
-            # `read` has written the point to `scratch.x`. Keep it for the caller.
+            read(state, coefficients, scratch, row, moves.time[move_index])  # writes the point to `scratch.x`
             underway.known[row] = False
             for c in range(dim):
                 underway.gradients[row * dim + c] = scratch.x[c]
         elif moves.kind[move_index] == APPLY and not underway.known[row]:
-            return move_index, True
-        # This call makes any other move, and returns whether the result is finite.
+            return move_index, True  # This move has not been made, because it needs its gradient.
+        # All other moves are made by the call in this condition, which returns whether the result is finite.
         elif not _apply_or_exchange(state, coefficients, scratch, underway, moves, move_index):
-            return move_index, False
+            return move_index, False  # This move has been made, but its result is not finite.
         move_index += 1
-    return move_index, True
+    return move_index, True  # All moves have been made, and the index is `len(moves.time)`.
 
 
 @lean
@@ -315,7 +323,8 @@ def _apply_or_exchange(state, coefficients, scratch, underway, moves, move_index
     - ACCEPT: the other end stores its message in `underway.answers`, and updates itself from both messages.
     - ANSWER: the node that started updates itself from both messages.
 
-    Each message comes with its depth, the length of the longest chain of exchanges that led to it.
+    Each message has a depth, the length of the longest chain of exchanges that led to it. Despite their names,
+    `underway.offered` and `underway.answered` hold no messages, but the depths of the offers and of the answers.
     """
     dim = len(scratch.x)
     row = moves.row[move_index]
@@ -325,8 +334,8 @@ def _apply_or_exchange(state, coefficients, scratch, underway, moves, move_index
     starter_row = moves.buffer_row[move_index]
     # Offers and answers are flat arrays, in which the message of this exchange starts at `offset`.
     offset = starter_row * dim
-    # Both nodes compute the first end's message minus the second end's. The sign turns this into own minus other.
-    sign = 1.0 if moves.is_first_end[move_index] else -1.0
+    # An edge lists its two nodes in a fixed order, whichever starts. This tells the kernel which of them the row is.
+    end_of_edge = 1.0 if moves.is_first_end[move_index] else -1.0
     if moves.kind[move_index] == APPLY:
         advance_row_to_time(state, coefficients, scratch, row, t)
         underway.n_records_applied[0] += underway.records[row]
@@ -335,18 +344,18 @@ def _apply_or_exchange(state, coefficients, scratch, underway, moves, move_index
         return apply(state, coefficients, scratch, row)
     if moves.kind[move_index] == OFFER:
         start_remote_exchange(state, coefficients, scratch, row, t, underway.offers, offset)
-        underway.offered[starter_row] = state.depth[row]  # the depth of the offer
+        underway.offered[starter_row] = state.depth[row]
         return True
     if moves.kind[move_index] == ACCEPT:
         start_remote_exchange(state, coefficients, scratch, row, t, underway.answers, offset)
-        underway.answered[starter_row] = state.depth[row]  # the depth of the answer
+        underway.answered[starter_row] = state.depth[row]
         return finish_remote_exchange(
             state,
             coefficients,
             scratch,
             row,
             edge,
-            sign,
+            end_of_edge,
             underway.answers,  # own message
             offset,
             underway.offers,  # received message
@@ -361,7 +370,7 @@ def _apply_or_exchange(state, coefficients, scratch, underway, moves, move_index
         scratch,
         row,
         edge,
-        sign,
+        end_of_edge,
         underway.offers,  # own message
         offset,
         underway.answers,  # received message
@@ -375,8 +384,10 @@ def passes(node, kind, edge, starter, answerer, rank_of_node, node_pass, arrival
     """Return the pass in which each entry of a trace can be computed. Ranks exchange messages between two passes.
 
     An entry is one event of a node. READ and APPLY belong to a gradient, and need no message. In an exchange, OFFER
-    sends a message, ACCEPT receives it and sends a reply, and ANSWER receives the reply. The last two must wait for the
-    pass in which their message arrives.
+    sends a message, ACCEPT receives it and sends a reply, and ANSWER receives the reply.
+
+    A message arrives in the same pass within a rank, and in the next pass on another rank. So an exchange that starts
+    in pass 0 has the passes 0, 0, 0 within a rank, and 0, 1, 2 between two ranks, if no node is further ahead.
 
     Args:
         node, kind, edge: node, kind and edge of each entry.
@@ -396,9 +407,9 @@ def passes(node, kind, edge, starter, answerer, rank_of_node, node_pass, arrival
         if kind[entry] != OFFER:  # ACCEPT and ANSWER receive a message, so they wait for its arrival.
             node_pass[its_node] = max(node_pass[its_node], arrival_pass[its_edge])
         pass_of[entry] = node_pass[its_node]
-        # A message arrives in the same pass within a rank, and one pass later on another rank: True counts as 1.
-        # An ANSWER sends nothing. The value that it writes is harmless, because the edge's next OFFER overwrites it.
+        # Record when the message of an OFFER or an ACCEPT will arrive. For an ANSWER, the recorded value is never read.
         arrival_pass[its_edge] = node_pass[its_node] + (
+            # the delay in passes: 1 (True) between two ranks, and 0 (False) within a rank
             rank_of_node[starter[its_edge]] != rank_of_node[answerer[its_edge]]
         )
     return pass_of

@@ -120,8 +120,13 @@ class LiveEvents(Events):
 
     def _own_edges(self) -> NDArray[np.int64]:
         """Return the edges whose exchanges a node of this rank starts."""
-        starting_nodes = self._ends[np.arange(len(self._ends)), self._starting_side]
-        return np.flatnonzero(self._row_of_node[starting_nodes] >= 0)
+        first_nodes, second_nodes = self._ends.T  # `[edges]` each
+        starting_nodes = np.where(self._starting_side == 0, first_nodes, second_nodes)
+        return np.flatnonzero(self._is_own_node(starting_nodes))
+
+    def _is_own_node(self, nodes: NDArray[np.int64]) -> NDArray[np.bool_]:
+        """Return for each of these nodes whether it belongs to this rank."""
+        return self._row_of_node[nodes] >= 0  # Nodes of other ranks have negative rows.
 
     def _connect(self) -> None:
         """Connect to the ranks of the neighbours, if this has not happened yet, and prepare the exchanges."""
@@ -171,11 +176,14 @@ class LiveEvents(Events):
         """Return the seconds `[ranks]` that each rank needs in a unit of time: for gradients, and for exchanges."""
         gradient_seconds = self._gradient_seconds() if self._has_gradient_events else 0.0
         exchange_seconds = self._exchange_seconds()
-        # Nodes of other ranks have negative rows.
-        has_own_end = (self._row_of_node[self._ends] >= 0).any(axis=1)
-        exchanges_per_unit = self._rates[has_own_end].sum()
-        own_seconds = np.array([gradient_seconds * self._layout.rows, exchange_seconds * exchanges_per_unit])
-        computing_by_rank, gossiping_by_rank = np.stack(self._layout.transport.gather(own_seconds), axis=1)
+        first_nodes, second_nodes = self._ends.T  # `[edges]` each
+        is_edge_of_this_rank = self._is_own_node(first_nodes) | self._is_own_node(second_nodes)
+        exchanges_per_unit = self._rates[is_edge_of_this_rank].sum()
+        # In one unit, each node (row) computes one gradient.
+        own_pair = np.array([gradient_seconds * self._layout.rows, exchange_seconds * exchanges_per_unit])
+        pair_by_rank = self._layout.transport.gather(own_pair)
+        computing_by_rank = np.array([computing for computing, _ in pair_by_rank])
+        gossiping_by_rank = np.array([gossiping for _, gossiping in pair_by_rank])
         return computing_by_rank, gossiping_by_rank
 
     def _gradient_seconds(self) -> float:
@@ -364,13 +372,14 @@ class LiveEvents(Events):
     def _stretch_unit_to(self, stretch: float) -> None:
         """Lengthen the unit of time, if necessary, so that `total_stretch` is at least `stretch`.
 
-        `total_stretch` is the unit divided by the measured time that the gradients alone would need. A checkpoint
-        stores this factor, and not the seconds, since a run may resume on other ranks or machines.
+        `total_stretch` is the factor by which the unit has been lengthened so far, so that gossip can keep up. A
+        checkpoint stores this factor, and not the seconds, since a run may resume on other ranks or machines.
         """
         if self._is_unit_given:
             return  # A unit from the scenario never changes.
         if stretch > self.total_stretch:
-            self._unit *= stretch / self.total_stretch
+            missing_factor = stretch / self.total_stretch
+            self._unit *= missing_factor
             self.total_stretch = stretch
 
     def facts(self) -> dict[str, Any]:

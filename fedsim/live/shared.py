@@ -13,7 +13,7 @@ import mmap
 import os
 import secrets
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -89,26 +89,44 @@ def _offset_of_buffer(index: int, message_bytes: int) -> int:
 def _memory_by_peer(transport: Transport, sizes: dict[int, int]) -> dict[int, mmap.mmap]:
     """Share `sizes[peer]` bytes of memory with each peer, and return the memory by peer. All ranks call this.
 
-    A peer is left out unless both sides could map the memory.
+    In each pair of ranks, the lower one creates a file, and the higher one opens it. A peer is left out unless both
+    sides succeed.
     """
-    own_rank = transport.rank
-    memory = {}
-    files = {}
-    try:
-        # In each pair of ranks, the lower one creates the file, and the higher one opens it.
-        higher_peers = sorted(peer for peer in sizes if peer > own_rank)
-        for peer in higher_peers:
-            with contextlib.suppress(OSError):
-                files[peer], memory[peer] = _create_file(sizes[peer])
-        paths_and_ids = {peer: (files[peer], memory[peer][:FILE_ID_BYTES]) for peer in memory}
-        memory |= _open_files_of_lower_peers(transport.gather_objects(paths_and_ids), own_rank, sizes)
+    with _files_for_higher_peers(transport.rank, sizes) as (created_memory, paths_and_ids):
+        paths_and_ids_by_rank = transport.gather_objects(paths_and_ids)
+        opened_memory = _open_files_of_lower_peers(paths_and_ids_by_rank, transport.rank, sizes)
+        # This waits for all ranks, so no file is deleted before its peer has tried to open it.
+        return _confirmed_by_peers(transport, created_memory | opened_memory)
 
-        # Both learn whether the other side has succeeded.
-        mapped_peers_by_rank = transport.gather_objects(list(memory))
+
+@contextlib.contextmanager
+def _files_for_higher_peers(
+    own_rank: int, sizes: dict[int, int]
+) -> Iterator[tuple[dict[int, mmap.mmap], dict[int, tuple[Path, bytes]]]]:
+    """Create a file of `sizes[peer]` bytes for each peer with a higher rank, and delete the files after the block.
+
+    Yield two dictionaries by peer: the file's memory, and the path and the random id with which the peer can open it.
+    A peer is left out if its file cannot be created.
+    """
+    memory = {}
+    paths_and_ids = {}
+    try:
+        for peer in sorted(peer for peer in sizes if peer > own_rank):
+            with contextlib.suppress(OSError):
+                path, memory[peer] = _create_file(sizes[peer])
+                file_id = memory[peer][:FILE_ID_BYTES]  # Every file starts with its id.
+                paths_and_ids[peer] = path, file_id
+        yield memory, paths_and_ids
     finally:
-        for file in files.values():
-            file.unlink()  # Processes that have opened the file can still use it.
-    return {peer: shared for peer, shared in memory.items() if own_rank in mapped_peers_by_rank[peer]}
+        for path, _ in paths_and_ids.values():
+            path.unlink()  # Processes that have opened the file can still use it.
+
+
+def _confirmed_by_peers(transport: Transport, memory_by_peer: dict[int, mmap.mmap]) -> dict[int, mmap.mmap]:
+    """Return `memory_by_peer` without the peers that have failed to map the same memory. All ranks call this."""
+    # Every rank lists the partners for which it has memory. A peer has succeeded if its list contains this rank.
+    partners_by_rank = transport.gather_objects(list(memory_by_peer))
+    return {peer: memory for peer, memory in memory_by_peer.items() if transport.rank in partners_by_rank[peer]}
 
 
 def _open_files_of_lower_peers(
