@@ -162,8 +162,12 @@ class ByteLanguage(Problem):
         return self.initial.expand(len(nodes), -1).clone()
 
     def host_experts(self, flat: torch.Tensor) -> list[list[torch.Tensor]]:
-        """Return the experts of one host as flat views, by layer and index."""
-        by_layer_and_expert = flat.view(self.shape.layers, self.shape.experts // self.n, -1)
+        """Split the weights of one host's experts into a flat view for each expert, as `[layer][expert of the host]`.
+
+        `flat [n_weights_per_host]` is not a whole model, but only the part with the experts of this host.
+        """
+        experts_per_host = self.shape.experts // self.n  # in each layer
+        by_layer_and_expert = flat.view(self.shape.layers, experts_per_host, -1)
         return [list(layer) for layer in by_layer_and_expert]
 
     def sequences(self, node: int, places: torch.Tensor) -> torch.Tensor:
@@ -209,10 +213,15 @@ class ByteLanguage(Problem):
         raise Unsupported("problem 'byte_language' has no gradients of single hosts. Use algorithm moe_training")
 
     def loss(self, x: torch.Tensor, nodes: Nodes) -> torch.Tensor:
-        """Return the loss on the validation text without biases, which is the same for every node."""
+        """Return the loss `[nodes]` of each node's model on the common validation text, without biases.
+
+        `x` has a row for each node, or a single row for all of them.
+        """
+        models = x[:, : self.dim]  # The output of `moe_training` has measurements after the model's weights.
         zero_bias = np.zeros((self.shape.layers, self.shape.experts))
-        losses = [self.evaluate(row[: self.dim], zero_bias, rule="")["loss"] for row in x]
-        return torch.tensor(losses, dtype=torch.float64).expand(len(nodes))
+        # The balancing rule only decides how a bias acts, so none is needed here.
+        losses = [self.evaluate(weights, zero_bias, rule="")["loss"] for weights in models]
+        return torch.tensor(losses, dtype=torch.float64).expand(len(nodes))  # A single loss is repeated.
 
     def facts(self) -> dict[str, Any]:
         """Return the name and the hash of the corpus, and the sizes of the model.

@@ -155,14 +155,12 @@ class Host:
         The forward pass continued from detached copies (leaves) of the residual and the gates. Their gradients are
         known by now, and are passed to the originals.
 
-        Losses that balance the experts enter in two ways: as a finished gradient, or as `losses` to compute here.
-
         Args:
             sent_gradient: gradient of the tokens that were sent to the experts.
-            mean_score_gradient: the finished gradient, with respect to each expert's mean router score, `[E]`. It is
-                0 if the caller has differentiated no such loss.
-            losses: the coefficients of the losses to compute here.
-            share: weight of this micro-batch. It only multiplies `losses`, since all given gradients include it.
+            mean_score_gradient: gradient of the caller's auxiliary loss with respect to each expert's mean router
+                score, `[E]`. It is 0 if the caller has no such loss.
+            losses: the coefficients of further balancing losses, which this method computes and differentiates.
+            share: weight of this micro-batch. The two given gradients already include it.
         """
         cut = self._cuts[layer]  # the tensors that the forward pass has kept
         # Collect every output of this part of the layer with its gradient, for a single call of autograd.
@@ -178,6 +176,7 @@ class Host:
 
         balancing_loss = self._balancing_loss(layer, cut.gating, losses)
         if balancing_loss is not None:
+            # The total loss has the term `share * balancing_loss`, so this output has the gradient `share`.
             outputs_with_gradients.append((balancing_loss, torch.full_like(balancing_loss, share)))
 
         outputs, gradients = zip(*outputs_with_gradients, strict=True)

@@ -66,28 +66,38 @@ def _search_with_growing_slack(
 ) -> NDArray[np.bool_]:
     """Return the best balanced assignment `[T, E]`, by solving integer programs over more and more candidates.
 
-    Each row of `group_sets` lists groups of experts that a token may use together. `upper_bound` is the bound of the
-    total score that the `biases` prove.
+    An expert is a candidate for a token if using it costs the token at most `slack` of its best total of
+    `scores + biases`. If a token uses any other expert, the assignment's score is more than `slack` below
+    `upper_bound`, the bound that the `biases` prove. So the best assignment among the candidates is the best of all if
+    it is within `slack` of that bound.
+
+    Each row of `group_sets` lists groups of experts that a token may use together.
     """
     groups_per_token = group_sets.shape[1]
     best_by_set = _best_choices(scores + biases, group_sets, n_groups, top_k)
     slack = FIRST_RELATIVE_SLACK * float(scores.std())
     while True:
-        # An expert is a candidate for a token if using it lowers the token's best biased total by at most `slack`.
         is_candidate = _candidate_experts(scores + biases, best_by_set, group_sets, n_groups, slack)
         is_chosen = _solve_integer_program(scores, top_k, n_groups, groups_per_token, is_candidate)
         if is_chosen is None:  # The candidates allow no balanced assignment.
             gap = np.inf
         else:
             gap = upper_bound - float(scores[is_chosen].sum())
-            # An assignment with any other expert is more than `slack` below the bound, so it cannot be better.
             if gap <= slack + ROUNDING_MARGIN:
                 return is_chosen
-        slack_admits_all_experts = slack > 2 * np.ptp(scores) * top_k
-        if slack_admits_all_experts:
+        if slack > _slack_for_all_experts(scores, top_k):
             raise RunError("exact assignment: no balanced one within the group limits was found")
         # A slack of `gap` is enough to end the search. The gap may be large or infinite, so the growth is limited.
         slack = min(gap + ROUNDING_MARGIN, MAX_SLACK_GROWTH * slack)
+
+
+def _slack_for_all_experts(scores: Floats, top_k: int) -> float:
+    """Return how much two totals of `top_k` biased scores can differ. With this slack, every expert is a candidate.
+
+    This assumes that the biases vary no more than the scores.
+    """
+    range_of_biased_scores = 2 * np.ptp(scores)  # once for the scores, and once for the biases
+    return range_of_biased_scores * top_k
 
 
 def _group_sets(groups: int, limited: int) -> NDArray[np.int64]:
@@ -151,18 +161,31 @@ def _candidate_experts(
     A total is the sum of the biased scores of a token's K experts. Each row of `group_sets` lists groups of experts
     that a token may use together. `best_by_set` describes each token's best K experts within each such set.
     """
-    best_total = best_by_set.total.max(axis=1, keepdims=True)
-    is_allowed = np.zeros(biased_scores.shape, np.bool_)
-    group_size = biased_scores.shape[1] // n_groups
+    n_experts = biased_scores.shape[1]
+    group_of_expert = np.arange(n_experts) // (n_experts // n_groups)
+    lowest_allowed_total = best_by_set.total.max(axis=1, keepdims=True) - slack  # `[T, 1]`
+    is_candidate = np.zeros(biased_scores.shape, np.bool_)
+    # An expert is a candidate if the token reaches the allowed total with it in at least one set of groups.
     for set_index, group_set in enumerate(group_sets):
-        best_total_in_set = best_by_set.total[:, set_index, None]
-        kth_score = best_by_set.kth_score[:, set_index, None]
-        for group in group_set:
-            experts = slice(group * group_size, (group + 1) * group_size)
-            # To use an expert outside its top K, a token gives up the K-th best one.
-            total_with_expert = best_total_in_set + np.minimum(0.0, biased_scores[:, experts] - kth_score)
-            is_allowed[:, experts] |= total_with_expert >= best_total - slack
-    return is_allowed
+        is_in_set = np.isin(group_of_expert, group_set)  # `[E]`
+        totals = _totals_with_each_expert(
+            biased_scores[:, is_in_set],
+            top_k_total=best_by_set.total[:, set_index],
+            kth_score=best_by_set.kth_score[:, set_index],
+        )
+        is_candidate[:, is_in_set] |= totals >= lowest_allowed_total
+    return is_candidate
+
+
+def _totals_with_each_expert(scores: Floats, top_k_total: Floats, kth_score: Floats) -> Floats:
+    """Return for each token and expert the largest sum of K `scores [T, experts]` that includes this expert's score.
+
+    `top_k_total [T]` is the sum of a token's K best scores, and `kth_score [T]` is the smallest of them. For K = 2, the
+    scores `[5, 3, 2]` give `[8, 8, 7]`.
+    """
+    # An expert among the best K changes nothing. Any other one replaces the K-th best, which lowers the sum.
+    change = np.minimum(0.0, scores - kth_score[:, None])
+    return top_k_total[:, None] + change
 
 
 class _Variables:

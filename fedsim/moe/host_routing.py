@@ -50,9 +50,6 @@ class HostRouting:
     def _select(self, n_earlier_tokens: int) -> Selected:
         """Return each token's experts under the balancing rule, with their loads and total scores.
 
-        The totals must refer to the true scores, but `problem.select` adds up whichever values it gets. So rules that
-        select by other values only keep the experts, and `_with_unbiased_totals` computes their totals.
-
         Args:
             n_earlier_tokens: the number of tokens on earlier hosts. Only the rule `force_balanced` uses it.
         """
@@ -63,20 +60,22 @@ class HostRouting:
                 experts = rules.forced_assignment(
                     len(scores), first=n_earlier_tokens, experts=problem.experts, top_k=problem.top_k, hosts=problem.n
                 )
-                return self._with_unbiased_totals(experts)
+                return self._with_totals_of_true_scores(experts)
             case "bip":  # The bias comes from an integer program for this batch.
                 bias = rules.integer_programme_bias(scores, problem.top_k, self.rule.rule_rounds)
                 return problem.select(scores, bias)
             case "sinkhorn":  # The bias comes from Sinkhorn's iteration, on the logits if there are any.
                 logits_or_scores = scores if self.logits is None else self.logits
                 bias = rules.sinkhorn_bias(logits_or_scores, self.rule.rule_rounds)
+                # Keep only the experts of this selection, because its totals may be sums of logits.
                 experts = problem.select(logits_or_scores, bias).experts
-                return self._with_unbiased_totals(experts)
+                return self._with_totals_of_true_scores(experts)
             case "expert_choice":
                 return self._let_experts_choose()
             case "aux_loss":  # The stored bias shifts the logits, and not the scores.
+                # Keep only the experts of this selection, because its totals are sums of the shifted scores.
                 experts = problem.select(self._scores_of_biased_logits(), bias=np.zeros(problem.experts)).experts
-                return self._with_unbiased_totals(experts)
+                return self._with_totals_of_true_scores(experts)
             case "mult":  # by `scores * (1 + bias)`
                 return problem.select(scores, self.bias, multiply=True)
             case _:  # by `scores + bias`
@@ -96,7 +95,7 @@ class HostRouting:
         # This rule has no bias, so the biased total equals the plain one.
         return Selected(experts=experts_unlisted, loads=is_taken.sum(axis=0), score=score, biased_score=score)
 
-    def _with_unbiased_totals(self, experts: NDArray[np.int64]) -> Selected:
+    def _with_totals_of_true_scores(self, experts: NDArray[np.int64]) -> Selected:
         """Return the chosen `experts [T, K]` with their loads and their total score, which includes no bias."""
         total = float(np.take_along_axis(self.scores, experts, axis=1).sum())
         loads = np.bincount(experts.ravel(), minlength=self.problem.experts)
@@ -145,10 +144,14 @@ class HostRouting:
         return sums
 
     def _gate_sum(self) -> float:
-        """Return the sum of all gates. A gate is the weight with which a token uses the output of an expert."""
+        """Return the sum of all gates. A gate is the weight with which a token uses the output of an expert.
+
+        It is `route_scale` times the token's score for that expert. With `route_norm`, a token's selected scores are
+        first divided by their sum. A single score is never divided, because that would always give 1.
+        """
         options = self.problem.p
-        if options.route_norm and self.problem.top_k > 1:
-            # Normalised gates add up to 1 for each token that has an expert.
+        are_scores_normalised = options.route_norm and self.problem.top_k > 1
+        if are_scores_normalised:  # They add up to 1 for each token that has an expert.
             return options.route_scale * self._n_routed_tokens
         return options.route_scale * self.selected.score
 

@@ -273,11 +273,15 @@ def dense_loss(
 def _add_experts(x: torch.Tensor, inputs: torch.Tensor, gating: Gating, experts: list[Weights]) -> torch.Tensor:
     """Return the residual x plus the gated results of the selected experts for their `inputs [T, d]`."""
     top_k = gating.experts.shape[1]
-    # Sort the slots `token * top_k + choice` by expert, so that each expert gets one block of tokens.
-    slots = torch.argsort(gating.experts.reshape(-1), stable=True)
-    blocks = inputs[slots // top_k].split(gating.loads.tolist())
-    results = torch.cat([feed_forward(weights, block) for weights, block in zip(experts, blocks, strict=True)])
-    return combined(x, gating.gates, slots, results)
+    # A slot is one of a token's choices of an expert, and has the number `token * top_k + choice`.
+    expert_of_slot = gating.experts.reshape(-1)
+    sorted_slots = torch.argsort(expert_of_slot, stable=True)  # those of expert 0, then those of expert 1, ...
+    sorted_tokens = sorted_slots // top_k
+    n_slots_by_expert = gating.loads.tolist()
+    inputs_by_expert = inputs[sorted_tokens].split(n_slots_by_expert)
+    results = torch.cat([feed_forward(weights, rows) for weights, rows in zip(experts, inputs_by_expert, strict=True)])
+    # This returns each result to its token, and weights it with its gate.
+    return combined(x, gating.gates, slot_of_result=sorted_slots, results=results)
 
 
 def normalised(x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:

@@ -173,17 +173,17 @@ def _add_moves_of_token(scores, chosen, token, expert, cost, cheapest_token):  #
 
 @inner_kernel
 def _edge_cost(cost, has_permit, start, end):  # pragma: no cover - compiled
-    """Return the cost of an edge in the graph along which surplus tokens move. Infinity means no edge.
+    """Return the cost of passing a surplus of one token from `start` to `end`. Infinity means that it is impossible.
 
-    If the mean load is no whole number, some experts hold a permit to take one extra token. The graph has a vertex for
-    each expert, and a last one, the pool. The path `a -> pool -> b` moves no token, but passes b's permit to a.
+    Between two experts, a token moves. There is a second way if the mean load is no whole number, since some experts
+    then hold a permit for one extra token. It leads through an additional vertex, the pool of permits.
     """
     pool = len(has_permit)
     if start == pool:
-        # Expert `end` hands in its permit, if it has one. It may then hold one token less than before.
+        # Expert `end` gets a surplus by giving its permit to the pool: one of its tokens is then too many.
         return 0.0 if has_permit[end] else np.inf
     if end == pool:
-        # Expert `start` takes a permit, unless it has one already. It may then hold one token more than before.
+        # Expert `start` gets rid of its surplus by taking a permit from the pool. It can only hold one permit.
         return np.inf if has_permit[start] else 0.0
     return cost[start, end]  # the score that is lost by moving a token between two experts
 
@@ -262,13 +262,14 @@ def _path_to(end, predecessor):  # pragma: no cover - compiled
 def _balance_by_paths(scores, chosen, has_permit, base_load):  # pragma: no cover - compiled
     """Move tokens between experts until the loads are balanced. Return the optimal biases `[experts]`.
 
-    Each iteration finds the cheapest chain of moves from an overloaded to an underloaded expert, and makes them. An
-    expert's target load is `base_load`, plus 1 if it holds a permit for an extra token.
+    An expert's target load is `base_load`. If the mean load is no whole number, some experts hold a permit for one more
+    token. Each iteration passes a surplus of one token along the cheapest path from an overloaded to an underloaded
+    expert. A step of this path either moves a token, or hands a permit to the expert that has the surplus.
 
     Args:
         scores: `[tokens, experts]`.
         chosen: the assignment, bool `[tokens, experts]`. It is changed in place.
-        has_permit: bool `[experts]`. It is changed in place too, because a chain may pass a permit to another expert.
+        has_permit: bool `[experts]`. It is changed in place too.
     """
     experts = scores.shape[1]
     # Of all tokens that can move from expert a to b, `cheapest_token[a, b]` loses the least score: `cost[a, b]`.
@@ -278,7 +279,7 @@ def _balance_by_paths(scores, chosen, has_permit, base_load):  # pragma: no cove
         _write_cheapest_moves(scores, chosen, k, cost, cheapest_token)
     loads = chosen.sum(axis=0)
     excess = np.empty(experts, np.int64)
-    # The graph has a node for each expert, and a last one through which permits pass.
+    # The graph has a node for each expert. One more node, the pool, is the stopover of a permit between two experts.
     distance = np.empty(experts + 1)
     predecessor = np.empty(experts + 1, np.int64)
     is_overloaded = np.zeros(experts + 1, np.bool_)
@@ -288,44 +289,47 @@ def _balance_by_paths(scores, chosen, has_permit, base_load):  # pragma: no cove
             is_overloaded[k] = excess[k] > 0
         if not is_overloaded.any():
             break
+        # Find the cheapest paths that start at an overloaded expert.
         _write_shortest_paths(cost, has_permit, is_overloaded, distance, predecessor)
         path = _path_to(_nearest_underloaded(excess, distance), predecessor)
         moves = _move_along(path, chosen, has_permit, loads, cheapest_token)
         _update_cheapest_moves(scores, chosen, moves, cost, cheapest_token)
 
-    # The biases are the shortest distances from any node, so `bias[b] - bias[a] <= cost[a, b]`. A token that moves from
-    # expert a to b therefore loses at least as much score as it gains in bias, which proves the assignment optimal.
-    all_nodes = np.ones(experts + 1, np.bool_)
-    _write_shortest_paths(cost, has_permit, all_nodes, distance, predecessor)
+    # An expert's bias is the cost of the cheapest path that ends there, wherever it starts. Costs can be negative.
+    # One path to b is that to a plus the step from a to b, so `bias[b] <= bias[a] + cost[a, b]`.
+    # No token can therefore raise its `score + bias` by moving from a to b, which proves the assignment optimal.
+    start_anywhere = np.ones(experts + 1, np.bool_)
+    _write_shortest_paths(cost, has_permit, start_anywhere, distance, predecessor)
     return distance[:experts].copy()
 
 
 @inner_kernel
 def _move_along(path, chosen, has_permit, loads, cheapest_token):  # pragma: no cover - compiled
-    """Move the cheapest token along each edge of a path. Return the moves as rows (token, old and new expert).
+    """Pass a surplus of one token along a path. Return the moves of tokens as rows (token, old and new expert).
 
-    The assignment `chosen`, the `loads` and `has_permit` are updated in place. A permit lets an expert take one extra
-    token. An edge to or from the last node, the pool, moves a permit instead of a token. `cheapest_token[a, b]` is the
-    token to move from expert a to b.
+    On an edge from expert a to b, the token `cheapest_token[a, b]` moves. No token moves on an edge to or from the last
+    node, the pool of permits. Instead, an expert takes or returns a permit to hold one extra token.
+
+    The assignment `chosen`, the `loads` and `has_permit` are updated in place.
     """
     pool = len(has_permit)
     moves = np.empty((len(path), 3), np.int64)
     n_moves = 0
     for edge in range(len(path)):
-        old_expert, new_expert = path[edge]
-        if new_expert == pool:
-            has_permit[old_expert] = True
-        elif old_expert == pool:
-            has_permit[new_expert] = False
+        start, end = path[edge]
+        if end == pool:
+            has_permit[start] = True  # The expert loses its surplus, because it may now keep the extra token.
+        elif start == pool:
+            has_permit[end] = False  # The expert gets the surplus, because it may now hold one token less.
         else:
-            mover = cheapest_token[old_expert, new_expert]
-            chosen[mover, old_expert] = False
-            chosen[mover, new_expert] = True
-            loads[old_expert] -= 1
-            loads[new_expert] += 1
+            mover = cheapest_token[start, end]
+            chosen[mover, start] = False
+            chosen[mover, end] = True
+            loads[start] -= 1
+            loads[end] += 1
             moves[n_moves, 0] = mover
-            moves[n_moves, 1] = old_expert
-            moves[n_moves, 2] = new_expert
+            moves[n_moves, 1] = start
+            moves[n_moves, 2] = end
             n_moves += 1
     return moves[:n_moves]
 
@@ -346,14 +350,17 @@ def _update_cheapest_moves(scores, chosen, transfers, cost, cheapest_token):  # 
     for index in range(len(transfers)):
         token, old_expert, new_expert = transfers[index]
         is_stale[old_expert] = True  # It no longer has the token.
-        # From each of its current experts, the token can now move to `old_expert`, but no longer to `new_expert`.
-        for expert in range(n_experts):
-            if not chosen[token, expert] or is_stale[expert]:
+        # Update the rows of all experts that now hold the token: `new_expert`, and the token's other experts.
+        for holder in range(n_experts):
+            if not chosen[token, holder] or is_stale[holder]:
                 continue
-            if cheapest_token[expert, new_expert] == token:
-                is_stale[expert] = True
+            if cheapest_token[holder, new_expert] == token:
+                # This row names a move that has become impossible, because a token cannot use `new_expert` twice.
+                is_stale[holder] = True
             else:
-                _add_moves_of_token(scores, chosen, token, expert, cost, cheapest_token)
+                # This row only lacks the token's new moves. For `new_expert`, all moves of the token are new. For the
+                # other holders, only that to `old_expert` is.
+                _add_moves_of_token(scores, chosen, token, holder, cost, cheapest_token)
     for expert in range(n_experts):
         if is_stale[expert]:
             _write_cheapest_moves(scores, chosen, expert, cost, cheapest_token)

@@ -64,15 +64,15 @@ def _switching_benefit(new_biased_total: float, bias: torch.Tensor, last: Replay
     return new_biased_total - new_bias_of_last_experts - last_unbiased_total
 
 
-def _biases_in_own_places(biases: torch.Tensor, hosts: NDArray[np.int64], n_hosts: int) -> torch.Tensor:
-    """Return `[rows, n_hosts, dim]`, which has `biases[row]` at `[row, hosts[row]]`, and 0 elsewhere.
+def _padded_with_zeros_for_other_hosts(bias: torch.Tensor, hosts: NDArray[np.int64], n_hosts: int) -> torch.Tensor:
+    """Return a vector for each row of `bias [rows, layers, E]`, with room for the biases of all hosts.
 
-    No two hosts fill the same place, so the mean over the hosts still contains every host's biases.
+    Row r belongs to the host `hosts[r]`. With two hosts, the biases a and b become `[a, 0]` and `[0, b]`.
     """
-    n_rows, dim = biases.shape
-    placed = torch.zeros(n_rows, n_hosts, dim, dtype=torch.float64)
-    placed[torch.arange(n_rows), torch.from_numpy(hosts)] = biases
-    return placed
+    n_rows, n_layers, n_experts = bias.shape
+    padded = torch.zeros(n_rows, n_hosts, n_layers, n_experts, dtype=torch.float64)
+    padded[torch.arange(n_rows), torch.from_numpy(hosts)] = bias
+    return padded.flatten(1)
 
 
 @dataclass(frozen=True)
@@ -196,36 +196,44 @@ class RouterReplay(Balancing, SyncAlgorithm):
         return self._selects_by_common_added_bias and bool(self._problem.bias_and_curvatures)
 
     def _regret_constant(self, growth: theory.Growth) -> Constant:
-        """Return the predicted growth of the regret over N steps in all layers, from the `growth` in one layer."""
-        if growth.rate is None:
-            value = growth.power  # The law `N^power` only predicts the exponent.
-        else:
-            value = growth.rate * self._problem.layers  # the factor of ln N, sqrt N or N
-        return Constant("regret", float(value or 0.0), f"predicted growth per {growth.law}")
+        """Return the number that predicts the regret of all layers after N steps, from the `growth` in one layer.
+
+        If the regret grows as `N^power`, this number is the power. If it is `rate * ln N`, `rate * sqrt N` or
+        `rate * N`, it is the rate. The text names the law that applies.
+        """
+        text = f"predicted growth per {growth.law}"
+        if growth.rate is not None:
+            return Constant("regret", float(growth.rate * self._problem.layers), text)
+        assert growth.power is not None
+        return Constant("regret", float(growth.power), text)
 
     def _curvature_constants(self) -> list[Constant]:
-        """Return the constants that help to choose `bias_update_rate`, which the texts call u."""
+        """Return the constants that help to choose `bias_update_rate`, which the texts call u.
+
+        The curvature is a matrix that says how fast the loads change with the biases. The texts call it the
+        "tie-density Laplacian".
+        """
         bias_and_curvature_by_layer = self._problem.bias_and_curvatures
         smallest = min(curvature.smallest for _, curvature in bias_and_curvature_by_layer)
+        # The biases of two experts must move this far apart to become optimal. The rule `sign` moves each by only u per
+        # step, so a run with few steps needs a large u.
         spread = max(float(np.ptp(optimal_bias)) for optimal_bias, _ in bias_and_curvature_by_layer)
         return [
-            # This Laplacian is the curvature: a matrix that says how fast tokens switch experts when the biases change.
             Constant("lambda_2", smallest, "smallest positive eigenvalue of the tie-density Laplacian (estimate)"),
             Constant("lambda_max", self._largest_curvature, "its largest eigenvalue (estimate)"),
             # The rule `prop` takes steps of u times the load error. It is stable up to this u, and oscillates above it.
             Constant("prop_limit", self._stable_rate, self._text_of_stable_rate()),
-            # The rule `sign` takes steps of exactly u, which must add up to this range.
             Constant("spread", spread, "range of the optimal biases; sign needs u >= spread/steps"),
         ]
 
     def _text_of_stable_rate(self) -> str:
-        """Return the formula for the largest rate u at which steps in proportion to the load error do not oscillate.
-
-        An example is "fraction u below 2 sin(pi/(2(2d+1))) 1/lambda_max is stable". The first word is `error_unit`, d
-        is `bias_delay`, and lambda_max is the largest curvature. Each of T tokens selects K of E experts.
-        """
+        """Return a text for the user with the formula of `_stable_rate`, the largest rate without oscillations."""
+        rate = f"{self.error_unit} u"  # u is `bias_update_rate`, whose meaning depends on the unit of the load error.
+        delay_factor = "2 sin(pi/(2(2d+1)))"  # d is `bias_delay`.
+        # lambda_max is the largest curvature. Each of T tokens selects K of E experts.
         factor_by_unit = {"relative": "K/(E lambda_max)", "fraction": "1/lambda_max", "tokens": "1/(T lambda_max)"}
-        return f"{self.error_unit} u below 2 sin(pi/(2(2d+1))) {factor_by_unit[self.error_unit]} is stable"
+        limit = f"{delay_factor} {factor_by_unit[self.error_unit]}"
+        return f"{rate} below {limit} is stable"
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
         """Return warnings about the rule, about a rate that makes the loads oscillate, and about a missing optimum."""
@@ -268,9 +276,13 @@ class RouterReplay(Balancing, SyncAlgorithm):
         limit_for_relative_errors = rules.stable_rate(
             problem.top_k, problem.experts, largest=self._largest_curvature, delay=self.bias_delay
         )
-        # The limit is for errors relative to the mean load. Other units need another rate for the same step.
-        factor_by_unit = {"relative": 1.0, "fraction": problem.experts / problem.top_k, "tokens": 1 / mean_load}
-        return factor_by_unit[self.error_unit] * limit_for_relative_errors
+        # A step is the rate times the load error, divided by the unit. So a larger unit allows a larger rate.
+        unit_over_mean_load = {
+            "relative": 1.0,  # The unit is the mean load.
+            "fraction": problem.experts / problem.top_k,  # The unit is all tokens, `mean_load * experts / top_k`.
+            "tokens": 1 / mean_load,  # The unit is one token.
+        }
+        return unit_over_mean_load[self.error_unit] * limit_for_relative_errors
 
     @property
     def _regret_growth(self) -> theory.Growth | None:
@@ -314,13 +326,12 @@ class RouterReplay(Balancing, SyncAlgorithm):
         The engine averages the vectors over the hosts, and `View` unpacks the mean for the metrics.
         """
         n_local_hosts = len(s.bias)
-        biases_by_host = _biases_in_own_places(s.bias.flatten(1), hosts=f.nodes, n_hosts=f.n)
+        # The mean must not mix the biases of different hosts, so each host writes its own to a separate part.
+        padded_biases = _padded_with_zeros_for_other_hosts(s.bias, hosts=f.nodes, n_hosts=f.n)
         loads_of_own_tokens = s.own.flatten(1).double()
         totals_over_tokens = s.sums  # such as the total score
         best_possible_score = s.optimum.expand(n_local_hosts, 1)
-        return torch.cat(
-            [biases_by_host.flatten(1), loads_of_own_tokens, totals_over_tokens, best_possible_score], dim=1
-        )
+        return torch.cat([padded_biases, loads_of_own_tokens, totals_over_tokens, best_possible_score], dim=1)
 
     def metrics(self, setting: Setting) -> dict[str, Callable[[torch.Tensor], float]]:
         """Return all metrics that have a meaning for this rule and these scores."""
@@ -420,10 +431,16 @@ class RouterReplay(Balancing, SyncAlgorithm):
         return proposal.reshape(-1, *s.bias.shape[1:])
 
     def _penalty(self, last: ReplayState, bias: torch.Tensor) -> torch.Tensor:
-        """Return each host's equal share of `sum_k (change of bias k) * (mean load - load k)`, `[rows, layers]`."""
+        """Return each host's equal share of the metric `penalty`, `[rows, layers]`.
+
+        A step lowers the biases of overloaded experts, and raises the others. If all tokens kept their experts, the
+        Lagrangian would change by `sum_k (change of bias k) * (overload k)`. The penalty is the size of this decrease.
+        """
+        n_hosts = self._problem.n
         load = last.loads.double()
         overload = load - load.mean(dim=-1, keepdim=True)
-        return -((bias - last.bias) * overload).sum(dim=-1) / self._problem.n
+        change_of_lagrangian = ((bias - last.bias) * overload).sum(dim=-1)
+        return -change_of_lagrangian / n_hosts
 
     async def _route(
         self, batch: Batch, bias: torch.Tensor, velocity: torch.Tensor, last: ReplayState | None, f: Oracle
@@ -433,13 +450,13 @@ class RouterReplay(Balancing, SyncAlgorithm):
         `bias [rows, layers, E]` has one row for each local host. `velocity`, its momentum, is only passed on.
         """
         problem: RouterScores = self._problem
-        # Each host gets the loads of its own tokens, its input to the next update of the bias (`proposal`), and sums
-        # over its tokens for the metrics, such as their total score.
-        own_loads, proposal, sums = self._route_on_hosts(batch, bias, last, f.nodes)
+        # `proposal` is a host's input to the next update of the bias. `totals` are for the metrics: the total score of
+        # the host's tokens, and similar quantities.
+        own_loads, proposal, totals = self._route_on_hosts(batch, bias, last, f.nodes)
         global_loads = (await Sum(own_loads.flatten(1))).reshape(1, problem.layers, problem.experts)
         known_loads = self._load_history(last, own_loads, global_loads)  # those of the last few steps
         if last is not None:
-            self._write_penalty_and_total_regret(sums, last, bias)  # This changes `sums` in place.
+            self._complete_totals_in_place(totals, last, bias)  # Some of them also depend on earlier steps.
         # Without an optimum, 0 is only a placeholder. The metrics that need it are then left out.
         best_balanced_score = problem.optimum_of(batch) if self._has_optimum else 0.0
         return ReplayState(
@@ -448,7 +465,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
             proposal=proposal,
             own=own_loads,
             known=known_loads,
-            sums=sums.flatten(1),
+            sums=totals.flatten(1),
             loads=global_loads,
             optimum=bias.new_full((1, 1), best_balanced_score),
         )
@@ -494,7 +511,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
             totals.numpy()[row, :, layer] = [total_by_name.get(name, 0.0) for name in SUM_NAMES]
         return loads, proposal, totals
 
-    def _write_penalty_and_total_regret(self, totals: torch.Tensor, last: ReplayState, bias: torch.Tensor) -> None:
+    def _complete_totals_in_place(self, totals: torch.Tensor, last: ReplayState, bias: torch.Tensor) -> None:
         """Complete `totals [rows, SUM_NAMES, layers]` in place: set the penalty, and add the regret of earlier steps.
 
         The penalty is the sum over the experts of `(new bias - last bias) * (target load - last load)`.

@@ -21,19 +21,21 @@ class View:
     def __init__(self, mean: NDArray[np.float64], problem: RouterScores) -> None:
         """Unpack the mean of the vectors that the hosts report.
 
-        A vector has four parts: the biases of every host, the loads, the totals over tokens, and the optimum. Each host
-        reports its own biases, with 0 for those of other hosts, and the loads and totals of its own tokens.
+        A host's vector has four parts, in this order:
+
+        - biases `[hosts, layers, E]`: only its own are filled in, so the sum of `[a, 0]` and `[0, b]` is `[a, b]`.
+        - loads `[layers, E]` of its own tokens.
+        - totals `[SUM_NAMES, layers]` over its own tokens.
+        - the optimum, a single number.
         """
         self.problem = problem
         n_hosts = problem.n
+        n_biases = n_hosts * problem.layers * problem.experts
         n_loads = problem.layers * problem.experts
-        biases_end = n_hosts * n_loads  # Each host has one bias for each load.
-        loads_end = biases_end + n_loads
-        totals_end = loads_end + len(SUM_NAMES) * problem.layers
-        sum_over_hosts = mean * n_hosts
-        biases = sum_over_hosts[:biases_end]
-        loads = sum_over_hosts[biases_end:loads_end]
-        totals = sum_over_hosts[loads_end:totals_end]
+        sum_over_hosts = mean[:-1] * n_hosts  # without the optimum
+        biases = sum_over_hosts[:n_biases]
+        loads = sum_over_hosts[n_biases : n_biases + n_loads]
+        totals = sum_over_hosts[n_biases + n_loads :]
 
         self.biases_by_host = biases.reshape(n_hosts, problem.layers, problem.experts)
         self.bias_of_host_0 = self.biases_by_host[0]
@@ -92,9 +94,13 @@ class View:
         return float(self.sums["biased"].sum() - target_load * self.bias_of_host_0.sum())
 
     def _dual_value(self) -> float:
-        """Return the upper bound of the total score under balanced loads that the biases prove, over all layers."""
-        layers = zip(self.sums["biased"], self.bias_of_host_0, strict=True)
-        return sum(dual_value(biased, bias, self.problem.tokens, self.problem.top_k) for biased, bias in layers)
+        """Return the dual value at the current biases, added up over the layers.
+
+        No assignment with balanced loads has a higher total score than this.
+        """
+        biased_total_by_layer = self.sums["biased"]  # the sum of `score + bias` over the selected experts of all tokens
+        layers = zip(biased_total_by_layer, self.bias_of_host_0, strict=True)
+        return sum(dual_value(total, bias, self.problem.tokens, self.problem.top_k) for total, bias in layers)
 
     def _maxvio_of_held_out(self, multiply: bool) -> float:
         """Return the largest load over the mean load, minus 1, on tokens that represent the whole stream.

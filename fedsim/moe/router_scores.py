@@ -297,12 +297,15 @@ class RouterScores(Problem):
 
     @cached_property
     def best_fixed(self) -> NDArray[np.float64]:
-        """The bias `[layers, E]` that balances a large sample of the stream, or all recorded scores."""
+        """The bias `[layers, E]` that balances the loads of a sample of the scores, taken as one large batch."""
         from fedsim.moe.theory import best_fixed as best_bias_of_layer
 
-        is_recording_of_several_steps = self.steps > 1
-        tokens = self.steps * self.tokens if is_recording_of_several_steps else self._max_sampled_tokens()
-        return np.stack([best_bias_of_layer(layer_scores, self.top_k) for layer_scores in self.sample(tokens)])
+        if self._recording is None:
+            n_wanted_tokens = self._max_sampled_tokens()  # Random scores: take the largest sample that is allowed.
+        else:
+            n_wanted_tokens = self.steps * self.tokens  # Recorded scores: take all tokens of all steps.
+        scores_by_layer = self.sample(n_wanted_tokens)
+        return np.stack([best_bias_of_layer(scores, self.top_k) for scores in scores_by_layer])
 
     @cached_property
     def bias_and_curvatures(self) -> list[tuple[NDArray[np.float64], Curvature]]:

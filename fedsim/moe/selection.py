@@ -110,14 +110,28 @@ def _write_biased(scores, token, bias, multiply, row):  # pragma: no cover - com
 def _write_top_k(row, best_values, best_experts):  # pragma: no cover - compiled
     """Write the row's K largest values to `best_values` in descending order, and their places to `best_experts`."""
     top_k = len(best_values)
-    # The first K experts fill the arrays. The second `expert` in the call is the number of entries filled so far.
+    # The first K experts fill the arrays.
     for expert in range(top_k):
-        _insert(row[expert], expert, best_values, best_experts, expert, top_k)
+        _insert(
+            row[expert],
+            expert,
+            best_values,
+            best_experts,
+            expert,  # the number of filled entries: one for each earlier expert
+            top_k,  # the length of the arrays
+        )
     # The arrays are now full, so a later expert must beat the last entry.
     least = best_values[top_k - 1]
     for expert in range(top_k, len(row)):
         if row[expert] > least:
-            _insert(row[expert], expert, best_values, best_experts, top_k, top_k)
+            _insert(
+                row[expert],
+                expert,
+                best_values,
+                best_experts,
+                top_k,  # the number of filled entries: all
+                top_k,  # the length of the arrays
+            )
             least = best_values[top_k - 1]
 
 

@@ -167,26 +167,30 @@ def curvature(scores: NDArray, bias: Floats, top_k: int) -> Curvature:
 def _tie_density(biased_scores: Floats, weakest_chosen: NDArray[np.int64], runner_up: NDArray[np.int64]) -> Floats:
     """Estimate for each pair of experts the density of tokens for which the two tie for the last place, `[E, E]`.
 
-    A token's gap is the score of its weakest chosen expert minus that of the runner-up. A tie is a gap of 0. The
-    estimate counts the gaps in a small window above 0, and divides by the window's width and the number of tokens.
+    Experts a and b tie if one is a token's weakest chosen expert, the other is its runner-up, and `score a - score b`
+    is 0. The estimate is the share of tokens for which this difference is in a small window around 0, divided by the
+    window's width.
     """
     tokens, experts = biased_scores.shape
     rows = np.arange(tokens)
     gap = biased_scores[rows, weakest_chosen] - biased_scores[rows, runner_up]
     # A bias that was fitted exactly to these tokens causes exact ties, which do not belong to the density.
     is_positive = gap > 1e-12
-    window = _width_of_window(gap[is_positive], tokens, experts)
-    is_close = is_positive & (gap <= window)
-    ties = np.zeros((experts, experts))
-    np.add.at(ties, (weakest_chosen[is_close], runner_up[is_close]), 1.0)
-    # Either expert of a pair may be the chosen one, so the window extends to both sides of the tie.
-    return (ties + ties.T) / (2 * tokens * window)
+    max_gap = _largest_gap_of_near_ties(gap[is_positive], tokens, experts)
+    is_close = is_positive & (gap <= max_gap)
+    # `narrow_wins[a, b]` counts the tokens that have only just chosen a instead of b.
+    narrow_wins = np.zeros((experts, experts))
+    np.add.at(narrow_wins, (weakest_chosen[is_close], runner_up[is_close]), 1.0)
+    # The window reaches from `-max_gap`, where b wins, to `max_gap`, where a wins.
+    n_in_window = narrow_wins + narrow_wins.T
+    window_width = 2 * max_gap
+    return n_in_window / (tokens * window_width)
 
 
-def _width_of_window(positive_gaps: Floats, tokens: int, experts: int) -> float:
-    """Return the gap up to which a token counts as nearly tied. The window holds a share of the smallest gaps.
+def _largest_gap_of_near_ties(positive_gaps: Floats, tokens: int, experts: int) -> float:
+    """Return the gap up to which a token counts as nearly tied. A share of the smallest gaps is in this window.
 
-    Widening it trades variance for systematic error.
+    A wider window gives an estimate with less variance, but a larger systematic error.
     """
     if not len(positive_gaps):
         return 1.0  # No gap is counted, so any width gives the density 0.
@@ -198,9 +202,11 @@ def _width_of_window(positive_gaps: Floats, tokens: int, experts: int) -> float:
 def best_fixed(scores: NDArray, top_k: int) -> Floats:
     """Return the bias that balances the loads of a large sample, `scores [tokens, experts]`.
 
-    The bias that exactly balances the first tokens is cheap to compute. Newton steps on all tokens improve it. A run
-    measures its regret against the result, so the sample must be much larger than the run: each token of the run adds
-    an error of about `experts / (2 * tokens)` to the regret.
+    The search starts from the bias that exactly balances a small part of the sample, which is cheap to compute. Newton
+    steps on the whole sample improve it.
+
+    A run measures its regret against the result. That regret has an error of about
+    `experts / 2 * (tokens in the run) / (tokens in the sample)`, so the sample must be much larger than the run.
     """
     if top_k == scores.shape[1]:  # Every token uses all experts, whatever the bias.
         return np.zeros(top_k)
@@ -266,21 +272,60 @@ def _regret_of_prop(schedule: str, step: float, total_variance: float, curvature
         schedule, step: update n has the step size `step` (const), `step / sqrt(n)` (inv_sqrt) or `step / n` (inv_n).
         total_variance: the exact value of `sum(curvature.variances)`, whose terms are only estimates.
     """
-    eigenvalues = curvature.eigenvalues
-    variance_by_direction = curvature.variances
     if schedule == "const":
         oscillates = step * curvature.largest >= 2
-        if oscillates:
-            return None
-        regret_per_step = step * variance_by_direction / 4 / (1 - step * eigenvalues / 2)
-        return Growth(law="N", rate=float(regret_per_step.sum()))
+        return None if oscillates else Growth(law="N", rate=_regret_per_constant_step(step, curvature))
     if schedule == "inv_sqrt":
+        # A small step size eta has the regret `eta * total_variance / 4`. The N step sizes add up to `2 step sqrt(N)`.
         return Growth(law="sqrt N", rate=step * total_variance / 2)
-    # The schedule is `inv_n`. Steps of `step / n` are too short for a logarithmic regret if a direction is too flat.
-    if step * curvature.smallest <= 0.5:
-        return Growth(law="N^power", rate=None, power=1 - 2 * step * curvature.smallest)
-    regret_per_log_step = eigenvalues * variance_by_direction * step**2 / (2 * (2 * step * eigenvalues - 1))
-    return Growth(law="ln N", rate=float(regret_per_log_step.sum()))
+    # The schedule is `inv_n`. The regret is logarithmic, unless the steps are too short to remove the initial error.
+    power_law = _growth_from_initial_error(step, curvature)
+    if power_law is not None:
+        return power_law
+    return Growth(law="ln N", rate=_regret_per_log_of_updates(step, curvature))
+
+
+def _regret_per_constant_step(step: float, curvature: Curvature) -> float:
+    """Return the long-run regret of one update of stochastic gradient descent with a constant step size.
+
+    Take one eigenvector of the curvature, with the eigenvalue h and the noise variance v:
+
+        an update changes the error e to    (1 - step h) e + step noise
+        the mean of e^2 settles at          step v / (h (2 - step h))
+        the regret, h e^2 / 2, is then      step v / 4 / (1 - step h / 2)
+    """
+    regret_by_direction = step * curvature.variances / 4 / (1 - step * curvature.eigenvalues / 2)
+    return float(regret_by_direction.sum())
+
+
+def _regret_per_log_of_updates(step: float, curvature: Curvature) -> float:
+    """Return the factor of `ln N` in the regret of N updates of stochastic gradient descent with the steps `step / n`.
+
+    Take one eigenvector of the curvature, with the noise variance v and an eigenvalue h for which `2 step h > 1`:
+
+        update n changes the error e to     (1 - h step / n) e + noise step / n
+        the mean of e^2 approaches          v step^2 / (2 step h - 1) / n
+        the regret, h e^2 / 2, is then      h v step^2 / (2 (2 step h - 1)) / n
+
+    Over N updates, the factors `1 / n` add up to `ln N`.
+    """
+    h = curvature.eigenvalues
+    v = curvature.variances
+    factor_by_direction = h * v * step**2 / (2 * (2 * step * h - 1))
+    return float(factor_by_direction.sum())
+
+
+def _growth_from_initial_error(step: float, curvature: Curvature) -> Growth | None:
+    """Return the power law of the regret if the gradient steps `step / n` shrink the initial error slowly, else None.
+
+    Along the flattest direction, the squared error after n steps is proportional to `n^-decay`, and so is the regret of
+    step n. Over N steps, this adds up to the order `N^(1 - decay)`. For `decay > 1`, the sum is bounded.
+    """
+    # Step n multiplies the error by `1 - step * smallest / n`, so n steps multiply it by about `n^-(step * smallest)`.
+    decay = 2 * step * curvature.smallest
+    if decay <= 1:
+        return Growth(law="N^power", rate=None, power=1 - decay)
+    return None
 
 
 def _regret_of_sign(schedule: str, step_size: float, tokens: int, share: float, curvature: Curvature) -> Growth:
@@ -292,42 +337,40 @@ def _regret_of_sign(schedule: str, step_size: float, tokens: int, share: float, 
     n_directions = len(curvature.eigenvalues)  # one less than the experts
     # This is the standard deviation of the indicator, 0 or 1, of whether a token selects a given expert.
     deviation = math.sqrt(share * (1 - share))
-    regret_per_step = _regret_of_one_sign_step(step_size, tokens, n_directions, deviation)
-    # The regret of an update is proportional to its step size. Over N updates, the schedule's factors 1, 1 / sqrt(n)
-    # and 1 / n add up to N, 2 sqrt(N) and ln(N).
-    if schedule == "const":
-        return Growth(law="N", rate=regret_per_step)
-    if schedule == "inv_sqrt":
-        return Growth(law="sqrt N", rate=2 * regret_per_step)
+    # The regret of an update is proportional to its step size. The schedule scales the full `step_size` by a factor.
+    regret_of_full_step = _regret_of_one_sign_step(step_size, tokens, n_directions, deviation)
+    if schedule == "const":  # The factors are 1, and add up to N.
+        return Growth(law="N", rate=regret_of_full_step)
+    if schedule == "inv_sqrt":  # The factors are 1 / sqrt(n), and add up to 2 sqrt(N).
+        return Growth(law="sqrt N", rate=2 * regret_of_full_step)
 
-    # The schedule is `inv_n`. Near the optimum, the rule acts like gradient descent with the steps `gradient_step / n`.
+    # The schedule is `inv_n`, whose factors 1 / n add up to ln(N). But the regret grows faster if the steps are too
+    # short to remove the initial error.
     gradient_step = _equivalent_gradient_step_size(step_size, tokens, deviation)
-    # The initial error adds a regret in proportion to `n^-decay` in update n. If decay > 1, the sum over n is bounded.
-    # Otherwise, it grows as `N^(1 - decay)`.
-    decay = 2 * gradient_step * curvature.smallest
-    if decay <= 1:
-        return Growth(law="N^power", rate=None, power=1 - decay)
-    return Growth(law="ln N", rate=regret_per_step)
+    power_law = _growth_from_initial_error(gradient_step, curvature)
+    if power_law is not None:
+        return power_law
+    return Growth(law="ln N", rate=regret_of_full_step)
 
 
 def _regret_of_one_sign_step(step_size: float, tokens: int, n_directions: int, deviation: float) -> float:
     """Return the asymptotic regret of one update by the rule `sign`.
 
     Near the optimum, the rule acts like stochastic gradient descent, whose regret is `eta * variance / 4` in each
-    direction. The result is this formula, simplified, with
+    direction. Here,
 
-        eta = step_size * sqrt(2 / pi * tokens) / deviation
-        variance = pi / 2 * deviation^2 * (1 - correlation of the signs of two experts' load errors)
+        eta            = step_size * sqrt(tokens) / deviation * sqrt(2 / pi)
+        variance       = deviation^2 * pi / 2 * (1 - sign_correlation)
+        eta * variance = step_size * sqrt(tokens) * deviation * sqrt(pi / 2) * (1 - sign_correlation)
 
     Args:
         n_directions: one less than the number of experts.
         deviation: the standard deviation of the indicator, 0 or 1, of whether a token selects a given expert.
     """
-    # Two load errors have the correlation `-1 / n_directions`, so their signs have `-(2 / pi) asin(1 / n_directions)`.
-    # This factor is 1 minus the latter.
-    correlation_factor = 1 + (2 / math.pi) * math.asin(1 / n_directions)
-    step_times_noise = step_size * math.sqrt(tokens) * n_directions * deviation
-    return step_times_noise * math.sqrt(math.pi / 2) / 4 * correlation_factor
+    # The load errors of two experts have the correlation `-1 / n_directions`. This is the correlation of their signs.
+    sign_correlation = -(2 / math.pi) * math.asin(1 / n_directions)
+    regret_if_uncorrelated = step_size * math.sqrt(tokens) * n_directions * deviation * math.sqrt(math.pi / 2) / 4
+    return regret_if_uncorrelated * (1 - sign_correlation)
 
 
 def _equivalent_gradient_step_size(step_size: float, tokens: int, deviation: float) -> float:
