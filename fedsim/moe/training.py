@@ -174,26 +174,30 @@ class MoETraining(Step, SyncAlgorithm):
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the number of parameters, the target load L, the imbalance from sampling, and the traffic.
 
-        The formulas in the texts use K experts per token, E experts and n hosts.
+        In the formula for L, each of the T tokens of a step selects K out of E experts.
         """
         problem = self._problem
         shape = problem.shape
         tokens_per_step = self.tokens(problem)
-        tokens_per_exchange = tokens_per_step / self.accumulation  # Each micro-batch has its own exchanges.
-        width = 4 if problem.p.dtype == "float32" else 8  # the bytes of one number
-        bytes_per_token = shape.d * width
-        share_to_other_hosts = 1 - 1 / problem.n  # with balanced loads
-        crossing_bytes = tokens_per_exchange * shape.top_k * bytes_per_token * share_to_other_hosts
         # Even independent tokens give uneven loads. This is their expected `max load / L - 1`.
         maxvio_floor = theory.sampling_floor(tokens_per_step, shape.experts, shape.top_k)
         return (
             Constant("parameters", problem.dim, "common weights and all experts"),
-            # In this text, T is `tokens_per_step`.
             Constant("L", tokens_per_step * shape.top_k / shape.experts, "K T / E, tokens per expert and step"),
             Constant("maxvio_floor", maxvio_floor, "of a batch, i.i.d. tokens"),
-            # In this text, T is `tokens_per_exchange`.
-            Constant("bytes_per_route", crossing_bytes, "T K d width (1 - 1/n), one all-to-all of balanced rows"),
+            self._traffic_constant(),
         )
+
+    def _traffic_constant(self) -> Constant:
+        """Return the bytes that go to other hosts when one micro-batch is sent to experts with balanced loads."""
+        problem = self._problem
+        tokens = self.tokens(problem) / self.accumulation  # T, the tokens of all hosts in one micro-batch
+        experts_per_token = problem.shape.top_k  # K
+        bytes_per_number = 4 if problem.p.dtype == "float32" else 8  # width
+        bytes_per_token = problem.shape.d * bytes_per_number
+        share_to_other_hosts = 1 - 1 / problem.n
+        crossing_bytes = tokens * experts_per_token * bytes_per_token * share_to_other_hosts
+        return Constant("bytes_per_route", crossing_bytes, "T K d width (1 - 1/n), one all-to-all of balanced rows")
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> TrainingState:
         """Start from the problem's initial weights, with biases of 0. The scenario's `start` is not used.
@@ -314,7 +318,8 @@ class MoETraining(Step, SyncAlgorithm):
         # `own` counts a host's selections of each expert, and `sent` those of them within the expert's capacity.
         values_of_hosts = s.experts, s.bias, s.own, s.sent
         padded = [_padded_for_gathering(values, f, device) for values in values_of_hosts]
-        return torch.cat([common_weights, *padded, s.loss.to(device)], dim=1)
+        host_losses = s.loss.to(device)  # `[local hosts, 1]`, not padded, because the metrics need the mean loss
+        return torch.cat([common_weights, *padded, host_losses], dim=1)
 
     def metrics(self, setting: Setting) -> Mapping[str, Callable[[torch.Tensor], float | None]]:
         """Return a function for each metric, by name. `TrainingView.metric` computes and defines them.
@@ -417,14 +422,16 @@ class MoETraining(Step, SyncAlgorithm):
         `counts[i][e]` is the number of tokens that local host i has for expert e. Experts are ordered by their hosts.
 
         Returns:
-            The counts that the local hosts have received, and the address of every token that they will send.
+            The counts that the local hosts have received, and the address of each outgoing token of the local hosts.
         """
-        n_senders = len(counts)
-        # There is one message for each pair of a local sender and a destination host.
-        counts_by_pair = np.stack(counts).reshape(n_senders * n_hosts, -1)  # `[pairs, experts of the destination]`
-        destinations = np.tile(np.arange(n_hosts), n_senders)
-        senders = np.arange(n_senders).repeat(n_hosts)
+        # There is one message for each pair (local sender, destination host). With two of each, the pairs are
+        # (0, 0), (0, 1), (1, 0), (1, 1).
+        n_pairs = len(counts) * n_hosts
+        senders, destinations = np.divmod(np.arange(n_pairs), n_hosts)
+        counts_by_pair = np.stack(counts).reshape(n_pairs, -1)  # `[pairs, experts of the destination]`
         announced = await Route(torch.from_numpy(counts_by_pair).to(self._problem.text.device), destinations, senders)
+
+        # `Host.dispatch` sorts a sender's tokens by expert, so the tokens are in the same order as the pairs.
         tokens_per_pair = counts_by_pair.sum(axis=1)
         return announced, _Addresses(destinations.repeat(tokens_per_pair), senders.repeat(tokens_per_pair))
 

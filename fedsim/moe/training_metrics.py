@@ -52,7 +52,8 @@ class TrainingView:
         """Unpack the mean of the vectors from `MoETraining.local_model`.
 
         It has five parts: the model, three arrays `[hosts, layers, E]` (biases, loads, and loads after dropping), and
-        the mean loss.
+        the mean loss. The three arrays have each host's original values, because `local_model` scales and pads them:
+        two hosts with the values a and b send `[2a, 0]` and `[0, 2b]`, whose mean is `[a, b]`.
         """
         self.problem = problem
         self.settings = settings

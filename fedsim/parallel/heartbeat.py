@@ -260,19 +260,18 @@ class Watch:
         peer.said_bye = heartbeat.kind == BYE
 
     def _restart_progress_timeouts(self, peer: _Peer, heartbeat: _Heartbeat, now: float) -> None:
-        """Restart one or both of two timeouts, depending on a peer's new heartbeat.
+        """Restart the timeout of each failure that a peer's new heartbeat rules out: a stuck peer, or a deadlock."""
+        # While progress is not checked, every heartbeat counts as progress.
+        has_progressed = not self.checks_progress or heartbeat.progress != peer.progress
 
-        `peer.last_progress_at` detects that this peer is stuck. `_last_activity` detects that all ranks wait for each
-        other (a deadlock).
-        """
-        is_stalled = self.checks_progress and heartbeat.progress == peer.progress
-        if not is_stalled:
+        # A peer is not stuck if it makes progress, or only waits for other ranks.
+        if has_progressed or heartbeat.is_waiting:
             peer.last_progress_at = now
+
+        # There is no deadlock if the peer makes progress, or is computing.
+        is_computing = not heartbeat.is_waiting
+        if has_progressed or is_computing:
             self._last_activity = now
-        elif heartbeat.is_waiting:
-            peer.last_progress_at = now  # The peer waits for others, so only a deadlock is possible.
-        else:
-            self._last_activity = now  # The peer is computing, so it can only be stuck itself.
 
     def _end_job_if_requests_differ(self, peer: _Peer, peer_status: str) -> None:
         """On rank 0, end the job if a waiting peer is in another communication than rank 0, since both would hang.

@@ -30,10 +30,9 @@ class ThroughHost:
         return finish
 
     def all_gather(self, mine: torch.Tensor, counts: Sequence[int]) -> list[torch.Tensor]:
-        return [
-            _bytes_as_rows_like(mine, part).to(mine.device)
-            for part in self._transport.all_gather(as_bytes(_as_host_array(mine)))
-        ]
+        """Return the rows of every rank, in rank order. `counts` is not needed, as the transport finds the lengths."""
+        bytes_by_rank = self._transport.all_gather(as_bytes(_as_host_array(mine)))
+        return [_bytes_as_rows_like(template=mine, raw=raw).to(mine.device) for raw in bytes_by_rank]
 
     def all_reduce(self, mine: torch.Tensor) -> None:
         return None
@@ -85,8 +84,8 @@ def _as_host_array(tensor: torch.Tensor) -> np.ndarray:
     return np.ascontiguousarray(tensor.detach().cpu().numpy())
 
 
-def _bytes_as_rows_like(tensor: torch.Tensor, raw: np.ndarray) -> torch.Tensor:
-    """Return bytes as rows of a tensor's type and shape."""
+def _bytes_as_rows_like(template: torch.Tensor, raw: np.ndarray) -> torch.Tensor:
+    """Return bytes as rows with the type and row shape of `template`. The number of bytes sets the number of rows."""
     if not len(raw):
-        return tensor[:0].cpu()
-    return torch.frombuffer(raw, dtype=tensor.dtype).reshape(-1, *tensor.shape[1:])
+        return template[:0].cpu()
+    return torch.frombuffer(raw, dtype=template.dtype).reshape(-1, *template.shape[1:])

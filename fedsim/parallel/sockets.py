@@ -86,9 +86,12 @@ def _connect_to_ranks(contacts: dict[int, _Contact], hello: bytes) -> dict[int, 
 
 def _network(host: str) -> bytes:
     """Return a name of this process's loopback network. Containers may share a host name, but not this network."""
-    with contextlib.suppress(OSError):
-        return f"{host} {os.readlink('/proc/self/ns/net')} ".encode() + Path(BOOT).read_bytes()
-    return host.encode()
+    try:
+        network_namespace = os.readlink("/proc/self/ns/net")  # identifies the network within one machine
+        boot_id = Path(BOOT).read_bytes()  # a random number that Linux creates at boot, which identifies the machine
+    except OSError:
+        return host.encode()  # Without these files of Linux, only the host name is known.
+    return f"{host} {network_namespace} ".encode() + boot_id
 
 
 def _call(hello: bytes, host: str, port: int, addresses: list[str]) -> socket.socket | None:

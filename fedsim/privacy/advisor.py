@@ -55,17 +55,23 @@ class _NoiseModel:
     eta: float
 
     def stable_period(self, refresh_share: float) -> float:
-        """Return the period `T = 1 / kappa`, from which on the noise of differences amplifies itself.
+        """Return the period `1 / kappa`, from which on the noise of differences amplifies itself.
 
-        kappa is the expected squared norm of one difference's noise, relative to that of the gradient g.
+        kappa is the expected squared norm of one difference's noise, relative to that of the gradient. If a difference
+        is released in every round, `kappa = dim * rounds * relative_sensitivity^2 / difference_budget`.
         """
-        # A step has the length `eta |g|`, so a difference is clipped to the radius `clip_diff eta |g|`.
-        # Its sensitivity is `relative_sensitivity |g|`.
-        relative_sensitivity = self.eta * self.sensitivity_in_radii * self.clip_diff * self.unit_weight
+        # In Gaussian differential privacy, the whole budget is mu^2, and the releases divide it among them.
         difference_budget = (1 - refresh_share) * self.mu**2
-        # With a difference in every round, the squared noise multiplier is `rounds / difference_budget`.
-        # So `kappa = dim * (rounds / difference_budget) * relative_sensitivity^2`.
+        relative_sensitivity = self._relative_sensitivity_of_difference()
         return difference_budget / (self.dim * self.rounds * relative_sensitivity**2)
+
+    def _relative_sensitivity_of_difference(self) -> float:
+        """Return the most by which one record can change a released difference, divided by the gradient's norm `|g|`.
+
+        A step has the length `eta |g|`, so a record's difference is clipped to the radius `clip_diff eta |g|`. It is
+        then multiplied by the record's weight in the objective, which is at most `unit_weight`.
+        """
+        return self.eta * self.sensitivity_in_radii * self.clip_diff * self.unit_weight
 
     def recommended_period(self, refresh_share: float) -> int:
         """Return half of the stable period, but at most a tenth of the rounds, and at least 1."""
@@ -86,21 +92,29 @@ class _NoiseModel:
     def _balanced_share(self, share: float, period: int) -> float:
         """Return the next share of the privacy budget for refreshes, as one step of a fixed-point iteration.
 
-        With the share s, the error is proportional to `A / s + B / (1 - s)`, which is smallest at
-        `s = sqrt(A) / (sqrt(A) + sqrt(B))`. A comes from the refreshes (full gradients), and B from the differences of
-        gradients. B itself depends on the share, and is evaluated at the current one.
+        With the share s, the error is proportional to `refresh_error / s + difference_error / (1 - s)`. The result
+        minimises this within the allowed range, with `difference_error` evaluated at the current `share`.
         """
         n_refreshes = math.ceil(self.rounds / period)
         n_differences = self.rounds - n_refreshes
         if n_differences == 0:
             return _SHARE_IN_PAPER
-        a = n_refreshes * self.clip_grad**2
-        # The noise of a difference grows with the squared length of a step, estimated as `eta^2 * refresh_noise`.
+        # The variance of a release's noise is proportional to `number of such releases * clipping radius^2`.
+        refresh_error = n_refreshes * self.clip_grad**2
         refresh_noise = self._squared_norm_of_refresh_noise(share, n_refreshes)
-        # The noise of differences accumulates from one refresh to the next: on average, over half a period.
-        b = period / 2 * n_differences * self.clip_diff**2 * self.eta**2 * refresh_noise
-        root_a, root_b = math.sqrt(a), math.sqrt(b)
-        return min(_MAX_SHARE, max(_MIN_SHARE, root_a / (root_a + root_b)))
+        difference_error = self._difference_error(period, n_differences, refresh_noise)
+
+        minimiser = math.sqrt(refresh_error) / (math.sqrt(refresh_error) + math.sqrt(difference_error))
+        return min(_MAX_SHARE, max(_MIN_SHARE, minimiser))
+
+    def _difference_error(self, period: int, n_differences: int, refresh_noise: float) -> float:
+        """Return `n_differences * clipping radius^2`, times the mean number of differences whose noise accumulates.
+
+        The radius is `clip_diff * eta * |v|`, where v is the noisy gradient along which the model steps. We assume that
+        v is mostly the noise of the last refresh, so `|v|^2` is the squared norm of that noise, `refresh_noise`.
+        """
+        mean_n_accumulated = period / 2  # Each refresh discards the noise of earlier differences.
+        return mean_n_accumulated * n_differences * self.clip_diff**2 * self.eta**2 * refresh_noise
 
     def _squared_norm_of_refresh_noise(self, share: float, n_refreshes: int) -> float:
         """Return the expected squared norm of one refresh's noise, if all refreshes use this share of the budget."""

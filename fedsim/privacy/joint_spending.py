@@ -69,12 +69,18 @@ def composed(folders: Sequence[Path]) -> dict[str, Any] | None:
 def _joint_events(ledgers: Sequence[tuple[dict[str, Any], list[Entry]]]) -> Events:
     """Return the releases of all runs, counted by their noise multiplier and their sampling rate.
 
-    The most exposed workers can differ between runs, so the result is an upper bound.
+    `ledgers` has the header and the entries of each run. The result is an upper bound: it adds up the worst cases of
+    the runs, although they may belong to different workers.
     """
     counts = Counter[tuple[float, float]]()
     for header, entries in ledgers:
-        ledger = Ledger(header["delta"], header["relation"], header["exposure"])
-        ledger.write(entries)
-        for z, rate, count in ledger.bound():
+        for z, rate, count in _worst_case_releases(header, entries):
             counts[z, rate] += count
     return tuple((z, rate, count) for (z, rate), count in sorted(counts.items()))
+
+
+def _worst_case_releases(header: dict[str, Any], entries: list[Entry]) -> list[tuple[float, float, int]]:
+    """Return releases (noise multiplier, sampling rate, count) that reveal at least as much as any worker of a run."""
+    ledger = Ledger(header["delta"], header["relation"], header["exposure"])
+    ledger.write(entries)  # This ledger has no file, so it only adds up the entries in memory.
+    return ledger.bound()

@@ -97,6 +97,7 @@ class Ledger:
 
         # All releases, and their totals.
         self.entries: list[Entry] = []
+        # A place is a position in the schedule: (round, name, step, worker). A resumed run may reach it a second time.
         self._latest_by_place: dict[_SchedulePlace, Entry] = {}
         self._counts_by_kind: Counter[_ReleaseKind] = Counter()  # number of releases of each kind
         # Without sampling, costs simply add up as mu^2, the squared parameter of Gaussian differential privacy.
@@ -105,10 +106,9 @@ class Ledger:
 
         # Releases that an interrupted process made after its last checkpoint. The resumed run has yet to repeat them.
         self._entries_to_repeat: dict[_SchedulePlace, Entry] = {}
-        # The totals so far are only used while `_entries_to_repeat` is not empty. These two values are placeholders,
-        # which `merge` replaces when it fills that dictionary.
-        self._counts_so_far = self._counts_by_kind
-        self._mu_squared_so_far = self._mu_squared_by_worker
+        # The totals without these releases. `merge` computes them, and they are only used until the run has caught up.
+        self._counts_so_far: Counter[_ReleaseKind] = Counter()
+        self._mu_squared_so_far = np.zeros(len(self.exposure))
 
         # The file.
         self._hash_of_entries = hashlib.sha256()
@@ -123,16 +123,18 @@ class Ledger:
     def planned(self, entries: Iterable[Entry]) -> list[Entry]:
         """Return those of the run's next releases that must be written to the ledger, and mark repetitions as done.
 
-        A resumed run repeats releases that the ledger already has. Each such repetition moves the old release into the
-        totals so far. It is only returned if its noise or its cost differs, because an identical one reveals nothing.
+        A release is a repetition if the ledger already has one at the same `place` (round, name, step and worker). This
+        happens in a resumed run. A repetition is only returned if it reveals more than the earlier release.
         """
         new = []
         for entry in entries:
-            self._mark_as_repeated(entry.place)
             earlier = self._latest_by_place.get(entry.place)
             if earlier is None:
                 new.append(entry)
-            elif self._reveals_more(entry, earlier):
+                continue
+            # The resumed run has caught up with the earlier release, so `epsilon_so_far` must now include it.
+            self._count_waiting_release(entry.place)
+            if self._reveals_more(entry, earlier):
                 new.append(replace(entry, attempt=earlier.attempt + 1))
         return new
 
@@ -140,7 +142,7 @@ class Ledger:
         """Return whether a repeated release counts again, because it has fresh noise, another cost or another key."""
         return self._has_fresh_noise or (earlier.release_kind, earlier.key) != (repeated.release_kind, repeated.key)
 
-    def _mark_as_repeated(self, place: _SchedulePlace) -> None:
+    def _count_waiting_release(self, place: _SchedulePlace) -> None:
         """If a release at this place in the schedule is waiting to be repeated, move it into the totals so far."""
         if place in self._entries_to_repeat:
             self._add_to_totals_so_far(self._entries_to_repeat.pop(place))
@@ -206,15 +208,17 @@ class Ledger:
         The numbers of releases are rounded up by at most a tenth, so that many rounds share one cached result.
 
         Args:
-            growth: an optional tighter limit on this rounding, as a factor: 1.02 allows only 2%. Use it to stay within
-                the run's final counts.
+            growth: the largest factor by which rounding may increase a number. For example, 1.02 allows 2% instead of
+                a tenth. By default, only the limit of a tenth applies.
             so_far: whether to omit the releases that a resumed run has yet to repeat, as `epsilon_so_far` does.
         """
-        is_catching_up = bool(self._entries_to_repeat)  # whether there are any such releases
-        counts = self._counts_so_far if so_far and is_catching_up else self._counts_by_kind
+        if so_far and self._entries_to_repeat:
+            counts, mu_squared = self._counts_so_far, self._mu_squared_so_far
+        else:
+            counts, mu_squared = self._counts_by_kind, self._mu_squared_by_worker
         if all(sampling_rate == 1 for _noise, sampling_rate, _worker in counts):
             # Without sampling, the exact value is cheap.
-            return self.epsilon_so_far() if so_far else self.epsilon()
+            return self._epsilon(counts, mu_squared)
         return self._largest_epsilon(_rounded_counts(counts, largest_factor=growth))
 
     def _epsilon(self, counts_by_kind: Counter[_ReleaseKind], mu_squared_by_worker: NDArray[np.float64]) -> float:
@@ -378,7 +382,8 @@ class Ledger:
     def open(self, folder: Path, again: bool) -> str:
         """Open and lock the ledger of a folder, and return its text. It is cleared unless the run is resumed (`again`).
 
-        An incomplete last line is removed, because its noise was never used.
+        If the last line breaks off within its JSON, it is removed, because its noise was never used. If it only lacks
+        the final newline, that is added.
 
         Raises:
             RunError: another process has locked the ledger.
@@ -392,7 +397,7 @@ class Ledger:
         if not again:
             sink.truncate(0)
         text = _remove_incomplete_line(file)
-        # A last line that only lacks its line end has been kept. End it, so that the next entry gets its own line.
+        # The next entry must start on a new line.
         if text and not text.endswith("\n"):
             self._append("\n", durable=False)
         return text
@@ -422,15 +427,14 @@ class Ledger:
     def merge(self, text: str, least: int = 0, seal: bytes = b"", reached: int | None = None) -> None:
         """Load the releases of a run before its interruption. All of them use the budget.
 
-        The checkpoint gives two counts, which are usually equal. They differ after a second interruption. For example,
-        a run makes 100 releases, resumes from release 60, and saves a checkpoint at release 80. Then `least` is 100,
-        and `reached` is 80.
+        `least` and `seal` detect a file that was changed. `reached` says where the run continues.
 
         Args:
             text: text of the ledger file.
-            least: length of the ledger at the checkpoint. The file must still have at least this many releases.
+            least: number of releases that the file had when the checkpoint was saved. It must still have these.
             seal: the SHA-256 of these `least` releases, as stored in the checkpoint.
-            reached: position of the run at the checkpoint, by default `least`. It will repeat all later releases.
+            reached: number of releases that the run does not repeat, by default `least`. It is less than `least` if the
+                checkpoint was saved while the run was still repeating releases after an earlier interruption.
 
         Raises:
             RunError: releases are missing or different, or a line is invalid.
@@ -442,30 +446,32 @@ class Ledger:
             n_reached = least
         else:
             n_reached = reached
-        self._restore_all(entries, n_reached=n_reached, n_sealed=least, seal=seal)
+        self._restore_all(entries[:n_reached], entries[n_reached:], least, seal)
 
-    def _restore_all(self, entries: list[Entry], n_reached: int, n_sealed: int, seal: bytes) -> None:
-        """Add the entries of the file to the totals, for a run that resumes from a checkpoint.
+    def _restore_all(self, done: list[Entry], to_repeat: list[Entry], least: int, seal: bytes) -> None:
+        """Add the entries of the file: first those that are `done`, then those that the resumed run will repeat.
 
-        Args:
-            n_reached: the number of entries before the checkpoint. The run will repeat `entries[n_reached:]`.
-            n_sealed, seal: unless `seal` is empty, it must be the hash of `entries[:n_sealed]`.
+        Unless `seal` is empty, it must be the hash of the first `least` entries. The ledger only has a running hash, so
+        the check comes right after the last of them, which may be in either list.
         """
-        for index, entry in enumerate(entries):
-            if index == n_reached:
-                self._snapshot_totals_so_far()  # The totals so far must omit this entry and all later ones.
-            self._restore(entry, is_yet_to_be_repeated=index >= n_reached)
+        for n_restored, entry in enumerate(done, start=1):
+            self._restore(entry, is_yet_to_be_repeated=False)
+            if seal and n_restored == least:
+                self._check_seal(seal, least)
 
-            # The ledger only has a running hash, so the seal must be checked right after the last entry that it covers.
-            n_restored = index + 1
-            if seal and n_restored == n_sealed:
-                self._check_seal(seal, n_sealed)
+        # `epsilon_so_far` needs the totals of the `done` entries alone.
+        self._snapshot_totals_so_far()
+
+        for n_restored, entry in enumerate(to_repeat, start=len(done) + 1):
+            self._restore(entry, is_yet_to_be_repeated=True)
+            if seal and n_restored == least:
+                self._check_seal(seal, least)
 
     def _restore(self, entry: Entry, is_yet_to_be_repeated: bool) -> None:
-        """Add an entry from the file to the totals, and note if the resumed run has yet to repeat it."""
-        # A place is a release's round, name, step and worker. If the file has an older entry with the same place, then
-        # `entry` is its repetition, so the older one no longer waits.
-        self._mark_as_repeated(entry.place)
+        """Add an entry from the file to the totals. If the resumed run has yet to repeat it, let it wait for that."""
+        # The file can have several entries at one place (round, name, step and worker), but only the newest may wait.
+        # So if an older one is waiting, count it in `epsilon_so_far` now.
+        self._count_waiting_release(entry.place)
         self._add(entry, _line(entry))
         if is_yet_to_be_repeated:
             self._entries_to_repeat[entry.place] = entry

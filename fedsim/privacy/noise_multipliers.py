@@ -1,4 +1,8 @@
-"""Noise multipliers for a privacy budget (epsilon, delta) and a schedule of releases."""
+"""Noise multipliers for a privacy budget (epsilon, delta) and a schedule of releases.
+
+The constants of `paper` follow the published code of DIFF2. That code gives refreshes the share `1 / 1.25` of the
+budget, and its sigma is `2 z / (workers * fewest records of a worker)` for the noise multiplier z.
+"""
 
 from __future__ import annotations
 
@@ -73,9 +77,12 @@ def _first_guess(kind: Planned, share: float, mu: float) -> float:
     times, each time with the sampling rate `kind.rate`. The rate 1 means no subsampling.
     """
     if kind.rate == 1:
+        # Each message costs `1 / z^2`, so z solves `count / z^2 = share * mu^2`.
         return math.sqrt(kind.count / share) / mu
-    # In the central limit, mu^2 of `count` subsampled Gaussian releases is count rate^2 (exp(z^-2) - 1).
-    return math.log1p(share * mu**2 / (kind.rate**2 * kind.count)) ** -0.5
+    # In the central limit, each sampled message costs `rate^2 * unit_cost`, where `unit_cost = exp(1 / z^2) - 1`.
+    unit_cost = share * mu**2 / (kind.rate**2 * kind.count)
+    inverse_z_squared = math.log1p(unit_cost)
+    return inverse_z_squared**-0.5
 
 
 def _factor_that_spends_budget(
@@ -151,18 +158,19 @@ def spent(privacy: Privacy, z: dict[str, float], plan: Sequence[Planned]) -> flo
 def paper(epsilon: float, delta: float, plan: Sequence[Planned]) -> dict[str, float]:
     """Return the noise multiplier z of each kind of release, by the closed formula of the DIFF2 paper.
 
-    A "refresh" or a "gradient" releases a whole gradient, and a "difference" its change since the last round. With
-    Renyi DP of the single order alpha, a kind gets `z^2 = alpha * count / (share * epsilon)`. `share` is its share of
-    the privacy budget, which is 1 if there are no differences.
+    Each round has one release. A "refresh" or a "gradient" is a whole gradient, and a "difference" is its change since
+    the last round. A plan has either whole gradients alone, or refreshes and differences.
     """
     counts = {kind.name: kind.count for kind in plan}
     if not set(counts) <= {"refresh", "difference", "gradient"}:
         raise InputError("privacy.calibration: the paper's closed form covers refreshes and differences only")
     rounds = sum(counts.values())
-    alpha = 1 + math.ceil(2 * math.log(1 / delta) / epsilon)
-    full_gradient_kind = next(name for name in counts if name != "difference")  # "refresh" or "gradient"
+    alpha = 1 + math.ceil(2 * math.log(1 / delta) / epsilon)  # the order of Renyi DP that the paper uses
+    whole_gradient_name = next(name for name in counts if name != "difference")
     if not counts.get("difference"):
-        return {full_gradient_kind: math.sqrt(alpha * rounds / epsilon)}
+        # Every round releases a whole gradient, and these get the entire budget.
+        return {whole_gradient_name: math.sqrt(alpha * rounds / epsilon)}
+    # In a plan with differences, the whole gradients must have the name "refresh".
     rounds_per_refresh = rounds / counts["refresh"]
     refresh_share = next(kind.share for kind in plan if kind.name == "refresh")
     return _paper_with_differences(epsilon, alpha, rounds, rounds_per_refresh, refresh_share)
@@ -171,18 +179,14 @@ def paper(epsilon: float, delta: float, plan: Sequence[Planned]) -> dict[str, fl
 def _paper_with_differences(
     epsilon: float, alpha: int, rounds: int, rounds_per_refresh: float, refresh_share: float
 ) -> dict[str, float]:
-    """Return the noise multipliers `z = sqrt(alpha * count / (share * epsilon))` of the DIFF2 paper.
+    """Return the DIFF2 paper's noise multipliers z of refreshes (whole gradients) and of differences of gradients.
 
-    alpha is the order of Renyi DP, and `share` a share of the privacy budget. There are two kinds of releases:
-
-    - A "refresh" is a whole gradient. Its count is `rounds / rounds_per_refresh`, and its share `refresh_share`.
-    - A "difference" is the gradient's change since the last round. Its count is `rounds`, and its share the rest.
+    alpha is the order of Renyi DP. If one kind had the whole budget and a release in every round, its z^2 would be
+    `alpha * rounds / epsilon`. Each kind multiplies this by the inverse of its share of the budget.
     """
-    # The constants follow the published code of DIFF2, whose `inverse_refresh_share` is 1.25. Its sigma is
-    # `2 z / (workers * fewest records of a worker)`.
     inverse_refresh_share = 1 / refresh_share
     inverse_difference_share = inverse_refresh_share / (inverse_refresh_share - 1)  # 1 / (1 - refresh_share)
-    return {
-        "refresh": math.sqrt(inverse_refresh_share * alpha * rounds / (rounds_per_refresh * epsilon)),
-        "difference": math.sqrt(inverse_difference_share * alpha * rounds / epsilon),
-    }
+    # Refreshes need less noise, because only one in `rounds_per_refresh` rounds has one.
+    refresh_z_squared = inverse_refresh_share * alpha * rounds / (rounds_per_refresh * epsilon)
+    difference_z_squared = inverse_difference_share * alpha * rounds / epsilon
+    return {"refresh": math.sqrt(refresh_z_squared), "difference": math.sqrt(difference_z_squared)}
