@@ -14,6 +14,9 @@ MOST_STEPS = 500
 MAX_DIM_FOR_HESSIAN = 300  # largest dimension at which a step forms the Hessian
 _RELATIVE_RESIDUAL = 1e-8  # conjugate gradients stop at this residual, relative to the norm of the gradient
 _NEGLIGIBLE_MARGIN_CHANGE = 1e-8  # along such a short step, the loss is quadratic up to rounding
+# A Newton step that changes no margin by more than this always descends. The curvature then grows by at most the factor
+# `exp(0.5)` along the step, and any factor below 2 guarantees descent.
+_SAFE_MARGIN_CHANGE = 0.5
 
 
 def minimiser(a: Any, signs: Vector, weight: float, ridge: Vector, linear: Vector) -> Vector:
@@ -99,20 +102,18 @@ def _softmax_step(features: Any, probabilities: Vector, weight: float, ridge: Ve
 
 
 def _softmax_hessian(features: Vector, probabilities: Vector) -> Vector:
-    """Return `sum_j (diag(p_j) - p_j p_j') kron (a_j a_j')`, the Hessian of the summed cross-entropy.
+    """Return the Hessian of the summed cross-entropy, `[classes * d, classes * d]`.
 
-    a_j is a row of the matrix `features [records, d]`, and p_j one of `probabilities [records, classes]`.
+    Let A be `features [records, d]`, and B_k be A with each row multiplied by that record's probability of class k.
+    For the classes k and l, the Hessian has the block `-B_k' B_l`. The diagonal blocks also get `B_k' A`.
     """
     from scipy.linalg import block_diag
 
     n_records, n_classes = probabilities.shape
-    # Row j of `p_kron_a [records, classes * d]` is `p_j kron a_j`. For two classes, that is `[p_j0 a_j, p_j1 a_j]`.
-    p_kron_a = (probabilities[:, :, None] * features[:, None, :]).reshape(n_records, -1)
-    # `sum_j diag(p_j) kron (a_j a_j')` is block diagonal, with the block `sum_j p_jk a_j a_j'` for each class k.
-    # The product `[classes * d, d]` has these blocks one below the other.
-    class_blocks = np.split(p_kron_a.T @ features, n_classes)
-    # `(p_j p_j') kron (a_j a_j')` is the outer product of row j with itself, so one matrix product sums these terms.
-    return block_diag(*class_blocks) - p_kron_a.T @ p_kron_a
+    # `b = [B_0, B_1, ...]` has these matrices side by side, `[records, classes * d]`.
+    b = (probabilities[:, :, None] * features[:, None, :]).reshape(n_records, -1)
+    diagonal_blocks = np.split(b.T @ features, n_classes)  # `B_k' A` for each class k
+    return block_diag(*diagonal_blocks) - b.T @ b
 
 
 def _newton(
@@ -155,17 +156,16 @@ def _halve_until_descent(
     """Return a step size for which `x - size * step` is sure to descend, and the gradient and curvature there.
 
     `step` is the Newton step of a convex function. `margin_change` is the most by which the whole step changes the
-    argument of a record's loss, such as `a'x`. The size starts at 1, and is halved while both of these hold:
-
-    - An argument changes by more than 0.5. Up to that, the curvature grows by at most the factor `exp(0.5) < 2`, and a
-      Newton step always descends if the curvature does not double along it.
-    - The step has passed the minimum along its line. Up to that minimum, a convex function descends.
+    argument of a record's loss, such as `a'x`. The size is halved until the step is short enough to be safe, or ends
+    before the minimum along its line.
     """
     size = 1.0
     g, curvature = gradient_and_curvature(x - step)
-    max_safe_change = 0.5
-    # x moves along `-step`, so `g @ step < 0` means a positive slope: the step has passed the minimum.
-    while size * margin_change > max_safe_change and g @ step < 0:
+    while size * margin_change > _SAFE_MARGIN_CHANGE:
+        slope_at_end = -(g @ step)  # in the direction of movement, which is `-step`
+        has_passed_minimum = slope_at_end > 0
+        if not has_passed_minimum:
+            break
         size /= 2
         g, curvature = gradient_and_curvature(x - size * step)
     return size, g, curvature
