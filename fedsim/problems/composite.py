@@ -168,9 +168,13 @@ class GroupLasso(Term):
     def prox(self, v: torch.Tensor, step: float) -> torch.Tensor:
         """Reduce the norm of every group by `step weight sqrt(size)`. Groups with a smaller norm become 0."""
         out = torch.empty_like(v)
-        for columns, values, root_of_size, norms in self._groups(v):
-            shortened = _shorten_rows(values, norms.flatten(), by=step * self.weight * root_of_size)
-            out[:, columns] = shortened.reshape(out[:, columns].shape)
+        # One iteration handles all groups of the same size, in all rows of v.
+        for groups in self._groups(v):
+            # `groups.values` is `[rows * groups, size]`, with one group in each row.
+            threshold = step * self.weight * groups.root_of_size
+            shortened = _shorten_rows(groups.values, groups.norms.flatten(), by=threshold)
+            shape_in_v = out[:, groups.columns].shape  # `[rows, groups * size]`
+            out[:, groups.columns] = shortened.reshape(shape_in_v)
         return out
 
     def _groups(self, x: torch.Tensor) -> Iterator[_EqualGroups]:

@@ -111,9 +111,12 @@ class _LayerDifference(NamedTuple):
     def squared_norm_bounds(self, has_bias: bool) -> torch.Tensor:
         """Return an upper bound of the squared norm of each record's gradient difference in this layer, `[m]`.
 
-        The difference is the sum of a first term `outer(signal_change, new_input)` and a second term
-        `outer(old_signal, input_change)`. A signal is the gradient of the layer's output, and a bias counts as a
-        further input of 1.
+        A signal is the gradient of the layer's output, and a bias counts as a further input of 1. The difference is
+        `first + second`, with
+
+            first = outer(signal_change, new_input)
+            second = outer(old_signal, input_change)
+            |first + second|^2 = |first|^2 + |second|^2 + cross_term
         """
         first_squared = _squared_norms(self.signal_change) * (_squared_norms(self.new_input) + has_bias)
         if self.input_change is None:
@@ -122,10 +125,12 @@ class _LayerDifference(NamedTuple):
         cross_term = (
             2 * _row_products(self.signal_change, self.old_signal) * _row_products(self.new_input, self.input_change)
         )
-        # The cross term can cancel the others, so the bound adds two errors in proportion to the sizes of both terms.
-        # The error of summing squares is added to the squared norm, and the error of the entries to the norm.
+
+        # A negative cross term can cancel the squares, so rounding could make their sum too small. Allow for that.
         error_of_float64_sum = SUMMATION_ERROR * (first_squared + second_squared)
         squared_norm = first_squared + second_squared + cross_term + error_of_float64_sum
+
+        # The entries of both terms are rounded too. This can change the norm by a multiple of `|first| + |second|`.
         error_of_entries = (
             ROUNDING * torch.finfo(self.signal_change.dtype).eps * (first_squared.sqrt() + second_squared.sqrt())
         )
@@ -157,7 +162,10 @@ class DenseDifference(Signals):
             self._parts.append(difference)
 
     def squared_norms(self) -> torch.Tensor:
-        """Return upper bounds `[m, layers]` for the squared norms of the terms that `sum` adds, including rounding."""
+        """Return the squared norm of each record's gradient difference in each layer, `[records, layers]`.
+
+        The values include an allowance for rounding errors, so they are upper bounds.
+        """
         pairs = zip(self.layers, self._parts, strict=True)
         return torch.stack([part.squared_norm_bounds(layer.bias) for layer, part in pairs], dim=1)
 
@@ -290,8 +298,9 @@ def square_slope(output: torch.Tensor, label: torch.Tensor) -> torch.Tensor:
 
 
 def logistic_slope(output: torch.Tensor, sign: torch.Tensor) -> torch.Tensor:
-    """Return the slope of `log(1 + exp(-sign output))`."""
+    """Return the slope of `log(1 + exp(-sign output))`, which is `-sign sigmoid(-sign output)`."""
     y = sign[:, None]
+    # This uses the identity `sigmoid(-z) = (1 - tanh(z / 2)) / 2`, with `z = y output`.
     return -0.5 * y * (1 - torch.tanh(0.5 * y * output))
 
 

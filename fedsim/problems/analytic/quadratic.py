@@ -225,22 +225,23 @@ class Consensus(Quadratic):
 def _continue_shuffle(values, last, draws):  # pragma: no cover - compiled
     """Continue a Fisher-Yates shuffle of `values[: last + 1]` until the draws run out, and return the new `last`.
 
-    `draws` has random 32-bit integers, and is overwritten. As in NumPy, each is masked to the bits of the largest
-    allowed index, and rejected if it is still too large. For the largest index 5, the mask is 0b111, and 6 and 7 are
-    rejected.
+    `draws` has random 32-bit integers. As in NumPy, the low bits of a draw give a candidate index, which is rejected if
+    it is too large. If the largest index is 5, three bits are used, and the candidates 6 and 7 are rejected.
+
+    The accepted indices overwrite the start of `draws`. Writing never overtakes reading.
     """
     mask = 2 ** int(np.log2(last) + 1) - 1  # as many ones as `last` has binary digits
     n_accepted = 0
-    # First, collect the accepted indices in `draws[:n_accepted]`. Each draw adds at most one, so this only overwrites
-    # draws that have been read. Booleans count as 0 or 1, to avoid branches.
+    # First, collect the accepted indices in `draws[:n_accepted]`. Booleans count as 0 or 1, to avoid branches.
     for draw in draws:
         largest_index = last - n_accepted
-        # The mask loses a bit if a shorter one still covers the index: 0b111 becomes 0b11 once the index is 3.
-        fits_shorter_mask = (mask >> 1) >= largest_index
-        mask >>= fits_shorter_mask
+        # Drop a bit of the mask once it is unnecessary: 0b111 becomes 0b11 when the largest index is 3.
+        n_spare_bits = (mask >> 1) >= largest_index  # 0 or 1
+        mask >>= n_spare_bits
+        # Store the candidate in the next free place. If it is rejected, the place stays free for the next candidate.
         draws[n_accepted] = draw & mask
-        is_accepted = draws[n_accepted] <= largest_index
-        n_accepted += is_accepted  # if rejected, the next draw overwrites the entry
+        one_if_accepted = draws[n_accepted] <= largest_index
+        n_accepted += one_if_accepted
     # Then swap. In a separate loop without branches, the processor fetches the memory of many swaps at once.
     for k in range(n_accepted):
         values[last - k], values[draws[k]] = values[draws[k]], values[last - k]

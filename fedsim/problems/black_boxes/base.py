@@ -109,14 +109,12 @@ class BlackBox(Problem):
         Raises:
             RunError: the function of a client has failed many times and never returned a value.
         """
-        # `self.values` seeds user code from the attribute `_seeds`, which the caller may have set for this query.
-        # Retries overwrite the attribute, so the original seeds are kept here.
-        query_seeds = self._seeds
         values = self.values(points, nodes)
-        # Infinite points come from a diverging method, not from a broken function.
+        # Only a nan at a finite point is a failure. Other points come from a diverging method, not a broken function.
         is_finite_point = points.isfinite().all(dim=2)
-        n_failed_attempts = self._retry_failures_in_place(values, points, nodes, is_finite_point, query_seeds)
-        self._seeds = None  # The seeds only serve one query.
+        n_failed_attempts = self._retry_failures_in_place(values, points, nodes, is_finite_point)  # updates `values`
+        self._seeds = None  # Random seeds that `follow` has set for this query must not serve the next one.
+
         is_still_failed = values.isnan() & is_finite_point
         self._add_to_client_totals(is_still_failed, nodes)
         self._refuse_broken_clients(nodes)
@@ -131,17 +129,12 @@ class BlackBox(Problem):
         return torch.where(has_diverged, values, values.nan_to_num(self.failures.penalty))
 
     def _retry_failures_in_place(
-        self,
-        values: torch.Tensor,
-        points: torch.Tensor,
-        nodes: Nodes,
-        is_finite_point: torch.Tensor,
-        query_seeds: NDArray[np.uint64] | None,
+        self, values: torch.Tensor, points: torch.Tensor, nodes: Nodes, is_finite_point: torch.Tensor
     ) -> int:
         """Evaluate the finite points whose `values` are nan again, in place. Return the number of failed attempts.
 
-        `points` is `[rows, count, dim]`, with one row for each of the `nodes`. `values`, `is_finite_point` and
-        `query_seeds` are `[rows, count]`. The problem's first failure gives a warning with its reason.
+        `points` is `[rows, count, dim]`, with one row for each of the `nodes`. `values` and `is_finite_point` are
+        `[rows, count]`. The problem's first failure gives a warning with its reason.
         """
         rows, columns = _failed_places(values, is_finite_point)
         n_failed = len(rows)
@@ -150,9 +143,13 @@ class BlackBox(Problem):
         has_failed_before = self._n_failures.any()
         if not has_failed_before:
             warnings.warn(f"{self.reason}; further failures are counted as `failures`", stacklevel=3)
-        for retries_left in range(self.failures.retries, 0, -1):
+
+        # Keep the random seeds `[rows, count]` of the first attempt, if any, because `_retry` overwrites the attribute.
+        query_seeds = self._seeds
+        # Each retry adds a different offset to these seeds: 3, 2, 1 for three retries.
+        for seed_offset in range(self.failures.retries, 0, -1):
             seeds = None if query_seeds is None else query_seeds[rows.numpy(), columns.numpy()]
-            values[rows, columns] = self._retry(points[rows, columns], nodes[rows.numpy()], seeds, retries_left)
+            values[rows, columns] = self._retry(points[rows, columns], nodes[rows.numpy()], seeds, seed_offset)
             rows, columns = _failed_places(values, is_finite_point)
             if not len(rows):
                 break

@@ -153,22 +153,23 @@ class OwnProjection:
         self._box = box
 
     def __call__(self, points: Reals) -> Reals:
-        """Return the projected points `[count, dim]`. Arguments and results are in coordinates of the unit cube."""
+        """Project points `[count, dim]` of the unit cube. The user's function gets them in the user's units."""
         with seeded():  # restores the global random generators, which `_project` seeds for each point
             if not len(points):
                 return points
-            return np.stack([self._project(x) for x in self._box.to_user_units(points)])
+            projected_in_cube = []
+            for x in self._box.to_user_units(points):
+                projected = self._project(x)
+                projected_in_cube.append(self._box.to_unit_cube(projected).clip(0.0, 1.0))
+            return np.stack(projected_in_cube)
 
     def _project(self, x: Reals) -> Reals:
-        """Call the user's projection at x, and return the checked result in coordinates of the unit cube.
-
-        x and the function's result are in the user's units, but optimisation methods work in the unit cube.
-        """
+        """Call the user's projection at x, and return the checked result. Both are in the user's units."""
         seed_global_generators(seed_at(x))  # so that a random projection is reproducible
         projected = np.asarray(self._function(x.copy()), dtype=np.float64)
         if projected.shape != x.shape or not np.isfinite(projected).all():
             raise RunError(f"{self._name} returned {projected!r} for x = {x!r}. Return {len(x)} finite numbers")
-        return self._box.to_unit_cube(projected).clip(0.0, 1.0)
+        return projected
 
 
 Constraints = Annotated[Linear | Projection, Field(discriminator="kind")]

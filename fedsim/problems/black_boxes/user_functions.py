@@ -289,8 +289,10 @@ class OwnBlackBox(BlackBox):
         if self._p.workers > 1 and self._pool is None:
             self._pool = ThreadPoolExecutor(self._p.workers)
         map_in_order = self._pool.map if self._pool else map
+        # An evaluation may change the global random generators. Without an argument, `seeded` only restores them.
+        restore_generators_afterwards = seeded()
         try:
-            with seeded():  # restores the global random generators, which an evaluation in this process seeds
+            with restore_generators_afterwards:
                 return list(map_in_order(self._run_query, queries))
         except BaseException:  # for example after Ctrl-C: end the remaining evaluations
             self._evaluate.stop()
