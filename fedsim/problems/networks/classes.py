@@ -122,27 +122,37 @@ def _loss_or_nan(loss: Loss, output: torch.Tensor, label: torch.Tensor) -> float
 def _rule_of_single_score(output: torch.Tensor, label: torch.Tensor, loss: Loss) -> Classes:
     """Return the rule for one score per label: threshold 0 for logits, and 0.5 for probabilities.
 
-    The loss shows which of the two it expects, when it is called with made-up scores and labels. If it rejects a score,
-    `loss_at` gives nan, and every comparison with that is false.
+    The loss shows which of the two it expects, when it is called with made-up scores and labels.
     """
 
     def loss_at(score: float, true_class: int) -> float:
         return _loss_or_nan(loss, torch.full_like(output, score), torch.full_like(label, true_class))
 
-    def prefers(score: float, to: float, true_class: int) -> bool:
-        return loss_at(score, true_class) < loss_at(to, true_class)
-
-    # Losses of logits and of probabilities both prefer 0.1 for class 0, and 0.9 for class 1.
-    is_binary_loss = prefers(0.1, to=0.9, true_class=0) and prefers(0.9, to=0.1, true_class=1)
-    if not is_binary_loss:
+    if not _is_binary_loss(loss_at):
         doubt = "the loss does not show whether outputs are logits or probabilities. The accuracy takes them for logits"
         return Classes(note=f"{doubt}. {PREDICT_ADVICE}")
-    # With logits, the score -0.5 fits class 0 better than the score 0 does. As a probability, -0.5 is invalid, so a
-    # loss of probabilities gives nan, a negative value, or no improvement.
+    return Classes(threshold=0.0 if _takes_logits(loss_at) else 0.5)
+
+
+def _is_binary_loss(loss_at: Callable[..., float]) -> bool:
+    """Return whether `loss_at(score, true_class)` rewards a low score for class 0, and a high score for class 1."""
+    # Both scores are valid as logits and as probabilities.
+    low = 0.1
+    high = 0.9
+    rewards_low_for_class_0 = loss_at(low, true_class=0) < loss_at(high, true_class=0)
+    return rewards_low_for_class_0 and loss_at(high, true_class=1) < loss_at(low, true_class=1)
+
+
+def _takes_logits(loss_at: Callable[..., float]) -> bool:
+    """Return whether the binary loss `loss_at(score, true_class)` expects logits, and not probabilities.
+
+    The test is a negative score. As a logit, it predicts class 0 better than the score 0 does. As a probability, it is
+    invalid, so the loss is nan, negative, or no better than at 0.
+    """
     loss_of_negative_score = loss_at(score=-0.5, true_class=0)
-    accepts_negative_score = loss_of_negative_score >= 0  # false for nan
-    takes_logits = accepts_negative_score and loss_of_negative_score < loss_at(score=0.0, true_class=0)
-    return Classes(threshold=0.0 if takes_logits else 0.5)
+    if math.isnan(loss_of_negative_score) or loss_of_negative_score < 0:
+        return False
+    return loss_of_negative_score < loss_at(score=0.0, true_class=0)
 
 
 def _rule_of_best_axis(axes: list[int], output: torch.Tensor, label: torch.Tensor, loss: Loss) -> Classes:

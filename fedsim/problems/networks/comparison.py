@@ -55,9 +55,13 @@ def samples_of(parts: Parts, labels: torch.Tensor) -> Samples:
 
 
 def _shuffled_records(labels: torch.Tensor) -> np.ndarray:
-    """Return record numbers in a fixed random order. They have at most about `N_SEARCHED_LABELS` labels."""
-    labels_per_record = labels[0].numel()
-    max_records = max(N_RANDOM_RECORDS, N_SEARCHED_LABELS // labels_per_record)
+    """Return record numbers in a fixed random order. Of a large data set, return only as many as are quick to search.
+
+    `labels` is `[records, ...]`, so a record may have many label entries, such as one for each token.
+    """
+    entries_per_record = labels[0].numel()
+    n_searchable_records = N_SEARCHED_LABELS // entries_per_record
+    max_records = max(N_RANDOM_RECORDS, n_searchable_records)  # Even long records must fill `Samples.random_records`.
     return np.random.default_rng(0).permutation(len(labels))[:max_records]
 
 
@@ -68,17 +72,25 @@ def _evenly_spaced(records: Any, count: int) -> np.ndarray:
 def _covering_the_labels(records: np.ndarray, labels: torch.Tensor) -> np.ndarray:
     """Return some of the record numbers `records`, such that many different labels occur in them.
 
-    They cover the smallest labels, and each label that could be padding. The result may have repeats.
+    They cover each label that could be padding, and the `N_COVERED_LABELS` smallest labels. Records may repeat.
     """
-    # A position is an index into the flattened `labels[records]`. The distinct labels are in ascending order.
-    _, first_positions, counts = np.unique(labels[records].numpy(force=True), return_index=True, return_counts=True)
-    labels_per_record = labels[0].numel()
-    first_record_by_label = records[first_positions // labels_per_record]
+    examples, counts = _example_of_each_label(records, labels)
     # Padding, which a loss may ignore, usually has the smallest, the largest or the most frequent label.
-    with_smallest = first_record_by_label[0]
-    with_largest = first_record_by_label[-1]
-    with_most_frequent = first_record_by_label[counts.argmax()]
-    return np.r_[with_smallest, with_largest, with_most_frequent, first_record_by_label[:N_COVERED_LABELS]]
+    with_possible_padding = examples[[0, -1, int(counts.argmax())]]
+    with_small_labels = examples[:N_COVERED_LABELS]
+    return np.r_[with_possible_padding, with_small_labels]
+
+
+def _example_of_each_label(records: np.ndarray, labels: torch.Tensor) -> tuple[np.ndarray, np.ndarray]:
+    """For each distinct label in ascending order, return the first of the `records` that has it, and its frequency.
+
+    If the records `[7, 4]` have the labels `[[5, 5], [2, 5]]`, the result for the labels 2 and 5 is `([4, 7], [1, 3])`.
+    """
+    _, first_positions, counts = np.unique(labels[records].numpy(force=True), return_index=True, return_counts=True)
+    # `np.unique` flattens `labels[records]`, so its positions must be converted back to rows.
+    entries_per_row = labels[0].numel()
+    first_rows = first_positions // entries_per_row
+    return records[first_rows], counts
 
 
 class Summary(NamedTuple):

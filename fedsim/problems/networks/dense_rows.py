@@ -149,23 +149,25 @@ def _back_through_later_layers(
     """Write the gradients of all layers after the first to `out`. Return the slopes of the first layer's outputs.
 
     Slopes `[outputs, records]` are the gradients of the loss with respect to a layer's outputs. Layers count from 1.
-    Layer k has `widths[k]` outputs. After tanh or ReLU, they are `activations[k - 1]`, the inputs of layer k + 1.
+    For `widths = [4, 8, 3]`, the loop only visits layer 2, which has 8 inputs, 3 outputs and (8 + 1) * 3 parameters.
+    Its inputs are `activations[0]`, the outputs of layer 1 after tanh or ReLU.
     """
     slopes = last_slopes
-    begin = len(parameters)  # moves back to the start of each layer's weights and biases
-    for k in range(len(widths) - 2, 0, -1):
-        layer = k + 1  # runs from the last layer down to layer 2
-        begin -= (widths[k] + 1) * widths[layer]
+    begin = len(parameters)
+    for previous in range(len(widths) - 2, 0, -1):
+        layer = previous + 1  # runs from the last layer down to layer 2
+        # Move back to the start of this layer's parameters. It has (inputs + 1 bias) * outputs of them.
+        begin -= (widths[previous] + 1) * widths[layer]
         matrix, _ = _layer_views(parameters, begin, widths, layer)
         matrix_gradient, bias_gradient = _layer_views(out, begin, widths, layer)
-        # The gradients of this layer's weights and biases follow from its slopes and its inputs.
-        np.dot(slopes, activations[k - 1].T, matrix_gradient)
+        # The layer's gradients follow from its slopes and its inputs. The list `activations` counts from 0.
+        np.dot(slopes, activations[previous - 1].T, matrix_gradient)
         _sum_records(slopes, bias_gradient)
-        # Pass the slopes back to layer k, through the weights and the activation.
-        earlier_slopes = np.empty((widths[k], last_slopes.shape[1]), parameters.dtype)
-        np.dot(matrix.T, slopes, earlier_slopes)
-        _through_activation(earlier_slopes, activations[k - 1], uses_tanh)
-        slopes = earlier_slopes
+        # Pass the slopes back to the previous layer, through the weights and the activation.
+        previous_slopes = np.empty((widths[previous], last_slopes.shape[1]), parameters.dtype)
+        np.dot(matrix.T, slopes, previous_slopes)
+        _through_activation(previous_slopes, activations[previous - 1], uses_tanh)
+        slopes = previous_slopes
     return slopes
 
 

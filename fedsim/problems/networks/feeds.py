@@ -75,10 +75,13 @@ class Converted(Feed):
         """Return the labels of all records on the device, with the values, type and shape that `form` asks for."""
         data = self._data
         if form.values is not None:
-            labels = torch.as_tensor(form.values[data.labels])  # maps each class number to its label
+            # The data store class numbers. Class k gets the label `form.values[k]`.
+            labels = torch.as_tensor(form.values[data.labels])
         else:
+            # The data may store a label that the loss ignores, such as -100, as an extra class. Undo this.
             labels = _with_ignored_label_restored(data, form.ignored)
-        needs_floats = data.task == "regression" or form.are_numbers or labels.is_floating_point()
+        treats_classes_as_reals = form.are_numbers  # as the loss `mean_square` does
+        needs_floats = data.task == "regression" or treats_classes_as_reals or labels.is_floating_point()
         labels = labels.to(self._device, self._dtype if needs_floats else torch.int64)
         return labels[:, None] if form.has_axis else labels
 
@@ -143,15 +146,15 @@ class AsGiven(Feed):
         self._records = data.features
         self._collate = collate
         self._device = device
-        # Every `Feed` has this attribute. A custom step reads the real labels from its batch, so zeros are enough.
+        # These zeros are only placeholders, which every `Feed` needs. A custom step finds the real labels in its batch.
         self.labels = torch.zeros(len(data), dtype=torch.int64, device=device)
+        if isinstance(self._records, Originals):
+            return  # The user's own objects need no conversion, and never use `_converted`.
 
-        # Only records from a file or a frame need `_converted`. It keeps the shape and the values of their labels.
-        if not isinstance(self._records, Originals):
-            form = LabelForm(has_axis=data.has_label_axis, values=data.label_values)
-            # A custom `collate` gets the records on the CPU, as in a DataLoader.
-            conversion_device = device if collate is None else torch.device("cpu")
-            self._converted = Converted(data, form, dtype, conversion_device)
+        # Records from a file or a frame become tensors. A custom `collate` gets them on the CPU, as in a DataLoader.
+        conversion_device = device if collate is None else torch.device("cpu")
+        labels_as_given = LabelForm(has_axis=data.has_label_axis, values=data.label_values)
+        self._converted = Converted(data, labels_as_given, dtype, conversion_device)
 
     def __call__(self, places: torch.Tensor) -> tuple[Any, Any]:
         """Return a batch on the device, and its labels, or None if they cannot be found.

@@ -44,26 +44,46 @@ class Custom(NamedTuple):
     task: str | None = None
 
 
+class _Trial(NamedTuple):
+    """The result of running copies of the model and the loss on a few records.
+
+    Attributes:
+        loss: the copy of the loss, adapted to the model.
+        label_form: the form in which it got the labels.
+        outputs: the model's scores, such as logits.
+        labels: the labels of the records. A column `[N, 1]` is flattened.
+        notes: notes for the user.
+    """
+
+    loss: Loss
+    label_form: LabelForm
+    outputs: Any
+    labels: torch.Tensor
+    notes: list[str]
+
+
 def _class_names_of(data: Data) -> tuple[Any, ...]:
     """Return the names of the classes by their number, or an empty tuple if the labels are just numbers."""
     if data.class_names:  # The data set states the names explicitly.
         return data.class_names
-    if data.label_values is not None:  # The labels are integers of a pandas frame.
+    # Only a pandas frame with numbers as labels has `label_values`. Such numbers are no names.
+    has_numeric_frame_labels = data.label_values is not None
+    if has_numeric_frame_labels:
         return ()
-    # Otherwise the distinct labels serve as names, unless they only count 0, 1, ...
-    distinct_labels = data.classes
-    are_just_numbers = all(_is_unnamed_class(number, text) for number, text in enumerate(distinct_labels))
-    return () if are_just_numbers else distinct_labels
+    # Otherwise the distinct labels serve as names, unless they only count "0", "1", ...
+    label_texts = data.classes
+    are_just_numbers = all(_is_unnamed_class(number, text) for number, text in enumerate(label_texts))
+    return () if are_just_numbers else label_texts
 
 
 def _is_unnamed_class(class_index: int, label_text: str) -> bool:
-    """Return whether the label of a class is no real name: it is the class's index, or a label that the loss ignores.
-
-    The labels "0", "1", "-100" are all unnamed. The labels "-1", "1" start with a real name.
-    """
-    # The data list an ignored label after the real classes, so it never has the index 0.
-    is_ignored_label = class_index > 0 and label_text.startswith("-")
-    return label_text == str(class_index) or is_ignored_label
+    """Return whether a class has no real name: its label is its index, or a label that the loss ignores."""
+    if label_text == str(class_index):
+        return True
+    # The data list a label that the loss ignores after the real classes, as in ("0", "1", "-100").
+    # So a negative label counts as ignored unless it is the first, as in ("-1", "1").
+    is_negative = label_text.startswith("-")
+    return is_negative and class_index > 0
 
 
 def _is_binary_cross_entropy(function: Any) -> bool:
@@ -134,9 +154,11 @@ class CustomForm(Form):
 
     def _run_step(self, model: torch.nn.Module, users_step: Callable[..., Any], record_numbers: torch.Tensor) -> Any:
         """Run the user's step on one batch of training records, on the CPU."""
-        run = self.step(model, users_step)
+        # The methods `step` and `feed` run nothing yet. Each returns a callable object.
+        run_on_batch = self.step(model, users_step)
         read_batch = self.feed(self._data, CPU)
-        return run(*read_batch(record_numbers))
+        batch, labels = read_batch(record_numbers)
+        return run_on_batch(batch, labels)
 
     def step(self, model: torch.nn.Module, function: Any) -> Step:
         return CustomStep(model, function, self._mixed_precision)
@@ -170,56 +192,65 @@ class ShortForm(Form):
     ) -> None:
         """Run the model on a few trial records to decide on the loss, the form of the labels and the task.
 
-        The docstring of the class describes the arguments.
+        `asked` is the user's argument `loss`, possibly None. `function` is that loss, or else the default for the data.
+        The docstring of the class describes the other arguments.
         """
         super().__init__(model, data, precision)
         self._users_loss_argument = asked
         self._input_names = data.features.names if isinstance(data.features, Batches) else ()
-        # These two are first guesses. `_choose_label_numbers` and `_choose_loss` below replace them.
+        self._trial_records = torch.arange(N_TRIAL_RECORDS) % len(data)
+        # The trial runs start from these two, and refine them.
         self._loss = Loss(function, data)
         self._label_form = LabelForm(self._loss.ignored, are_numbers=(asked == "mean_square"))
-        self._trial_records = torch.arange(N_TRIAL_RECORDS) % len(data)
 
         self._create_lazy_layers(model, lambda: self._trial_outputs(model))
         if data.label_values is not None:  # a pandas frame with integer labels
             self._choose_label_numbers(model, data.label_values.astype(np.int64), renumbers)
-        output, labels = self._choose_loss(model, function)
-        self.task = self._check_output_and_choose_task(output, labels, predict, type(model).__name__)
-
-        # `_choose_loss` has tried copies of the model and of `function`. Keep its findings, but return to the original
-        # function, because the copy could keep the copied model in memory.
-        self._loss = self._loss.with_function(function, data)
+        outputs = self._set_loss_and_task(model, function, predict)
         self._add_notes(model, renumbers)
         # With `_joins_parts`, the model reads a large batch in parts, and the loss gets their joined outputs.
-        self._joins_parts = self._should_join_parts(model, function) and isinstance(output, torch.Tensor)
+        self._joins_parts = self._should_join_parts(model, function) and isinstance(outputs, torch.Tensor)
 
-    def _add_notes(self, model: torch.nn.Module, always_renumbers: bool) -> None:
-        """Add notes for the user on the model's `aux_loss`, its unused inputs, and labels that have become 0, 1, ...
+    def _set_loss_and_task(self, model: torch.nn.Module, loss_function: Any, predict: Predict | None) -> Any:
+        """Set `_loss`, `_label_form` and `task` by a trial run, and return the model's outputs in that run."""
+        trial = self._try_loss(model, loss_function)
+        self._loss = trial.loss
+        self._label_form = trial.label_form
+        self.notes += trial.notes
+        self.task = self._check_output_and_choose_task(trial.outputs, trial.labels, predict, type(model).__name__)
+        # The trial's loss calls a copy of `loss_function`, which could keep a copy of the model in memory. So put the
+        # original function back. The other attributes that the trial has set stay.
+        self._loss = self._loss.with_function(loss_function, self._data)
+        return trial.outputs
 
-        `always_renumbers` says that labels are renumbered as a rule, which by itself needs no note.
-        """
+    def _add_notes(self, model: torch.nn.Module, is_renumbering_expected: bool) -> None:
+        """Add notes for the user on the model's `aux_loss`, its unused inputs, and labels that have become 0, 1, ..."""
         self.notes += self._notes_on_aux_loss()
         self.notes += self._notes_on_unused_inputs(model)
-        # A loss that the user has written may rely on the original labels, so it needs the note even then.
-        if self._loss.is_of_user or not always_renumbers:
+        may_rely_on_original_labels = self._loss.is_of_user
+        could_renumbering_surprise = not is_renumbering_expected
+        if may_rely_on_original_labels or could_renumbering_surprise:
             self.notes += _renumbering_notes(self._data)  # empty if the labels are unchanged
 
     def _trial_outputs(self, model: torch.nn.Module) -> Any:
         """Return the model's outputs for the few records of the trials."""
-        read = self._reader(model)
-        inputs, _ = self.feed(self._data, CPU)(self._trial_records)
-        return read(inputs)
+        run_model = self._reader(model)
+        return run_model(self._trial_inputs())
+
+    def _trial_inputs(self) -> Any:
+        """Return the inputs of the few records of the trials, on the CPU."""
+        read_batch = self.feed(self._data, CPU)
+        inputs, _ = read_batch(self._trial_records)
+        return inputs
 
     def _should_join_parts(self, model: torch.nn.Module, loss_function: Any) -> bool:
-        """Return whether the loss should get the concatenated outputs if the model reads a large batch in parts."""
-        # A loss that refers to the model could read a stored activation, which is only that of the last part.
-        if not _is_independent_of_model(loss_function, model):
-            return False
-        # Joining is unnecessary for a mean over records, because each part can have a separate loss.
-        if self._loss.is_mean_over_records:
-            return False
-        # Only the scores (logits) are joined. The rest of the model's result, such as an `aux_loss`, would be lost.
-        return not self._loss.needs_more_than_scores
+        """Return whether to run the model on a large batch part by part, and the loss once on the joined scores."""
+        # Joining only keeps the scores (logits) of the parts, so the loss must need nothing else. It must not read
+        # activations that the model stores, or further results such as an `aux_loss`.
+        is_possible = _is_independent_of_model(loss_function, model) and not self._loss.needs_more_than_scores
+        # A mean over records can be computed for each part separately. Any other loss needs the whole batch.
+        is_necessary = not self._loss.is_mean_over_records
+        return is_possible and is_necessary
 
     def step(self, model: torch.nn.Module, function: Any) -> DefaultStep:
         return DefaultStep(self._reader(model), self._loss.with_function(function, self._data), self._joins_parts)
@@ -259,14 +290,13 @@ class ShortForm(Form):
         class_labels = original_labels[~is_ignored]
         ranks = np.searchsorted(class_labels, original_labels)
         renumbered_labels = np.where(is_ignored, original_labels, ranks)
-        # `values[k]` is the label that the loss gets for the k-th distinct label of the frame. The original labels come
-        # first, because `_may_exceed_outputs` runs the model on a batch with them.
-        self._label_form = self._label_form._replace(values=original_labels)
-        if np.array_equal(renumbered_labels, original_labels):
-            return
-        if always_renumber or self._may_exceed_outputs(model, class_labels):
-            self._label_form = self._label_form._replace(values=renumbered_labels)
-            self.class_names = tuple(compress(self._data.classes, ~is_ignored))
+
+        would_change = not np.array_equal(renumbered_labels, original_labels)
+        renumbers = would_change and (always_renumber or self._may_exceed_outputs(model, class_labels))
+        self._label_form = self._label_form._replace(values=renumbered_labels if renumbers else original_labels)
+        if renumbers:
+            original_labels_as_text = self._data.classes  # in the same order as `original_labels`
+            self.class_names = tuple(compress(original_labels_as_text, ~is_ignored))
             self._note_renumbering(class_labels, is_expected=always_renumber)
 
     def _note_renumbering(self, labels: Any, is_expected: bool) -> None:
@@ -296,23 +326,28 @@ class ShortForm(Form):
             outputs_by_record = self._trial_outputs(model_copy.eval())
             return outputs_by_record[0].numel()
 
-    def _choose_loss(self, model: torch.nn.Module, candidate_loss: Any) -> tuple[Any, torch.Tensor]:
-        """Set `_loss` and `_label_form` by a trial run. Return the model's outputs and the labels of that run.
+    def _try_loss(self, model: torch.nn.Module, loss_function: Any) -> _Trial:
+        """Return a trial run of the model and the loss, with the labels in a shape that the loss accepts.
 
-        `_loss` becomes `candidate_loss` (the user's, or the default), unless the model computes a loss itself.
+        Labels that were given as a column `[N, 1]` stay so if the user's or the model's own loss accepts them.
+        Otherwise they become flat, `[N]`.
         """
         may_use_models_loss = self._may_use_models_loss(model)
-        # The user's or the model's loss may expect a column of labels `[N, 1]` as it is. Other losses get `[N]`.
-        tries_column = self._data.has_label_axis and (self._loss.is_of_user or may_use_models_loss)
-        if tries_column:
-            scores_and_labels = self._set_loss_for_label_column(model, candidate_loss)
-            if scores_and_labels is not None:
-                return scores_and_labels
+        is_users_function = self._loss.is_of_user  # So far, `_loss` only wraps `loss_function`.
+        may_keep_column = self._data.has_label_axis and (is_users_function or may_use_models_loss)
+        if not may_keep_column:
+            return self._try_flat_labels(model, loss_function)
 
-        scores_and_labels = self._set_loss_for_flat_labels(model, candidate_loss)
-        if tries_column and _is_of_user_or_model(self._loss):
-            self.notes.append("the loss does not fit labels [N, 1], so it gets labels [N]. To keep the axis, use step")
-        return scores_and_labels
+        column_trial = self._try_label_column(model, loss_function)
+        if column_trial is not None:
+            return column_trial
+
+        # The column does not fit. Tell the user, unless the loss is of torch or fedsim, which always gets flat labels.
+        flat_trial = self._try_flat_labels(model, loss_function)
+        if not _is_of_user_or_model(flat_trial.loss):
+            return flat_trial
+        note = "the loss does not fit labels [N, 1], so it gets labels [N]. To keep the axis, use step"
+        return flat_trial._replace(notes=[*flat_trial.notes, note])
 
     def _may_use_models_loss(self, model: torch.nn.Module) -> bool:
         """Return whether the user asks for the model's own loss, or names no loss for a model that takes labels."""
@@ -320,55 +355,43 @@ class ShortForm(Form):
             return bool(self._reader(model).label_argument)
         return self._users_loss_argument == OF_MODEL
 
-    def _set_loss_for_flat_labels(self, model: torch.nn.Module, candidate_loss: Any) -> tuple[Any, torch.Tensor]:
-        """Set `_loss` and `_label_form` by a trial run in which a column of labels `[N, 1]` becomes `[N]`.
-
-        `_loss` becomes the candidate, unless the model computes a loss itself. The trial may add to `notes`.
-
-        Returns:
-            The model's outputs and the labels of the trial records, from which the caller infers the task.
-        """
-        self._label_form = self._label_form._replace(has_axis=False)
-        trial_step, read_batch = self._prepare_trial(model, candidate_loss)
-        scores, notes = self._adapt_loss_in_place(trial_step, read_batch)
-        self._loss = trial_step.loss
-        self.notes += notes
+    def _try_flat_labels(self, model: torch.nn.Module, loss_function: Any) -> _Trial:
+        """Return a trial run in which a column of labels `[N, 1]` becomes `[N]`."""
+        label_form = self._label_form._replace(has_axis=False)
+        step, read_batch = self._prepare_trial(model, loss_function, label_form)
+        outputs, notes = self._run_and_adapt_loss(step, read_batch)  # changes `step.loss`
         _, labels = read_batch(self._trial_records)
-        return scores, labels
+        return _Trial(step.loss, label_form, outputs, labels, notes)
 
-    def _set_loss_for_label_column(
-        self, model: torch.nn.Module, candidate_loss: Any
-    ) -> tuple[Any, torch.Tensor] | None:
-        """Set `_loss` and `_label_form` by a trial run in which the loss gets a column of labels `[N, 1]`.
-
-        Returns:
-            The model's outputs and the flat labels `[N]` of the trial records. None means that the loss needs flat
-            labels, so the caller must continue with `_set_loss_for_flat_labels`.
-        """
-        self._label_form = self._label_form._replace(has_axis=True)
-        trial_step, read_batch = self._prepare_trial(model, candidate_loss)
+    def _try_label_column(self, model: torch.nn.Module, loss_function: Any) -> _Trial | None:
+        """Return a trial run in which the loss gets a column of labels `[N, 1]`, or None if it needs flat labels."""
+        label_form = self._label_form._replace(has_axis=True)
+        step, read_batch = self._prepare_trial(model, loss_function, label_form)
         try:
-            scores, notes = self._adapt_loss_in_place(trial_step, read_batch)
+            outputs, notes = self._run_and_adapt_loss(step, read_batch)  # changes `step.loss`
         except InputError:
             return None
-        if not _is_of_user_or_model(trial_step.loss):  # The losses of torch and fedsim always get flat labels.
+        if not _is_of_user_or_model(step.loss):  # The losses of torch and fedsim always get flat labels.
             return None
-        if _broadcasts(trial_step, read_batch):  # The loss would compare every output with every label.
+        if _broadcasts(step, read_batch):  # The loss would compare every output with every label.
             return None
-        self._loss = trial_step.loss
-        self.notes += notes
         _, labels = read_batch(self._trial_records)
-        return scores, labels[:, 0]
+        return _Trial(step.loss, label_form, outputs, labels[:, 0], notes)
 
-    def _adapt_loss_in_place(self, trial_step: DefaultStep, feed: Feed) -> tuple[Any, list[str]]:
-        """Adapt `trial_step.loss` to the model, in place. Return the trial records' scores, and notes for the user."""
-        return settle_loss(trial_step.reader, trial_step.loss, self._users_loss_argument, feed, self._trial_records)
+    def _run_and_adapt_loss(self, step: DefaultStep, feed: Feed) -> tuple[Any, list[str]]:
+        """Run the step's model on the trial records, and return its scores and notes for the user.
 
-    def _prepare_trial(self, model: torch.nn.Module, loss_function: Any) -> tuple[DefaultStep, Feed]:
-        """Return a training step on copies of the model and the loss, and a source of batches, for a test run."""
+        This also records in `step.loss` what the run shows, for example that the model computes the loss itself.
+        """
+        return settle_loss(step.reader, step.loss, self._users_loss_argument, feed, self._trial_records)
+
+    def _prepare_trial(
+        self, model: torch.nn.Module, loss_function: Any, label_form: LabelForm
+    ) -> tuple[DefaultStep, Feed]:
+        """Return a training step on copies of the model and the loss, and a source of batches, for a trial run."""
         model_copy, loss_copy = copied(model, loss_function, share_frozen=True)
         step = DefaultStep(self._reader(model_copy), Loss(loss_copy, self._data), joins_parts=False)
-        return step, self.feed(self._data, CPU)
+        return step, Converted(self._data, label_form, self._input_dtype, CPU)
 
     def _check_output_and_choose_task(
         self, output: Any, trial_labels: torch.Tensor, predict: Predict | None, model_name: str
@@ -401,10 +424,10 @@ class ShortForm(Form):
 
         # A single output cannot rate several classes, so it predicts even an integer label as a number.
         is_real_valued = labels.is_floating_point() or has_one_output_per_label
-        classification = self._task_with_accuracy(output, labels, predict, is_real_valued)
-        if classification is not None:
-            return classification
-        return Task(prepare_for_scores=self._with_targets, predicts_numbers=is_real_valued)
+        # Real-valued labels only have classes if the user's `predict` defines them.
+        may_have_classes = predict is not None or not is_real_valued
+        rule = self._rule_for_accuracy(output, labels, predict) if may_have_classes else None
+        return self._task_on_targets(rule, has_accuracy=rule is not None, predicts_numbers=is_real_valued)
 
     def _task_for_zeros_and_ones(
         self, output: Any, labels: torch.Tensor, all_labels: torch.Tensor, predict: Predict | None
@@ -418,35 +441,31 @@ class ShortForm(Form):
         if predict is None and self._has_one_hot(output, labels, all_labels):
             # By default, a run only records the accuracy if the labels are integers.
             return Task(prepare_for_scores=_with_class_numbers, rule=Classes(axis=1), has_accuracy=not is_real_valued)
-        classification = self._task_with_accuracy(output, labels, predict, is_real_valued)
-        if classification is not None:
-            return classification
-        # The labels 0.0 and 1.0 may be quantities, so a run records no accuracy by default. They may also be classes,
-        # as torch's binary losses need floats. So they get a rule for classes, which metrics such as the AUC need.
-        outputs_to_classes = classes_of(output, labels.long(), self._loss, predict=None)
-        return Task(prepare_for_scores=self._with_targets, rule=outputs_to_classes, predicts_numbers=is_real_valued)
 
-    def _task_with_accuracy(
-        self, output: Any, labels: torch.Tensor, predict: Predict | None, is_real_valued: bool
-    ) -> Task | None:
-        """Return a task that records the accuracy, or None if it is unknown how the outputs map to classes.
+        # Integer labels are classes, and so are any labels for which the user has given `predict`.
+        if predict is not None or not is_real_valued:
+            rule = self._rule_for_accuracy(output, labels, predict)
+            return self._task_on_targets(rule, has_accuracy=True, predicts_numbers=is_real_valued)
 
-        The user's function `predict` gives that mapping. Otherwise it is inferred from the loss, and any doubt about it
-        is added to `notes`. With real-valued labels, the task also allows the metrics of regression.
+        # The floats 0.0 and 1.0 may be quantities, or classes for one of torch's binary losses. The task allows metrics
+        # of both kinds, such as the AUC, but a run does not record the accuracy by default.
+        rule = classes_of(output, labels.long(), self._loss, predict=None)
+        return self._task_on_targets(rule, has_accuracy=False, predicts_numbers=True)
+
+    def _rule_for_accuracy(self, output: Any, labels: torch.Tensor, predict: Predict | None) -> Classes | None:
+        """Return the rule that maps the outputs to classes, or None if the outputs are no scores for these labels.
+
+        The user's function `predict` is that rule. Otherwise it is inferred from the loss, and any doubt about it is
+        added to `notes`.
         """
-        if is_real_valued and predict is None:
-            return None
-        outputs_to_classes = classes_of(output, self._loss.targets(labels), self._loss, predict)
-        if outputs_to_classes is None:
-            return None
-        if outputs_to_classes.note:
-            self.notes.append(outputs_to_classes.note)
-        return Task(
-            prepare_for_scores=self._with_targets,
-            rule=outputs_to_classes,
-            has_accuracy=True,
-            predicts_numbers=is_real_valued,
-        )
+        rule = classes_of(output, self._loss.targets(labels), self._loss, predict)
+        if rule is not None and rule.note:
+            self.notes.append(rule.note)
+        return rule
+
+    def _task_on_targets(self, rule: Classes | None, has_accuracy: bool, predicts_numbers: bool) -> Task:
+        """Return a task whose metrics compare the outputs with the same labels as the loss does."""
+        return Task(self._with_targets, rule, has_accuracy=has_accuracy, predicts_numbers=predicts_numbers)
 
     def _with_targets(self, outputs: Any, labels: torch.Tensor) -> tuple[Any, torch.Tensor]:
         """Return the outputs, and the labels that the loss compares them with. A column `[m, 1]` becomes `[m]`."""
