@@ -61,11 +61,14 @@ def _reweighted_by_labels(weights: NDArray[np.float64], labelled_shares: NDArray
     """Return the records' `weights [rows, width]`, changed so that every label counts equally within a row.
 
     A record may have many labels, such as one per token. `labelled_shares` has the share of them that are not ignored.
-    The weights `[0.5, 0.5]` and the shares `[1, 0.25]` give `[0.8, 0.2]`.
+    For the weights `[0.5, 0.5]`:
+
+    - The shares `[1, 0.25]` give `[0.8, 0.2]`, with the same sum as before.
+    - The shares `[1, 0]` give `[1, 0.5]`. The sum grows, because a record without labels keeps its old weight.
     """
     label_weights = weights * labelled_shares
-    # The records with labels get the row's whole weight. `tiny` avoids a division by 0 in a row without labels.
+    # Scale each row back to its old sum. `tiny` avoids a division by 0 in a row without labels.
     normalisation = weights.sum(axis=1) / np.maximum(label_weights.sum(axis=1), np.finfo(np.float64).tiny)
-    # A record without labels keeps its old weight in addition, which is harmless because its loss is 0. With the weight
-    # 0, it would be dropped as padding, and be missing from the statistics of batch norm.
+    # A record with the weight 0 would be dropped as padding, and be missing from the statistics of batch norm. So a
+    # record without labels gets its old weight back. This adds nothing to the loss, because its own loss is 0.
     return np.where(labelled_shares > 0, label_weights * normalisation[:, None], weights)
