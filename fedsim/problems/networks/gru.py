@@ -214,15 +214,18 @@ def _backward(grad_outputs, w, states, gates, grad_inputs, grad_products, grad_s
     steps, batch, hidden = grad_outputs.shape
     grad_through_weights = np.empty((batch, hidden), grad_outputs.dtype)
     for t in range(steps - 1, -1, -1):
+        # The state before step t affects the next state in two ways: directly, and through the weights w.
+        # First, replace `grad_state` by the gradient of the direct way.
         for row in range(batch):
             _backward_through_gates(
                 gates[t, row],
                 states[t, row],
                 grad_outputs[t, row],
-                grad_inputs[t, row],
-                grad_products[t, row],
-                grad_state[row],
+                grad_inputs[t, row],  # is written
+                grad_products[t, row],  # is written
+                grad_state[row],  # is read, and then overwritten
             )
+        # Then add the gradient of the way through w.
         np.dot(grad_products[t], w, grad_through_weights)  # writes to its third argument
         grad_state += grad_through_weights
 
@@ -233,12 +236,22 @@ def _backward_through_gates(
 ):  # pragma: no cover - compiled
     """Backpropagate through the gates of one GRU step of one sequence.
 
-    It writes `grad_input` and `grad_product`, the gradients for the gates' input terms and for `state @ w.T + b`.
-    `grad_state` comes in for the new state, and leaves as the direct part of the old state's gradient.
+    With `product = old_state @ w.T + b`, the forward step was:
+
+        r = sigmoid(input_r + product_r)             (reset gate)
+        z = sigmoid(input_z + product_z)             (update gate)
+        n = tanh(input_n + r * q), q = product_n     (candidate state)
+        new_state = (1 - z) * n + z * old_state
+
+    Args:
+        gate: the saved r, z, n and q, one block after another.
+        grad_output: the gradient that reaches `new_state` from outside the layer.
+        grad_input, grad_product: receive the gradients for `input` and `product`, in the blocks r, z, n.
+        grad_state: the gradient that reaches `new_state` from later steps. It is overwritten with the gradient that
+            reaches `old_state` through the term `z * old_state`.
     """
     hidden = len(old_state)
     for i in range(hidden):
-        # r is the reset gate, z the update gate, n the candidate for the new state, and q its recurrent part.
         r = gate[i]
         z = gate[hidden + i]
         n = gate[2 * hidden + i]
@@ -251,5 +264,5 @@ def _backward_through_gates(
         grad_input[i] = grad_product[i] = grad_r
         grad_input[hidden + i] = grad_product[hidden + i] = grad_z
         grad_input[2 * hidden + i] = grad_n
-        grad_product[2 * hidden + i] = grad_n * r
+        grad_product[2 * hidden + i] = grad_n * r  # `product_n` is q, which enters as `r * q`.
         grad_state[i] = grad_new_state * z
