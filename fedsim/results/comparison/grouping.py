@@ -269,9 +269,12 @@ def _title(settings: FlatSettings, shown_keys: Sequence[str]) -> str:
 
 
 def exact_text(value: Any) -> str:
-    """Return a setting without rounding. A round number such as `1e+06` is written as in the names of cells."""
-    if isinstance(value, float) and float(f"{value:g}") == value:
-        return f"{value:g}"
+    """Return a setting as text. A float has up to twelve digits, or a short form such as `1e+06` if that is exact."""
+    if isinstance(value, float):
+        six_digit_text = f"{value:g}"
+        loses_nothing = float(six_digit_text) == value
+        if loses_nothing:
+            return six_digit_text
     return value_as_text(value)
 
 

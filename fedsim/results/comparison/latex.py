@@ -102,13 +102,16 @@ def escaped(text: str) -> str:
     """Return LaTeX code that prints a text literally in text mode. Line breaks become spaces."""
     text = unicodedata.normalize("NFC", " ".join(text.split()))
     text = "".join(c if c.isascii() and c not in SPECIAL else _escaped_character(c) for c in text)
-    # TeX joins some pairs of characters into one (a ligature), such as two hyphens into a dash.
-    has_ligature = re.search(r"--|,,|[?!]`", text)
-    if not has_ligature:
-        return text
-    # Empty braces separate the pairs. The pattern matches further pairs of punctuation, which are separated too.
-    between_punctuation_marks = r"(?<=[-,?!'])(?=[-,`'])"
-    return re.sub(between_punctuation_marks, "{}", text)
+    # TeX would join each of these pairs into one character (a ligature), such as two hyphens into a dash.
+    has_ligature = any(pair in text for pair in ("--", ",,", "?`", "!`"))
+    return _with_punctuation_separated(text) if has_ligature else text
+
+
+def _with_punctuation_separated(text: str) -> str:
+    """Put empty braces between adjacent punctuation marks, so that TeX cannot join them: `a--b` becomes `a-{}-b`."""
+    after_a_mark = r"(?<=[-,?!'])"
+    before_a_mark = r"(?=[-,`'])"
+    return re.sub(after_a_mark + before_a_mark, "{}", text)
 
 
 def _escaped_character(c: str) -> str:
@@ -286,10 +289,15 @@ def _heading_line(line: str) -> str:
 
 
 def _stacked_heading(lines: Sequence[str]) -> str:
-    """Return a heading as one LaTeX cell. Several lines are stacked in a small right-aligned table."""
+    """Return a heading as one LaTeX cell.
+
+    In a heading of one line, an equation such as `n = 8` is set in math mode. Several lines stay plain text, and are
+    stacked in a small right-aligned table.
+    """
     if len(lines) == 1:
         return _heading_line(lines[0])
-    return "".join([r"\begin{tabular}[b]{@{}r@{}}", r"\\".join(map(escaped, lines)), r"\end{tabular}"])
+    plain_lines = map(escaped, lines)
+    return "".join([r"\begin{tabular}[b]{@{}r@{}}", r"\\".join(plain_lines), r"\end{tabular}"])
 
 
 def row_name(name: str) -> str:
