@@ -50,8 +50,8 @@ class RunFolder:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        # These are the facts of the checkpoint that the run was resumed from. The next save keeps that checkpoint as
-        # its fallback, because the newest one on disk may have been skipped as damaged.
+        # `load_checkpoint` stores here the facts of the checkpoint that it has loaded, which is known to be intact.
+        # `save_checkpoint` then keeps that one as its backup, since a newer one on disk may be damaged.
         self._resumed_from: dict[str, Any] | None = None
         path.mkdir(parents=True, exist_ok=True)
 
@@ -62,8 +62,9 @@ class RunFolder:
     def write_pending(self, scenario: Scenario, **facts: Any) -> None:
         """Write `scenario.yaml` and `run.json` of a run that has not started, so that it can be read and resumed.
 
-        Such a pending run has the status "waiting". The order of the three steps ensures that the scenario is complete
-        whenever `run.json` exists. If the process is killed before the last step, `finish_pending` does that step.
+        Such a pending run has the status "waiting". The scenario is written first, but keeps a temporary name until
+        `run.json` exists. If the process is killed just before the renaming, the temporary file is therefore complete,
+        and `finish_pending` renames it.
         """
         # `whole` opens a file under a temporary name, and gives it the final name when the block ends.
         with whole(self.path / SCENARIO) as file:
@@ -363,12 +364,14 @@ def write_facts(file: Path, facts: Mapping[str, Any]) -> None:
 
 
 def _with_own_hash(text: str) -> str:
-    """Add a last entry "sha256" to the text of a JSON object from `to_json`.
-
-    It is the hash of the text without this entry, and in the one-line layout of `json.dumps`.
-    """
-    sha256 = _hash(_on_one_line(text))
+    """Add a last entry "sha256" to the text of a JSON object from `to_json`. It is the hash of the other entries."""
+    sha256 = _hash_of_entries(text)
     return text.removesuffix("\n}") + _ending_with(sha256)
+
+
+def _without_own_hash(text: str, sha256: str) -> str:
+    """Remove the last entry, which `_with_own_hash` has added to the text of a JSON object."""
+    return text.removesuffix(_ending_with(sha256)) + "\n}"
 
 
 def _ending_with(sha256: str) -> str:
@@ -376,13 +379,17 @@ def _ending_with(sha256: str) -> str:
     return f',\n  "sha256": "{sha256}"\n}}\n'
 
 
-def _on_one_line(text: str) -> str:
-    """Return a text of `to_json` in the layout of `json.dumps`, without the time for parsing a large table.
+def _hash_of_entries(text: str) -> str:
+    """Return `_hash(json.dumps(json.loads(text)))` for a text of `to_json`, without the time for parsing it."""
+    return _hash(_on_one_line(text))
 
-    JSON escapes the line breaks in strings, so all line breaks and indents belong to the layout.
-    """
-    lines = text.replace(",\n", ", \n").split("\n")
-    return "".join(line.lstrip(" ") for line in lines)
+
+def _on_one_line(text: str) -> str:
+    """Return a text of `to_json` on one line, as `json.dumps` would write it: `{"a": 1, "b": 2}`."""
+    # JSON escapes the line breaks in strings, so all line breaks and indents belong to the layout.
+    unindented_lines = (line.lstrip(" ") for line in text.split("\n"))
+    # `json.dumps` puts a blank after the comma between two entries.
+    return "".join(line + " " if line.endswith(",") else line for line in unindented_lines)
 
 
 def read_facts(file: Path, needed: Sequence[str]) -> dict[str, Any]:
@@ -416,12 +423,14 @@ def _parse_facts(text: str, needed: Sequence[str]) -> dict[str, Any]:
 
 
 def _has_hash(text: str, facts: dict[str, Any], sha256: str) -> bool:
-    """Return whether the `text` of a JSON file fits the hash in its last entry. `facts` are the other entries."""
-    # The fast way undoes `_with_own_hash`. It only works if the file still has the layout of `to_json`.
-    text_without_hash = text.removesuffix(_ending_with(sha256)) + "\n}"
-    if _hash(_on_one_line(text_without_hash)) == sha256:
+    """Return whether `sha256`, the last entry of a JSON file, is the hash of `json.dumps(facts)`.
+
+    `text` is the content of the file, and `facts` are its other entries.
+    """
+    # This shortcut computes the same hash from the text. It only works if the file still has fedsim's layout.
+    if _hash_of_entries(_without_own_hash(text, sha256)) == sha256:
         return True
-    # Another program may have changed only the layout, so hash the parsed entries instead.
+    # Another program may have changed only the layout.
     return _hash(json.dumps(facts)) == sha256
 
 

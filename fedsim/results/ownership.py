@@ -118,9 +118,10 @@ def saved_scenario(run: Result) -> Scenario:
     from fedsim.scenario.load import load_study
 
     refuse_objects(run.folder, run.facts)
-    # Loading a scenario may import its code. With `plays`, this check also looks for such code, and not only for links.
+    # Loading a scenario may import the code that it refers to, so the folder is checked as if it were to be simulated
+    # (`plays`). This raises an error if a copied or foreign folder refers to code.
     refuse_unsafe_folder(run.folder, plays=True)
-    # `guarded` blocks any code that `refuse_unsafe_folder` has missed.
+    # `guarded` blocks any code that this check has missed.
     with guarded(run.folder):
         return load_study(run.folder / SCENARIO, base=run.base).runs[0]
 
@@ -157,16 +158,12 @@ def objects_needed_again(
     Raises:
         InputError: an object is missing, or is not needed. The message contains the correct call.
     """
-    from fedsim.scenario.provided_objects import objects_in
-
-    needed_by_variant = object_sections_by_variant(result)
-    passed_by_variant = {variant: {**given, **variants.get(str(variant), {})} for variant in needed_by_variant}
-
-    def lacks_object(variant: str | None) -> bool:
-        passed_sections = objects_in(passed_by_variant[variant], result.folder).names
-        return any(section not in passed_sections for section in needed_by_variant[variant])
-
-    has_missing = any(map(lacks_object, needed_by_variant))
+    needed_by_variant = object_sections_by_variant(result)  # such as {"a": ("problem",), "b": ()}
+    passed_by_variant = {variant: _objects_passed_for(variant, given, variants) for variant in needed_by_variant}
+    has_missing = any(
+        _lacks_object(passed_by_variant[variant], sections, result.folder)
+        for variant, sections in needed_by_variant.items()
+    )
     if complaint := _complaint_about_objects(needed_by_variant, given, variants, has_missing):
         correct_call = resume_call_text(repr(str(result.folder)), needed_by_variant)
         raise InputError(f"{result.folder}: {complaint}. To resume, call {correct_call}")
@@ -174,6 +171,25 @@ def objects_needed_again(
         variant: {section: passed_by_variant[variant][section] for section in sections}
         for variant, sections in needed_by_variant.items()
     }
+
+
+def _objects_passed_for(
+    variant: str | None, for_all: Mapping[str, Any], by_variant: Mapping[str, Mapping[str, Any]]
+) -> dict[str, Any]:
+    """Return the objects that the user passes for one variant, by section. Its own override those for all variants."""
+    # The keys of `by_variant` are names. A run without a variant has no entry there, so it gets the objects for all.
+    own_objects = by_variant.get(str(variant), {})
+    return {**for_all, **own_objects}
+
+
+def _lacks_object(passed: Mapping[str, Any], needed_sections: Sequence[str], folder: Path) -> bool:
+    """Return whether the user has `passed` no Python object for one of the `needed_sections`."""
+    from fedsim.scenario.provided_objects import objects_in
+
+    # A passed section may also be plain settings, so its key is not enough. `objects_in` builds the sections that
+    # involve objects, and looks up their relative file names in `folder`.
+    sections_with_objects = objects_in(passed, folder).names
+    return any(section not in sections_with_objects for section in needed_sections)
 
 
 def _complaint_about_objects(
@@ -190,17 +206,22 @@ def _complaint_about_objects(
         by_variant: the objects that the user passes for single variants.
         has_missing: whether the user has left out an object that is needed.
     """
-    needed = list(dict.fromkeys(section for sections in sections_by_variant.values() for section in sections))
-    passed = {*for_all, *(section for objects in by_variant.values() for section in objects)}
-    unneeded = passed - set(needed)
-    unknown_variants = by_variant.keys() - set(map(str, sections_by_variant))
+    needed = _distinct_sections(sections_by_variant.values())
+    passed = _distinct_sections([for_all, *by_variant.values()])
     if has_missing:
         return _description_of_needed_objects(needed)
-    if unneeded:
+    if unneeded := set(passed) - set(needed):
         return f"{' and '.join(sorted(unneeded))} was not an object. Remove it"
-    if unknown_variants:
+    variant_names = {str(variant) for variant in sections_by_variant}  # `str` converts the None of a single run.
+    if any(name not in variant_names for name in by_variant):
+        # A general text is enough here: the caller appends the correct call, which names the right variants.
         return _description_of_needed_objects(needed)
     return ""
+
+
+def _distinct_sections(groups: Iterable[Iterable[str]]) -> list[str]:
+    """Return the names of the sections in all groups, in their order and without repetitions."""
+    return list(dict.fromkeys(section for group in groups for section in group))
 
 
 def _description_of_needed_objects(sections: Sequence[str]) -> str:

@@ -85,10 +85,11 @@ class Result(_Folder):
     def metrics(self) -> pd.DataFrame:
         """A data frame with one row per observation. Its columns are the metrics and the cumulative counts.
 
-        A derived column, such as `gradients_per_node`, appears after a call of `has` with its name.
+        A derived column, such as `gradients_per_node`, is not in the file. Call `has` with its name to add it.
         """
         frame = self._table.to_pandas(use_threads=False)
-        # Derived columns are not in the file. Copy those that earlier calls of `has` have added to `_arrays`.
+        # Once this cached frame exists, `has` adds derived columns directly to it. Until now, it has added them to
+        # `_arrays`, so these are copied.
         derived_names = [name for name in self._arrays if name not in frame]
         for name in derived_names:
             frame[name] = self._arrays[name]
@@ -168,12 +169,13 @@ class Result(_Folder):
         has_lost_process = is_on_this_host and is_abandoned(self.folder)
         if not has_lost_process:
             return "running"
-        # The process is gone. It was killed, or it has ended normally since `facts` was cached. Only in the second case
-        # has it written a new status to disk.
-        has_recorded_its_end = RunFolder(self.folder).read_run()["status"] != "running"
-        if has_recorded_its_end:
-            return status  # This object lacks the final results, so it keeps its cached status.
-        return "interrupted"
+        # The process is gone. If it was killed, the file on disk still says "running".
+        status_on_disk = RunFolder(self.folder).read_run()["status"]
+        if status_on_disk == "running":
+            return "interrupted"
+        # The run has ended after this object cached its `facts`. They lack the final results, so this object continues
+        # to show the run as it was then.
+        return "running"
 
     @property
     def outcome(self) -> str:
@@ -214,9 +216,11 @@ class Result(_Folder):
     def held_out(self, client: int | str, split: str = "test") -> NDArray[np.int64]:
         """Return the row numbers of the records in your data that a client has held out for `test` or `validation`.
 
-        `client` is a number or a name. With `Network(clients=...)`, the rows are numbered as if all data were
-        concatenated: first the training records of all clients, then their own `test` and `validation` records. Records
-        of Hugging Face without a label have no number.
+        `client` is a number or a name. With `Network(clients=...)`, the numbers refer to one table of all data, which
+        is ordered by split and then by client. For two clients, the order is train 0, train 1, test 0, test 1,
+        validation 0, validation 1.
+
+        If fedsim has left out Hugging Face records without a label, they are not counted, and later rows move up.
 
         Raises:
             InputError: the run has no such client or records.

@@ -24,18 +24,18 @@ class Checkpoints:
     def __init__(self, section: Mapping[str, Any] | None, now: float) -> None:
         """Plan the checkpoints from the scenario's section `checkpoint`, starting at round or simulated time `now`.
 
-        `every` is an interval in rounds or simulated time, and `minutes` one in real time. Without either key, the
-        interval is `MINUTES`, but a checkpoint is postponed while saving would take too large a share of the real time.
+        The section has two optional triggers: `every` counts rounds or simulated time, and `minutes` counts real time.
         """
         keys = section or {}
-        self._every = float(keys.get("every") or math.inf)
         minutes = keys.get("minutes")
-        self._limits_time_spent_saving = minutes is None
+        # The interval of a trigger is infinite if the trigger is switched off, as with `minutes: 0`.
+        self._every = float(keys.get("every") or math.inf)
         self._interval_seconds = _seconds_between_checkpoints(minutes, self._every)
-        # The final state is only saved if the user has asked for checkpoints, by writing the section. The exception is
-        # `minutes: 0` without `every`, which switches checkpoints off.
-        is_switched_on = min(self._every, self._interval_seconds) < math.inf
-        self.saves_end = section is not None and is_switched_on
+        # Unless the user has set `minutes`, `is_due` postpones a checkpoint while saving would take too much time.
+        self._limits_time_spent_saving = minutes is None
+        # The final state is only saved if the user has asked for checkpoints: by a section that leaves a trigger on.
+        has_trigger = self._every < math.inf or self._interval_seconds < math.inf
+        self.saves_end = section is not None and has_trigger
         self._started_at = self._last_saved_at = monotonic()  # in real seconds
         self._seconds_spent_saving = self._seconds_of_last_save = 0.0
         self.next = _next_multiple(self._every, now)  # in rounds or simulated time

@@ -48,7 +48,9 @@ def row_hashes(rows: NDArray | Kept | RowBlocks, count: int) -> NDArray[np.uint8
 def _hashes_of_sparse_rows(kept: Kept, count: int) -> NDArray[np.uint8]:
     """Return `row_hashes` for a field that stores only the rows that were written, and one default for all others."""
     written_indices, written_rows, default_row = kept.at, kept.rows, kept.others
-    if len(written_indices) == count:
+    all_were_written = len(written_indices) == count
+    if all_were_written:
+        # The indices are ascending, so the rows are already in their order.
         return row_hashes(written_rows, count)
     hashes = row_hashes(default_row, 1).repeat(count, axis=0)
     hashes[written_indices] = row_hashes(written_rows, len(written_indices))
@@ -56,14 +58,16 @@ def _hashes_of_sparse_rows(kept: Kept, count: int) -> NDArray[np.uint8]:
 
 
 def sample_of(field: NDArray | Kept | RowBlocks) -> NDArray:
-    """Return the array that represents a field of the state in `digest`.
+    """Return a plain array as it is, and for a field in another form one row with its type and shape.
 
-    A plain array is returned as it is. `Kept` and `RowBlocks` give a single row: `digest` only reads its type and
-    shape, and gets the values from `row_hashes`.
+    That row is enough for `digest`, which gets the values of such a field from `row_hashes`.
     """
     if isinstance(field, RowBlocks):
-        return field.between(0, 1).numpy(force=True)
-    return field.others if isinstance(field, Kept) else field
+        first_row = field.between(0, 1)
+        return first_row.numpy(force=True)
+    if isinstance(field, Kept):
+        return field.others  # the default row `[1, ...]`, which stands for all rows that were never written
+    return field
 
 
 def combined(digests: Iterable[str]) -> str:

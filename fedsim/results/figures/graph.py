@@ -266,10 +266,11 @@ def _draw_crosses(axis: Axes, positions: np.ndarray, node_diameter: float) -> No
 
 
 def _node_diameter(n_nodes: int, panel_inches: float) -> float:
-    """Return the diameter of a node in points, in proportion to the distance between evenly spread nodes."""
-    points_per_inch_of_distance = 19
+    """Return the diameter of a node in points. It falls as 1 / sqrt(n), like the distance of evenly spread nodes."""
+    diameter_of_single_node = panel_inches * 19  # This is about a quarter of the panel, since an inch has 72 points.
+    diameter = diameter_of_single_node / np.sqrt(n_nodes)
     smallest, largest = 1.5, 11
-    return float(np.clip(panel_inches * points_per_inch_of_distance / np.sqrt(n_nodes), smallest, largest))
+    return float(np.clip(diameter, smallest, largest))
 
 
 def _errors_within(colour_scale: Any, log_errors: np.ndarray) -> np.ndarray:

@@ -132,7 +132,11 @@ class Panel:
         return [line for line in lines if line is not None]
 
     def _floor_lines(self, runs_by_variant: RunsByVariant) -> list[Reference]:
-        """Return at most one line for the whole panel: the floor of the first run, if it has recorded one."""
+        """Return a line for the metric's floor, which is the error that random sampling alone causes.
+
+        A run may record the floor in a column such as `maxvio_floor`. The panel's first run stands for all. If it has
+        no such column, the list is empty.
+        """
         first_run = next((runs[0] for runs in runs_by_variant.values()), None)
         floor_column = f"{self.metric}_floor"
         if first_run is None or not first_run.has(floor_column):
