@@ -119,17 +119,25 @@ class Pooled(Problem):
         return torch.cat([self._mean_gradient(point[None], batch, row) for row, point in enumerate(x)])
 
     def loss(self, x: torch.Tensor, nodes: Nodes) -> torch.Tensor:
-        """Return the objective of the whole problem at each row of x. `nodes` only gives the number of rows."""
+        """Return the objective of the whole problem at each row of x, as `[len(nodes)]`."""
+        points = x.expand(len(nodes), -1)  # x may be a single row, which then serves all entries of `nodes`.
         original_nodes = np.arange(self._problem.n)
-        # The objective is `sum_i share_i f_i`, but the problem returns `scale_i f_i`, so the scales are divided out.
-        # A node of scale 0 also has the share 0. The clip gives it the factor 0 instead of 0 / 0.
-        nonzero_scales = self._problem.scale.clip(min=np.finfo(float).tiny)
-        factors = torch.from_numpy(self._node_shares / nonzero_scales)
+        factors = self._factors_of_node_losses()
         objectives = []
-        for point in x.expand(len(nodes), -1):
+        for point in points:
             node_losses = self._problem.loss(point[None], original_nodes).double()  # All nodes use this one point.
             objectives.append((node_losses * factors).sum())
         return torch.stack(objectives)
+
+    def _factors_of_node_losses(self) -> torch.Tensor:
+        """Return the factors `[nodes]` with which the losses that the original problem returns add up to the objective.
+
+        The objective needs `share_i * f_i` from node i, but the problem returns `scale_i * f_i`. So the factor is
+        `share_i / scale_i`.
+        """
+        # A node of scale 0 also has the share 0. The clip gives it the factor 0 instead of 0 / 0.
+        nonzero_scales = self._problem.scale.clip(min=np.finfo(float).tiny)
+        return torch.from_numpy(self._node_shares / nonzero_scales)
 
     def _with_objective_weights(self, batch: Minibatch | None, n_rows: int) -> Minibatch:
         """Return the minibatch with its weights multiplied by the records' relative weights in the objective.
@@ -174,9 +182,13 @@ class Pooled(Problem):
     def _split_by_node(self, indices: Any, weights: Any) -> tuple[Nodes, Any, Minibatch]:
         """Split one batch of pooled records into a minibatch for each node that owns some of them.
 
+        For example, if a node's records have the weights 0.1 and 0.3, the node gets the weight 0.4, and its minibatch
+        the weights 0.25 and 0.75. The caller multiplies the gradient of this minibatch by 0.4. That restores the
+        records' weights, and also gives the weight 0.4 to a penalty that the node adds to every gradient.
+
         Returns:
-            These nodes, the total weight of each node's records, and a minibatch with one row for each node. Its
-            indices count from the node's first record, and the weights of a row add up to 1.
+            The nodes, their weights, and a minibatch with one row for each node. Its indices count from the node's
+            first record.
         """
         pooled_indices, record_weights = self._sorted_without_padding(indices, weights)
         node_of_record = np.searchsorted(self._ends, pooled_indices, side="right")
@@ -188,7 +200,6 @@ class Pooled(Problem):
 
         # `reduceat` adds up each stretch.
         node_weights = np.add.reduceat(record_weights, stretch_starts) if len(nodes) else np.zeros(0)
-        # A node adds its whole penalty to any minibatch. With weights that add up to 1, the penalty counts only once.
         weights_in_node = record_weights / np.repeat(node_weights, stretch_lengths)
         return nodes, node_weights, _padded_minibatch(indices_in_node, weights_in_node, counts=stretch_lengths)
 

@@ -127,21 +127,21 @@ def is_mean_of_records(loop: Loop, record_numbers: torch.Tensor) -> bool:
             float(weight) * loop.gradient_of_record(x, record)
             for weight, record in zip(weights, record_numbers, strict=True)
         )
-        # The next call does not load x itself. It relies on `gradient_of_record`, which has left x in the model.
-        scaled_batch_gradient = _scaled_gradient_of_batch(loop, x, record_numbers, factor=float(weights.sum()))
+        # `gradient_of_record` has left x loaded in the model.
+        scaled_batch_gradient = _scaled_gradient_of_loaded_model(loop, record_numbers, factor=float(weights.sum()))
     # `epsilon` is the rounding error of the model's least precise type. The tolerance is 1e-4 for float64, and about
     # 2e-3 for float32.
     tolerance = max(1e-4, loop.effects.epsilon**0.4)
     return close(scaled_batch_gradient, torch.as_tensor(weighted_sum), tolerance)
 
 
-def _scaled_gradient_of_batch(loop: Loop, x: torch.Tensor, record_numbers: torch.Tensor, factor: float) -> torch.Tensor:
-    """Return `factor` times the gradient of the loss of a batch at x, which must already be loaded into the model."""
-    gradient = torch.empty_like(x)
-    with loop.in_initial_state():
-        # Equal weights multiply the batch's loss by their sum.
-        equal_weights = x.new_full(record_numbers.shape, factor / len(record_numbers))
-        loop.write_gradient(record_numbers, weights=equal_weights, out=gradient)
+def _scaled_gradient_of_loaded_model(loop: Loop, record_numbers: torch.Tensor, factor: float) -> torch.Tensor:
+    """Return `factor` times the gradient `[dim]` of a batch's mean loss, at the parameters that the model has now."""
+    gradient = torch.empty_like(loop.layout.initial)
+    # With m records, the weights `1 / m` would give the mean loss. So `factor / m` gives `factor` times this mean.
+    weights = gradient.new_full(record_numbers.shape, factor / len(record_numbers))
+    with loop.in_initial_state():  # This resets the model's Python attributes, but not its parameters.
+        loop.write_gradient(record_numbers, weights=weights, out=gradient)
     return gradient
 
 
@@ -174,15 +174,19 @@ def first_that_agrees(
 
 
 def _results_of_shortcut(
-    shortcut: RecordGradients, plain: PlainRecords, records: NDArray[np.int64], points: list[torch.Tensor]
+    shortcut: RecordGradients, plain: PlainRecords, indices_in_node: NDArray[np.int64], points: list[torch.Tensor]
 ) -> list[_TrialResult]:
-    """Return a shortcut's results for these records of node 0 at each point. Its errors are not caught."""
+    """Return a shortcut's results for some records of node 0 at each point. Its errors are not caught."""
     with warnings.catch_warnings(action="ignore"):  # torch warns that recurrent layers are slow with vmap
         if isinstance(shortcut, MappedRecords):
-            # This class hides a failure of vmap by using the slow loop. A direct call lets the error through.
-            record_numbers = plain.table.of(0)[records]
-            shortcut.vmapped_gradients(record_numbers, points[0])
-        return [_result_at(shortcut, records, x) for x in points]
+            numbers_in_data_set = plain.table.of(node=0)[indices_in_node]
+            _raise_if_vmap_fails(shortcut, numbers_in_data_set, points[0])
+        return [_result_at(shortcut, indices_in_node, x) for x in points]
+
+
+def _raise_if_vmap_fails(mapped: MappedRecords, record_numbers: torch.Tensor, x: torch.Tensor) -> None:
+    """Call vmap only to see whether it raises an error. `mapped.at` would hide that error by using the slow loop."""
+    mapped.vmapped_gradients(record_numbers, x)
 
 
 class _TrialResult(NamedTuple):

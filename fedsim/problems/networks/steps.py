@@ -216,13 +216,13 @@ class DefaultStep(Step):
         The result is `[m]`, with a loss for each record, if the batch's loss is their mean with equal weights.
         Otherwise it is the batch's loss, a single number.
         """
-        has_equal_weights = not self.loss.skips_ignored_labels  # With ignored labels, records count by their labels.
-        if self.is_mean_over_records and has_equal_weights:
-            return self.loss.per_record(outputs, labels)
-        # Only a model that computes its own loss shifts labels, and such a model never takes the branch above.
         if self.loss.shifts_labels:
             next_labels = self.loss.targets(labels)  # Each position gets the label of the next one, which it predicts.
             return self.loss(outputs, next_labels)
+        # If the loss skips some labels, such as padding, a record with fewer real labels has a smaller weight.
+        has_equal_weights = not self.loss.skips_ignored_labels
+        if self.is_mean_over_records and has_equal_weights:
+            return self.loss.per_record(outputs, labels)
         return self.loss(outputs, labels)
 
     def labelled_shares(self, labels: torch.Tensor) -> torch.Tensor:

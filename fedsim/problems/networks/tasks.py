@@ -55,10 +55,13 @@ class Task:
         return tuple(kinds) if kinds else ("loss",)
 
     def has_no_label(self, labels: Any) -> bool:
-        """Return whether all labels that `prepare_for_scores` has returned are missing."""
-        if self.rule is not None:
+        """Return whether all labels of a batch are marked as missing. They must come from `prepare_for_scores`."""
+        predicts_classes = self.rule is not None
+        if predicts_classes:  # A missing class is marked by `IGNORED` (-100).
             return bool((labels == IGNORED).all())
-        return self.predicts_numbers and bool(labels.isnan().all())
+        if self.predicts_numbers:  # A missing real number is marked by nan.
+            return bool(labels.isnan().all())
+        return False  # Other tasks have no known mark.
 
 
 def _require_tensors(task: str, outputs: Any, labels: Any) -> tuple[torch.Tensor, torch.Tensor]:
