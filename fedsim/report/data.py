@@ -269,21 +269,29 @@ def _table_row(
     """Return the cells of a variant's row in the table, for every choice in the menus.
 
     "final" has the values at the end of the runs. "toLevel" has the costs until the main metric reaches the target
-    `view.level`. "atBudget" has the metrics when the question's budget is spent.
+    `view.level`, if there is one. "atBudget" has the metrics at the question's budget, if there is one. A view never
+    has both a target and a budget.
     """
     question = answer.question
     final_values = {name: _table_cell(final_quartiles(runs, name)) for name in (*metrics, *costs)}
     cells = {"final": final_values, "toLevel": {}}
     if view.level is not None:
-        for cost in costs:
-            question_on_cost = replace(question, cost=cost, target=view.level)
-            cells["toLevel"][cost] = _table_cell(question_on_cost.spread(runs))
+        cells["toLevel"] = {cost: _cost_to_target_cell(question, runs, cost, target=view.level) for cost in costs}
     if question.budget is not None:
-        cells["atBudget"] = {}
-        for metric in metrics:
-            question_on_metric = replace(question, metric=metric)
-            cells["atBudget"][metric] = _table_cell(question_on_metric.spread(runs))
+        cells["atBudget"] = {metric: _metric_at_budget_cell(question, runs, metric) for metric in metrics}
     return cells
+
+
+def _cost_to_target_cell(question: Question, runs: Sequence[Result], cost: str, target: float) -> list[Any]:
+    """Return the cell that says how much of `cost` the runs need until the question's metric reaches `target`."""
+    cost_to_target = replace(question, cost=cost, target=target)
+    return _table_cell(cost_to_target.spread(runs))
+
+
+def _metric_at_budget_cell(question: Question, runs: Sequence[Result], metric: str) -> list[Any]:
+    """Return the cell with the value of `metric` that the runs have when they have spent the question's budget."""
+    metric_at_budget = replace(question, metric=metric)
+    return _table_cell(metric_at_budget.spread(runs))
 
 
 def _table_cell(spread: Spread) -> list[Any]:

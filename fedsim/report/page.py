@@ -144,13 +144,14 @@ def live_data(study_answer: Answer, details: str) -> dict[str, Any]:
     all_runs = [*(tuning.runs if tuning else []), *result.runs]
     has_ended = bool(result.runs) and all(run.status in ENDED_STATUSES for run in all_runs)
 
-    # During a tuning, the curves show the best parameters so far. The HTML always describes `study_answer`.
-    drawn_answer, notes = _drawn_answer(study_answer)
-    sweep = _study_with_cells(result)
-    numbers = page_data(drawn_answer, sweep, result.facts.get("select") or {})
+    # The curves show the final runs. Until those have observations, they show the best runs of the tuning instead.
+    answer_of_curves, notes_on_curves = _drawn_answer(study_answer)
+    swept_study = _swept_study(result)  # the runs that try several values of some parameters, or None
+    numbers = page_data(answer_of_curves, swept_study, select=result.facts.get("select") or {})
+
     sections = {
         "top": _top(study_answer, all_runs, has_ended),
-        **_middle_sections(study_answer, notes, has_sweep=bool(sweep)),
+        **_middle_sections(study_answer, notes_on_curves, has_sweep=bool(swept_study)),
         "rest": details,
     }
     html_by_section = {name: str(text) for name, text in sections.items()}
@@ -288,16 +289,17 @@ def _headlines(study_answer: Answer, has_ended: bool, status_sentence: str) -> l
 def _verdict_sentences(verdict: Verdict, cost_column: str) -> tuple[str, str]:
     """Return the headline of a comparison, and a second sentence with the rest, which may be empty.
 
-    A verdict has the answer to the question, and may also compare the effort to reach a common value. One of the two
-    becomes the headline, and the other one starts the second sentence.
+    The headline is usually the verdict's answer. A verdict may also compare the costs of reaching a common value of the
+    metric, measured in `cost_column`. This comparison becomes the headline if the best variants end equally well, or if
+    the cost is a time, so that it says which variant is fastest.
     """
     answer_text = _with_unicode_signs(verdict.answer)
-    effort_text = _with_unicode_signs(verdict.costs)
-    effort_comes_first = verdict.is_tie or "seconds" in cost_column
-    if effort_text and effort_comes_first:
-        headline, detail = effort_text, answer_text
+    costs_text = _with_unicode_signs(verdict.costs)  # empty if costs were not compared
+    cost_is_time = "seconds" in cost_column
+    if costs_text and (verdict.is_tie or cost_is_time):
+        headline, detail = costs_text, answer_text
     else:
-        headline, detail = answer_text, effort_text
+        headline, detail = answer_text, costs_text
     # `verdict.others` has clauses on further variants, each of which begins with a semicolon.
     on_other_variants = verdict.others.removeprefix("; ")
     clauses = [clause for clause in (detail, on_other_variants) if clause]
@@ -322,7 +324,7 @@ def contents(study_answer: Answer, with_figures: bool = True) -> dict[str, Any]:
     """
     result = study_answer.result
     tuning = result.tuning
-    swept = _study_with_cells(result)
+    swept = _swept_study(result)
     all_runs = [*result.runs, *(tuning.runs if tuning else [])]
     first_runs = runs.first_run_by_variant(result)
     if result.runs:
@@ -371,7 +373,7 @@ def _claim(result: Result | StudyResult) -> str:
     return result.facts.get("claim") or next((run.settings.get("claim", "") for run in result.runs), "")
 
 
-def _study_with_cells(result: Result | StudyResult) -> StudyResult | None:
+def _swept_study(result: Result | StudyResult) -> StudyResult | None:
     """Return the study that has the cells of a sweep: the tuning, or the result itself. None if nothing was swept."""
     swept = result.tuning or result
     if not isinstance(swept, StudyResult):

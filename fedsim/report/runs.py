@@ -38,11 +38,13 @@ def status_sentence(runs: list[Result]) -> str:
 
 
 def _unfinished_sentence(runs: list[Result]) -> str:
-    """Say that some runs did not finish, and what the page shows of them."""
+    """Say that some runs did not finish, and that the page still shows what these runs have observed."""
     if len(runs) == 1:
         return f"The run did not finish ({runs[0].outcome}). This page shows its observations until then."
+    # The summary is a text such as "3 finished, 1 diverged". "The others" are the runs that did not finish.
     counts = f"Not all of {len(runs)} runs finished: {outcome_summary(runs)}."
-    return f"{counts} This page also shows the observations of the others."
+    note_on_unfinished_runs = "This page also shows the observations of the others."
+    return f"{counts} {note_on_unfinished_runs}"
 
 
 def subject(runs: list[Result]) -> str:

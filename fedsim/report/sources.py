@@ -165,10 +165,14 @@ def _total_privacy_lines(total: dict[str, Any]) -> list[str]:
 
 
 def _privacy_text(key: str, value: Any) -> str:
-    """Return a cell of the table of guarantees. An epsilon is rounded up, and the user's settings are exact."""
-    if key in ("delta", "budget"):
-        return setting_text(value)
-    return text_of(with_guarantee_kept(key, value) if isinstance(value, float) else value)
+    """Return the text of a cell in the table of guarantees. `key` names its row, such as "epsilon" or "delta"."""
+    is_set_by_user = key in ("delta", "budget")
+    if is_set_by_user:
+        return setting_text(value)  # without rounding
+    if isinstance(value, float):
+        # This rounds an epsilon up, so that the table never claims too much privacy. Other numbers pass unchanged.
+        return text_of(with_guarantee_kept(key, value))
+    return text_of(value)
 
 
 def _privacy_table(run_by_variant: dict[str, Result]) -> Table:

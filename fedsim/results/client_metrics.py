@@ -44,13 +44,15 @@ def write_clients(folder: Path, columns: Mapping[str, NDArray[Any]], data: Any =
 def _original_indices(new_indices: NDArray[np.int64], new_by_old: NDArray[np.int64] | None) -> NDArray[np.int64]:
     """Return the indices that records had before some were removed from the data set.
 
-    `new_by_old` has the new index of each original record, or -1 for a removed one. With `[1, -1, 0]`, the new indices
-    0 and 1 become 2 and 0. It is None if the records were not renumbered.
+    `new_by_old` has the new index of each original record, or -1 for a removed one. It is None if the records were not
+    renumbered.
     """
     if new_by_old is None:
         return new_indices
-    kept_old_indices = np.flatnonzero(new_by_old >= 0)
-    old_by_new = kept_old_indices[np.argsort(new_by_old[kept_old_indices])]
+    # Invert the map by sorting the old indices by their new ones. The numbers are for `new_by_old = [1, -1, 0]`.
+    kept_old_indices = np.flatnonzero(new_by_old >= 0)  # [0, 2]
+    their_new_indices = new_by_old[kept_old_indices]  # [1, 0]
+    old_by_new = kept_old_indices[np.argsort(their_new_indices)]  # [2, 0]
     return old_by_new[new_indices]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
@@ -20,7 +20,7 @@ from fedsim.results.comparison.grouping import RunsByVariant, ungrouped
 from fedsim.results.comparison.latex import tabular
 from fedsim.results.comparison.question import SIGNIFICANCE_LEVEL
 from fedsim.results.comparison.tables import Section, lines_of
-from fedsim.results.result import Folder, Result, several
+from fedsim.results.result import Folder, Result, StudyResult, several
 
 Values = NDArray[np.float64]
 ALONE, CENTRAL = "local_only", "centralised"
@@ -42,8 +42,8 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
 
         - `records` and `tests` count its records for training and for tests.
         - For each variant, `NAME` is the mean over seeds.
-        - `NAME_vs` is the mean difference to the baseline on equal seeds. The baseline is the first variant that trains
-          alone. If the study has a `report` axis, it is the first one with the same value on this axis.
+        - `NAME_vs` is the mean difference to the baseline on equal seeds. The baseline is the first variant of
+          `local_only`. If the study reports each value of a key separately (`report`), each value has its own baseline.
         - `NAME_vs_error` is the standard error of the difference over seeds (NaN if there is one seed).
 
         For each federated variant, `attrs["benefits"]` counts the clients that `gain`, those that `lose`, and those
@@ -53,28 +53,20 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
         InputError: no run trains every client alone, or the clients' records differ between the runs.
     """
     results = several(folders)
-    runs_by_variant = ungrouped("compare", results)
+    # These are the runs of all folders, by the name of their variant. `command` is the prefix of error messages.
+    runs_by_variant = ungrouped(command="compare", results=results)
     finished = _finished_runs_by_variant(runs_by_variant)  # Only these are compared. The others get a note.
-    algorithms = {name: runs[0].facts.get("algorithm") for name, runs in finished.items()}
-    default_baseline = _first_local_variant(algorithms)
+    first_local = _first_local_variant(finished)
+    scores = _read_scores(finished, first_local, metric, results)
 
-    # Each run has a table with a row for each client. From these tables, read the metric as `values[variant][seed]`.
-    client_tables = {name: {run.seed: run.clients for run in runs} for name, runs in finished.items()}
-    first_table = next(iter(client_tables[default_baseline].values()))
-    _refuse_other_clients(first_table, client_tables)
-    metric_name = _client_metric(metric, first_table, results)
-    values = {name: _values_by_seed(tables_by_seed, metric_name) for name, tables_by_seed in client_tables.items()}
+    baseline_of = _baselines(finished, default=first_local)  # `{variant: the variant with which it is compared}`
+    columns, benefits = _compare_with_baselines(scores, baseline_of, finished)
+    record_counts: dict[str, Any] = {"records": scores.clients["records"], "tests": scores.clients["tests"]}
+    frame = pd.DataFrame(record_counts | columns, index=scores.clients.index)
 
-    # Compare each variant with its baseline.
-    record_counts: dict[str, Any] = {"records": first_table["records"], "tests": first_table["tests"]}
-    baseline_of = _baselines(finished, algorithms, default_baseline)
-    # This equals the column "tests", unless the metric was measured on validation records.
-    n_held_out = _sample_sizes(finished[default_baseline][0], metric_name)
-    columns, benefits = _compare_with_baselines(values, baseline_of, finished, metric_name, n_held_out)
-    frame = pd.DataFrame(record_counts | columns, index=first_table.index)
-    frame.attrs = {"metric": metric_name, "alone": default_baseline, "baselines": baseline_of, "benefits": benefits}
+    frame.attrs = {"metric": scores.metric, "alone": first_local, "baselines": baseline_of, "benefits": benefits}
     conclusions = [_conclusion(name, count, len(frame), baseline_of[name]) for name, count in benefits.items()]
-    frame.attrs["notes"] = [*_caveats(runs_by_variant, metric_name), *conclusions]
+    frame.attrs["notes"] = [*_caveats(runs_by_variant, scores.metric), *conclusions]
     return frame
 
 
@@ -84,21 +76,47 @@ def _finished_runs_by_variant(runs_by_variant: RunsByVariant) -> RunsByVariant:
     return {name: runs for name, runs in finished.items() if runs}
 
 
+class _Scores(NamedTuple):
+    """The values of one metric that the clients have measured in all runs.
+
+    Attributes:
+        metric: the name of the metric.
+        values: its values `[clients]` for each variant and seed.
+        n_held_out: the number of test or validation records on which each client has measured it.
+        clients: the table of one run. It has a row for each client, with its numbers of "records" and "tests".
+    """
+
+    metric: str
+    values: dict[str, dict[int, Values]]
+    n_held_out: NDArray[np.int64]
+    clients: pd.DataFrame
+
+
+def _read_scores(
+    runs_by_variant: RunsByVariant, first_local: str, metric: str | None, results: Sequence[Result | StudyResult]
+) -> _Scores:
+    """Read a metric from each run's table of clients. If `metric` is None, a default for these `results` is read.
+
+    The clients must have the same sizes in all runs as in the first run of the variant `first_local`.
+    """
+    tables_by_variant = {name: {run.seed: run.clients for run in runs} for name, runs in runs_by_variant.items()}
+    first_run = runs_by_variant[first_local][0]
+    first_table = tables_by_variant[first_local][first_run.seed]
+    _refuse_other_client_sizes(first_table, tables_by_variant)
+    metric_name = _client_metric(metric, first_table, results)
+    values = {name: _values_by_seed(tables_by_seed, metric_name) for name, tables_by_seed in tables_by_variant.items()}
+    return _Scores(metric_name, values, n_held_out=_sample_sizes(first_run, metric_name), clients=first_table)
+
+
 def _compare_with_baselines(
-    values: Mapping[str, Mapping[int, Values]],
-    baseline_of: Mapping[str, str],
-    runs_by_variant: RunsByVariant,
-    metric: str,
-    n_held_out: NDArray[np.int64],
+    scores: _Scores, baseline_of: Mapping[str, str], runs_by_variant: RunsByVariant
 ) -> tuple[dict[str, Any], dict[str, dict[str, int]]]:
     """Compare each variant with its baseline, client by client.
 
     Args:
-        values: the metric `[clients]` for each variant and seed.
+        scores: the clients' values of the metric.
         baseline_of: the name of each variant's baseline, in which the clients train alone.
         runs_by_variant: the finished runs.
-        metric: the name of the metric.
-        n_held_out: the number of records on which each client has measured the metric.
 
     Returns:
         The columns `NAME`, `NAME_vs` and `NAME_vs_error` of `compare_clients`, and for each federated variant the
@@ -106,11 +124,11 @@ def _compare_with_baselines(
     """
     columns: dict[str, Any] = {}
     benefits = {}
-    for name, values_by_seed in values.items():
+    for name, values_by_seed in scores.values.items():
         columns[name] = np.mean(list(values_by_seed.values()), axis=0)
         if name == baseline_of[name]:
             continue
-        differences = _differences_on_common_seeds(values_by_seed, values[baseline_of[name]])
+        differences = _differences_on_common_seeds(values_by_seed, scores.values[baseline_of[name]])
         if not differences:
             continue
         mean_difference, error = _mean_with_error(np.stack(differences))
@@ -119,8 +137,8 @@ def _compare_with_baselines(
         runs = runs_by_variant[name]
         is_federated = runs[0].facts.get("algorithm") not in (ALONE, CENTRAL)
         if is_federated:
-            gain = mean_difference if is_maximised(runs, metric) else -mean_difference
-            benefits[name] = _count_benefits(metric, gain, error, n_held_out, n_seeds=len(differences))
+            gain = mean_difference if is_maximised(runs, scores.metric) else -mean_difference
+            benefits[name] = _count_benefits(scores.metric, gain, error, scores.n_held_out, n_seeds=len(differences))
     return columns, benefits
 
 
@@ -134,15 +152,15 @@ def _values_by_seed(tables_by_seed: Mapping[int, pd.DataFrame], metric: str) -> 
     return {seed: table[metric].to_numpy(float) for seed, table in tables_by_seed.items()}
 
 
-def _baselines(runs_by_variant: RunsByVariant, algorithm_by_variant: Mapping[str, Any], default: str) -> dict[str, str]:
+def _baselines(runs_by_variant: RunsByVariant, default: str) -> dict[str, str]:
     """Return the baseline of each variant: the first variant of its panel in which the clients train alone.
 
     A study has one panel for each value of its `report` axis. A panel without such a variant gets `default`.
     """
-    panel_of = {name: _panel_title(runs_by_variant[name][0]) for name in algorithm_by_variant}
+    panel_of = {name: _panel_title(runs[0]) for name, runs in runs_by_variant.items()}
     baseline_by_panel = {}
-    for name, algorithm in algorithm_by_variant.items():
-        if algorithm == ALONE:
+    for name, runs in runs_by_variant.items():
+        if runs[0].facts.get("algorithm") == ALONE:
             baseline_by_panel.setdefault(panel_of[name], name)
     return {name: baseline_by_panel.get(panel, default) for name, panel in panel_of.items()}
 
@@ -221,9 +239,9 @@ def _client_metric(metric: str | None, clients: pd.DataFrame, results: Sequence[
     return metric
 
 
-def _first_local_variant(kinds: Mapping[str, Any]) -> str:
+def _first_local_variant(runs_by_variant: RunsByVariant) -> str:
     """Return the first variant in which every client trains alone."""
-    alone = next((name for name, kind in kinds.items() if kind == ALONE), None)
+    alone = next((name for name, runs in runs_by_variant.items() if runs[0].facts.get("algorithm") == ALONE), None)
     if alone is None:
         raise InputError(
             "compare --clients: no finished run trains every client alone. Add a variant with algorithm.kind:"
@@ -272,13 +290,17 @@ def _margin_of_chance(
     return np.hypot(np.nan_to_num(margin_of_seeds), margin_of_records)
 
 
-def _refuse_other_clients(
+def _refuse_other_client_sizes(
     first_table: pd.DataFrame, tables_by_variant: Mapping[str, Mapping[int, pd.DataFrame]]
 ) -> None:
-    """Raise an error if the same client has other records in some of the runs."""
+    """Raise an error if a client's number of training records differs between the runs.
+
+    Different partitions with equal sizes pass this check. `_caveats` warns if their held-out records differ.
+    """
+    expected_sizes = first_table["records"]  # This column has the number of records of each client.
     for name, tables_by_seed in tables_by_variant.items():
         for seed, table in tables_by_seed.items():
-            if not np.array_equal(table["records"], first_table["records"]):
+            if not np.array_equal(table["records"], expected_sizes):
                 raise InputError(
                     f"compare --clients: in {name} with seed {seed}, the clients have other records than in the first"
                     " run. Set problem.partition.seed, so that a client has the same records in all runs"

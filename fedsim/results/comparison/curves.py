@@ -46,8 +46,13 @@ def observed(runs: Iterable[Result]) -> list[Result]:
 
 def is_maximised(runs: Iterable[Result], metric: str) -> bool:
     """Return whether higher values of a metric are better. A custom score has the direction that these runs declare."""
-    declared = {score: best for run in runs for score, best in run.facts.get("scores", {}).items() if best}
-    return higher_is_better(metric, declared)
+    # A run stores the direction of each custom score: "highest" or "lowest" is best, or None if the user gave none.
+    direction_by_score = {}
+    for run in runs:
+        for score, direction in run.facts.get("scores", {}).items():
+            if direction:
+                direction_by_score[score] = direction
+    return higher_is_better(metric, direction_by_score)
 
 
 def known_values(run: Result, column: str) -> NDArray[np.float64]:
@@ -150,15 +155,17 @@ def _resampled(
 def _common_end(runs: Sequence[Result], metric: str, last_costs: Sequence[float]) -> float:
     """Return the cost up to which the median of the runs is known. `last_costs` has the cost at which each run ends.
 
-    Usually, the median is unknown as soon as one run ends. The exception is a run that `stop` has ended at the goal of
-    this metric. It is better than the runs that continue, and the median needs only this order, not its later values.
+    The median is known until the first of these two events:
+
+    1. A run ends without having reached the metric's goal in `stop`. Its later values could be anything.
+    2. Half of all runs have ended. Until then, runs that stopped at the goal do no harm: they are among the better half
+       of the runs, and the median does not depend on their exact values.
     """
-    # The median does need the later values of such runs once half of all runs have ended.
-    cost_when_half_have_ended = median_low(last_costs)
-    ends_for_other_reasons = [
+    ends_without_goal = [
         cost for run, cost in zip(runs, last_costs, strict=True) if not _stopped_at_goal_of(metric, run)
     ]
-    return min([cost_when_half_have_ended, *ends_for_other_reasons])
+    cost_when_half_have_ended = median_low(last_costs)
+    return min([cost_when_half_have_ended, *ends_without_goal])
 
 
 def _stopped_at_goal_of(metric: str, run: Result) -> bool:
@@ -252,11 +259,12 @@ def rounding_level(run: Result, metric: str) -> float:
 
 
 def broke_off(run: Result) -> bool:
-    """Return whether a run diverged, failed or was killed, so that its last values must not be extrapolated.
-
-    A run that reached its end has also diverged if the models of its nodes have drifted apart.
-    """
-    return run.status in ("failed", "killed") or run.outcome == "diverged"
+    """Return whether a run diverged, failed or was killed, so that its last values must not be extrapolated."""
+    if run.status in ("failed", "killed"):
+        return True
+    # A run with the status "finished" may still count as diverged, for example if its nodes' models have drifted apart.
+    # Only `outcome` shows this.
+    return run.outcome == "diverged"
 
 
 def last_trained_row(run: Result, cost: str, amount: float) -> int | None:
@@ -275,7 +283,10 @@ def _progress(run: Result) -> NDArray[Any]:
 
 
 def grid_edges_by_variant(result: Result | StudyResult) -> dict[str, list[str]]:
-    """Return the tuned variants whose selected cell is at an edge of the grid, with a description of the edges."""
+    """Return the tuned variants whose selected cell is at an edge of the grid, with a description of the edges.
+
+    A search that had not settled counts too. Its list then contains the text `UNSETTLED_CAVEAT`.
+    """
     choices: list[dict[str, Any]] = result.facts.get("select", {}).get("choices", [])
     return {choice["variant"]: choice["edges"] for choice in choices if choice["edges"]}
 
@@ -327,15 +338,26 @@ def _panels_by_doubt(result: Result | StudyResult) -> dict[_TuningDoubt, list[st
 
     In a study without panels, the only title is empty.
     """
-    reported_as = {run.variant: run.facts.get("reported_as") for run in result.runs}
+    run_by_variant = {run.variant: run for run in result.runs}
     panel_titles: dict[_TuningDoubt, list[str]] = {}
     for variant, reasons in grid_edges_by_variant(result).items():
-        method_and_panel = reported_as.get(variant) or {"method": variant, "value": ""}
-        # The stored reasons mix descriptions of edges with the fixed text for a search that had not settled.
+        method, panel_title = _method_and_panel_title(variant, run_by_variant.get(variant))
+        # Each reason describes an edge of the grid, except for the fixed text that marks an unsettled search.
         edges = tuple(reason for reason in reasons if reason != UNSETTLED_CAVEAT)
-        doubt = _TuningDoubt(method_and_panel["method"], edges, is_unsettled=UNSETTLED_CAVEAT in reasons)
-        panel_titles.setdefault(doubt, []).append(method_and_panel["value"])
+        doubt = _TuningDoubt(method, edges, is_unsettled=UNSETTLED_CAVEAT in reasons)
+        panel_titles.setdefault(doubt, []).append(panel_title)
     return panel_titles
+
+
+def _method_and_panel_title(variant: str, run: Result | None) -> tuple[str, str]:
+    """Return the method of a variant and the title of its panel, such as `("EXTRA", "n = 8")`, from one of its runs.
+
+    Without a run, or in a study without panels, the method is the variant itself, and the title is empty.
+    """
+    reported_as = None if run is None else run.facts.get("reported_as")
+    if not reported_as:
+        return variant, ""
+    return reported_as["method"], reported_as["value"]
 
 
 def tie_note(choice: dict[str, Any]) -> str:
@@ -376,18 +398,19 @@ def _score_goal(best_start: float, worst_end: float) -> float | None:
 
 
 def _error_goal(runs: list[Result], metric: str, best_start: float, worst_end: float) -> float | None:
-    """Round the largest final error, `worst_end`, up to a goal. Return None unless it is positive and finite.
+    """Return a goal for a minimised metric, at or above `worst_end`. Return None unless that is positive and finite.
 
-    The preferred goal is a power of ten that is not below the level of rounding errors. It must be smaller than the
-    smallest initial error, `best_start`, or else some run would be at the goal from its start. The fallback is
-    `worst_end` with two significant digits, regardless of rounding errors.
+    `worst_end` is the largest final value of the improving runs, and `best_start` their smallest initial value. With
+    `worst_end = 0.0342`, the goal is 0.1, or 0.035 if some run already starts at or below 0.1.
     """
     if not 0 < worst_end < np.inf:
         return None
-    rounding_levels = [rounding_level(run, metric) for run in observed(runs)]
-    next_power_of_ten = 10.0 ** np.ceil(np.log10(max(worst_end, *rounding_levels)))
+    # Below these levels, the metric only shows floating-point noise, so the power of ten must not be smaller.
+    noise_levels = [rounding_level(run, metric) for run in observed(runs)]
+    next_power_of_ten = 10.0 ** np.ceil(np.log10(max(worst_end, *noise_levels)))
     if next_power_of_ten < best_start:
         return float(next_power_of_ten)
+    # This fallback is not checked: it may be within the noise, and some run may reach it from its start.
     return _up_to_two_digits(worst_end)
 
 
