@@ -115,15 +115,22 @@ def _keys_of_study() -> dict[str, Any]:
 
 
 def _sections_of_components(definitions: dict[str, Any]) -> dict[str, Any]:
-    """Return the schemas of the sections that classes describe, and add those of nested classes to `definitions`."""
-    classes = {**CLASS_BY_SECTION, "rates": Rates, "mixing": Mixing, "select": Select}
-    properties = {name: _schema_of_class(cls, definitions) for name, cls in classes.items()}
-    for section in registry.MODULES:
-        definitions[section] = _component_schema(section, definitions)
-    properties["problem"] = _problem_schema(definitions)
-    properties["algorithm"] = _component_schema("algorithm", definitions)
-    properties["algorithm"]["anyOf"] += _generic_algorithm_schemas()
-    return properties
+    """Return the schemas of the top-level sections that classes describe, such as `schedule` and `algorithm`.
+
+    The schemas of the parts inside these sections are added to `definitions`, and the sections refer to them.
+    """
+    class_by_section = {**CLASS_BY_SECTION, "rates": Rates, "mixing": Mixing, "select": Select}
+    plain_sections = {name: _schema_of_class(cls, definitions) for name, cls in class_by_section.items()}
+    inner_parts_with_kind = registry.MODULES.keys()  # such as "data", "partition" and "compressor"
+    for part in inner_parts_with_kind:
+        definitions[part] = _component_schema(part, definitions)
+    return {**plain_sections, "problem": _problem_schema(definitions), "algorithm": _algorithm_schema(definitions)}
+
+
+def _algorithm_schema(definitions: dict[str, Any]) -> dict[str, Any]:
+    """Return the schema of the section `algorithm`, and add the schemas that it refers to to `definitions`."""
+    specific_methods = _component_schema("algorithm", definitions)["anyOf"]
+    return {"anyOf": [*specific_methods, *_generic_algorithm_schemas()]}
 
 
 def _problem_schema(definitions: dict[str, Any]) -> dict[str, Any]:

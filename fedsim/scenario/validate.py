@@ -22,6 +22,7 @@ from fedsim.topology.build import check as check_topology
 from fedsim.topology.sections import Mixing, Rates
 
 KeyPath = tuple[str, ...]
+_COMMAND_OR_SCRIPT = ("override",)  # the `Change.block` of overrides that are not written in the scenario's file
 GRAPH_SECTIONS: dict[str, type] = {"rates": Rates, "mixing": Mixing}
 MOST_CHARACTERS, MOST_MESSAGES = 2000, 50  # largest number of characters of a message, and of messages in a report
 TOO_LARGE_PHRASES = (  # parts of the messages of NumPy and torch about impossible sizes and insufficient memory
@@ -61,13 +62,31 @@ class Origin:
         For example, a key that the variant `fast` sets gives ("study.yaml:12", "variants.fast.algorithm.gamma").
         """
         key_path = tuple(str(p) for p in path)
-        block, path_in_file = self._block_and_file_path(key_path)
-        if block == ("override",):
-            # The command line or the script has set the key, so it has no line in the file.
-            return "override", ".".join(key_path)
+        dotted_key = ".".join(key_path)
+        overridden_part, inner_keys = self._split_at_override(key_path)
+        if not overridden_part:
+            return self._file_and_line(key_path), dotted_key
+        change = self.changed[overridden_part]
+        if change.block == _COMMAND_OR_SCRIPT:
+            return "override", dotted_key
+        # The override is written in the file, in a block such as `variants.fast`.
+        position = self._file_and_line((*change.path_in_file, *inner_keys))
+        return position, ".".join((*change.block, dotted_key))
+
+    def _split_at_override(self, key_path: KeyPath) -> tuple[KeyPath, KeyPath]:
+        """Split a path into its longest beginning that an override has set, which may be empty, and the rest.
+
+        If `algorithm.batch` is overridden, ("algorithm", "batch", "size") gives ("algorithm", "batch") and ("size",).
+        """
+        for length in range(len(key_path), 0, -1):
+            if key_path[:length] in self.changed:
+                return key_path[:length], key_path[length:]
+        return (), key_path
+
+    def _file_and_line(self, path_in_file: KeyPath) -> str:
+        """Return the position of a key, such as "study.yaml:12", or only the file if the line is unknown."""
         line = self.lines.nearest(path_in_file)
-        position = f"{self.file}:{line}" if line else self.file
-        return position, ".".join((*block, *key_path))
+        return f"{self.file}:{line}" if line else self.file
 
     def has_new_kind(self, section: Sequence[str]) -> bool:
         """Return whether an override changed the kind of a section."""
@@ -80,19 +99,10 @@ class Origin:
     def _overriding_key(self, section: Sequence[str]) -> str:
         """Return the dotted key of the override that has replaced a section, or an empty text if none has."""
         change = self.changed.get(tuple(section))
-        return change.path_in_file[-1] if change else ""
-
-    def _block_and_file_path(self, key_path: KeyPath) -> tuple[KeyPath, KeyPath]:
-        """Return the block of overrides that has set a key, and the chain of keys under which it was written.
-
-        If the variant `fast` sets `algorithm.batch`, the path ("algorithm", "batch", "size") gives the block
-        ("variants", "fast") and the chain ("variants", "fast", "algorithm.batch", "size"). The innermost override
-        counts. For an unchanged key, the block is empty.
-        """
-        for length in range(len(key_path), 0, -1):
-            if change := self.changed.get(key_path[:length]):
-                return change.block, (*change.path_in_file, *key_path[length:])
-        return (), key_path
+        if change is None:
+            return ""
+        *_block, dotted_key = change.path_in_file  # such as ("variants", "fast", "algorithm.kind")
+        return dotted_key
 
     @contextmanager
     def with_source_location(self, *section: str) -> Iterator[None]:
@@ -147,14 +157,22 @@ class ValidationErrors:
         self.add_text(f"{place}: {key}: {message}")
 
     def _hint_on_missing_key(self, path: Sequence[str]) -> str:
-        """Return a further sentence if an override has removed a missing key, and otherwise an empty text."""
-        section = path[:-1]
-        if path[-1] != "kind" and self.origin.has_new_kind(section):
+        """Return a sentence that says how an override may have removed the key at `path`, or an empty text."""
+        section, missing_key = path[:-1], path[-1]
+        if missing_key == "kind":
+            return self._hint_on_missing_kind(path)
+        if self.origin.has_new_kind(section):
             return ". A new kind removes the other keys of its section, so give this key again"
-        if path[-1:] == ("kind",) and self.origin.is_replaced(section):
-            dotted = ".".join(section)
-            return f". The override replaces the whole section {path[0]}. To change a single key, use {dotted}.KEY"
         return ""
+
+    def _hint_on_missing_kind(self, path_of_kind: Sequence[str]) -> str:
+        """Return advice if a section lacks its `kind` because an override has replaced all of it, or an empty text."""
+        section = path_of_kind[:-1]
+        if not self.origin.is_replaced(section):
+            return ""
+        top_level = path_of_kind[0]  # such as "algorithm"
+        full_name = ".".join(section)  # the same, or an inner section such as "algorithm.batch"
+        return f". The override replaces the whole section {top_level}. To change a single key, use {full_name}.KEY"
 
     def add_text(self, text: str) -> None:
         """Add an error, without a hint. Very long messages are shortened in the middle."""
@@ -297,9 +315,9 @@ def _suggestion(cls: type, path: KeyPath) -> str:
     """Return a sentence with a value to try for a missing key of a method, or an empty text."""
     key = ".".join(path)
     advice_to_tune = "or let fedsim tune it with `baselines: []` and `select`"
-    # The key may be the step size itself, or a section that contains it, such as `optimiser` for `optimiser.step`.
-    holds_step_size = f"{step_key(cls)}.".startswith(f"{key}.")
-    if holds_step_size:
+    step_size_key = step_key(cls)  # such as "gamma" or "optimiser.step"
+    is_section_with_step_size = step_size_key is not None and step_size_key.startswith(f"{key}.")
+    if key == step_size_key or is_section_with_step_size:
         return f". Set a step size such as lr: 0.1, {advice_to_tune}"
     search_space = space_of(cls, Scales())  # for default constants, since the problem has not been built
     axis = search_space.get(key)
