@@ -224,12 +224,12 @@ def _warnings_on_problem(p: Prepared) -> list[str]:
 
 
 def _warning_on_unbatched_network(p: Prepared) -> list[str]:
-    """Return a warning such as "nodes' models are computed one after another: REASON", if this holds for a network."""
+    """Return a warning if the problem is a neural network that cannot compute several nodes in one batch."""
     is_network = p.problem.module is not None
-    # A problem calls the model of one node a row. With `rows_alone`, it cannot compute several in one batch.
-    if is_network and p.problem.rows_alone:
-        one_after_another_with_reason = p.problem.facts()["rows"]
-        return [f"nodes' models are computed {one_after_another_with_reason}"]
+    computes_nodes_one_by_one = p.problem.rows_alone
+    if is_network and computes_nodes_one_by_one:
+        how_and_why = p.problem.facts()["rows"]  # a text such as "one after another: REASON"
+        return [f"nodes' models are computed {how_and_why}"]
     return []
 
 

@@ -276,9 +276,12 @@ def _report_while_alive(waiter: threading.Thread, report_ended_runs: Callable[[]
 
 def _is_settled_and_unlocked(folder: Path, until: Until | None) -> bool:
     """Return whether a run has its result, and its worker has written all files."""
-    if RunFolder(folder).read_run()["status"] == "running" or not is_settled(folder, until):
+    status = RunFolder(folder).read_run()["status"]
+    has_result = status != "running" and is_settled(folder, until)
+    if not has_result:
         return False
-    return is_abandoned(folder)
+    is_unlocked = is_abandoned(folder)  # A worker holds the lock until it has written its last file.
+    return is_unlocked
 
 
 def _recover_free_runs(folders: Sequence[Path]) -> list[Path]:
@@ -320,22 +323,31 @@ def _checkpointed_seconds(folders: Sequence[Path]) -> dict[Path, float]:
 
 
 def _mark_killed_and_describe(folders: Sequence[Path], task_errors: Sequence[str]) -> RunError:
-    """Return the error for runs that made no progress in two attempts. Mark those without an error as killed.
+    """Give up on runs that made no progress in two attempts, and return the error to raise.
 
-    A run that has recorded no error was ended from outside, together with its task. `task_errors` are the errors that
-    the executor has reported.
+    The first run serves as the example in the message. `task_errors` are the errors that the executor has reported.
     """
-    run_errors = {folder: RunFolder(folder).read_run().get("error") for folder in folders}
-    first_task_error = task_errors[0] if task_errors else "its time ended before the first checkpoint"
-    first_run_error = run_errors[folders[0]]
-    reason = first_run_error or first_task_error  # This one reason is given for all runs.
-    for folder, error in run_errors.items():
-        if not error:
-            _mark_killed(folder, reason)
+    example = folders[0]
+    reason = _reason_for_no_progress(example, task_errors)
+    # A run that has recorded no error was ended from outside, together with its task. It gets the example's reason.
+    killed_runs = [folder for folder in folders if not _recorded_error(folder)]
+    for folder in killed_runs:
+        _mark_killed(folder, reason)
     return RunError(
-        f"{len(folders)} runs made no progress in two attempts, such as {folders[0].name}: {reason}\nThe others have"
+        f"{len(folders)} runs made no progress in two attempts, such as {example.name}: {reason}\nThe others have"
         " ended. Repeat the sweep to try these again"
     )
+
+
+def _reason_for_no_progress(folder: Path, task_errors: Sequence[str]) -> str:
+    """Return the error that a run has recorded, or else the first one that the executor has reported, or a guess."""
+    if error := _recorded_error(folder):
+        return error
+    return task_errors[0] if task_errors else "its time ended before the first checkpoint"
+
+
+def _recorded_error(folder: Path) -> str | None:
+    return RunFolder(folder).read_run().get("error")
 
 
 def _mark_killed(folder: Path, reason: str) -> None:

@@ -169,10 +169,17 @@ def extend_run(scenario: Scenario, folder: Path, progress: Progress | None) -> N
     folder = folder.resolve()
     copy = folder.with_name(folder.name + LONGER_SUFFIX)
     on_root(lambda: _copy_as_interrupted(scenario, folder, copy))
-    run_one(scenario, copy, progress=progress, again=True)
+    run_one(scenario, copy, progress=progress, again=True)  # `again` resumes the copy from its last checkpoint.
     on_root(lambda: _swap(folder, copy))
-    move_cached_module(copy, folder)
-    allow_rebuilding(folder)  # This process has already run the custom code.
+    _keep_model_available(old_folder=copy, new_folder=folder)
+
+
+def _keep_model_available(old_folder: Path, new_folder: Path) -> None:
+    """Let the user ask for the trained network of a run that this process has simulated, and whose folder has moved."""
+    # This process caches trained networks by the folders of their runs.
+    move_cached_module(old_folder, new_folder)
+    # Building the network again may need the scenario's custom code. This is safe, as the run has just executed it.
+    allow_rebuilding(new_folder)
 
 
 def _copy_as_interrupted(scenario: Scenario, folder: Path, copy: Path) -> None:
@@ -203,8 +210,10 @@ def _copy_as_interrupted(scenario: Scenario, folder: Path, copy: Path) -> None:
 
 def _assign_checkpoints_to(scenario: Scenario, checkpoints: list[dict[str, Any]], files: RunFolder) -> None:
     """Rewrite a folder's list of checkpoints, so that the run with the new horizon accepts them as its own."""
-    # Without saved parameters, the step sizes of the new rounds follow from the scenario.
-    files.write_manifest([{**saved, "scenario": scenario.digest(), "parameters": {}} for saved in checkpoints])
+    # The entry "parameters" has the algorithm's settings, such as the step sizes up to the old horizon. A resumed run
+    # would restore them. They are cleared, so that the longer run computes its own from its scenario.
+    new_entries = {"scenario": scenario.digest(), "parameters": {}}
+    files.write_manifest([checkpoint | new_entries for checkpoint in checkpoints])
 
 
 def _usable_checkpoints(finished: Result, longer: Scenario, files: RunFolder) -> list[dict[str, Any]]:

@@ -61,11 +61,13 @@ class Fork:
         os.close(child_output)
 
     def _register_parent_ends(self) -> None:
-        """Add the parent's ends of the two new pipes to those that every forked child must close.
+        """Update the list of the parent's open pipes to all workers, which every new worker closes when it starts.
 
-        A worker ends when its input is closed in all processes, and a child inherits the parent's pipes to all workers.
+        The parent tells a worker to exit by closing the pipe to it. A forked worker inherits copies of all these pipes.
+        As long as such a copy is open, the worker at the other end would not notice that the parent has closed its own.
         """
-        Fork._parent_ends = [pipe for pipe in (*Fork._parent_ends, self.stdin, self.stdout) if not pipe.closed]
+        still_open = [pipe for pipe in Fork._parent_ends if not pipe.closed]
+        Fork._parent_ends = [*still_open, self.stdin, self.stdout]
 
     def _run_child_and_exit(self, main: Callable[[], None], input_descriptor: int, output_descriptor: int) -> None:
         """Run `main` in the forked child, and exit without returning to the code of the parent process.

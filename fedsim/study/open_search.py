@@ -61,7 +61,8 @@ def open_search(
         on_unused_trials: told how many trials a variant has saved by converging early, for the display of progress.
 
     Returns:
-        The study with all tuning runs and the runs of the selected cells, and the reasons for this selection.
+        The tuned study, and each variant's choice of a cell. The study has all runs of the search in its field
+        `tuning`, and the runs of the chosen cells in its field `runs`.
     """
     tunings = {variant: _VariantSearch(axes) for variant, axes in study.axes.items()}
     search = _Search(study, folder, tunings, step_keys_to_reduce(study), on_unused_trials)
@@ -70,10 +71,15 @@ def open_search(
         on_root(partial(create_folders, search.study))
         simulate_runs(new_runs)
         search.record_scores(cells, new_runs)
-    chosen_cells = {variant: [choice.cell] for variant, choice in search.choices.items()}
-    # A study creates its runs when it is loaded, so it is loaded again for the runs of the chosen cells.
-    reported = load_study(**study.source, cells=chosen_cells)
-    return replace(search.study, runs=reported.runs), [search.choices[variant] for variant in tunings]
+    tuned_study = replace(study, tuning=search.study.tuning, runs=_runs_of_chosen_cells(study, search.choices))
+    return tuned_study, [search.choices[variant] for variant in tunings]
+
+
+def _runs_of_chosen_cells(study: Study, choices: Mapping[str | None, Choice]) -> tuple[Scenario, ...]:
+    """Return the runs whose results are reported: those with the values that were chosen for each variant."""
+    chosen_cells = {variant: [choice.cell] for variant, choice in choices.items()}
+    # A study creates its runs when it is loaded, so it is loaded again.
+    return load_study(**study.source, cells=chosen_cells).runs
 
 
 @dataclass
@@ -129,26 +135,19 @@ class _Search:
         # their final runs get a smaller one. For the others, the key is None, and nothing changes.
         step_key = self.step_key_by_variant.get(variant)
         self.choices[variant] = _with_smaller_step(best_trial, step_key)
+        max_trials = self.select.n_cells_tried(tuning.axes)  # the number that was planned
+        n_trials_made = len(tuning.history)
+        self.on_unused_trials(max_trials - n_trials_made)
         # The user is told the values as they were tried.
-        self._report_end(name, tuning, best_trial)
+        self._report_end(name, best_values=best_trial.cell, n_compared_cells=best_trial.cells)
 
-    def _report_end(self, name: str, tuning: _VariantSearch, choice: Choice) -> None:
-        """Take the cells that a variant has not needed off the total of the progress display, and print its best one.
-
-        A cell is one combination of swept values. Each trial of the search tries one cell.
-        """
-        # Despite its name, this method gives the number of cells that a search tries at most.
-        max_cells = self.select.n_cells_tried(tuning.axes)
-        n_unused_cells = max_cells - len(tuning.history)
-        self.on_unused_trials(n_unused_cells)
-
-        best_cell = choice.cell
-        n_compared_cells = choice.cells
-        best_values = ", ".join(
-            f"{key.removeprefix('algorithm.')}={value_as_text(value)}" for key, value in best_cell.items()
+    def _report_end(self, name: str, best_values: Mapping[str, Any], n_compared_cells: int) -> None:
+        """Print a line on a variant whose search has ended, such as "2 of 5: fedavg in 14 cells: lr=0.1"."""
+        values_as_text = ", ".join(
+            f"{key.removeprefix('algorithm.')}={value_as_text(value)}" for key, value in best_values.items()
         )
         progress = f"{len(self.choices)} of {len(self.tunings)}"
-        say("tuned", f"{progress}: {name} in {n_compared_cells} cells: {best_values or 'no keys'}")
+        say("tuned", f"{progress}: {name} in {n_compared_cells} cells: {values_as_text or 'no keys'}")
 
     def add_runs(self, cells: Mapping[str | None, Cell]) -> list[Scenario]:
         """Add the tuning runs of each variant's new cell to the study, and return them."""
@@ -183,11 +182,15 @@ def _tuning_runs(study: Study, cells: Mapping[str | None, Cell]) -> Iterator[Sce
 def _scores(
     select: Select, folder: Path, variants: Iterable[str | None], runs: Sequence[Scenario]
 ) -> list[list[float]]:
-    """Return each variant's `score_of` its finished runs, or the worst score if its method has rejected the values."""
+    """Return one score for each variant, computed from its finished runs among `runs`. Lower is better."""
     scores = []
     for variant in variants:
         results = [Result(folder / run.folder) for run in runs if run.parent_variant == variant]
-        scores.append(score_of(Question.of(select), results) if results else INVALID_SCORE)
+        if results:
+            scores.append(score_of(Question.of(select), results))
+        else:
+            # The variant has no runs, because its method has rejected the proposed values. It gets the worst score.
+            scores.append(INVALID_SCORE)
     return scores
 
 

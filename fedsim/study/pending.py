@@ -212,14 +212,14 @@ def _accept_earlier_version_or_raise(scenario: Scenario, folder: Path, facts: Ma
         Unavailable: there is another difference.
     """
     without_new_defaults = _with_sections_as_written(scenario, folder)
-    old_style_digest = without_new_defaults.digest()
+    digest_without_new_defaults = without_new_defaults.digest()
     compared_files = _files_to_compare(scenario, facts)
-    is_explained_by_new_defaults = old_style_digest == facts.get("scenario_digest")
-    compared_scenario = without_new_defaults if is_explained_by_new_defaults else scenario
-    # This check skips the files and entries that the old version has not recorded.
-    _check_unchanged_since_start(compared_scenario, compared_files, folder, facts)
-    if is_explained_by_new_defaults:
-        return replace(scenario, original_digest=old_style_digest)
+    if digest_without_new_defaults == facts.get("scenario_digest"):
+        # The sections only differ by new defaults. The check ignores these, but the run continues with them.
+        _check_unchanged_since_start(without_new_defaults, compared_files, folder, facts)
+        return replace(scenario, original_digest=digest_without_new_defaults)
+    # This check passes if the only difference is that the old version has recorded less.
+    _check_unchanged_since_start(scenario, compared_files, folder, facts)
     return scenario
 
 

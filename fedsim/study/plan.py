@@ -51,15 +51,24 @@ def fitted_to_problem(study: Study) -> Study:
         return study
     object_cache: dict[str, Any] = {}
     constants = _constants_by_variant(study, object_cache)
-    left_out = dict(study.baselines["left_out"])  # the reason for each baseline that does not apply
+    already_left_out = dict(study.baselines["left_out"])  # the reason for each baseline that does not apply
     # Baselines can only be tried with their search spaces, which depend on the constants of the problems.
-    study_with_spaces = _reloaded(study, constants, left_out)
-    left_out.update(_unsuitable_baselines(study_with_spaces, object_cache))
-    axes_by_variant = study_with_spaces.axes
-    has_remaining_variants = any(variant not in left_out for variant in axes_by_variant)
-    refuse_left_out(study_with_spaces.baselines["asked"], left_out, has_remaining_variants)
+    study_with_spaces = _reloaded(study, constants, already_left_out)
+    newly_left_out = _unsuitable_baselines(study_with_spaces, object_cache)
+    return _without_baselines(study_with_spaces, constants, left_out={**already_left_out, **newly_left_out})
+
+
+def _without_baselines(study: Study, constants: dict[str | None, Any], left_out: dict[Any, str]) -> Study:
+    """Return the study without the baselines in `left_out`. `constants` has those of each variant's problem.
+
+    Raises:
+        InputError: the user has named one of these baselines, or no variant remains.
+    """
+    variants = study.axes.keys()
+    has_remaining_variants = any(variant not in left_out for variant in variants)
+    refuse_left_out(study.baselines["asked"], left_out, has_remaining_variants)
     remaining_constants = {variant: values for variant, values in constants.items() if variant not in left_out}
-    return _reloaded(study_with_spaces, remaining_constants, left_out)
+    return _reloaded(study, remaining_constants, left_out)
 
 
 def _is_fitted_to_problem(study: Study) -> bool:
@@ -154,7 +163,11 @@ def _reason_not_applicable(study: Study, run: Scenario, object_cache: dict[str, 
 def _reason_found_by_trying(
     study: Study, run: Scenario, kind: str, question: Question, object_cache: dict[str, Any]
 ) -> str:
-    """Start a run of the baseline `kind`. Return why it fails, or why the cost ignores its work, or an empty text."""
+    """Try to start a run of the baseline `kind`. Return the reason why it does not apply, or an empty text.
+
+    It does not apply if the start fails, or if the comparison would be unfair. For example, a method that only queries
+    function values would win every comparison by the number of gradients.
+    """
     try:
         prepared = _prepare_and_try_start(study, run, object_cache)
     except (InputError, Unsupported) as error:
@@ -181,11 +194,11 @@ def _topology_mismatch(algorithm: Any, has_server: bool) -> str:
 
 
 def _prepare_and_try_start(study: Study, run: Scenario, object_cache: dict[str, Any]) -> Prepared:
-    """Prepare a run and try its start, so that the errors with which it would fail are raised now."""
+    """Prepare a run, and raise the errors that it would raise in its setup or its first steps."""
     prepared = prepare(run, object_cache)
     check_question_is_recorded(study, prepared)
-    prepared.runner()
-    rehearse(prepared)
+    prepared.runner()  # The runner is not needed, but building it checks the starting point and the algorithm.
+    rehearse(prepared)  # This simulates the first steps without saving anything, unless the run is large.
     return prepared
 
 

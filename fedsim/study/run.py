@@ -8,7 +8,6 @@ import threading
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
-from functools import partial
 from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -140,6 +139,8 @@ def _run(
 
 def _folder_for_results(study: Study, requested_folder: str | Path | None) -> Path:
     """Return the folder for a study's results, which rank 0 checks, or chooses if the user has requested none."""
+    # A single run that was killed before its start leaves only its `scenario.yaml`. If that file has this text, the
+    # folder still counts as unused.
     single_scenario_yaml = study.runs[0].to_yaml() if len(study.runs) == 1 else None
     return Path(on_root(lambda: str(usable_folder(requested_folder, study.name, single_scenario_yaml))))
 
@@ -244,10 +245,16 @@ def _question_of(results: Result | StudyResult) -> dict[str, Any]:
     # `study.json` stores the question under "select" if the study was tuned, and otherwise under "question".
     stored = results.facts.get("select") or results.facts.get("question") or {}
     question = {key: stored[key] for key in ("metric", "best", "at", "to", "cost") if key in stored}
-    # A study that is tuned on `validation_accuracy` reports `test_accuracy`. `stated_question` makes this swap.
-    if question_in_reports := stated_question([results]):
-        question["metric"] = question_in_reports.metric
+    # The stored metric may be the one for tuning, such as `validation_accuracy`, while reports show `test_accuracy`.
+    if reported_metric := _metric_in_reports(results):
+        question["metric"] = reported_metric
     return question
+
+
+def _metric_in_reports(results: Result | StudyResult) -> str | None:
+    """Return the metric by which the reports of these results compare methods, or None if they have no question."""
+    question = stated_question([results])  # This function takes a list of studies.
+    return question.metric if question else None
 
 
 @user_code.pinning()
@@ -299,22 +306,21 @@ def _resume(
     progress: Progress | None,
 ) -> Result | StudyResult:
     """Resume a folder: extend its runs if there are `changes`, or else continue its sweep or its unfinished runs."""
-    # Errors learn the folder's path. The folder has results, so it is not removed if the input is rejected.
     with (
-        attach_folder_to_errors(root, removes_if_rejected=False),
+        attach_folder_to_errors(root, removes_if_rejected=False),  # Exceptions get `root` as their attribute `folder`.
         readable_everywhere(root, connected()) as readable,  # `root`, or a temporary copy if this rank cannot see it
     ):
         saved = _load_saved_runs(root, readable, changes, common_objects, variant_objects)
         if changes:
-            return saved.extend(changes, progress)
+            return saved.extend(changes, progress)  # This reads further files from `readable`.
         if saved.is_single_run and saved.results.status == "finished":
             return Result(root)
-        if sweep_arguments := saved.sweep_source():
-            simulate_rest = partial(continue_sweep, sweep_arguments, root, progress)
-        else:
-            simulate_rest = partial(_continue_runs, saved.pending(), root, progress, saved.is_single_run)
-    # All scenarios have been read, so this needs no temporary copy.
-    return simulate_rest()
+        arguments_to_load_sweep = saved.sweep_source()  # None if the folder is no sweep
+        pending_runs = [] if arguments_to_load_sweep else saved.pending()
+    # Everything has been read from `readable`, so the simulation does not need the temporary copy.
+    if arguments_to_load_sweep:
+        return continue_sweep(arguments_to_load_sweep, root, progress)
+    return _continue_runs(pending_runs, root, progress, saved.is_single_run)
 
 
 def _load_saved_runs(
@@ -442,20 +448,28 @@ def _is_half_created_study(root: Path) -> bool:
 def _repair_and_check_folder(folder: str | Path, trust: bool) -> None:
     """Prepare a folder for `resume`, and raise an error if it cannot be written to or is unsafe to run.
 
-    A killed process may have left the folder half done. This completes the replacement of a run by its extension, and
-    the creation of a single run's files. With `trust`, a copied folder is adopted as the user's own.
+    With `trust`, a copied folder is adopted as the user's own.
     """
+    _repair_after_kill(folder)
+    results = load(folder)  # This raises an error if the folder is neither a run nor a study.
+    refuse_unwritable(results.folder)
+    if trust:
+        adopt(folder)
+    else:
+        # With `plays`, the check also covers the custom code that a simulation of these runs would execute.
+        refuse_unsafe_folder(folder, plays=True)
+
+
+def _repair_after_kill(folder: str | Path) -> None:
+    """Complete the changes to a folder that a killed process has left half done, or raise an error if that fails."""
     root = Path(folder)
-    finish_swaps(root)
-    if (root / RUN).exists():
+    finish_swaps(root)  # The process may have been replacing a run by its extension to a longer horizon.
+    is_single_run = (root / RUN).exists()
+    if is_single_run:
+        # The process may have been creating the run's files. Completing them needs write access.
         refuse_unwritable(root)
         RunFolder(root).finish_pending()
     elif _is_half_created_study(root):
         raise InputError(
             f"{folder}: this study was interrupted before its first run started. Repeat its command with this folder"
         )
-    refuse_unwritable(load(folder).folder)
-    if trust:
-        adopt(folder)
-    else:
-        refuse_unsafe_folder(folder, plays=True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -133,31 +133,34 @@ def _restricting_copied_code(study: Study, folder: Path) -> AbstractContextManag
 
     The limit only applies if `folder` has results that were copied from elsewhere, whose files could name any code.
     """
+    allowed_code = _code_named_by(study)
+
+    def check_copies() -> bool:
+        """Raise an error if copied results are unsafe. Return whether there are any that need the limit."""
+        copies = _copies_without_limit(folder)
+        for copy in copies:
+            # With `plays`, the check also covers the custom code that a simulation of these results would execute.
+            refuse_unsafe_folder(copy, plays=True, allowed=allowed_code)
+        return bool(copies)
+
+    needs_limit = on_root(check_copies)  # The first process of a job decides for all processes.
+    return guarded(folder, allowed_code, is_trusted=False) if needs_limit else nullcontext()
+
+
+def _code_named_by(study: Study) -> set[Any]:
+    """Return the custom code that the user has named in the sections of a study's runs, or in its source."""
     runs = (*study.tuning, *study.runs)
-    allowed_code = {code for run in runs for code in named_by_user(run.sections, run.base)}
+    named_code = {code for run in runs for code in named_by_user(run.sections, run.base)}
     if runs:
-        allowed_code.update(named_by_user(study.source, runs[0].base))
-    # The first process of a job decides for all processes.
-    needs_restriction = on_root(lambda: _check_copies_if_unrestricted(folder, allowed_code))
-    return guarded(folder, allowed_code, is_trusted=not needs_restriction)
+        named_code.update(named_by_user(study.source, runs[0].base))
+    return named_code
 
 
-def _check_copies_if_unrestricted(root: Path, allowed_code: set[Any]) -> bool:
-    """Check the results in `root` that were copied from elsewhere. Return whether they need a new restriction.
-
-    A restriction lets fedsim load only the `allowed_code` from these results.
-
-    Raises:
-        InputError: a copied run would execute code that is not allowed, or has a link that leads out of its folder.
-    """
-    is_already_restricted = is_distrusting()  # The caller has loaded the study from this folder, and restricts it.
-    if is_already_restricted:
-        return False
-    copied_folders = _copied_folders(root)
-    for folder in copied_folders:
-        # With `plays`, the check also covers the custom code that a simulation would execute.
-        refuse_unsafe_folder(folder, plays=True, allowed=allowed_code)
-    return bool(copied_folders)
+def _copies_without_limit(root: Path) -> list[Path]:
+    """Return the folders of copied results in `root`, or none if the code that may be loaded is already limited."""
+    # For example, `resume` checks a copied sweep and sets such a limit before it continues the sweep.
+    has_limit_already = is_distrusting()
+    return [] if has_limit_already else _copied_folders(root)
 
 
 def _copied_folders(root: Path) -> list[Path]:

@@ -134,14 +134,14 @@ def _spans_of_events(scenario: Scenario, end: float | None) -> tuple[list[Span],
     By default, the plot covers `DEFAULT_UNITS` units of the method's time.
     """
     prepared = prepare(scenario)
-    timing = prepared.gossip
-    if timing is None:  # An asynchronous run without gossip has a server.
+    timing = prepared.gossip  # the speeds and rates with which the nodes compute and communicate
+    if timing is None:  # The nodes communicate with a server, and not with each other.
         return _spans_of_server(prepared, end)
     seconds_per_unit = timing.unit
     end_seconds = DEFAULT_UNITS * seconds_per_unit if end is None else end
-    event_simulation = timing.gossip()
-    spans = list(_spans_of_gossip(event_simulation, until=end_seconds / seconds_per_unit, unit=seconds_per_unit))
-    return spans, end_seconds
+    end_in_units = end_seconds / seconds_per_unit
+    simulation = timing.gossip()  # This method starts a new simulation of the events at these speeds.
+    return list(_spans_of_gossip(simulation, until=end_in_units, unit=seconds_per_unit)), end_seconds
 
 
 def _spans_of_server(prepared: Prepared, end: float | None) -> tuple[list[Span], float]:
