@@ -52,9 +52,10 @@ def _start_of_problem(problem: Problem, layout: Layout) -> torch.Tensor:
             "normal, common_normal or given"
         )
     if problem.common_start:
-        return repeated(models.to(problem.dtype), layout.rows)
-    # Custom problems may return a single row for all nodes.
-    return separate(models.to(problem.dtype).expand(layout.rows, -1))
+        return repeated(models.to(problem.dtype), layout.rows)  # All rows share the memory of this one point.
+    # Even without `common_start`, a custom problem may return a single row for all nodes.
+    row_per_node = models.to(problem.dtype).expand(layout.rows, -1)
+    return separate(row_per_node)  # Each row gets its own memory, so that it can change without the others.
 
 
 def starts_together(scenario: Scenario, problem: Problem) -> bool:

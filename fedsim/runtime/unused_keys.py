@@ -85,10 +85,12 @@ def cluster_notes(topology: Topology, platform: Platform | None) -> list[str]:
 
 
 def unused_server_notes(scenario: Scenario) -> list[str]:
-    """Return the notes for a run that has used no server. Each one ends with `NO_SERVER`.
+    """Return a note for each key of `cluster` that describes a server, saying that the key has no effect.
 
-    The keys of `cluster.file` get no note, since such a file describes the hardware for all methods.
+    Call this only for a run that has used no server. Each note ends with `NO_SERVER`.
     """
+    # This section only has the keys of the scenario itself, and not those in a file that `cluster.file` names. Such a
+    # file describes the hardware for all methods, so its keys need no note.
     cluster = scenario.cluster or {}
     notes = []
     for section, key in SERVER_KEYS:

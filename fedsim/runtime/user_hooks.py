@@ -134,10 +134,11 @@ class RunHooks:
         return by_name
 
     def _call_method_of_all(self, method: str, value: Any) -> None:
-        """Call `hook.METHOD(name of the run, value)` for each hook that has this method, "start" or "end"."""
-        for name, hook in self._hooks_by_name().items():
+        """Call `hook.METHOD(run_name, value)` for each hook that has this method, "start" or "end"."""
+        run_name = self._scenario.folder  # Hooks know a run by the name of its folder.
+        for hook_name, hook in self._hooks_by_name().items():
             if hasattr(hook, method):
-                self._call_safely(name, getattr(hook, method), self._scenario.folder, value)
+                self._call_safely(hook_name, getattr(hook, method), run_name, value)
 
     def _call_safely(self, name: str, function: Callable[..., Any], *arguments: Any) -> None:
         """Call a function of the hook `name`, and catch its errors. Only the first error of each hook is reported."""

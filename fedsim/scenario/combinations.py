@@ -134,12 +134,16 @@ def reason_for_no_mixing(cls: type[Algorithm]) -> str | None:
 
 
 def needs_server(cls: type[Algorithm]) -> bool:
-    """Return whether a method communicates with a server or with all nodes, and not with neighbours."""
-    # Among built-in methods, those that communicate with neighbours have `traits`. Custom ones need not declare any.
-    is_built_in_without_traits = cls.__module__.startswith("fedsim.") and cls.traits is None
-    # A method selects its clients by overriding `cohort`.
+    """Return whether a method is known to communicate with a server or with all nodes, and not with neighbours."""
+    # A method selects the clients of its server by overriding `cohort`.
     selects_clients = issubclass(cls, SyncAlgorithm) and cls.cohort is not SyncAlgorithm.cohort
-    return selects_clients or is_built_in_without_traits
+    if selects_clients:
+        return True
+    is_custom = not cls.__module__.startswith("fedsim.")
+    if is_custom:
+        return False  # It may communicate with neighbours, and need not declare this.
+    uses_neighbours = cls.traits is not None  # Every built-in method that uses neighbours declares `traits`.
+    return not uses_neighbours
 
 
 def _algorithm_class(sections: dict[str, Any], base: Path, provided: ProvidedObjects) -> type[Algorithm] | None:
@@ -308,7 +312,11 @@ def _check_deadline_is_possible(algorithm: Algorithm, has_gradient: bool) -> Non
 
 
 def _check_faults_are_tolerated(cluster: Cluster, algorithm: Algorithm) -> None:
-    """Raise an error if the algorithm, or its privacy guarantee, does not cope with the cluster's failures."""
+    """Raise an error if the algorithm, or its privacy guarantee, does not cope with the cluster's failures.
+
+    The caller has checked that the cluster has at least one kind of failure: loss, offline, churn or deadline.
+    """
+    # A method that supports failures in general may still reject some of them, or reject them under some options.
     has_absent_nodes = bool(cluster.offline or cluster.churn)
     algorithm.refuse_failures(has_absent_nodes)
     if isinstance(algorithm, PrivateAlgorithm) and (cluster.loss or cluster.deadline):
@@ -316,7 +324,7 @@ def _check_faults_are_tolerated(cluster: Cluster, algorithm: Algorithm) -> None:
             f"cluster: the privacy guarantee of {algorithm.called} does not cover lost or late messages. Remove loss"
             " and deadline. Clients may be absent (offline, churn)"
         )
-    if not algorithm.tolerates_faults:
+    if not algorithm.tolerates_faults:  # The method supports no failures of any kind.
         raise InputError(
             f"cluster: {algorithm.called} does not support failures. Remove loss, offline and churn, or choose a method"
             " for time-varying graphs (`fedsim list algorithm`). Custom methods declare this by `traits: ClassVar = "
@@ -371,11 +379,11 @@ def _refuse_unsupported_layers(
     `uses_virtual_time` is true if asynchronous events are timed by Poisson clocks or read from a trace, and false if
     they follow a cluster or real time.
     """
-    # Buffers are running statistics. Local ones stay on their nodes, and the others are sent.
-    sends_statistics = problem.buffers > problem.local_buffers
+    # Buffers are running statistics. Local ones stay on their nodes, and the others must be sent.
+    has_statistics_to_send = problem.buffers > problem.local_buffers
     if not isinstance(algorithm, SyncAlgorithm):
-        _refuse_asynchronous_statistics(problem, algorithm, uses_virtual_time, sends_statistics)
-    if sends_statistics and privacy is not None:
+        _refuse_asynchronous_statistics(problem, algorithm, uses_virtual_time, has_statistics_to_send)
+    if has_statistics_to_send and privacy is not None:
         raise InputError(
             "problem.model: it would send running statistics of the records (batch norm), which no "
             "noise protects. Use group or layer norm"
@@ -384,22 +392,24 @@ def _refuse_unsupported_layers(
 
 
 def _refuse_asynchronous_statistics(
-    problem: Problem, algorithm: Algorithm, uses_virtual_time: bool, sends_statistics: bool
+    problem: Problem, algorithm: Algorithm, uses_virtual_time: bool, has_statistics_to_send: bool
 ) -> None:
     """Raise an error if an asynchronous run cannot handle the model's running statistics (batch norm).
 
-    It never sends them. It can keep them on their nodes, but only in virtual time (Poisson clocks or a trace).
+    In virtual time (Poisson clocks or a trace), the model may have statistics if all of them stay on their nodes. On a
+    cluster or in real time, it may have none at all.
     """
     mistake = (
         "problem.model: it has running statistics (batch norm), which only synchronous methods "
         f"send, and {algorithm.called} is asynchronous"
     )
-    if uses_virtual_time and sends_statistics:
+    if uses_virtual_time and has_statistics_to_send:
         raise InputError(
             f"{mistake}. Keep them on their nodes (local: [BatchNorm2d]), or use group or layer norm, or a"
             " synchronous method"
         )
-    if not uses_virtual_time and problem.buffers > 0:
+    has_any_statistics = problem.buffers > 0
+    if not uses_virtual_time and has_any_statistics:
         raise InputError(f"{mistake}. Use group or layer norm, or a synchronous method")
 
 

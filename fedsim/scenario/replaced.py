@@ -85,18 +85,22 @@ def _obsolete_step_keys(old_section: Mapping[str, Any], new_section: Mapping[str
 
 
 def warnings_on_swept_overrides(merged: Mapping[str, Any], origin: Origin, axes: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a warning for each override that has no effect, because the sweep replaces its value."""
+    """Yield a warning for each override that has no effect, because the sweep replaces its value.
+
+    An override is written in a variant, in the scenario's block `short`, or on the command line. If it sets a key that
+    is swept itself, only `short` gets a warning here. A variant gets one from `warnings_on_sweep_losses`. A value from
+    the command line needs none, because it replaces the swept values.
+    """
     for path, change in origin.changed.items():
         changed_key = ".".join(path)
-        place_of_override = change.block  # such as ("short",) or ("variants", "fast")
+        place_of_override = ".".join(change.block)  # such as "variants.fast" or "short"
         for swept_key, swept_values in axes.items():
             # For example, `topology.n` is overridden, but the whole `topology` is swept.
             is_inside_swept_section = changed_key.startswith(f"{swept_key}.")
             if is_inside_swept_section:
                 reason = f"since the sweep replaces {swept_key}"
-                yield f"{'.'.join(place_of_override)}: {changed_key} has no effect, {reason}. Set it on that axis"
-            elif changed_key == swept_key and place_of_override == ("short",):
-                # Only `short` needs this warning. Variants have their own, and the command line narrows the axis.
+                yield f"{place_of_override}: {changed_key} has no effect, {reason}. Set it on that axis"
+            elif changed_key == swept_key and place_of_override == "short":
                 yield from _replaced_in_short(merged, path, swept_values)
 
 

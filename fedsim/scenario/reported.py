@@ -107,12 +107,7 @@ def _axes(section: Any, variants: Sequence[Variant], base: Path) -> dict[str, di
     """
     if not isinstance(section, Mapping):
         raise InputError(f"got {quoted(section)}. Give keys with lists of values, such as topology.n: [8, 16]")
-    axes = {}
-    for key, given in section.items():
-        # A value may be a whole section, in which the section `sweep` replaces some keys. Its title must not show these
-        # keys, so this function takes one value and returns it without them.
-        value_without_swept_keys = partial(_without_swept_keys, str(key), variants, base)
-        axes[str(key)] = _values_by_title(str(key), given, value_without_swept_keys)
+    axes = {str(key): _values_by_title(str(key), given, variants, base) for key, given in section.items()}
     count = math.prod(map(len, axes.values())) * len(variants)
     if count > MOST_RUNS:
         raise InputError(f"got {count:,} variants times values. Use at most {MOST_RUNS:,}")
@@ -141,12 +136,14 @@ def _with_reported_values(
 ) -> Variant:
     """Return a copy of a variant in which the reported keys have these values. `title` is appended to its name."""
     sections = dict(original.sections)
-    updated_errors = apply_in_place(sections, value_by_key, ("report",), errors, base)
+    # This writes the values into `sections`. The new origin records that they come from `report`, so that later errors
+    # in these keys point to that section.
+    new_origin = apply_in_place(sections, value_by_key, block=("report",), errors=errors, base=base).origin
     return replace(
         original,
         variant=f"{original.variant}, {title}" if original.variant else title,
         sections=sections,
-        origin=updated_errors.origin,
+        origin=new_origin,
         name_in_file=original.variant,
         reported_title=title,
         reported=value_by_key,
@@ -217,14 +214,19 @@ def _without_swept_keys(key: str, variants: Sequence[Variant], base: Path, value
     Take the key `topology` with the value `{kind: ring, n: 8}`. If `topology.n` is swept, the result is `{kind: ring}`.
     If `topology.kind` is swept, the result is None, because a new kind replaces its whole section.
     """
+    remaining = value
     for variant in variants:
-        # The algorithm decides which parameter a swept `lr` means. `report` may list algorithms itself.
-        algorithm = value if key == "algorithm" else variant.sections.get("algorithm")
+        algorithm = _algorithm_under_report(variant, key, remaining)
         for swept_key in _swept_keys(variant, algorithm, base):
             if swept_key == f"{key}.kind":
                 return None
-            value = _without_part_replaced_by(swept_key, section=value, section_key=key)
-    return value
+            remaining = _without_part_replaced_by(swept_key, section=remaining, section_key=key)
+    return remaining
+
+
+def _algorithm_under_report(variant: Variant, key: str, value: Any) -> Any:
+    """Return the section `algorithm` that a variant runs if `report` sets `key` to `value`."""
+    return value if key == "algorithm" else variant.sections.get("algorithm")
 
 
 def _without_part_replaced_by(swept_key: str, section: Any, section_key: str) -> Any:
@@ -240,15 +242,20 @@ def _without_part_replaced_by(swept_key: str, section: Any, section_key: str) ->
     return _without_key(section, replaced_part.removeprefix(prefix))
 
 
-def _swept_keys(part: Variant, algorithm: Any, base: Path) -> list[str]:
-    """Return the keys that a variant sweeps. The step size of `algorithm` is listed under both of its names."""
-    axes = part.sections.get("sweep")
+def _swept_keys(variant: Variant, algorithm: Any, base: Path) -> list[str]:
+    """Return the dotted keys that a variant sweeps.
+
+    The step size has two keys: the alias `algorithm.lr`, and the real key of the method in the section `algorithm`,
+    such as `algorithm.gamma`. If one of them is swept, the result has both.
+    """
+    axes = variant.sections.get("sweep")
     if not isinstance(axes, Mapping):
         return []
     keys = [str(key) for key in axes]
-    step = resolve_lr_key(LR, algorithm, base) or LR
-    if LR in keys or step in keys:
-        keys += [LR, step]
+    alias_key = LR
+    real_key = resolve_lr_key(alias_key, algorithm, base) or alias_key  # A method without a step size has no real key.
+    if alias_key in keys or real_key in keys:
+        keys += [alias_key, real_key]
     return keys
 
 
@@ -262,14 +269,15 @@ def _without_key(section: Any, key: str) -> Any:
     return {name: value for name, value in section.items() if name != outer}
 
 
-def _values_by_title(key: str, given: Any, without_swept_keys: Callable[[Any], Any]) -> dict[str, Any]:
+def _values_by_title(key: str, given: Any, variants: Sequence[Variant], base: Path) -> dict[str, Any]:
     """Return the values that the section `report` has `given` for `key`, by their titles in figures and tables.
 
-    `without_swept_keys` is a function that removes from a value the inner keys that a sweep replaces.
+    A value may have inner keys, as `{kind: ring, n: 8}` has. Its title omits those that one of the `variants` sweeps.
 
     Raises:
         InputError: the values are invalid, or only differ in swept keys, such as two sizes of a ring if n is swept.
     """
+    without_swept_keys = partial(_without_swept_keys, key, variants, base)
     titles, values = _titles_and_values(key, given, without_swept_keys)
     # Values are counted by their texts, since sections are not hashable.
     n_distinct = len({repr(value) for value in values})
