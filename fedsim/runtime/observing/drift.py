@@ -25,12 +25,14 @@ FAILED_LOSS_FACTOR = 2.0  # If the nodes' own loss exceeds this multiple of the 
 
 
 def drift_note(p: Prepared, runner: Runner, observer: Observer) -> list[str]:
-    """Return a note if the nodes' models are far apart and worse than at the start. All ranks call this.
+    """Return a note if the final models show that the run has failed, or else an empty list. All ranks call this.
 
-    The losses are only computed if the models are far apart, so that the check is cheap for other runs. For a problem
-    without gradients (a black box), the note says instead that the final point is infeasible.
+    There are two separate checks, and the problem decides which one is made:
+
+    - Without gradients (a black box), the run has failed if the function has no value at the final point.
+    - With gradients, it has failed if the nodes' models are far apart and worse than at the start.
     """
-    # The check needs a loss, which may not exist if the method brings its own metrics.
+    # Both checks need a loss, which may not exist if the method brings its own metrics.
     if p.algorithm_metrics() is not None:
         return []
     # Without communication, models are expected to differ.
@@ -59,6 +61,7 @@ def _note_on_spread(p: Prepared, x: Models, observer: Observer) -> list[str]:
     start_spread = observer.mean_square(start, observer.mean_of(start))
     if spread <= start_spread:
         return []
+    # The losses are computed last, so that the check is cheap for models that are close together.
     if not _is_clearly_worse(observer, x, start):
         return []
     note = (

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -50,15 +51,17 @@ def most_frames(p: Prepared) -> int:
 
 
 def _planned_observations(p: Prepared, every: float) -> float:
-    """Return the number of observations for which a run spaces its frames from the start, or 0 if it plans none.
+    """Return how many observations a run of a sweep will make after its start. Return 0 for any other run.
 
-    A run may only keep a limited number of frames. Usually it starts with one for each observation, and drops every
-    second frame whenever there are too many. A run of a sweep avoids taking frames that it would drop again, by
-    planning for its horizon. It cannot do so if `stop` may end it early. `every` is the interval of observations.
+    With this number, the run spreads its limited number of frames over the whole horizon at once. It then takes no
+    frames that it would have to drop later. `every` is the interval of observations.
     """
-    until_horizon = float(p.scenario.schedule["horizon"]) // every
     is_in_sweep = bool(p.scenario.cell)
-    return until_horizon if is_in_sweep and not p.scenario.stop else 0
+    if not is_in_sweep:
+        return 0
+    if p.scenario.stop:  # The run may end early, so the number is unknown.
+        return 0
+    return float(p.scenario.schedule["horizon"]) // every
 
 
 class Frame(NamedTuple):
@@ -73,6 +76,18 @@ class Frame(NamedTuple):
 
 # The round or time of a frame, the logarithms of the nodes' errors, and the traffic of the edges.
 _StoredFrame = tuple[float, "NDArray[Any]", "NDArray[Any]"]
+
+
+def _read_earlier_frames(folder: Path, n_observed: int) -> dict[int, _StoredFrame]:
+    """Read the frames of a run's first `n_observed` observations, and return them by the number of the observation."""
+    saved = read_frames(folder)
+    if not saved:
+        return {}
+    frames = {}
+    for index, observation in enumerate(saved.rows):  # Each observation is one row in the table of metrics.
+        if observation < n_observed:
+            frames[int(observation)] = (saved.clock[index], saved.log_error[index], saved.bytes[index])
+    return frames
 
 
 class Framer:
@@ -98,38 +113,33 @@ class Framer:
         self._observer = observer
         self._runner = runner
         self._folder = folder
-        # A checkpoint without the traffic cannot continue the frames.
-        has_lost_traffic = n_observed > 0 and traffic is None
-        self._max_frames = 0 if has_lost_traffic else most_frames(p)  # 0 switches frames off.
+        is_resumed = n_observed > 0
         every = float(p.scenario.record.get("every", 1.0))
-        self._n_observed = n_observed
-        # This is the round or time of the latest observation. A new run gets a negative one, which precedes its start.
-        self._last_clock = (n_observed - 1) * every
+
+        # These attributes decide which observations get a frame.
+        has_lost_traffic = is_resumed and traffic is None  # Such a checkpoint cannot continue the frames.
+        self._max_frames = 0 if has_lost_traffic else most_frames(p)  # 0 switches frames off.
         self._stride = 1  # Every `_stride`-th observation gets a frame.
-        self._written_at = time.monotonic()
-        self._frame_by_observation: dict[int, _StoredFrame] = {}  # by the number of the observation
-        self._traffic_offset = np.zeros(1)  # added to the bytes of every edge; a resumed run has one value per edge
-        # A frame may be stored some time after it was taken. If its stride differs from that of the previous stored
-        # frame, `keep` drops the older frames that no longer fit.
-        self._last_stored_stride = 0
         self._n_planned_observations = _planned_observations(p, every)
+        self._n_observed = n_observed
+        # This is the round or time of the latest observation. Observations are made at 0, every, 2 every, and so on.
+        self._last_clock = (n_observed - 1) * every if is_resumed else -math.inf
+
+        # These attributes serve to store and write the frames.
+        self._frame_by_observation: dict[int, _StoredFrame] = {}  # by the number of the observation
+        self._last_stored_stride = 0  # the stride of the frame that was stored last, or 0 before the first one
+        self._written_at = time.monotonic()
+        self._traffic_offset = np.zeros(1)  # added to the bytes of every edge; a resumed run has one value per edge
         if self._max_frames and traffic is not None:
             self._resume(n_observed, traffic)
 
-    def _resume(self, n_observed: int, traffic: NDArray) -> None:
-        """Continue from a checkpoint: take over its traffic, and the snapshots (frames) taken before it."""
-        # This offset makes `_traffic()` continue from the saved totals, whatever the runner has counted so far.
-        self._traffic_offset = traffic - self._traffic()
-        saved = read_frames(self._folder) if self._prepared.layout.rank == 0 else None
-        if not saved:
-            return
-        observation_numbers = saved.rows
-        snapshots = zip(saved.clock, saved.log_error, saved.bytes, strict=True)
-        self._frame_by_observation = {
-            int(number): snapshot
-            for number, snapshot in zip(observation_numbers, snapshots, strict=True)
-            if number < n_observed
-        }
+    def _resume(self, n_observed: int, saved_traffic: NDArray) -> None:
+        """Restore the edges' byte counts and the frames, as they were after `n_observed` observations."""
+        # From now on, an edge's traffic is its saved value plus the bytes that the runner counts after this moment.
+        already_counted = self._traffic()
+        self._traffic_offset = saved_traffic - already_counted
+        if self._prepared.layout.rank == 0:  # Only this rank stores frames.
+            self._frame_by_observation = _read_earlier_frames(self._folder, n_observed)
 
     def take(self, x: Models, clock: float) -> Frame | None:
         """Count an observation, and return a snapshot (frame) of the models x if one is due. Only rank 0 gets it.
@@ -156,6 +166,7 @@ class Framer:
         """Store the snapshot (frame) of a recorded observation, and rewrite the file from time to time."""
         if frame is None:
             return
+        # A frame may be stored some time after it was taken, so its own stride counts, and not the current one.
         if frame.stride != self._last_stored_stride:
             # The stride has grown, so drop the earlier frames that lie between its multiples.
             self._frame_by_observation = {

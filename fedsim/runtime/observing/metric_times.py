@@ -15,9 +15,16 @@ Value = TypeVar("Value")
 NOTICEABLE_SECONDS = 10.0  # seconds of metrics from which on a user may want to save them
 
 
-def _interval_key(metric: str, intervals: Mapping[str, float]) -> str:
-    """Return the key that sets a metric's interval: its own name if that is listed, or else `loss` for `loss.worst`."""
-    return metric if metric in intervals else metric.partition(".")[0]
+def _keys_of_intervals(metrics: Sequence[str], intervals: Mapping[str, float]) -> dict[str, str]:
+    """Return for each metric the key of `intervals` that applies to it. Metrics without an interval are left out."""
+    key_by_metric = {}
+    for metric in metrics:
+        without_suffix = metric.partition(".")[0]  # `loss` for `loss.worst`
+        if metric in intervals:
+            key_by_metric[metric] = metric
+        elif without_suffix in intervals:
+            key_by_metric[metric] = without_suffix
+    return key_by_metric
 
 
 def _n_whole_intervals(clock: float, interval: float) -> int:
@@ -39,13 +46,15 @@ class MetricTimes:
 
     def __init__(self, names: Sequence[str], intervals: Mapping[str, float], every: float) -> None:
         """Check the `intervals`, and find that of each recorded metric. `every` is the interval of observations."""
-        interval_key_of = {metric: _interval_key(metric, intervals) for metric in names}
+        # A key of `intervals` may apply to several metrics: `loss` also sets the interval of `loss.worst`.
+        key_by_metric = _keys_of_intervals(names, intervals)
+        used_keys = key_by_metric.values()
         for key, interval in intervals.items():
-            if key not in interval_key_of.values():
+            if key not in used_keys:
                 raise InputError(f"record.intervals: {key!r} is not recorded. Use one of {few(names)}")
             if interval < every:
                 raise InputError(f"record.intervals: got {interval:g} for {key}. Use at least record.every, {every:g}")
-        self._intervals = {metric: intervals[key] for metric, key in interval_key_of.items() if key in intervals}
+        self._intervals = {metric: intervals[key] for metric, key in key_by_metric.items()}
         self._every = every
         self._is_first_observation = True
         self.seconds = dict.fromkeys(names, 0.0)  # the real time that each metric has taken so far
@@ -65,9 +74,11 @@ class MetricTimes:
 
     def timed(self, name: str, compute: Callable[..., Value], *arguments: Any) -> Value:
         """Return `compute(*arguments)`, and add its time, without compilation, to that of the metric."""
-        start_time = time.perf_counter() - COMPILATION.seconds
+        # The real time minus the total time of compilation is a clock that stands still during compilation.
+        clock_before = time.perf_counter() - COMPILATION.seconds
         value = compute(*arguments)
-        self.seconds[name] += time.perf_counter() - COMPILATION.seconds - start_time
+        clock_after = time.perf_counter() - COMPILATION.seconds
+        self.seconds[name] += clock_after - clock_before
         return value
 
     def advise(self, optimisation_seconds: float) -> None:

@@ -84,8 +84,36 @@ class _Models(NamedTuple):
     predictions: Cache
 
 
-class _WithScaledTerm:
-    """A problem whose composite term r has a factor, because `f + factor r` has the minimiser of `f / factor + r`."""
+def _new_model_cache(x: Models, common: torch.Tensor, predictions: Cache) -> dict[str, _Models]:
+    """Return a cache for the models of one observation, by name. It starts with the models x that the nodes train.
+
+    `Observer._cached_model` adds the algorithm's further models when a metric first needs them.
+    """
+    return {USUAL_MODEL: _Models(rows=x, common=common, predictions=predictions)}
+
+
+class _AlgorithmPrediction(NamedTuple):
+    """The algorithm's own way to compute outputs, with the further models that it reads at one observation.
+
+    Attributes:
+        function: `(model, inputs, *further_models) -> outputs`.
+        further_models: one tensor `[rows, dim]` for each further argument, such as the nodes' personal models.
+        means: the mean `[dim]` of each of these over the nodes.
+    """
+
+    function: Callable[..., Any]
+    further_models: Sequence[Models]
+    means: Sequence[torch.Tensor]
+
+    def predictor_for_row(self, row: int | None) -> Callable[..., torch.Tensor]:
+        """Return `function` with the further models filled in: those of the node in `row`, or for None their means."""
+        if row is None:
+            return partial(_predict, self.function, self.means)
+        return partial(_predict, self.function, [rows[row] for rows in self.further_models])
+
+
+class _WithScaledRegulariser:
+    """A problem whose regulariser r is replaced by `factor * r`, as far as `prox` is concerned."""
 
     def __init__(self, problem: Problem, factor: float) -> None:
         self._problem = problem
@@ -133,49 +161,50 @@ class Observer:
         """
         evaluation = evaluation or Evaluation()
         tuned_on = evaluation.tuned_on  # the metric by which a study selects its best run
-
-        # Store what the metrics can refer to.
-        self._model_names = evaluation.models
-        self._prediction = evaluation.prediction
-        self._prediction_model_names = _model_names_in_signature(self._prediction, self._model_names)
-        self._scores = evaluation.scores or Scores(problem, layout, {}, Path())
-        self.model_by_name: Callable[[str], Models] | None = None  # The run sets it.
         self._problem = problem
         self._layout = layout
+        self._store_models_and_scores(evaluation)
         self._is_builtin = comes_with_fedsim(problem)
-
-        # The optimum of a large problem is expensive, so it is only computed if one of these metrics needs it.
-        wanted_metrics = None if names is None else (*names, tuned_on)
-        optimum_of_all_nodes = _optimum_for(problem, wanted_metrics)
-        self._goal = goal_of(problem)  # "minimum", "equilibrium" or "bilevel"
-        # Private variables are coordinates that each node has for itself. They come last in a model.
-        self._private_dim = private_dim(problem)
         self._notes: list[str] = []
 
-        # Decide which nodes count, since the optimum depends on them.
-        self._choose_counted_nodes(attack)
+        # Find the optimum with which the models are compared. It depends on the nodes that count.
+        optimum_of_all_nodes = _optimum_for(problem, names, tuned_on)
+        self._goal = goal_of(problem)  # "minimum", "equilibrium" or "bilevel"
+        self._private_dim = private_dim(problem)  # how many last coordinates of a model each node has for itself
+        self._store_counted_nodes(attack)
         self.optimum = self._optimum_of_counted_nodes(optimum_of_all_nodes)
+        self._optimal_loss: float | None = None  # objective at the optimum, computed on first use
 
-        # Store the functions of all available metrics, and then choose from them. The defaults depend on the optimum.
-        self._collect_metrics(of_algorithm=own)
+        # Choose from the available metrics. The default choice depends on whether there is an optimum.
+        self._store_metric_functions(of_algorithm=own)
         self.names = self._names_to_record(names, tuned_on)
         self._note_unrecorded_scores()
         self._stationarity_step = self._checked_step(step)
-        self._optimal_loss: float | None = None  # objective at the optimum
 
         # Raise an error if a chosen metric is unknown, or if the run lacks something that it needs.
         self._check_and_register_names()
         self._check_optimum_and_step()
-        self.times = MetricTimes(self.names, intervals={}, every=1.0)  # A run replaces it with its own intervals.
+        # By default, every observation computes all metrics. A run replaces `times` to apply `record.intervals`.
+        self.times = MetricTimes(self.names, intervals={}, every=1.0)
 
-    def _choose_counted_nodes(self, attack: Attack | None) -> None:
+    def _store_models_and_scores(self, evaluation: Evaluation) -> None:
+        """Store the algorithm's further models and the scores, to which the names of metrics can refer."""
+        self._model_names = evaluation.models
+        self.model_by_name: Callable[[str], Models] | None = None  # The run sets it.
+        self._prediction = evaluation.prediction
+        self._prediction_model_names = _model_names_in_signature(self._prediction, self._model_names)
+        # By default, there are only the built-in scores. They load no files, so the folder `base` does not matter.
+        self._scores = evaluation.scores or Scores(self._problem, self._layout, custom={}, base=Path())
+
+    def _store_counted_nodes(self, attack: Attack | None) -> None:
         """Leave the Byzantine nodes and the unseen clients out of the metrics and the objective.
 
         Unseen clients never train, and have the last node numbers. This method sets four attributes:
 
         - `_is_uncounted` marks the nodes that are left out, among all n nodes.
         - `_is_row_uncounted` is the part `[rows, 1]` of this mask for this rank's nodes, or None if all nodes count.
-        - `_n_counted` is the number of the other nodes, and `_mean_weight` is their mean weight in the objective.
+        - `_n_counted` is the number of the nodes that count.
+        - `_mean_counted_weight` is their mean weight in the objective.
         """
         n = self._layout.n
         n_unseen = self._problem.unseen_clients
@@ -184,40 +213,33 @@ class Observer:
         self._n_counted = int((~self._is_uncounted).sum())
         self._is_row_uncounted = None
         # `problem.scale` has the weight of each node. Over all nodes, the mean weight is taken to be 1.
-        self._mean_weight = 1.0
+        self._mean_counted_weight = 1.0
         if attack is not None or n_unseen:
-            self._mean_weight = float(self._problem.scale[~self._is_uncounted].mean())
+            self._mean_counted_weight = float(self._problem.scale[~self._is_uncounted].mean())
             self._is_row_uncounted = torch.from_numpy(self._is_uncounted[self._layout.nodes])[:, None]
 
-    def _collect_metrics(self, of_algorithm: Mapping[str, Callable[[torch.Tensor], float | None]] | None) -> None:
-        """Store the functions of the problem's metrics, or those of the algorithm, which replace them all.
+    @property
+    def _counts_all_nodes(self) -> bool:
+        """Whether the run has neither an attack of Byzantine nodes nor unseen clients."""
+        return self._is_row_uncounted is None
 
-        - `_mean_model_metrics` map the mean model to one number.
-        - `_node_model_metrics` map the models of this rank's nodes to one number for each node.
-        - `client_metrics` do the same on each node's own held-out records, and are added to `_node_model_metrics`.
-        """
+    def _store_metric_functions(
+        self, of_algorithm: Mapping[str, Callable[[torch.Tensor], float | None]] | None
+    ) -> None:
+        """Store the functions of the problem's metrics by name. If the algorithm has metrics, they replace them all."""
         problem = self._problem
         self._uses_algorithm_metrics = of_algorithm is not None
         if of_algorithm is None:
-            self._mean_model_metrics = problem.metrics()
-            self._node_model_metrics = dict(problem.local_metrics())
-            self.client_metrics = problem.own_metrics()
+            of_mean = problem.metrics()  # `metric(mean)` is one number.
+            of_nodes = dict(problem.local_metrics())  # `metric(x)` has a number for each node's model.
+            of_clients = problem.own_metrics()  # `metric(x, nodes)` tests each node's model on its own records.
         else:
-            self._mean_model_metrics = of_algorithm
-            self._node_model_metrics = {}
-            self.client_metrics = {}
-        self._note_guessed_directions()
-        # `Scores` computes those of type `TestScore`, together with all other scores of the same predictions.
-        all_metrics = {**self._mean_model_metrics, **self._node_model_metrics, **self.client_metrics}
-        self._delegated_to_scores = {name for name, metric in all_metrics.items() if isinstance(metric, TestScore)}
-        # Given the numbers of this rank's nodes, a client metric is called like any other metric of the nodes' models.
-        for name, metric in self.client_metrics.items():
-            self._node_model_metrics[name] = partial(_of_nodes, metric, self._layout.nodes)
-
-    def _note_guessed_directions(self) -> None:
-        """Add a note for each metric that counts higher values as better only because of its name."""
-        names = dict.fromkeys([*self._mean_model_metrics, *self._node_model_metrics])
-        self._notes += filter(None, map(direction_note, names))
+            of_mean, of_nodes, of_clients = of_algorithm, {}, {}
+        self._mean_model_metrics = of_mean
+        self._node_model_metrics = of_nodes | _with_nodes_filled_in(of_clients, self._layout.nodes)
+        self.client_metrics = of_clients
+        self._delegated_to_scores = _names_of_test_scores({**of_mean, **of_nodes, **of_clients})
+        self._notes += _notes_on_guessed_directions([*of_mean, *of_nodes])
 
     def _names_to_record(self, requested: Sequence[str] | None, tuned_on: str) -> tuple[str, ...]:
         """Return the requested metrics or the default ones, followed by those that tuning needs.
@@ -350,16 +372,23 @@ class Observer:
         """
         if optimum_of_all_nodes is None:
             return None
-        if self._is_row_uncounted is None:  # All nodes count.
+        if self._counts_all_nodes:
             # If each node has `_private_dim` coordinates for itself, the optimum has a row for each node.
             return optimum_of_all_nodes[self._layout.nodes] if self._private_dim else optimum_of_all_nodes
-        if self._goal != "minimum":  # `minimiser` cannot solve an equilibrium or a bilevel problem.
+        if self._goal != "minimum":  # fedsim cannot solve an equilibrium or a bilevel problem for a subset of nodes.
             return None
-        # Let f be the mean of the counted nodes' weighted losses, and r the regulariser. Their weights average to
-        # `_mean_weight` instead of 1, so the objective is `f / _mean_weight + r`. It has the same minimiser as
-        # `f + _mean_weight * r`.
-        problem = cast("Problem", _WithScaledTerm(self._problem, self._mean_weight))
-        return minimiser(problem, np.flatnonzero(~self._is_uncounted))
+        return self._minimiser_of_counted_nodes()
+
+    def _minimiser_of_counted_nodes(self) -> torch.Tensor | None:
+        """Compute the minimiser of `mean(w_i f_i) / mean(w_i) + r`, or return None if that is not possible.
+
+        Node i has the weight w_i and the loss f_i, and r is the regulariser. The means are over the nodes that count.
+        """
+        counted_nodes = np.flatnonzero(~self._is_uncounted)
+        # `minimiser` does not divide by mean(w_i), so it gets the objective times this number, which has the same
+        # minimiser: `mean(w_i f_i) + mean(w_i) r`.
+        problem = _WithScaledRegulariser(self._problem, factor=self._mean_counted_weight)
+        return minimiser(cast("Problem", problem), counted_nodes)
 
     @property
     def notes(self) -> list[str]:
@@ -392,36 +421,24 @@ class Observer:
 
     def _compute_metrics(self, names: Sequence[str], x: Models, common: torch.Tensor) -> dict[str, float | None]:
         """Return these metrics of the nodes' models x, and time each. `common` is the server's or the mean model."""
-        models = {USUAL_MODEL: _Models(x, common, self._new_cache())}
-        with self._repeatable():
-            return {name: self.times.timed(name, self._evaluate_named_metric, name, models) for name in names}
+        # The metrics share this cache, so that each model and its predictions are computed only once.
+        model_cache = _new_model_cache(x, common, self._new_prediction_cache())
+        with self._fixed_random_seed():  # A custom metric may draw random numbers.
+            return {name: self.times.timed(name, self._evaluate_named_metric, name, model_cache) for name in names}
 
-    def _new_cache(self) -> Cache:
+    def _new_prediction_cache(self) -> Cache:
         """Return a cache for the model outputs of one observation.
 
-        It starts empty, unless the algorithm has its own function to compute outputs. `Scores` then finds this function
-        under the key `PREDICTION`.
+        It starts empty, unless the algorithm has its own function to compute outputs. `Scores` then gets this function
+        through the key `PREDICTION`.
         """
         if self._prediction is None:
             return {}
-        return {PREDICTION: self._predictor_by_node(self._prediction)}
-
-    def _predictor_by_node(self, function: Callable[..., Any]) -> Callable[[int | None], Callable[..., torch.Tensor]]:
-        """Return `predictor_of(row)`, which gives the function `(model, inputs) -> outputs` of the node in that row.
-
-        The algorithm predicts with `function(model, inputs, *further_models)`. Further models are other vectors of a
-        node, such as a personal model. This method looks them up and averages them now, once for all predictors.
-        `predictor_of(None)` uses their means over nodes.
-        """
-        further_models = [self._rows_of(name) for name in self._prediction_model_names]  # each `[rows, dim]`
-        mean_further_models = [self.mean_of(rows)[0] for rows in further_models]  # each `[dim]`
-
-        def predictor_of(row: int | None) -> Callable[..., torch.Tensor]:
-            if row is None:
-                return partial(_predict, function, mean_further_models)
-            return partial(_predict, function, [rows[row] for rows in further_models])
-
-        return predictor_of
+        # The function may read further models of a node, such as a personal one.
+        further_models = [self._rows_of(name) for name in self._prediction_model_names]
+        means = [self.mean_of(rows)[0] for rows in further_models]
+        prediction = _AlgorithmPrediction(self._prediction, further_models, means)
+        return {PREDICTION: prediction.predictor_for_row}
 
     @property
     def can_postpone_metrics(self) -> bool:
@@ -495,7 +512,7 @@ class Observer:
     def _cached_model(self, model_name: str, cache: dict[str, _Models]) -> _Models:
         """Return each node's version of a named model, and their common one. Each model is computed once, and cached.
 
-        `cache` must already have the entry `USUAL_MODEL`, with the models that the nodes train.
+        `cache` comes from `_new_model_cache`, so its entry `USUAL_MODEL` has the models that the nodes train.
         """
         if model_name in cache:
             return cache[model_name]
@@ -520,15 +537,19 @@ class Observer:
         models = self._cached_model(model_name, cache)
         if metric == "test_perplexity":
             return _perplexity(self._test_loss(models))
-        if self._is_score_or_unknown(metric):  # Unknown names were rejected before the run.
+        if self._is_left_to_scores(metric):
             # A score, such as `test_f1`, is a function of the models' predictions on held-out records.
             return self._scores(
                 metric, models.rows, models.common, left_out=self._is_uncounted, cache=models.predictions
             )
-        # Consensus refers to the nodes' mean. If the algorithm has further models, `common` may differ from that.
-        if metric == "consensus" and self._model_names:
-            return self._metric(metric, models.rows, self.mean_of(models.rows))
+        if metric == "consensus":  # It compares the nodes with their mean, even if there is a server's model.
+            return self._metric(metric, models.rows, self._mean_model(models))
         return self._metric(metric, models.rows, models.common)
+
+    def _mean_model(self, models: _Models) -> torch.Tensor:
+        """Return the mean of the nodes' models, without computing it again if `models.common` is known to be it."""
+        may_have_server_model = bool(self._model_names)  # It would be one of the algorithm's further models.
+        return self.mean_of(models.rows) if may_have_server_model else models.common
 
     def _test_loss(self, model: _Models) -> float | None:
         """Return the test loss of the common model, from `Scores` or from the function of the problem or algorithm."""
@@ -536,7 +557,7 @@ class Observer:
             return self._scores("test_loss", model.rows, model.common, self._is_uncounted, model.predictions)
         return self._mean_model_metrics["test_loss"](model.common)
 
-    def _is_score_or_unknown(self, name: str) -> bool:
+    def _is_left_to_scores(self, name: str) -> bool:
         """Return whether a metric, such as `test_f1`, is passed on to `Scores`, which computes it from predictions.
 
         This includes every name for which the observer has no function, even if it is no valid score.
@@ -560,9 +581,9 @@ class Observer:
         - the problem's `client_metrics`, each computed by `self._scores` or by the problem's own function;
         - all other recorded scores on the nodes' own records, such as `own_test_f1`.
         """
-        cache = self._new_cache()
+        cache = self._new_prediction_cache()
         columns = {}
-        with self._repeatable():
+        with self._fixed_random_seed():
             for name, metric in self.client_metrics.items():
                 if name in self._delegated_to_scores:
                     columns[name] = self._scores.of_nodes(name, x, cache)
@@ -571,21 +592,20 @@ class Observer:
         self._add_own_scores(columns, x, cache)
         return columns
 
-    def _add_own_scores(self, columns: dict[str, torch.Tensor], x: Models, cache: Cache) -> None:
+    def _add_own_scores(self, columns: dict[str, torch.Tensor], x: Models, predictions: Cache) -> None:
         """Complete `columns` with the run's scores of each node on its own held-out data, such as `own_test_f1`.
 
-        Each new column is `[rows]`, and existing columns stay. x has the models that the nodes train, and `cache` has
-        their predictions so far. A name such as `personal.own_test_f1` scores another model of the algorithm instead.
+        Each new column is `[rows]`, and existing columns stay. x has the models that the nodes train, with their
+        `predictions` so far. A name such as `personal.own_test_f1` scores another model of the algorithm instead.
         """
         own_scores = self._recorded_own_scores()
         missing = {column: (model_name, score) for column, model_name, score in own_scores if column not in columns}
         if not missing:
             return
-        # `_cached_model` looks models up in this cache, and adds the others. It must start with the entry for x.
-        models_by_name = {USUAL_MODEL: _Models(x, self.server_or_mean_model(x), cache)}
+        model_cache = _new_model_cache(x, self.server_or_mean_model(x), predictions)
         for column, (model_name, score) in missing.items():
-            node_models = self._cached_model(model_name, models_by_name)
-            columns[column] = self._scores.of_nodes(score, node_models.rows, node_models.predictions)
+            models = self._cached_model(model_name, model_cache)
+            columns[column] = self._scores.of_nodes(score, models.rows, models.predictions)
 
     def _recorded_own_scores(self) -> Iterator[tuple[str, str, str]]:
         """Yield `(column, model, score)` for each recorded metric that scores the nodes on their own held-out data."""
@@ -599,7 +619,7 @@ class Observer:
                 column = score if model == USUAL_MODEL else f"{model}.{score}"  # "server.own_test_f1"
                 yield column, model, score
 
-    def _repeatable(self) -> AbstractContextManager[None]:
+    def _fixed_random_seed(self) -> AbstractContextManager[None]:
         """Return a context with a fixed seed, because custom problems may use random numbers for a metric."""
         return nullcontext() if self._is_builtin else seeded(0)
 
@@ -686,7 +706,15 @@ class Observer:
         return mean_losses + torch.cat([problem.composite(point) for point in points.split(1)]).numpy(force=True)
 
     def _mean_losses(self, points: torch.Tensor) -> NDArray:
-        """Return the mean of the nodes' losses at each of the `points [count, dim]`."""
+        """Return the weighted mean of the nodes' losses at each of the `points [count, dim]`.
+
+        With the losses f_i and the weights w_i, this is `mean(w_i f_i) / mean(w_i)`. Both means leave out Byzantine
+        nodes and clients that never train.
+        """
+        return self._mean_of_counted_rows(self._weighted_losses(points)) / self._mean_counted_weight
+
+    def _weighted_losses(self, points: torch.Tensor) -> NDArray:
+        """Return the loss of each node, times its weight, at each of the `points [count, dim]`: `[nodes, count]`."""
         nodes = self._layout.nodes
         count = len(points)
         if count == 1:
@@ -696,9 +724,7 @@ class Observer:
             point_of_pair = torch.from_numpy(np.tile(points.numpy(), (len(nodes), 1)))
             node_of_pair = nodes.repeat(count)
             losses = self._problem.loss(point_of_pair, node_of_pair)
-        losses_by_node = losses.numpy(force=True).reshape(-1, count)  # `[nodes, count]`
-        # Each loss includes the weight of its node, so the division gives a weighted mean.
-        return self._mean_of_counted_rows(losses_by_node) / self._mean_weight
+        return losses.numpy(force=True).reshape(-1, count)
 
     def own_loss(self, x: Models, parameters: torch.Tensor | None = None) -> float:
         """Return the mean over honest nodes of `f_i(x_i)`, the loss of every node's own model on its own data.
@@ -758,16 +784,17 @@ class Observer:
         return float((mapping**2).sum())
 
     def _mean_gradient_at(self, point: torch.Tensor) -> torch.Tensor:
-        """Return the weighted mean `[1, dim]` of the nodes' gradients at a point.
+        """Return the weighted mean of the nodes' gradients at a point, `mean(w_i g_i) / mean(w_i)`, as `[1, dim]`.
 
         In some problems, each node has the last coordinates for itself (private variables). These are not averaged.
         The result is then `[rows, dim]`: each row has the mean in the shared coordinates, and its node's gradient in
         the others.
         """
         point_of_each_node = point.expand(self._layout.rows, -1).contiguous()
-        gradients = self._problem.gradient(point_of_each_node, self._layout.nodes)  # They include the nodes' weights.
-        if self._mean_weight != 1:  # A division would copy the gradients of all nodes.
-            gradients = gradients / self._mean_weight
+        gradients = self._problem.gradient(point_of_each_node, self._layout.nodes)  # weight w_i times gradient g_i
+        # mean(w_i) is 1, unless Byzantine nodes or unseen clients are left out. Dividing by 1 would only cost a copy.
+        if self._mean_counted_weight != 1:
+            gradients = gradients / self._mean_counted_weight
         return self._with_private_variables(self.mean_of(gradients), gradients)
 
     def mean_of(self, values: Models) -> torch.Tensor:
@@ -800,32 +827,29 @@ class Observer:
         The mean leaves out Byzantine nodes and clients that never train. If each node has some coordinates for itself
         (`_private_dim`), `point` has a separate row for each node.
         """
-        # `_mean_squares` needs x as one tensor, and the same point for all nodes. This branch handles the other cases.
         if self._private_dim or isinstance(x, RowBlocks):
-            distance_column = self._row_squared_distances(x, point)[:, None]  # `[rows, 1]`
-            means = self._mean_of_counted_rows(distance_column)
-        else:
-            stack_of_one_observation = x[:, None]  # `[nodes, 1, width]`
-            means = self._mean_squares(stack_of_one_observation, point)
-        return float(means[0])  # There is only one mean.
+            return self._mean_of_counted_numbers(self._row_squared_distances(x, point))
+        # For one tensor and one point, the code for several observations is reused, with a single observation.
+        stack = x[:, None]  # `[nodes, 1, width]`
+        return float(self._mean_squares(stack, point)[0])
+
+    def _mean_of_counted_numbers(self, numbers: NDArray[np.float64]) -> float:
+        """Return the mean over the nodes that count, given one number for each of this rank's nodes."""
+        column = numbers[:, None]
+        return float(self._mean_of_counted_rows(column)[0])
 
     def _mean_squares(self, stack: torch.Tensor, points: torch.Tensor) -> NDArray[np.float64]:
         """Return for each observation the mean over nodes of the squared distance from a point, `[observations]`.
 
-        `stack` is `[nodes, observations, width]`. `points` has one point for each observation, or one for all. Only
-        the first `dim` coordinates count, and not the buffers after them: `squared_distances` ignores all columns that
-        its points do not have.
+        `stack` has the models `[nodes, observations, width]`. `points` has one point for each observation, or one for
+        all. Only the first `dim` coordinates count, and not the buffers after them.
         """
-        rows = stack.numpy(force=True)
-        width = stack.shape[2]
-        points_without_buffers = points.numpy(force=True).reshape(-1, points.shape[-1])[:, : self._problem.dim]
-        if alike(stack):  # All nodes have the same model, so the first one gives the mean.
-            return squared_distances(rows[0], points_without_buffers)
-        # With two observations, the flat rows belong to the observations 0, 1, 0, 1, ... `squared_distances` repeats
-        # its points in the same order.
-        flat_distances = squared_distances(rows.reshape(-1, width), points_without_buffers)
-        distances_by_node = flat_distances.reshape(len(rows), -1)  # `[nodes, observations]`
-        return self._mean_of_counted_rows(distances_by_node)
+        models = stack.numpy(force=True)
+        point_rows = points.numpy(force=True).reshape(-1, points.shape[-1])  # A single vector becomes one row.
+        centres = point_rows[:, : self._problem.dim]
+        if alike(stack):  # All nodes have the same model, so the distances of the first one are the means.
+            return squared_distances(models[0], centres)
+        return self._mean_of_counted_rows(_squared_distances_in_stack(models, centres))
 
     def errors(self, x: Models) -> NDArray[np.float64]:
         """Return the squared distance `[rows]` of each node's model from the optimum.
@@ -842,16 +866,15 @@ class Observer:
     def _row_squared_distances(self, x: Models, point: torch.Tensor) -> NDArray[np.float64]:
         """Return the squared distance `[rows]` of each row of x from a point.
 
+        Only the first `dim` coordinates count, and not the buffers after them, such as the statistics of batch norm.
         If some coordinates are private to the nodes, `point` has a separate row for each row of x.
         """
         dim = self._problem.dim
-        # The columns after the first `dim` are buffers, such as the statistics of batch norm, and do not count.
-        centres = point.detach().reshape(-1, point.shape[-1])[:, :dim]  # `[1, dim]` or `[rows, dim]`
-        if self._private_dim:
+        point_rows = point.detach().reshape(-1, point.shape[-1])  # A single vector becomes one row.
+        centres = point_rows[:, :dim]
+        if self._private_dim:  # Each row of x has its own centre.
             return squares(as_tensor(x)[:, :dim] - centres).numpy(force=True)
-        blocks = in_blocks(x)
-        centre_on_device = centres.to(blocks[0].device, torch.float64)
-        return blocks.of_each_row(partial(_squares_from, centre_on_device))
+        return _squared_distances_from_one_centre(x, centres)
 
     def _is_node_metric_with_suffix(self, name: str) -> bool:
         """Return whether a name is `METRIC.SUFFIX`, for a metric that is evaluated on each node's model.
@@ -869,14 +892,9 @@ class Observer:
         allowed = [name for name in self._available_metrics() if name not in meaningless]
         for full_name in self.names:
             _, name = self._model_and_metric(full_name)
-            if self._is_score_or_unknown(name):
-                # A score of predictions, such as `test_f1`, need not be in `allowed`. `Scores` checks it instead.
-                was_registered = self._scores.register_if_score(name)
-                if was_registered:
-                    continue
-                self._refuse_score_of_unknown_model(name)
-            # The name is that of an ordinary metric, or it is unknown.
-            self._check_metric(name, allowed, meaningless)
+            is_score = self._register_if_score(name)
+            if not is_score:
+                self._check_metric(name, allowed, meaningless)
 
     def _available_metrics(self) -> list[str]:
         """Return the names of the built-in metrics and of those of the problem."""
@@ -898,18 +916,24 @@ class Observer:
             names += ("stationarity",)
         return names
 
-    def _refuse_score_of_unknown_model(self, unknown_name: str) -> None:
-        """Raise a helpful error if an unknown metric has the form MODEL.SCORE, such as `teacher.test_f1`.
+    def _register_if_score(self, name: str) -> bool:
+        """Return whether a name is a score of predictions, such as `test_f1`. If so, `Scores` checks and registers it.
 
-        The caller has stripped the name of any model that exists. So if a prefix remains, there is no such model.
+        The caller has already removed the prefix of a model that exists, such as `server.`.
+
+        Raises:
+            InputError: the name is a score of a model that does not exist, such as `teacher.test_f1`.
         """
-        model, _, rest = unknown_name.partition(".")
-        ends_with_score = score_in(rest) is not None
-        if ends_with_score:
+        if not self._is_left_to_scores(name):
+            return False
+        if self._scores.register_if_score(name):
+            return True
+        model, _, rest = name.partition(".")
+        is_score_of_unknown_model = score_in(rest) is not None
+        if is_score_of_unknown_model:
             models = ", ".join(dict.fromkeys(("server", *self._model_names)))
-            raise InputError(
-                f"record.metrics: this method has no model {model!r}, as in {unknown_name!r}. Use {models}"
-            )
+            raise InputError(f"record.metrics: this method has no model {model!r}, as in {name!r}. Use {models}")
+        return False
 
     def _check_metric(self, name: str, allowed: Sequence[str], meaningless: Collection[str]) -> None:
         """Raise an error if a metric has no meaning for this problem, or is unknown."""
@@ -962,17 +986,19 @@ def _model_names_in_signature(
     return arguments
 
 
-def _optimum_for(problem: Problem, names: Sequence[str] | None) -> torch.Tensor | None:
+def _optimum_for(problem: Problem, names: Sequence[str] | None, tuned_on: str) -> torch.Tensor | None:
     """Return the problem's optimum, or None if it has none or it is not worth computing.
 
-    A small problem always computes its optimum. For a large one, this can take longer than the run, so one of the
-    metrics `names` must need it. `names=None` stands for the default metrics, which do.
+    A small problem always computes its optimum. For a large one, this can take longer than the run, so a metric must
+    need it: one of `names`, or `tuned_on`, by which a study selects. `names=None` means the defaults, which need it.
     """
     is_small = problem.dim * int(problem.records.sum()) <= SMALL_PROBLEM_SIZE
     if is_small:
         return problem.optimum()
     # A name may begin with that of a model, as in `server.distance`.
-    needs_optimum = names is None or any(name.rpartition(".")[2] in METRICS_NEEDING_OPTIMUM for name in names)
+    needs_optimum = names is None or any(
+        name.rpartition(".")[2] in METRICS_NEEDING_OPTIMUM for name in (*names, tuned_on)
+    )
     if not needs_optimum:
         return None
     with announced_if_slow("the optimum, for the metric distance", "set record.metrics: [loss, consensus]"):
@@ -998,6 +1024,24 @@ def _hint_for(name: str, allowed: Sequence[str]) -> str:
     return f" (metrics of held-out records need {needs}, and accuracy needs classes, as does perplexity)"
 
 
+def _squared_distances_in_stack(stack: NDArray, points: NDArray) -> NDArray[np.float64]:
+    """Return `||stack[i, t, :dim] - points[t]||^2` for each node i and observation t, `[nodes, observations]`.
+
+    `points` is `[observations, dim]`, or `[1, dim]` if all observations have the same point.
+    """
+    n_nodes, n_observations, width = stack.shape
+    rows = stack.reshape(-1, width)  # all observations of node 0, then all of node 1, and so on
+    # `squared_distances` starts again with the first point after the last one, and so for each node.
+    return squared_distances(rows, points).reshape(n_nodes, n_observations)
+
+
+def _squared_distances_from_one_centre(x: Models, centre: torch.Tensor) -> NDArray[np.float64]:
+    """Return `||x[i, :dim] - centre||^2` for each row i and `centre [1, dim]`, without joining the blocks of x."""
+    blocks = in_blocks(x)
+    centre_on_device = centre.to(blocks[0].device, torch.float64)
+    return blocks.of_each_row(partial(_squares_from, centre_on_device))
+
+
 def _squares_from(point: torch.Tensor, rows: torch.Tensor) -> NDArray[np.float64]:
     """Return the squared distance of each row from `point [1, dim]`. Only the first `dim` columns of a row count."""
     if rows.is_cpu:
@@ -1013,6 +1057,24 @@ def _perplexity(loss: float | None) -> float | None:
     if loss is None:
         return None
     return math.exp(loss) if loss < MAX_LOSS_FOR_PERPLEXITY else math.inf
+
+
+def _names_of_test_scores(metrics: Mapping[str, Any]) -> set[str]:
+    """Return the names of the metrics that `Scores` computes, together with all other scores of their predictions."""
+    return {name for name, metric in metrics.items() if isinstance(metric, TestScore)}
+
+
+def _notes_on_guessed_directions(names: Sequence[str]) -> list[str]:
+    """Return a note for each metric for which fedsim guesses from its name that higher values are better."""
+    notes = [direction_note(name) for name in dict.fromkeys(names)]  # None if fedsim makes no such guess
+    return [note for note in notes if note is not None]
+
+
+def _with_nodes_filled_in(
+    metrics: Mapping[str, Callable[..., torch.Tensor]], nodes: NDArray[np.int64]
+) -> dict[str, Callable[[torch.Tensor], torch.Tensor]]:
+    """Turn each function `metric(x, nodes)` into a function of x alone, for these node numbers."""
+    return {name: partial(_of_nodes, metric, nodes) for name, metric in metrics.items()}
 
 
 def _of_nodes(metric: Callable[..., torch.Tensor], nodes: NDArray[np.int64], x: torch.Tensor) -> torch.Tensor:

@@ -177,14 +177,18 @@ class ModelSaver:
     def _should_save_client_scores(self) -> bool:
         """Return whether to save the final scores of each client on its own held-out records.
 
-        A privacy guarantee does not cover such scores. A private run therefore only saves them if the scenario already
-        records an `own_test` metric.
+        The clients must have test or validation records of their own. A privacy guarantee does not cover such scores,
+        so a private run only saves them if the scenario already records an `own_test` metric.
         """
         p = self._prepared
         are_client_scores_recorded = any(name.startswith("own_test") for name in self._observer.names)
         if p.setting.privacy is not None and not are_client_scores_recorded:
             return False
-        return bool(self._observer.client_metrics or p.problem.has_records("validation", own=True))
+        has_metrics_on_own_test_records = bool(self._observer.client_metrics)
+        if has_metrics_on_own_test_records:
+            return True
+        # There may still be scores on validation records to save, such as `own_validation_loss`.
+        return bool(p.problem.has_records("validation", own=True))
 
     def _write_clients(self, by_client: dict[str, NDArray[Any]]) -> None:
         """Write these metrics of the clients, after their numbers of training and test records."""

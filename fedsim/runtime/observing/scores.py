@@ -42,6 +42,12 @@ Cache = dict[tuple[str, ...], Any]
 # row of the models, or for the common model if the row is None.
 PREDICTION = ("prediction",)
 
+# The scope is the prefix of a score's name. It says which models are scored, and on which records.
+_COMMON_MODEL = ""  # the server's or the mean model, on the common records
+_NODES_ON_COMMON_RECORDS = "node_"  # one score for each node's model
+_NODES_ON_OWN_RECORDS = "own_"  # one score for each node's model
+_POOLED = "pooled_"  # one score for the predictions of all nodes on their own records
+
 
 def _sklearn_score(name: str, *arguments: torch.Tensor, **options: Any) -> float:
     from sklearn import metrics
@@ -75,16 +81,15 @@ def _f1(p: Predictions) -> float:
 
 
 def _has_diverged(p: Predictions) -> bool:
-    """Return whether a loss or an output is nan, or both the outputs and the losses have an infinite value."""
+    """Return whether the losses or the outputs show that the model has diverged."""
     if p.losses.isnan().any():
         return True
-    if p.outputs is None:
+    if p.outputs is None or p.outputs.isfinite().all():
         return False
-    if p.outputs.isfinite().all():
-        return False
-    # An infinite output alone is no divergence: masked classes have infinite outputs, but a finite loss.
-    has_infinite_loss = not p.losses.isfinite().all()
-    return has_infinite_loss or bool(p.outputs.isnan().any())
+    if p.outputs.isnan().any():
+        return True
+    # Some output is infinite. A masked class has such an output too, so it only counts together with an infinite loss.
+    return bool(p.losses.isinf().any())
 
 
 def _auc(p: Predictions) -> float:
@@ -195,7 +200,23 @@ class _ScoreName(NamedTuple):
     @property
     def has_value_per_node(self) -> bool:
         """Whether each node's model is scored, on its own records (`own_`) or on the common ones (`node_`)."""
-        return self.scope in ("own_", "node_")
+        return self.scope in (_NODES_ON_OWN_RECORDS, _NODES_ON_COMMON_RECORDS)
+
+
+def _uses_own_records(scope: str) -> bool:
+    """Return whether the scores of this scope need separate held-out records for each node."""
+    return scope in (_NODES_ON_OWN_RECORDS, _POOLED)
+
+
+def _predictor_of_algorithm(cache: Cache, row: int | None) -> Callable[..., torch.Tensor] | None:
+    """Return the algorithm's own function `(model, inputs) -> outputs`, or None if the algorithm has none.
+
+    The function differs between nodes. `row` is the index of a node on this rank, or None for the common model.
+    """
+    if PREDICTION not in cache:
+        return None
+    predictor_for_row = cache[PREDICTION]  # The observer has put it there when it created the cache.
+    return predictor_for_row(row)
 
 
 class Scores:
@@ -306,8 +327,9 @@ class Scores:
 
     def _check_computable(self, name: str, parts: _ScoreName) -> None:
         """Raise an error if the run lacks the function, the records or the clients that a score's name asks for."""
-        is_further_test_set = parts.split not in ("test", "validation")
-        if is_further_test_set and parts.scope in ("own_", "pooled_"):
+        # A problem may have further test sets with names, as in `test_noisy_f1`. They are not divided among the nodes.
+        is_named_test_set = parts.split not in ("test", "validation")
+        if is_named_test_set and _uses_own_records(parts.scope):
             raise InputError(f"record.metrics: all nodes share the records of {name!r}. Remove {parts.scope}")
         self._check_score_exists(name, parts.function)
         self._check_records_exist(name, parts.scope, parts.split)
@@ -325,12 +347,8 @@ class Scores:
         )
 
     def _check_records_exist(self, metric: str, scope: str, split: str) -> None:
-        """Raise an error if the problem lacks the records that a metric needs. `split` is "test", for example.
-
-        The scopes `own_` and `pooled_` both need each node's own records: one scores them node by node, and the other
-        all together.
-        """
-        are_own = scope in ("own_", "pooled_")
+        """Raise an error if the problem lacks the records that a metric needs. `split` is "test", for example."""
+        are_own = _uses_own_records(scope)
         if self._problem.has_records(split, own=are_own):
             return
         if split != "test":
@@ -353,15 +371,16 @@ class Scores:
         """
         parts = self._parse_name(name)
         if parts.has_value_per_node:
+            # `own_test_f1` or `node_test_f1`: each node gets a score, and these are summarised.
             counted = self._counted_nodes(parts.suffix, left_out)
             return self.summary(name, parts.suffix, self.of_nodes(name, x, cache), counted)
-        if parts.scope == "pooled_":
-            # Each node predicts its own records, and all predictions are scored together.
-            by_node = self._predictions("own_", parts.split, x, cache)
+        if parts.scope == _POOLED:
+            # `pooled_test_f1`: each node predicts its own records, and all predictions are scored together.
+            by_node = self._predictions(_NODES_ON_OWN_RECORDS, parts.split, x, cache)
             predictions = self._pooled_predictions(by_node, self._counted_nodes(parts.suffix, left_out))
         else:
-            # The name has no prefix: the common model is scored on the common records.
-            (predictions,) = self._predictions("", parts.split, common, cache)
+            # `test_f1`: the common model is scored on the common records.
+            predictions = self._predictions(_COMMON_MODEL, parts.split, common, cache)[0]
         value = self._score(parts.function, predictions)
         return None if math.isnan(value) else value
 
@@ -451,41 +470,45 @@ class Scores:
     def _predictions(self, scope: str, split: str, x: Models, cache: Cache) -> list[Predictions]:
         """Return the predictions on the records `split`, such as "test". They are computed once, and then cached.
 
-        | scope | x | predictions |
-        |---|---|---|
-        | "" | the common model | one, on the common records |
-        | "node_" | the models of this rank's nodes | one for each node, on the common records |
-        | "own_" | the models of this rank's nodes | one for each node, on its own records |
+        The list has one item for each model in x. With the scope `_COMMON_MODEL`, x is that one model. With the other
+        scopes, x has the models of this rank's nodes.
         """
         if (scope, split) in cache:
             return cache[scope, split]
-        if scope == "":
-            predictions = [self._predict(x[0], split, cache, row=None, node=None, on_own_records=False)]
+        if scope == _COMMON_MODEL:
+            predictor = _predictor_of_algorithm(cache, row=None)
+            predictions = [self._predict(x[0], split, predictor, node=None, on_own_records=False)]
         else:
             nodes = self._layout.nodes.tolist()
-            models = each_model(x, self._device_of_shared_models)
+            on_own_records = scope == _NODES_ON_OWN_RECORDS
             predictions = [
-                self._predict(model, split, cache, row=row, node=nodes[row], on_own_records=scope == "own_")
-                for row, model in enumerate(models)
+                self._predict(model, split, _predictor_of_algorithm(cache, row), nodes[row], on_own_records)
+                for row, model in enumerate(each_model(x, self._device_of_shared_models))
             ]
         cache[scope, split] = predictions
         return predictions
 
     def _predict(
-        self, model: torch.Tensor, split: str, cache: Cache, row: int | None, node: int | None, on_own_records: bool
+        self,
+        model: torch.Tensor,
+        split: str,
+        predictor: Callable[..., torch.Tensor] | None,
+        node: int | None,
+        on_own_records: bool,
     ) -> Predictions:
         """Return the predictions of one model on the records `split`, such as "test".
 
-        `node` is the number of the model's node, and `row` its index on this rank. Both are None for the common model.
+        Args:
+            predictor: the algorithm's function `(model, inputs) -> outputs`, or None for the plain forward pass.
+            node: the number of the model's node, or None for the common model.
+            on_own_records: whether to use the records of this node instead of the common ones.
         """
         owner_of_records = node if on_own_records else None
         # A node may have changed Python attributes of its module. Its model is evaluated with these values.
         states = self._problem.node_states
         with states.viewing(node) if states else nullcontext():
-            if PREDICTION not in cache:
+            if predictor is None:
                 return self._problem.predictions(model, split, owner_of_records, self._needs_outputs)
-            # The algorithm predicts in its own way, with one predictor for each node and one for the common model.
-            predictor = cache[PREDICTION](row)
             return self._problem.predictions_by(predictor, model, split, owner_of_records, self._needs_outputs)
 
     def _score(self, score_name: str, p: Predictions) -> float:
