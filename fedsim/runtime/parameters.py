@@ -179,29 +179,28 @@ def _restored(present: Any, saved: Any) -> Any:
     if not isinstance(saved, Mapping):
         return saved
     if is_dataclass(present) and not isinstance(present, type):
-        return _restored_dataclass(present, saved)
+        return _with_saved_fields(_instance_to_fill(present, saved.get(CLASS)), saved)
     if CLASS not in saved:
         return _restored_dict(present, saved)
     # A dataclass was saved, with the name of its class under `CLASS`, but `present` is not a dataclass.
     empty_instance = _empty_instance_of(saved[CLASS])
     if empty_instance is None:  # The class is not available.
         return present
-    return _restored_dataclass(empty_instance, saved)
+    return _with_saved_fields(empty_instance, saved)
 
 
-def _restored_dataclass(present: Any, saved: Mapping[str, Any]) -> Any:
-    """Return a dataclass with the saved class and the saved fields, to replace `present`.
-
-    If it has the class of `present`, fields that were not saved keep their present values. Otherwise, they are not set.
-    """
-    instance = _instance_to_fill(present, saved.get(CLASS))
+def _with_saved_fields(instance: Any, saved: Mapping[str, Any]) -> Any:
+    """Return a copy of a dataclass in which the fields named in `saved` have their saved values."""
     saved_names = {field.name for field in fields(instance)} & saved.keys()
-    values = {name: _restored(getattr(instance, name, None), saved[name]) for name in saved_names}
+    values = {}
+    for name in saved_names:
+        present_value = getattr(instance, name, None)  # The instance may be empty, without any field set.
+        values[name] = _restored(present_value, saved[name])
     return with_fields(instance, **values)
 
 
 def _instance_to_fill(present: Any, saved_class: str | None) -> Any:
-    """Return an instance of the saved class, or `present` if that class is no longer available.
+    """Return an empty instance of the saved class, or `present` if it has that class or the class is not available.
 
     The saved class differs from that of `present` if an update of fedsim has changed a default.
     """

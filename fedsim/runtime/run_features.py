@@ -85,11 +85,12 @@ def privacy_guard_of(p: Prepared) -> Guard | None:
     budget = _epsilon_budget(p)  # the lower one of `privacy.epsilon` and `stop.epsilon`
     seed = _noise_seed(p.scenario)
     guard = Guard(privacy, noise_multipliers, p.problem, p.layout, seed, budget)
-    # Before a release, the ledger computes epsilon to check the budget. It skips this for the `promised` releases,
-    # which are known to fit. The planned releases qualify only if the noise was calibrated for this very budget.
+    # The noise is calibrated to `privacy.epsilon`, which says nothing about a lower `stop.epsilon`.
     is_calibrated_for_budget = privacy is not None and budget == privacy.epsilon
     if guard.ledger is not None and is_calibrated_for_budget:
-        guard.ledger.promised = promised(noise_multipliers, p.algorithm.plan(p.setting))
+        # The planned releases then fit into the budget. As `promised` ones, they spare the ledger a slow check.
+        planned_releases = p.algorithm.plan(p.setting)
+        guard.ledger.promised = promised(noise_multipliers, planned_releases)
     return guard
 
 

@@ -63,9 +63,7 @@ class GracefulShutdown:
         self.has_signal = True
 
     def advance(self, runner: Runner, until: float, layout: Layout, whole: bool) -> str | None:
-        """Simulate up to `until` in short pieces, between which all ranks agree on whether to pause.
-
-        A piece need not end at `until`. The next call then continues it.
+        """Simulate up to `until` in short pieces. After each piece, all ranks agree on whether to pause.
 
         Args:
             runner: simulates the run.
@@ -78,13 +76,12 @@ class GracefulShutdown:
             `until`, or has used up a budget or its `seconds_left`.
         """
         start_time = _clock_without_compilation()
-        is_live = runner.seconds_per_unit is not None  # Only a run that follows real time has this value.
         if self._piece_length == 0:  # The very first piece is short, since the speed is not known yet.
             self._piece_length = 1.0 if whole else (until - runner.now) * FIRST_PIECE_SHARE
         while runner.now < until:
             before = runner.now
-            self._simulate_rest_of_piece(runner, until, in_whole_rounds=whole)
-            if self._piece_has_ended(layout, is_live, is_at_observation=runner.now >= until):
+            self._simulate_piece(runner, until, in_whole_rounds=whole)
+            if self._must_check_for_pause(runner, until, layout):
                 is_time_up_here = _clock_without_compilation() - start_time >= self.seconds_left
                 requests = self._end_piece(layout, is_time_up_here, in_whole_rounds=whole)
                 if requests.has_signal:
@@ -98,35 +95,48 @@ class GracefulShutdown:
         return None
 
     def _end_piece(self, layout: Layout, is_time_up_here: bool, in_whole_rounds: bool) -> _PauseRequests:
-        """After a short piece of simulation, plan the next one, and return the reasons of all ranks to pause."""
+        """After a short piece of simulation, plan the next one, and return the reasons of all ranks to pause.
+
+        With `in_whole_rounds`, the length of the next piece is an integer, because a round cannot be split.
+        """
         now = time.perf_counter()
         proposed_length = self._length_of_next_piece(now - self._piece_started_at, in_whole_rounds)
         self._piece_started_at = now
-        self._piece_progress = 0.0
-        return self._agree_with_other_ranks(layout, proposed_length, is_time_up_here)
+        agreed_length, requests = self._agree_with_other_ranks(layout, proposed_length, is_time_up_here)
+        self._plan_new_piece(agreed_length)
+        return requests
 
-    def _simulate_rest_of_piece(self, runner: Runner, until: float, in_whole_rounds: bool) -> None:
-        """Simulate up to the planned end of the current piece, but not beyond the round or time `until`."""
+    def _plan_new_piece(self, length: float) -> None:
+        """Plan to simulate `length` rounds or units of time before the next check for a pause."""
+        self._piece_length = length
+        self._piece_progress = 0.0
+
+    def _simulate_piece(self, runner: Runner, until: float, in_whole_rounds: bool) -> None:
+        """Simulate up to the planned end of a piece, but not beyond the round or time `until`.
+
+        Usually this continues the current piece, which an earlier call may have left unfinished. A live run follows
+        real time, so its speed is known, and each call plans a new piece of `LIVE_PIECE_SECONDS`.
+        """
         before = runner.now
-        if runner.seconds_per_unit is not None:  # The run follows real time, and starts a new piece of fixed length.
-            self._piece_length = LIVE_PIECE_SECONDS / runner.seconds_per_unit
-            self._piece_progress = 0.0
+        if runner.seconds_per_unit is not None:  # Only a live run has this value.
+            self._plan_new_piece(LIVE_PIECE_SECONDS / runner.seconds_per_unit)
         rest = self._piece_length - self._piece_progress
         if in_whole_rounds:
             rest = max(1.0, math.floor(rest))
         runner.advance(min(until, before + rest))
         self._piece_progress += runner.now - before
 
-    def _piece_has_ended(self, layout: Layout, is_live: bool, is_at_observation: bool) -> bool:
+    def _must_check_for_pause(self, runner: Runner, until: float, layout: Layout) -> bool:
         """Return whether the ranks must now agree on signals and checkpoints, which ends a piece of simulation.
 
-        A piece ends after its planned length, and in some cases earlier at an observation. `is_live` says whether the
-        run follows real time.
+        A piece ends after its planned length. In some cases it ends earlier, when the run reaches the round or time
+        `until`, at which it is observed or saved.
         """
         if self._piece_progress >= self._piece_length * (1 - 1e-9):  # The factor allows for rounding errors.
             return True
-        if not is_at_observation:
+        if runner.now < until:
             return False
+        is_live = runner.seconds_per_unit is not None  # Only a run that follows real time has this value.
         if is_live:  # A live run never continues a piece, but starts a new one after each observation.
             return True
         if layout.size > 1:  # All ranks must decide alike. The two tests below could differ between them.
@@ -151,8 +161,10 @@ class GracefulShutdown:
         length = min(max(ideal_length, shortest), longest)
         return max(1, math.floor(length)) if in_whole_rounds else length
 
-    def _agree_with_other_ranks(self, layout: Layout, proposed_length: float, is_time_up_here: bool) -> _PauseRequests:
-        """Agree on whether to pause, and set the length of the next piece of simulation. All ranks call this.
+    def _agree_with_other_ranks(
+        self, layout: Layout, proposed_length: float, is_time_up_here: bool
+    ) -> tuple[float, _PauseRequests]:
+        """Return the agreed length of the next piece of simulation, and the reasons to pause. All ranks call this.
 
         A signal on any rank counts. Rank 0 decides everything else.
         """
@@ -164,8 +176,7 @@ class GracefulShutdown:
         has_signal = any(has_signal_there for has_signal_there, *_ in messages)
         message_of_rank_0 = messages[0].tolist()
         _, agreed_length, is_time_up, is_checkpoint_due = message_of_rank_0
-        self._piece_length = agreed_length
-        return _PauseRequests(has_signal, bool(is_time_up), bool(is_checkpoint_due))
+        return agreed_length, _PauseRequests(has_signal, bool(is_time_up), bool(is_checkpoint_due))
 
 
 def _clock_without_compilation() -> float:

@@ -151,21 +151,26 @@ def _verdict_for_events(share: float) -> str:
 
 
 def rank_cost_lines(facts: dict[str, Any]) -> list[str]:
-    """Return a table of the nodes, neighbours and traffic of each process, from the result of `costs_by_rank`.
-
-    `facts["per"]` is the period in which traffic is counted: "mixing" in a run with rounds, or else "unit of time".
-    """
-    nodes_per_process = facts["rows"]
-    columns = [nodes_per_process, facts["neighbours"], facts["sent"]]
-    labels = [str(rank) for rank in range(facts["ranks"])]
-    if facts["ranks"] > _MOST_LISTED_RANKS:
-        columns = [[min(column), max(column)] for column in columns]
-        labels = ["least", "most"]
+    """Return a table of the nodes, neighbours and traffic of each process, from the result of `costs_by_rank`."""
     is_synchronous = facts["per"] == "mixing"
     traffic_title = "models sent" if is_synchronous else "exchanges with others"
     period = "round" if is_synchronous else facts["per"]
     head = f"  {'process':<8}{'nodes':>8}{'neighbours':>12}  {traffic_title} per {period}"
     table = []
-    for label, nodes, neighbours, sent in zip(labels, *columns, strict=True):
-        table.append(f"  {label:<8}{nodes:>8}{neighbours:>12}  {sent:>{len(traffic_title)}.6g}")
+    for label, nodes, neighbours, sent in _table_entries(facts):
+        traffic = f"{sent:.6g}".rjust(len(traffic_title))
+        table.append(f"  {label:<8}{nodes:>8}{neighbours:>12}  {traffic}")
     return [head, *table, f"  {facts['ranks']} processes: {facts['verdict']}"]
+
+
+def _table_entries(facts: dict[str, Any]) -> list[tuple[str, int, int, float]]:
+    """Return `(label, nodes, neighbours, traffic)` for each process. If there are many, return only the extremes."""
+    nodes = facts["rows"]  # A process stores one row for each of its nodes.
+    neighbours = facts["neighbours"]
+    sent = facts["sent"]
+    if facts["ranks"] > _MOST_LISTED_RANKS:
+        return [
+            ("least", min(nodes), min(neighbours), min(sent)),
+            ("most", max(nodes), max(neighbours), max(sent)),
+        ]
+    return [(str(rank), nodes[rank], neighbours[rank], sent[rank]) for rank in range(facts["ranks"])]

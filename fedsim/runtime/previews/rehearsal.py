@@ -113,9 +113,8 @@ def _aborting_if_black_box(problem: Problem) -> Problem:
         raise _BlackBoxQueried
 
     stub: Any = copy(problem)
-    # `values` evaluates the function itself. `answers` serves the queries of a method: it calls `values` with retries.
-    stub.answers = abort
-    if problem.has_gradient:
-        return stub  # The gradient differentiates `values`, which must therefore still work.
-    stub.values = abort
+    stub.answers = abort  # All queries of a method go through `answers`.
+    # `values` evaluates the function directly, and so bypasses `answers`. Only a gradient is allowed to do this.
+    if not problem.has_gradient:
+        stub.values = abort
     return stub
