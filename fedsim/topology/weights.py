@@ -87,10 +87,12 @@ class Weights:
         """
         new_row_matrix = None if self.row is None else without_edges(self.row, used, weight_goes_to="receiver")
         if self.is_doubly_stochastic:
-            # If the columns still sum to 1, one matrix continues to serve as both `row` and `column`.
-            new_weights = Weights.of(new_row_matrix)
-            if new_weights.column is not None:
-                return new_weights
+            # `Weights.of` tests the sums of the new matrix, and sets `column` to None unless its columns sum to 1.
+            tested = Weights.of(new_row_matrix)
+            columns_still_sum_to_1 = tested.column is not None
+            if columns_still_sum_to_1:
+                return tested  # One matrix continues to serve as both `row` and `column`.
+        # In all other cases, `column` needs a separate matrix.
         new_column_matrix = None if self.column is None else without_edges(self.column, used, weight_goes_to="sender")
         return Weights(new_row_matrix, new_column_matrix)
 
@@ -127,11 +129,13 @@ def without_edges(
 
     entries = matrix.tocoo()
     receivers, senders = entries.row.astype(np.int64), entries.col.astype(np.int64)
-    is_moved = (receivers != senders) & ~used(receivers, senders)
-    new_owners = receivers if weight_goes_to == "receiver" else senders
-    rows = np.where(is_moved, new_owners, receivers)
-    columns = np.where(is_moved, new_owners, senders)
-    return coo_array((entries.data, (rows, columns)), shape=matrix.shape).tocsr()
+    is_unused_edge = (receivers != senders) & ~used(receivers, senders)
+    # The entry (i, j) of an unused edge moves to the diagonal: to (i, i) for the receiver, or to (j, j) for the sender.
+    place_on_diagonal = receivers if weight_goes_to == "receiver" else senders
+    new_rows = np.where(is_unused_edge, place_on_diagonal, receivers)
+    new_columns = np.where(is_unused_edge, place_on_diagonal, senders)
+    # Several entries may now have the same place on the diagonal. `tocsr` adds them up.
+    return coo_array((entries.data, (new_rows, new_columns)), shape=matrix.shape).tocsr()
 
 
 def checked(matrix: Any, topology: Topology) -> Weights:
@@ -231,14 +235,17 @@ class WeightSequence:
         return refined_contraction(matrices_of_period, estimate)
 
     def _exact_contraction(self, n: int, period: int) -> float:
-        """Return the contraction per round, from the spectral radius of the product of the matrices of one period."""
-        # Mixing the identity gives this product without the mean, as `exp(log_norm) * normalised_product`.
-        normalised_product, log_norm = self._mix_disagreement(np.eye(n), n_warm_up=0, n_counted=period)
+        """Return the contraction per round: the period-th root of the spectral radius of a matrix M.
+
+        M mixes for one period and removes the mean. The mean never shrinks, so with it the radius would be at least 1.
+        """
+        # Applying these steps to the identity gives M itself, in two parts: `M = exp(log_norm) * normalised_matrix`.
+        normalised_matrix, log_norm = self._mix_disagreement(np.eye(n), n_warm_up=0, n_counted=period)
         if log_norm == -np.inf:
-            return 0.0
-        normalised_radius = float(np.abs(np.linalg.eigvals(normalised_product)).max())
-        # This is the period-th root of the product's spectral radius, `exp(log_norm) * normalised_radius`.
-        return float(np.exp(log_norm / period)) * normalised_radius ** (1 / period)
+            return 0.0  # The nodes reach consensus within one period.
+        normalised_radius = float(np.abs(np.linalg.eigvals(normalised_matrix)).max())
+        root_of_norm = float(np.exp(log_norm / period))
+        return root_of_norm * normalised_radius ** (1 / period)
 
     def _estimated_contraction(self, n: int, period: int) -> float:
         """Estimate the contraction per round by power iteration on four random vectors.

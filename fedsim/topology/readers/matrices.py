@@ -91,7 +91,7 @@ def _may_be_title(row: Sequence[str]) -> bool:
 
 
 def _matrix_with_or_without_names(file: str, cells: Cells, header: bool | None, accepts_2x2: bool) -> TextMatrix | None:
-    """Return the matrix in a table, or None. Try names on both sides, then no names, and then names on one side.
+    """Return the matrix in a table, or None. Its rows, its columns, both or neither may have names.
 
     `header` says whether the first row has names (None: unknown). A 2 x 2 table of whole numbers may also be a list of
     two edges, so it only counts as a matrix with `accepts_2x2`.
@@ -110,15 +110,17 @@ def _matrix_with_or_without_names(file: str, cells: Cells, header: bool | None, 
         if named is not None:
             return named
 
-    may_lack_header = header in (False, None)
     is_square = len(cells) == width
-    if may_lack_header and is_square:
-        values = _as_numbers(cells)  # None if the cells are no numbers
-        if values is not None:
-            is_ambiguous = not accepts_2x2 and _may_be_two_edges(values)
-            return None if is_ambiguous else TextMatrix(values)
+    if not is_square:
+        return _named_on_one_side(cells, header)
 
-    return _named_on_one_side(cells, header)
+    may_lack_header = header in (False, None)
+    values = _as_numbers(cells) if may_lack_header else None
+    if values is not None:  # The whole table is the matrix, without names.
+        is_ambiguous = not accepts_2x2 and _may_be_two_edges(values)
+        return None if is_ambiguous else TextMatrix(values)
+
+    return _with_row_numbers(cells) if may_have_header else None
 
 
 def _may_be_two_edges(values: NDArray[np.float64]) -> bool:
@@ -143,19 +145,17 @@ def _named_on_one_side(cells: Cells, header: bool | None) -> TextMatrix | None:
     has_extra_column = width == n_rows + 1 and n_rows >= 3
     if has_extra_column and may_lack_header and _are_names(first_column):
         return _with_names([row[1:] for row in cells], first_column)
-
-    has_extra_row_and_column = n_rows == width and n_rows - 1 >= 3
-    if has_extra_row_and_column and may_have_header:
-        return _with_row_numbers(cells)
     return None
 
 
 def _with_row_numbers(cells: Cells) -> TextMatrix | None:
     """Return the adjacency matrix in a table with column names and row numbers, as R and pandas write it, or None.
 
-    The row numbers become the names of the nodes.
+    The table must be square, and needs at least three nodes. The row numbers become the names of the nodes.
     """
     row_numbers = [row[0] for row in cells[1:]]
+    if len(row_numbers) < 3:
+        return None
     column_names = cells[0][1:]
     if not (_are_consecutive(row_numbers) and _are_names(column_names)):
         return None
@@ -240,17 +240,18 @@ def _refuse_names_like_weights(file: str, corner: str, names: list[str], values:
 def _names_of_both_sides(cells: Cells) -> tuple[list[str], list[str]] | None:
     """Return the node names in the first column and in the first row of a table, or None if there are none.
 
-    The two sides must share at least two names, and at least half of the row names.
+    The two sides must share at least two names, and at least half of the row names. If they differ only in upper and
+    lower case, both get the spelling of the rows. A single node without a name is called "(no name)".
     """
     corner, *column_names = cells[0]
-    row_names = [row[0] for row in cells[1:]]
-    # One node may have an empty name, if it is the same node on both sides.
-    if column_names == row_names and _lack_one_name(column_names):
-        column_names = row_names = [name or "(no name)" for name in column_names]
-    if not (_are_names(column_names) and _are_names(row_names)):
-        return None
     if _is_weight(corner):
         return None  # The first row belongs to the matrix.
+    row_names = [row[0] for row in cells[1:]]
+    if column_names == row_names and _has_one_empty_name(row_names):
+        row_names = [name or "(no name)" for name in row_names]
+        column_names = row_names
+    if not (_are_names(column_names) and _are_names(row_names)):
+        return None
     column_names = _spelt_like_rows(column_names, row_names)
     n_common = len({*column_names} & {*row_names})
     if n_common < 2 or 2 * n_common < len(row_names):
@@ -271,7 +272,7 @@ def _spelt_like_rows(columns: list[str], rows: list[str]) -> list[str]:
     return columns
 
 
-def _lack_one_name(cells: list[str]) -> bool:
+def _has_one_empty_name(cells: list[str]) -> bool:
     """Return whether the cells name at least three nodes, of which exactly one has an empty name.
 
     The result is False if all other cells are numbers, because these may be weights.
@@ -301,8 +302,7 @@ def _refuse_other_names(file: str, rows: list[str], columns: list[str]) -> None:
 def _may_be_weights(names: list[str], values: NDArray[np.float64]) -> bool:
     """Return whether the `names` in the first row and column could instead be the weights of one more node.
 
-    `values` is the rest of the table. For example, this is either a matrix of the nodes "5" and "7", or a matrix of
-    three unnamed nodes. The second reading is plausible because the whole diagonal is empty, like the corner.
+    `values` is the rest of the table. This example has either two nodes named "5" and "7", or three unnamed nodes:
 
         -  5  7
         5  -  2
@@ -310,8 +310,12 @@ def _may_be_weights(names: list[str], values: NDArray[np.float64]) -> bool:
     """
     if _are_consecutive(names):
         return False  # Numbers that count from 0 or 1 are names.
-    is_small = len(names) < MAX_EDGE_LIST_WIDTH  # The limit for ambiguous tables is the same as for lists of edges.
-    return is_small and _are_numbers(names) and bool(np.isnan(values.diagonal()).all())
+    table_width = 1 + len(names)
+    if table_width > MAX_EDGE_LIST_WIDTH:
+        return False  # In a wide table, equal cells in the first row and column always count as names.
+    # Without names, the empty top-left cell would be on the diagonal. That fits if the rest of it is empty too.
+    has_empty_diagonal = bool(np.isnan(values.diagonal()).all())
+    return _are_numbers(names) and has_empty_diagonal
 
 
 def _refuse_totals(file: str, matrix: TextMatrix) -> None:

@@ -187,15 +187,16 @@ class _Sources:
         self.notes += [f"{key} has no effect, because every link has its own {quantity.name}" for key in unused_keys]
 
     def _overridden_matrices(self, quantity: Quantity, pairs: list[Pair]) -> list[str]:
-        """Return the names of the settings, such as `latency_ms`, that give a matrix for this quantity in vain.
+        """Return the names of the settings, such as `latency_ms`, whose matrix of this quantity is never used.
 
-        A matrix has no effect if the columns of the graph file already have a value for every link in `pairs`.
+        The graph file has priority. So no matrix is used if the file's columns have a value for every link in `pairs`.
         """
-        covered_links = {link for value_by_link in self._values_from_columns(quantity) for link in value_by_link}
-        covered_links |= {(receiver, sender) for sender, receiver in covered_links}
-        if not covered_links.issuperset(pairs):
+        links_with_value = {link for value_by_link in self._values_from_columns(quantity) for link in value_by_link}
+        links_with_value |= {(receiver, sender) for sender, receiver in links_with_value}
+        if not links_with_value.issuperset(pairs):
             return []
-        return [key for key in self._matrices if key in quantity.factor_by_key]
+        names_of_quantity = quantity.factor_by_key.keys()  # For latencies, these are `latency_ms` and `rtt_ms`.
+        return [setting for setting in self._matrices if setting in names_of_quantity]
 
     def _default_keys(self, quantity: Quantity) -> list[str]:
         """Return the names of the settings, such as `latency_ms`, with which the user has given a default value.

@@ -75,8 +75,8 @@ def metis(file: str, text: str) -> ListedGraph | None:
     The header may continue with `flags`, which announce sizes and weights. Return None if the text has another format.
 
     Raises:
-        InputError: there is a line for each node, but the neighbours do not form an undirected graph with the number of
-            edges in the header.
+        InputError: the text is clearly meant as METIS, but an edge is listed at only one of its ends, or the number of
+            edges differs from the header.
     """
     lines = _metis_lines(text)
     head = _metis_header(lines)
@@ -91,14 +91,14 @@ def metis(file: str, text: str) -> ListedGraph | None:
     if has_both_directions and len(pairs) == 2 * head.edges:
         return _metis_graph(file, head.nodes, pairs, weights)
 
-    # The text is either a faulty METIS file, or a plain list whose first edge only looks like a header.
+    # The edges are faulty. Either of two signs shows that the text is still meant as METIS.
     header_has_flags = head.flags is not None
-    lines_look_like_metis = len(node_lines) == head.nodes and has_both_directions
-    if header_has_flags or lines_look_like_metis:
+    is_only_edge_count_wrong = has_both_directions and len(node_lines) == head.nodes
+    if header_has_flags or is_only_edge_count_wrong:
         n_listed = len({frozenset(pair) for pair in pairs})
         why = "METIS counts each edge once" if has_both_directions else "Each edge must be on the lines of both ends"
         raise InputError(f"{file}: its lines list {n_listed} edges, and the header says {head.edges}. {why}")
-    return None
+    return None  # The text may be a plain list of edges, whose first edge only looks like a header.
 
 
 def _metis_graph(file: str, n_nodes: int, pairs: list[tuple[int, int]], weights: list[str | None]) -> ListedGraph:
@@ -150,9 +150,11 @@ def _metis_neighbours(
     pairs = list[tuple[int, int]]()
     weights = list[str | None]()
     for node, fields in enumerate(lines, start=1):
-        lacks_last_weight = (len(fields) - first_neighbour_place) % fields_per_neighbour != 0
-        if fields and lacks_last_weight:
-            return None
+        if not fields:
+            continue  # An empty line is a node without neighbours.
+        n_edge_fields = len(fields) - first_neighbour_place
+        if has_edge_weights and n_edge_fields % 2 == 1:
+            return None  # Neighbours and weights must come in pairs.
         for place in range(first_neighbour_place, len(fields), fields_per_neighbour):
             neighbour = fields[place]
             if not (neighbour.isdecimal() and 1 <= int(neighbour) <= head.nodes):
@@ -254,17 +256,16 @@ class _Pajek:
         self.is_two_way.append(self.section.startswith("*edges"))
 
     def directed(self) -> bool | None:
-        """Return True if all edges are directed, and False if none is.
-
-        Return None if the file has both `*Edges` and `*Arcs`, or if it ends with a matrix and each edge has a reverse.
-        """
+        """Return True if all edges are directed, False if all are undirected, and None if the file leaves it open."""
+        # A matrix does not declare directions. If each edge has a reverse, it may stand for either kind of graph.
+        # Only the type of the last section is stored, so the edges of an earlier matrix simply count as directed.
         ends_with_matrix = self.section == "*matrix"
         if ends_with_matrix and {(v, u) for u, v in self.edges} == set(self.edges):
             return None
         if all(self.is_two_way):
             return False
         if any(self.is_two_way):
-            return None
+            return None  # The file has both directed and undirected edges.
         return True
 
 
@@ -389,16 +390,20 @@ def _gdf_tables(text: str) -> tuple[dict[str, str], list[dict[str, str]]]:
 
 def _gdf_rows(text: str) -> list[list[str]]:
     """Return the cells of each row that is not empty, without their quotes. A quoted cell may contain commas."""
-
-    def in_double_quotes(cell: re.Match[str]) -> str:
-        if cell["single_quoted"] is None:
-            return cell[0]
-        return '"' + cell["single_quoted"].replace('"', '""') + '"'
-
-    # GDF has single and double quotes, but the CSV reader accepts only one kind. So 'a, b' becomes "'a, b'" first.
-    lines = _GDF_QUOTED_CELL.sub(in_double_quotes, text).split("\n")
+    # GDF has single and double quotes, but the CSV reader accepts only one kind. So single-quoted cells get double
+    # quotes in addition. The reader removes the double quotes, and `strip("'")` then removes the single ones.
+    lines = _GDF_QUOTED_CELL.sub(_in_double_quotes, text).split("\n")
     rows = ([cell.strip().strip("'") for cell in row] for row in csv.reader(lines, skipinitialspace=True))
     return [cells for cells in rows if any(cells)]
+
+
+def _in_double_quotes(quoted_cell: re.Match[str]) -> str:
+    """Put double quotes around a single-quoted cell: `'a, b'` becomes `"'a, b'"`. A double-quoted cell is unchanged."""
+    text_with_single_quotes = quoted_cell["single_quoted"]
+    if text_with_single_quotes is None:
+        return quoted_cell[0]
+    escaped_text = text_with_single_quotes.replace('"', '""')  # CSV writes a double quote inside a cell twice.
+    return f'"{escaped_text}"'
 
 
 def _gdf_header(cells: list[str]) -> tuple[str, list[str]] | None:
