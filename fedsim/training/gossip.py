@@ -94,6 +94,12 @@ class _LoopEvents(LiveEvents):
         """Let the virtual time stand still until the next call of `gossip`."""
         self._window = _Window(begin=self._now, end=self._now, real_begin=time.perf_counter(), seconds_per_unit=1.0)
 
+    def _run_clock(self, until: float, seconds_per_unit: float) -> None:
+        """Let the virtual time of `clock` advance at this pace, from now until it reaches `until`."""
+        self._window = _Window(
+            begin=self._now, end=until, real_begin=time.perf_counter(), seconds_per_unit=seconds_per_unit
+        )
+
     def clock(self) -> float:
         """Return the current virtual time. It stands still between windows."""
         window = self._window
@@ -120,9 +126,10 @@ class _LoopEvents(LiveEvents):
 
         One unit of virtual time lasts `unit` seconds.
         """
-        ticks = self._clocks.until(until)
-        self._window = _Window(begin=self._now, end=until, real_begin=time.perf_counter(), seconds_per_unit=unit)
-        self._gossip.serve(ticks, self.clock, until, unit)
+        planned_exchanges = self._clocks.until(until)  # their virtual times and their edges
+        self._run_clock(until, seconds_per_unit=unit)
+        # `serve` starts each planned exchange when `clock` reaches its time, and answers those of other nodes.
+        self._gossip.serve(planned_exchanges, self.clock, until, unit)
         self._now = until
         self._count_sent_messages()
 
@@ -163,15 +170,11 @@ class _LoopEvents(LiveEvents):
         Raises:
             InputError: the step size affects more than the change that a gradient makes.
         """
-        # `Dynamics` describe a method's update rules, and `kernel.table` converts them into the kernel's coefficients.
-        new_dynamics = algorithm.table(setting)
-        running_dynamics = self._table
-        fields_that_may_change = ("gradient_jump", "gradient_map")
-        for field_name, value in field_values(new_dynamics).items():
-            has_changed = not np.array_equal(value, field_values(running_dynamics)[field_name])
-            if has_changed and field_name not in fields_that_may_change:
-                raise InputError(f"lr: Dynamics.{field_name} of {algorithm.called} depends on it. Remove the scheduler")
-        return kernel.table(new_dynamics, self._flow, self._n_sent_coordinates)
+        running_rules = self._table
+        assert running_rules is not None
+        new_rules = algorithm.table(setting)
+        _require_same_rules_except_gradient_step(algorithm, new_rules, running_rules)
+        return kernel.table(new_rules, self._flow, self._n_sent_coordinates)  # converts the rules into coefficients
 
 
 class GossipDriver:
@@ -183,7 +186,11 @@ class GossipDriver:
     request: GradientRequest
 
     def __init__(self, method: Method, groups: Groups, job: Job, model: LoopModel) -> None:
-        """Check that a training loop can serve the method, and start it unless its start needs a gradient."""
+        """Prepare an asynchronous method, and set `request`, which tells the user's loop where to compute a gradient.
+
+        Raises:
+            Unsupported: the method does not take ordinary gradient steps.
+        """
         algorithm = method.algorithm
         assert isinstance(algorithm, DynamicsAlgorithm)
         dynamics = algorithm.table(method.setting)
@@ -201,9 +208,11 @@ class GossipDriver:
         self.wire_bytes = 0
         self._init_progress()
         self._starts_with_gradient = _start_needs_gradient(dynamics)
-        self.request = GradientRequest(self._x0, statistics=None, batch=None)
-        if not self._starts_with_gradient:
-            self._start(gradient=None)
+        if self._starts_with_gradient:
+            # The method starts later, when `answer` gets the gradient at x0.
+            self.request = GradientRequest(self._x0, statistics=None, batch=None)
+        else:
+            self._start(gradient=None)  # This also sets `request`.
         job.pause_gossip = self._gossip_until_all_arrive  # The job calls this before all ranks act together.
 
     def _init_progress(self) -> None:
@@ -226,9 +235,12 @@ class GossipDriver:
         `gradient` is the user's gradient at x0, if the start of the method needs one.
         """
         problem = self._method.problem
-        problem.trains = False  # The method gets no running statistics, only parameters.
-        problem.is_sampled = False  # The method may ask for a gradient without naming a batch.
-        # Only the start gets its gradient through `problem.ask`. Later gradients go directly to `runner.apply`.
+        # With `trains`, the engine would manage the norm layers' running statistics. They stay in the user's model.
+        problem.trains = False
+        # With `is_sampled`, the problem would reject a request for a gradient that names no batch.
+        problem.is_sampled = False
+        # `ask` is the callback from which the problem gets gradients. It is only set for the start of the method,
+        # because later gradients go directly to `runner.apply`.
         problem.ask = lambda _: gradient  # pyright: ignore[reportAttributeAccessIssue]
         runner = self._new_runner()
         runner.start()
@@ -455,19 +467,19 @@ class GossipDriver:
     def _gossip_or_idle(self, runner: _LoopEvents, ranks: list[_Progress]) -> None:
         """Exchange messages for one window of virtual time, or sleep briefly if the ranks' loops make no progress.
 
-        A unit of virtual time stands for one step of every node. The gossip may lead the ranks' mean number of steps by
-        at most one window, so it pauses while scripts evaluate or load data.
+        Virtual time is measured in steps: at the time 100, the ranks should have taken 100 steps on average.
         """
         total_steps_per_second = sum(1 / rank.step_seconds for rank in ranks if rank.step_seconds)
         if not total_steps_per_second:
             time.sleep(IDLE_SECONDS)
             return
         seconds_per_unit = len(ranks) / total_steps_per_second  # one step at the mean speed of the ranks
-        window_units = max(WINDOW_SECONDS / seconds_per_unit, WINDOW_UNITS)
-        mean_steps = statistics.mean(rank.steps for rank in ranks)
-        window_end = min(runner.now, mean_steps) + window_units
-        may_advance = window_end > runner.now
-        if may_advance:
+        window_length = max(WINDOW_SECONDS / seconds_per_unit, WINDOW_UNITS)
+        # The gossip may be at most one window ahead of the loops, so it pauses while scripts evaluate or load data.
+        time_of_loops = statistics.mean(rank.steps for rank in ranks)
+        latest_allowed_time = time_of_loops + window_length
+        window_end = min(runner.now + window_length, latest_allowed_time)
+        if window_end > runner.now:
             runner.gossip(window_end, seconds_per_unit)
             self.wire_bytes = runner.counts.bytes
         else:
@@ -529,11 +541,24 @@ class GossipDriver:
 
 def _require_ordinary_gradient_steps(dynamics: Dynamics, method_name: str) -> None:
     """Raise an error unless the method's nodes take ordinary gradient steps, which is all that a training loop does."""
-    has_gradient_events = dynamics.node_clocks  # A node's clock triggers its gradient steps.
+    takes_gradient_steps = dynamics.node_clocks  # A node's clock triggers its gradient steps.
     uses_dual_gradients = dynamics.dual
-    if not has_gradient_events or uses_dual_gradients:
-        # The error says that the method needs nodes that compute nothing at times, which a loop cannot provide.
+    takes_ordinary_gradient_steps = takes_gradient_steps and not uses_dual_gradients
+    if not takes_ordinary_gradient_steps:
+        # There is one message for both causes. It says that the nodes would be idle: they need no gradient of the loop.
         raise cannot_give(needs=IDLE_NODES, method=method_name)
+
+
+def _require_same_rules_except_gradient_step(
+    algorithm: DynamicsAlgorithm, new_rules: Dynamics, running_rules: Dynamics
+) -> None:
+    """Raise an error if a method's update rules for a new `lr` differ in more than the effect of a gradient."""
+    fields_of_gradient_step = ("gradient_jump", "gradient_map")
+    running_values = field_values(running_rules)
+    for name, new_value in field_values(new_rules).items():
+        depends_on_lr = not np.array_equal(new_value, running_values[name])
+        if depends_on_lr and name not in fields_of_gradient_step:
+            raise InputError(f"lr: Dynamics.{name} of {algorithm.called} depends on it. Remove the scheduler")
 
 
 def _start_needs_gradient(dynamics: Dynamics) -> bool:

@@ -48,27 +48,19 @@ class Groups:
     """
 
     def __init__(self, algorithm: Algorithm, model: LoopModel) -> None:
-        """Prepare to pass `lr` and `weight_decay` from torch's parameter groups to the method.
-
-        `lr` is torch's name for the step size. The method's own values become the `defaults` of the groups.
-        """
-        # `key` names the method's step size, such as "optimiser.step". It is None if there is no single one.
-        self._algorithm, key = _with_replaceable_step_size(algorithm)
+        """Find the method's step size (`lr` in torch) and weight decay, which become the `defaults` of the groups."""
+        self._algorithm, candidate_key = _with_replaceable_step_size(algorithm)
         self._range_by_parameter_id = _ranges_by_parameter_id(model)
         optimiser = getattr(self._algorithm, "optimiser", None)
         self._optimiser = optimiser if isinstance(optimiser, SGD | Adam | Muon) else None
-        step_size = _value_at(self._algorithm, key)
-        if isinstance(step_size, int | float):
-            self.step_key = key
-            self.lr = float(step_size)
-        else:
-            # The method has no number that `lr` could replace. The groups get a dummy `lr`, which must not change.
-            self.step_key = None
-            self.lr = 1.0
+        self.step_key, self.lr = _step_key_and_initial_lr(self._algorithm, candidate_key)
         self.defaults = {"lr": self.lr, "weight_decay": self._optimiser.weight_decay if self._optimiser else 0.0}
         self.pinned_step_size: float | None = None
+        # A method that never reads its step size would ignore a scheduler, which is reported as an error.
         self._was_step_size_read = False
+        # Most methods keep one step size for a whole round. The others get the latest `lr` whenever they read it.
         self._step_may_vary_in_round = _lets_step_vary_in_round(self._algorithm)
+        # This lists the tensors' weight decays. It is None while all groups have the method's own decay.
         self._decays: list[_Decay] | None = None
 
     def update_from(self, groups: Sequence[dict[str, Any]]) -> None:
@@ -118,15 +110,13 @@ class Groups:
         return decays
 
     def _check_decay_may_differ_by_group(self) -> None:
-        """Raise an error if the method cannot use a separate weight decay for each parameter group.
-
-        An optimiser of the method cannot combine this with schedules in the algorithm, or with `decay_biases: false`.
-        """
+        """Raise an error if the method cannot use a separate weight decay for each parameter group."""
         if self._optimiser is None:
             return  # `add_decay` then adds each group's decay to the gradient, which always works.
-        has_schedules = bool(self._algorithm._changing)
-        decays_biases = getattr(self._optimiser, "decay_biases", True)  # Without this option, all tensors decay.
-        if has_schedules or not decays_biases:
+        # The method's optimiser applies the groups' decays. Two settings are not supported together with that:
+        # a schedule for a parameter of the method, and `decay_biases: false`.
+        exempts_biases = not getattr(self._optimiser, "decay_biases", True)
+        if _has_schedules(self._algorithm) or exempts_biases:
             raise InputError(
                 "weight_decay: groups with their own value exclude decay_biases: false, and schedules in the algorithm."
                 " Remove that key, or use a scheduler of torch"
@@ -180,33 +170,29 @@ class Groups:
         return overrides
 
     def _optimiser_overrides(self) -> dict[str, Any]:
-        """Return the attributes that `with_live_lr` overrides in the class of the method's optimiser, by name."""
+        """Return the attributes that are overridden in the class of the method's optimiser, by name.
+
+        - `step`, the optimiser's step size, follows torch's `lr`.
+        - `_step`, the optimiser's update rule, applies the `weight_decay` of each group.
+        """
         overrides: dict[str, Any] = {}
-        # The attribute `step` is the step size. It follows torch's `lr`.
         if self.step_key == "optimiser.step":
             overrides["step"] = self._step_property()
-        # The function `_step` is the update rule. It applies each group's `weight_decay`. An algorithm with schedules
-        # needs no such rule, because `_check_decay_may_differ_by_group` rejects groups with their own decay for it.
-        has_schedules = bool(self._algorithm._changing)
-        if self._optimiser and not has_schedules:
+        # If the method has schedules, groups may not have their own weight decay. The original update rule then stays.
+        if self._optimiser and not _has_schedules(self._algorithm):
             update_rule = type(self._optimiser)._step
             overrides["_step"] = self._decaying_step(update_rule)
         return overrides
 
     def _step_property(self) -> property:
-        """Return a property for the step size of the method or its optimiser, which follows torch's `lr`."""
+        """Return a property for the step size of a method or optimiser. It gives torch's `lr` until it is assigned."""
+        return property(fget=self._step_size_of, fset=_fix_step_size)
 
-        def get_step_size(owner: Any) -> float:
-            """Return the constant step size of this method or optimiser if it has one, and otherwise torch's `lr`."""
-            if "_fixed_step" in vars(owner):
-                return owner._fixed_step
-            return self._read_and_pin_lr()
-
-        def fix_step_size(owner: Any, value: float) -> None:
-            """Set a constant step size. This happens if a method makes a copy of itself with another step size."""
-            vars(owner)["_fixed_step"] = value
-
-        return property(get_step_size, fix_step_size)
+    def _step_size_of(self, component: Any) -> float:
+        """Return torch's `lr`, unless `_fix_step_size` has given this method or optimiser a constant step size."""
+        if "_fixed_step" in vars(component):
+            return component._fixed_step
+        return self._read_and_pin_lr()
 
     def _read_and_pin_lr(self) -> float:
         """Return `lr` for the method. A round keeps the first value that it reads, unless the method lets it vary."""
@@ -242,6 +228,19 @@ class Groups:
         return step_with_decays
 
 
+def _fix_step_size(component: Any, step_size: float) -> None:
+    """Give a method or optimiser a constant step size, so that it no longer follows torch's `lr`.
+
+    This runs for a copy such as `algorithm.derived(eta=0.1)`, which must keep the value that it was given.
+    """
+    vars(component)["_fixed_step"] = step_size  # An ordinary assignment would fail, because the class is frozen.
+
+
+def _has_schedules(algorithm: Algorithm) -> bool:
+    """Return whether a parameter of the method follows a schedule of fedsim, which is a function of the round."""
+    return bool(algorithm._changing)
+
+
 def _ranges_by_parameter_id(model: LoopModel) -> dict[int, tuple[int, int]]:
     """Return the range (begin, end) of each trained parameter in the flat parameter vector, by the parameter's `id`."""
     return dict(zip(map(id, model.layout.trained), model.parameter_ranges, strict=True))
@@ -258,22 +257,31 @@ def _lets_step_vary_in_round(algorithm: Algorithm) -> bool:
 def _with_replaceable_step_size(algorithm: Algorithm) -> tuple[Algorithm, str | None]:
     """Return the algorithm, and the dotted key of the step size that a scheduler's `lr` can replace.
 
-    The key is None if the method has no main step size, or has schedules of its own. In some methods, `eta` is only a
-    shortcut for `optimiser.step`. The result is then a copy without `eta`, and the key `optimiser.step`.
+    The key is None if the method has no main step size, or has schedules of its own.
     """
-    has_own_schedules = bool(algorithm._changing)
-    key = None if has_own_schedules else step_key(type(algorithm))
+    if _has_schedules(algorithm):
+        return algorithm, None
+    key = step_key(type(algorithm))
     if isinstance(algorithm, WithEta) and key == "eta":
-        # The method's own optimiser already has the value of `eta`. If `eta` stayed, the start of every round would
-        # copy it there again, which is too early to see the scheduler's next `lr`.
+        # This method has its step size twice, as `eta` and as `optimiser.step`. Only the second can follow a scheduler,
+        # because a round reads `eta` at its start, before the scheduler has set the next `lr`. So `eta` is removed.
         return algorithm.derived(eta=None), "optimiser.step"
     return algorithm, key
 
 
-def _value_at(component: Any, key: str | None) -> Any:
-    """Return the attribute with a dotted name such as `optimiser.step`, or None without a name."""
-    if key is None:
-        return None
+def _step_key_and_initial_lr(algorithm: Algorithm, key: str | None) -> tuple[str | None, float]:
+    """Return `key` and the method's step size under this dotted key, such as `("optimiser.step", 0.1)`.
+
+    If there is no key, or its value is no number, return None and the placeholder 1.0, since torch needs some `lr`.
+    """
+    step_size = None if key is None else _value_at(algorithm, key)
+    if isinstance(step_size, int | float):
+        return key, float(step_size)
+    return None, 1.0
+
+
+def _value_at(component: Any, key: str) -> Any:
+    """Return the attribute with a dotted name such as `optimiser.step`."""
     for name in key.split("."):
         component = getattr(component, name)
     return component

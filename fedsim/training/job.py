@@ -38,10 +38,12 @@ def joined(timeout: float) -> Job:
 
 
 def _wait_for_all_ranks(transport: Transport, meeting_name: str) -> None:
-    """Wait at a barrier without a time limit, since a script may be busy for any time. Errors quote its name."""
+    """Wait until all ranks call this. There is no time limit, since a script may be busy for any time."""
+    # A watch looks for deadlocks. These two lines tell it that this rank waits, and which name to show in its errors.
     transport.next_request(meeting_name)
-    transport.waiting = True  # lets the watch for deadlocks see that this rank is waiting
-    transport.leaves_with_all(math.inf)  # a barrier, which cannot be confused with a message of the method
+    transport.waiting = True
+    # Despite its name, `leaves_with_all` is only a barrier. It is separate from the messages of the method.
+    transport.leaves_with_all(math.inf)
     transport.waiting = False
 
 

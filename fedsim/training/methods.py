@@ -103,7 +103,8 @@ def method_of(options: Options, model: LoopModel, records: int | None, job: Job)
     algorithm = scenario.provided.algorithm or scenario.make_algorithm()
     _check_ranks_agree(algorithm, options, topology, job)
     _check_loop_can_serve(algorithm, options, has_records=records is not None)
-    # Asynchronous methods only support local (personal) layers in simulated time, but a loop runs in real time.
+    # Reject a model with local (personal) layers if the method would send them. Asynchronous methods can only keep
+    # them local in virtual (simulated) time, whereas a training loop runs in real time.
     refuse_local_layers(problem, algorithm, virtual=False)
     rounds = options.rounds or ENDLESS
     setting_without_mixing = RunSetting(problem, topology, rounds=rounds, base=scenario.base)
@@ -116,9 +117,10 @@ def method_of(options: Options, model: LoopModel, records: int | None, job: Job)
 
 def _problem_of_all_ranks(options: Options, model: LoopModel, records: int | None, job: Job) -> LoopProblem:
     """Exchange the numbers of records with the other ranks, and return the problem that stands for the user's loop."""
-    records_of_all_ranks = job.meet("a new optimiser", records)
-    record_counts = _record_counts(records_of_all_ranks)
-    return LoopProblem(model, record_counts, _weighs_samples(options.algorithm), options.L, options.mu)
+    # `meet` waits for all ranks, and returns the `value` of each. `place` names this call in errors.
+    records_by_rank = job.meet(place="a new optimiser", value=records)
+    record_counts = _record_counts(records_by_rank)
+    return LoopProblem(model, record_counts, is_weighted=_weighs_samples(options.algorithm), L=options.L, mu=options.mu)
 
 
 def _check_ranks_agree(algorithm: Algorithm, options: Options, topology: Topology, job: Job) -> None:
@@ -164,23 +166,25 @@ def _with_mixing_or_rates(scenario: Scenario, algorithm: Algorithm, setting: Run
 
 
 def _with_mixing(scenario: Scenario, setting: RunSetting) -> RunSetting:
-    """Add the scenario's mixing matrix to a setting. Several nodes with a server need none."""
+    """Return the setting with the scenario's mixing matrix. Nodes that only communicate with a server get no matrix."""
     topology = setting.topology
     if topology.n == 1:
-        # A single process mixes only with itself. The spectral constants of its setting need no edges.
-        with_identity = replace(setting, mixing=_identity())
-        return _SingleProcessSetting(**field_values(with_identity))
-    if not topology.is_server:
-        return replace(setting, mixing=mixing_of(scenario, topology), has_mixing_section=scenario.mixing is not None)
-    if scenario.mixing is not None:
-        raise InputError("mixing: nodes with a server have no neighbours. Remove it")
-    return setting
+        return _for_single_process(setting)
+    if topology.is_server:
+        if scenario.mixing is not None:
+            raise InputError("mixing: nodes with a server have no neighbours. Remove it")
+        return setting
+    return replace(setting, mixing=mixing_of(scenario, topology), has_mixing_section=scenario.mixing is not None)
 
 
-def _identity() -> WeightSequence:
+def _for_single_process(setting: RunSetting) -> RunSetting:
+    """Return the setting for a single node, which mixes only with itself: W is the 1 x 1 identity in every round."""
     from scipy.sparse import eye_array
 
-    return WeightSequence.in_turn([Weights.of(eye_array(1, format="csr"))])
+    identity = Weights.of(eye_array(1, format="csr"))
+    with_identity = replace(setting, mixing=WeightSequence.in_turn([identity]))
+    # This subclass lets methods run without edges, and has fixed numbers in place of the graph's eigenvalues.
+    return _SingleProcessSetting(**field_values(with_identity))
 
 
 def _record_counts(records: list[int | None]) -> np.ndarray:

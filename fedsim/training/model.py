@@ -126,9 +126,10 @@ class LoopModel:
         The running statistics of the training are set aside, so that `statistics` still returns them.
         """
         training_statistics = self.statistics()
-        self.write(point=row[: self.layout.dim], statistics=row[self.layout.dim :])
-        # `write` has marked the module as training, with a gradient due at this point. Mark it as evaluating instead.
-        self._loaded_point = self._no_point
+        with torch.no_grad():
+            self._write_parameters(row[: self.layout.dim])
+            self._write_statistics(row[self.layout.dim :])
+        self._loaded_point = self._no_point  # The method expects no gradient at these parameters.
         self._statistics_before_evaluation = training_statistics
 
     @torch.no_grad()
@@ -138,22 +139,28 @@ class LoopModel:
         `statistics [buffers]`, unless None, replaces the running statistics of the norm layers. The point must not
         change until the next call, because `gradient` compares the parameters with it.
         """
-        for parameter, (begin, end) in zip(self.layout.trained, self.parameter_ranges, strict=True):
-            parameter.copy_(point[begin:end].view(parameter.shape))
+        self._write_parameters(point)
         self._loaded_point = point
         self._statistics_before_evaluation = None
-        if statistics is not None and len(statistics) > 0:
+        if statistics is not None:
             self._write_statistics(statistics)
+
+    def _write_parameters(self, point: torch.Tensor) -> None:
+        """Copy the flat vector `point [dim]` into the module's trained parameters."""
+        for parameter, (begin, end) in zip(self.layout.trained, self.parameter_ranges, strict=True):
+            parameter.copy_(point[begin:end].view(parameter.shape))
 
     def _write_statistics(self, statistics: torch.Tensor) -> None:
         """Copy the running statistics `[buffers]` into the module. Counters among them are rounded."""
+        if len(statistics) == 0:
+            return
         tensors = self._statistics_tensors
         for tensor, values in zip(tensors, statistics.split([tensor.numel() for tensor in tensors]), strict=True):
             rounded = values if tensor.is_floating_point() else values.round()
             tensor.copy_(rounded.view(tensor.shape))
 
     def gradient(self, scale: torch.Tensor | None, is_skipped: bool) -> Gradient:
-        """Return the gradient that the backward pass has left in the module, and release the loaded point.
+        """Return the gradient that the backward pass has left in the module, at the point of the last `write`.
 
         Args:
             scale: the factor by which a GradScaler has multiplied the loss, or None.
@@ -162,10 +169,11 @@ class LoopModel:
         Raises:
             InputError: the script has changed the model, so that its gradient belongs to another point.
         """
+        # A trainer may have let DistributedDataParallel average gradients again. Stop that before the next pass.
         self._ddp_wrappers.switch_off_averaging()
         self._refuse_replaced_parameters()
         self._refuse_changed_values()
-        # Dropping this reference lets the method free the point's memory.
+        # The point of `write` was only kept for the last check. An empty tensor replaces it, so that it can be freed.
         self._loaded_point = self._no_point
         values, missing = self._flat_gradient(is_skipped)
         if scale is not None and not is_skipped:

@@ -250,8 +250,12 @@ class Optimizer(torch.optim.Optimizer):
 
     def train(self) -> None:
         """Undo `eval`. Without an earlier `eval`, it does nothing."""
-        if self._model.is_evaluating:
-            self._model.write(self._driver.request.point, self._model.statistics())
+        if not self._model.is_evaluating:
+            return
+        point_of_next_gradient = self._driver.request.point
+        # During an evaluation, this returns the running statistics that `eval` has set aside.
+        training_statistics = self._model.statistics()
+        self._model.write(point_of_next_gradient, training_statistics)  # This also resets `is_evaluating`.
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Reject further parameters after the method has started."""

@@ -58,6 +58,7 @@ class _RoundStart(Feature):
     def __init__(self, groups: Groups) -> None:
         self._groups = groups
         self.step_size_before_gradients: float | None = None
+        # Loading a checkpoint puts its saved `step_size_before_gradients` here. The next round uses it instead of `lr`.
         self.resumed_step_size: float | None = None
 
     def join(self, run: Run) -> None:
@@ -134,7 +135,7 @@ class RoundsDriver:
         self._device = x0.device if algorithm.on_device else torch.device("cpu")
         self._links = links_between(self._device, job.transport)
         self._method_thread: Suspended | None = None
-        self._is_loading_checkpoint = False
+        self._answers_with_zeros = False
         self.wire_bytes = 0
         self._shown_notes = set[str]()
         # The problem computes no gradients itself, but asks the user's loop for them.
@@ -144,20 +145,23 @@ class RoundsDriver:
     def _launch(self, x0: torch.Tensor, saved: dict[str, NDArray] | None) -> None:
         """Start the method from x0, or from a checkpoint, and run it until it needs its first gradient."""
         self.close()
-        # This stands in for the model until the method has built its first state. Then it becomes None.
+        # Evaluations and checkpoints use x0 as the model, until `_begin` has built the method's state and clears this.
         self._x0_before_start: torch.Tensor | None = x0.to(self._device)
         self._round_start = _RoundStart(self._groups)
         self._runner = self._new_runner(self._x0_before_start)
+        # The new thread waits until it is resumed for the first time.
         self._method_thread = Suspended(lambda: self._play(saved), self._device)
-        # The first `resume` only starts the method. It has asked for no gradient yet, so None takes the place of one.
-        self._resume(answer=[None])
+        # `_resume` always takes a list with one item, normally a gradient. The first call ignores the item.
+        start_signal = [None]
+        self._resume(start_signal)
 
     def _new_runner(self, x0: torch.Tensor) -> Rounds:
         """Return the engine that runs the rounds of the method on this node."""
         method = self._method
         transport = self._job.transport
-        # A new runner numbers its requests from 0, but the watch for stalled ranks needs numbers that only increase.
-        latest_request = transport.request
+        # The transport counts its communications in `request`. As a side effect, `Rounds(...)` resets this count to 0.
+        # It is restored below, because the watch for stalled ranks needs a count that only increases.
+        request_before_reset = transport.request
         runner = Rounds(
             self._algorithm,
             method.problem,
@@ -169,7 +173,7 @@ class RoundsDriver:
             features=[self._round_start],
             oracle=LoopOracle,
         )
-        transport.request = latest_request
+        transport.request = request_before_reset
         # The global random generators belong to the user's script, so the engine must not seed them.
         generators = runner.feature("global_generators")
         if generators is not None:
@@ -190,14 +194,19 @@ class RoundsDriver:
             self._play_rounds()
 
     def _begin(self, saved: dict[str, NDArray] | None) -> None:
-        """Run the start of the method, and then replace its result by the `saved` state, if there is one."""
-        # Loading needs an existing state. `_wait_for_gradient` answers the gradients of this start with zeros.
-        self._is_loading_checkpoint = saved is not None
-        self._runner.start()
-        self._is_loading_checkpoint = False
-        self._x0_before_start = None  # From now on, the state has the model.
+        """Build the method's first state, and then overwrite it with the checkpoint `saved`, if there is one."""
+        # A checkpoint can only be loaded into an existing state, whose values then do not matter.
+        self._start_method(with_zero_gradients=saved is not None)
+        self._x0_before_start = None  # Evaluations and checkpoints now take the model from the state, instead of x0.
         if saved is not None:
             self._restore(saved)
+
+    def _start_method(self, with_zero_gradients: bool) -> None:
+        """Build the method's first state. If it needs gradients, they come from the user's loop or are all zero."""
+        # During `start`, the method calls `_wait_for_gradient`, which returns zeros while this flag is set.
+        self._answers_with_zeros = with_zero_gradients
+        self._runner.start()
+        self._answers_with_zeros = False
 
     def _restore(self, saved: dict[str, NDArray]) -> None:
         """Give the engine the state, the counts and the step size of a checkpoint."""
@@ -226,8 +235,8 @@ class RoundsDriver:
 
         For checkpoints, this also notes the round's step size and counts its gradients.
         """
-        if self._is_loading_checkpoint:
-            return _zero_gradient(request)  # The checkpoint replaces whatever the method computes from it.
+        if self._answers_with_zeros:
+            return _zero_gradient(request)  # A checkpoint is being loaded, which will overwrite the result.
         assert self._method_thread is not None
         # A request from the user's own thread comes from `optimizer.eval()`, during which the loop cannot answer.
         if not self._method_thread.is_current_thread:
@@ -235,8 +244,8 @@ class RoundsDriver:
                 "optimizer.eval: this model needs further training, such as fine-tuning. Call eval() for the common"
                 " model, and train a copy of it"
             )
-        # The round may have read its step size already (`pinned_step_size`, otherwise None). A checkpoint taken now
-        # must store that value, because a scheduler may have changed `lr` by the time the round is resumed.
+        # A round runs up to its first gradient before the scheduler sets the next `lr`. If it has read a step size in
+        # that part, checkpoints need this older value to repeat the round. It is None if the round has read none.
         is_first_gradient = self._round_start.n_gradients_in_round == 0
         if is_first_gradient:
             self._round_start.step_size_before_gradients = self._groups.pinned_step_size
@@ -259,15 +268,19 @@ class RoundsDriver:
     def answer(self, gradient: list[Gradient]) -> None:
         """Give the algorithm its gradient, run it until it needs the next one, and show its new notes as warnings.
 
-        The gradient comes in a list of one item, which the algorithm empties, so that the caller does not keep its
-        memory.
+        `gradient` is a list with one item. The algorithm removes the item, so that the caller's reference to the list
+        does not keep the gradient in memory.
         """
-        # An empty tensor replaces the old point, whose memory the method may need.
-        self.request = self.request._replace(point=self.request.point.new_empty(0))
+        self._release_requested_point()
         self._resume(gradient)
         for note in set(self._runner.player.notes()) - self._shown_notes:
             self._shown_notes.add(note)
             warnings.warn(f"algorithm: {note}", stacklevel=4)
+
+    def _release_requested_point(self) -> None:
+        """Drop this driver's reference to the parameters of the answered request, so that their memory can be freed."""
+        empty_tensor = self.request.point.new_empty(0)
+        self.request = self.request._replace(point=empty_tensor)
 
     def batches(self, loader: Any) -> Iterator[Any]:
         """Return the batches of one epoch. All ranks call this, and compare the lengths of their loaders.
@@ -287,8 +300,11 @@ class RoundsDriver:
     def _check_loaders_are_epochs(self, lengths: list[int]) -> None:
         """Raise an error unless each rank's loader has as many batches as an epoch of the method."""
         sampling = self._algorithm.declared_batch
-        records = self._method.problem.records
-        expected = np.ones_like(records) if sampling is None else sampling.passes(records)
+        n_records_by_rank = self._method.problem.records
+        if sampling is None:
+            expected = np.ones_like(n_records_by_rank)  # Without sampling, all records of a rank form one batch.
+        else:
+            expected = sampling.passes(n_records_by_rank)  # the number of batches in one pass through the records
         if lengths != expected.tolist():
             raise InputError(
                 f"loader: the ranks have {lengths} batches, but an epoch of the method has {expected.tolist()}. Set"
@@ -343,19 +359,24 @@ class RoundsDriver:
         return saved
 
     def _saved_state(self) -> dict[str, NDArray]:
-        """Return the fields of the method's state, with the running statistics of the round's start."""
+        """Return the fields of the method's state after the last complete round, as the arrays of a checkpoint."""
+        # The fields include the norm layers' running statistics. The unfinished round may have changed them, so their
+        # values from its start are put back for a moment.
         with self._round_start.statistics_restored():
             fields = self._runner.fields()
-        return saved_fields(fields, self._runner.first_state, self._client_to_save)
+        # `saved_fields` takes the Python types of the values from the state object. For a field that each client keeps
+        # between rounds, it calls `saved_clients` to get the data.
+        return saved_fields(fields, state=self._runner.first_state, saved_clients=self._clients_to_save)
 
-    def _client_to_save(self, field: Kept) -> tuple[NDArray, NDArray]:
-        """Return the position of this rank's client among all nodes, and its value of one field of the clients' state.
+    def _clients_to_save(self, field: Kept) -> tuple[NDArray, NDArray]:
+        """Return the positions among all nodes, and the values, of this rank's clients that have stored a value.
 
-        A checkpoint saves both. They are arrays of length 1, or of length 0 until the client has participated.
+        `field` is a variable that clients keep between rounds. `field.at` lists those that have stored it, counted
+        within this rank, and `field.rows` has their values. A rank has one client, so there is at most one.
         """
-        position_in_rank = field.at
         first_position_of_rank = self._method.layout.lo
-        return position_in_rank + first_position_of_rank, field.rows
+        positions = field.at + first_position_of_rank
+        return positions, field.rows
 
     def load(self, saved: dict[str, NDArray]) -> None:
         """Continue from the result of `save`."""
