@@ -80,18 +80,19 @@ def play_all(
         until: the budget at which the runs pause, if any.
         families: for each run, the similar runs whose rounds can be computed together with it. A worker that does so
             gets the other runs of this family next.
-        pool: workers that stay alive after this call (default: new ones).
+        pool: workers to use and to keep for the next call (default: new ones). They are only stopped if a run must be
+            repeated.
 
     Raises:
         Stopped: this process has received SIGTERM.
         RunError: the workers of some runs were killed twice. The other runs have ended.
     """
-    lost = _play_in_parallel(folders, ended, until, families or {}, is_last_attempt=False, existing_pool=pool)
+    lost = _attempt_runs(folders, ended, until, families or {}, existing_pool=pool)
     if lost and pool:
-        # Idle workers hold memory, which the repetition may need.
+        # Stop the idle workers, because the repetition may need their memory.
         pool.close()
         pool.idle.clear()
-    lost_again = _play_in_parallel(lost, ended, until, families={}, is_last_attempt=True)
+    lost_again = _attempt_runs(lost, ended, until, families={}, n_workers=1, is_last_attempt=True)
     _raise_if_killed(lost_again, n_runs=len(folders))
 
 
@@ -130,13 +131,15 @@ def _next_run(
     return folder, [folder, *waiting_siblings]
 
 
-def _play_in_parallel(
+def _attempt_runs(
     folders: Sequence[Path],
     on_ended: Ended | None,
     until: Until | None,
     families: Families,
-    is_last_attempt: bool,
+    *,
     existing_pool: Pool | None = None,
+    n_workers: int | None = None,
+    is_last_attempt: bool = False,
 ) -> list[Path]:
     """Simulate the runs in worker processes, and return the folders of those that were left without a result.
 
@@ -144,30 +147,34 @@ def _play_in_parallel(
         on_ended: called with the folder of each run that needs no further attempt.
         until: the budget at which the runs pause, if any.
         families: for each run, the similar runs whose rounds can be computed together with it.
-        is_last_attempt: whether the runs get no further attempt. There is then only one worker.
         existing_pool: workers that stay alive after this call. By default, new ones are started and stopped.
+        n_workers: the number of workers. By default, each run gets one, up to the limit of the machine.
+        is_last_attempt: whether `on_ended` is also called for the runs without a result.
     """
     if not folders:
         return []
     gpus = _gpus_for(folders)
-    n_workers = 1 if is_last_attempt else min(_most_workers(gpus), len(folders))
-    message = "stopped by a signal, after a checkpoint of every active run"
+    if n_workers is None:
+        n_workers = min(_most_workers(gpus), len(folders))
+    # The workers read the user's code from a temporary file in this folder. They need no Python objects.
+    folder_for_code = folders[0].parent
     # `nullcontext` leaves an existing pool open at the end, whereas a new one is closed.
     pool_context = nullcontext(existing_pool) if existing_pool else Pool()
     with (
-        stopped_on_sigterm(message),
-        shipped(folders[0].parent, objects={}) as code,  # a file with the user's code, for the workers
+        stopped_on_sigterm("stopped by a signal, after a checkpoint of every active run"),
+        shipped(folder_for_code, objects={}) as users_code,
         pool_context as pool,
     ):
-        n_missing_workers = n_workers - len(pool.idle)
-        pool.idle += [pool.start_worker(gpus) for _ in range(n_missing_workers)]
-        dispatcher = _Dispatcher(Waiting(folders), pool, gpus, families, until, code)
-        with _terminate_workers_on_error(dispatcher.busy):
-            for folder in dispatcher.attempted_runs():
-                has_result = folder not in dispatcher.lost
-                if on_ended and (has_result or is_last_attempt):
-                    on_ended(folder)
-    return dispatcher.lost
+        _start_missing_workers(pool, n_workers, gpus)
+        dispatcher = _Dispatcher(Waiting(folders), pool, gpus, families, until, users_code)
+        lost = dispatcher.attempt_all(on_ended, is_last_attempt)
+    return lost
+
+
+def _start_missing_workers(pool: Pool, n_workers: int, gpus: Sequence[str]) -> None:
+    """Start workers until the pool has at least `n_workers` idle ones."""
+    n_missing = max(0, n_workers - len(pool.idle))
+    pool.idle += [pool.start_worker(gpus) for _ in range(n_missing)]
 
 
 class _Request(NamedTuple):
@@ -209,10 +216,23 @@ class _Dispatcher:
     lost: list[Path] = field(default_factory=list)
     answers: SimpleQueue[Answer] = field(default_factory=SimpleQueue)
 
+    def attempt_all(self, on_ended: Ended | None, is_last_attempt: bool) -> list[Path]:
+        """Let the workers simulate all waiting runs, and return the folders of those that were left without a result.
+
+        `on_ended` is called with the folder of each run that needs no further attempt.
+        """
+        with _terminate_workers_on_error(self.busy):
+            for folder in self.attempted_runs():
+                has_result = folder not in self.lost
+                if on_ended and (has_result or is_last_attempt):
+                    on_ended(folder)
+        return self.lost
+
     def attempted_runs(self) -> Iterator[Path]:
         """Keep all workers busy, and yield each run's folder when its attempt is over, with or without a result.
 
-        A run that another command has locked is not yielded, but tried again.
+        A run without a result is added to `lost` first. A run that another command has locked is not yielded, but tried
+        again.
         """
         while self.waiting or self.busy:
             while self.waiting and self.pool.idle:
@@ -281,7 +301,10 @@ def _gpus_for(folders: Sequence[Path]) -> list[str]:
 
 
 def _most_workers(gpus: Sequence[str]) -> int:
-    """Return the number of workers: one for each free core, but by default no more than the GPUs that the runs use."""
+    """Return the largest number of workers: one for each free core, but at most one for each GPU if the runs use GPUs.
+
+    If the user sets the environment variable `FEDSIM_CORES`, `free_cores` returns its value, and GPUs set no limit.
+    """
     if gpus and "FEDSIM_CORES" not in os.environ:
         return min(len(gpus), free_cores())
     return free_cores()
@@ -421,9 +444,10 @@ def _ask(worker: Worker, request: _Request, answers: SimpleQueue[Answer]) -> Non
 
 
 def _parse_answer(worker: Worker, line: bytes) -> Answer:
-    """Return the answer in a line that `main` has printed. The line is empty if the worker has died."""
+    """Return the answer in a line of two integers that a worker has printed. The line is empty if the worker died."""
     if not line.strip():
-        # Answer as if the worker had locked and attempted the run. The dispatcher then checks whether it has a result.
+        # The worker may have died before or after the end of its run. The state `ACQUIRED` means "attempted", and makes
+        # the dispatcher look for a result in the run's folder.
         return Answer(worker, State.ACQUIRED, computes_runs_together=False)
     state, computes_runs_together = map(int, line.split())
     return Answer(worker, State(state), bool(computes_runs_together))

@@ -24,18 +24,37 @@ def best_gamma(drift: torch.Tensor, correction: torch.Tensor) -> float:
 def theoretical_gamma(history: History, x: torch.Tensor, heterogeneity: float, clients: int, features: int) -> float:
     """Return gamma in [0, 1], the weight of the gradient correction by Corollary 2 of FZooS (arXiv 2308.04077).
 
-    The weight is small if the surrogates have a large error. `clients` is the number of clients, and `features` that of
-    the random features. Call `history.gradient(x)` first: it sets `history.noise` and `history.value_range` for the
-    queries near x.
+        gamma = heterogeneity / (heterogeneity + 2 error)
+
+    The correction compensates for differences between the clients, but it adds the error of their surrogates. So gamma
+    is near 1 if the differences dominate, and near 0 if the error does.
+
+    Args:
+        history: the queries of a client. Call `history.gradient(x)` first, which sets its `noise` and `value_range`.
+        x: the client's current point, `[dim]`.
+        heterogeneity: a bound on the mean squared distance between the clients' gradients and the global one.
+        clients: the number of clients.
+        features: the number of random features that approximate a surrogate.
+    """
+    scaled_error = _scaled_surrogate_error(history, x, clients, features)
+    # This error refers to values that are scaled to [0, 1]. Their squared range converts it to the function's units.
+    twice_error = 2.0 * history.value_range**2 * scaled_error
+    return heterogeneity / (heterogeneity + twice_error)
+
+
+def _scaled_surrogate_error(history: History, x: torch.Tensor, n_clients: int, n_features: int) -> float:
+    """Return the bound of FZooS on the squared error of the surrogates' gradients at x, for values scaled to [0, 1].
+
+    The error has two sources: the limited number of queries, and the approximation by random features.
     """
     dim = len(x)
-    log_inverse_delta = math.log(10.0)  # The error bound may fail with the probability delta = 0.1.
+    # With probability 1 - delta, the squared error of a gradient is at most omega times the variance of a component.
+    log_inverse_delta = math.log(10.0)  # delta = 0.1
     omega = dim + 2.0 * (math.sqrt(dim) + 1.0) * log_inverse_delta
-    # The paper's error is `omega * variance + clients * epsilon`. It gives only the order of epsilon, 1 / features.
-    scaled_error = omega * _remaining_gradient_variance(history, x) + clients / features
-    # The error refers to values that are scaled to [0, 1]. Their squared range converts it to the function's units.
-    twice_error_in_function_units = 2.0 * history.value_range**2 * scaled_error
-    return heterogeneity / (heterogeneity + twice_error_in_function_units)
+    error_from_queries = omega * _remaining_gradient_variance(history, x)
+    # Each client adds an error of the order 1 / n_features. The paper gives no constant for it, so 1 is used.
+    error_from_features = n_clients / n_features
+    return error_from_queries + error_from_features
 
 
 def _remaining_gradient_variance(history: History, x: torch.Tensor) -> float:

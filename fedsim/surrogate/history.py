@@ -18,8 +18,8 @@ class History:
         points: buffer `[capacity, dim]`, to which `add` writes. The first `count` rows are filled.
         values: buffer `[capacity]` for the function values.
         window: number of nearest queries that the surrogate uses, or None for all.
-        noise: variance of the noise of the normalised values.
-        noise_level: standard deviation of the noise of the function values themselves.
+        noise: a fixed variance that the surrogate adds to the noise of the normalised values.
+        noise_level: standard deviation of the noise of the function values, before normalisation.
 
     Attributes:
         kernel: kernel of the surrogate. Set it before the first gradient.
@@ -37,15 +37,19 @@ class History:
         noise: float,
         noise_level: float = 0.0,
     ) -> None:
+        """Store the buffers and the settings. No surrogate is fitted yet.
+
+        A fit normalises the function values to [0, 1], which divides their noise by their range. The property
+        `self.noise` is therefore not the argument `noise`, but the total `noise + (noise_level / value_range)^2`.
+        """
         self.points = points
         self.values = values
         self.count = count  # the number of filled rows in the buffers `points` and `values`
         self.kernel = Kernel("se", 1.0)  # squared exponential, until the caller sets another kernel
         self.n_noise_increases = 0  # how often a failed factorisation has multiplied the noise by ten
         self._n_nearest_queries = window  # A fit only uses this many queries, or all for None.
-        # A fit scales the function values to [0, 1]. Its noise is the sum of two parts.
-        self._scaled_noise_variance = noise  # a fixed variance, in the scaled units
-        self._function_noise_std = noise_level  # a standard deviation, in the function's own units
+        self._fixed_noise_variance = noise
+        self._function_noise_std = noise_level
         self._has_missing_values = bool((values[:count] == MISSING_VALUE).any())
         self._posterior: Posterior | None = None
         self._last_query_indices = torch.empty(0, dtype=torch.int64)
@@ -61,7 +65,7 @@ class History:
 
         It is the sum of a fixed variance and that of the function's noise, which is scaled together with the values.
         """
-        return self._scaled_noise_variance + (self._function_noise_std / (value_range or 1.0)) ** 2
+        return self._fixed_noise_variance + (self._function_noise_std / (value_range or 1.0)) ** 2
 
     def add(self, points: torch.Tensor, values: torch.Tensor) -> None:
         """Append queries `[k, dim]` and their function values `[k]`, which are nan if missing."""
@@ -117,7 +121,7 @@ class History:
 
     def mean_square_distance(self, x: torch.Tensor) -> float:
         """Return the mean squared distance of x to all queries that have a value."""
-        difference = self.points[self.nearest(x, None)] - x
+        difference = self.points[self._indices_with_values()] - x
         return float((difference * difference).sum() / max(1, len(difference)))
 
     def likelihoods(self, name: Name, x: torch.Tensor) -> torch.Tensor:

@@ -91,8 +91,16 @@ def _syrk() -> Any:
 
 
 def lower_squared_distances(z: torch.Tensor, squared_norms: torch.Tensor) -> torch.Tensor:
-    """Return `||z_i - z_j||^2` on and below the diagonal, which is the part that a factorisation reads.
+    """Return a matrix `[n, n]` that has `||z_i - z_j||^2` on and below its diagonal. Its other entries are meaningless.
 
-    Centre the points first, to avoid cancellation.
+    A Cholesky factorisation only reads this lower triangle.
+
+    Args:
+        z: the points, `[n, dim]`. The caller must have centred them, because large norms would cause cancellation.
+        squared_norms: `||z_i||^2` of each point, `[n]`.
     """
-    return lower_gram(z, -2.0).add_(squared_norms).add_(squared_norms[:, None]).clamp_(min=0.0)
+    # The squared distance is built in place from its three terms: -2 z_i . z_j + ||z_j||^2 + ||z_i||^2.
+    squares = lower_gram(z, factor=-2.0)
+    squares.add_(squared_norms)
+    squares.add_(squared_norms[:, None])
+    return squares.clamp_(min=0.0)  # Rounding errors can make an entry negative.

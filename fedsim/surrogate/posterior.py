@@ -126,11 +126,17 @@ class Posterior:
         inverse = torch.cholesky_inverse(self.factor)  # (K + noise I)^-1, [n, n]
         w = self.kernel.slope(squared_distances(offsets, z))  # [m, n]
         o_dot_z = offsets @ z.T  # [m, n]
-        w_times_inverse = w @ inverse
-        term_with_o_o = (offsets * offsets).sum(dim=1) * (w_times_inverse * w).sum(dim=1)
-        term_with_o_z = (((w * o_dot_z) @ inverse) * w).sum(dim=1)
-        term_with_z_z = ((w @ (inverse * (z @ z.T))) * w).sum(dim=1)
-        return term_with_o_o - 2.0 * term_with_o_z + term_with_z_z
+        # (o - z_j) . (o - z_k) = o . o - o . z_j - o . z_k + z_j . z_k. The two middle terms have the same sum, because
+        # `inverse` is symmetric.
+        sum_with_o_o = (offsets * offsets).sum(dim=1) * _double_sum(w, inverse, w)
+        sum_with_o_z = _double_sum(w * o_dot_z, inverse, w)
+        sum_with_z_z = _double_sum(w, inverse * (z @ z.T), w)
+        return sum_with_o_o - 2.0 * sum_with_o_z + sum_with_z_z
+
+
+def _double_sum(a: torch.Tensor, matrix: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
+    """Return `sum_jk a_j matrix_jk b_k` for each row of `a [m, n]` and the same row of `b [m, n]`, `[m]`."""
+    return ((a @ matrix) * b).sum(dim=1)
 
 
 def log_likelihood(kernel: Kernel, lower_squares: torch.Tensor, values: torch.Tensor, noise: float) -> float:

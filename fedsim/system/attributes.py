@@ -155,17 +155,23 @@ class Attributes:
     def _watch_module(self, module: torch.nn.Module, path: str) -> None:
         """Watch a module's attributes, and search them, its buffers and its submodules for further objects to watch."""
         self._attribute_dicts[path] = vars(module)
-        # Torch does not store parameters, buffers and submodules in `vars(module)` itself, but in one table each.
-        for name in _TORCH_DICT_NAMES:
-            table = getattr(module, name)
-            # TorchScript keeps these tables outside of Python.
-            if isinstance(table, dict):
-                self._attribute_dicts[f"{path}.{name}"] = table
+        self._watch_torch_dicts(module, path)
         members = (*vars(module).items(), *module._buffers.items(), *module._modules.items())
         for name, member in members:
-            # `_UNWATCHED` names torch's own bookkeeping, which includes the tables above.
-            if name not in _UNWATCHED:
+            is_bookkeeping_of_torch = name in _UNWATCHED
+            if not is_bookkeeping_of_torch:
                 self._watch(member, f"{path}.{name}")
+
+    def _watch_torch_dicts(self, module: torch.nn.Module, path: str) -> None:
+        """Watch the three dictionaries in which torch stores a module's parameters, buffers and submodules.
+
+        This detects entries that are added, replaced or removed. It does not look inside the entries.
+        """
+        for name in _TORCH_DICT_NAMES:
+            entries = getattr(module, name)
+            # TorchScript keeps them outside of Python, and has no real dictionaries.
+            if isinstance(entries, dict):
+                self._attribute_dicts[f"{path}.{name}"] = entries
 
     def changed(self) -> list[str]:
         """Return the paths, such as `model.layer.cache`, of the objects that have changed since their snapshots."""
@@ -307,12 +313,15 @@ def _snapshot(watched: Any) -> Any:
 def _matches_snapshot(current: Any, snapshot: Any) -> bool:
     """Return whether an object still equals its snapshot. The items of containers are compared by identity."""
     if isinstance(current, _Fields):
-        current_values = starmap(getattr, current.pairs)  # Each pair is an object and the name of its attribute.
+        # This tests `getattr(owner, name) is old_value` for all fields, without a slow loop in Python.
+        current_values = starmap(getattr, current.pairs)
         return all(map(is_, current_values, snapshot))
     if isinstance(current, torch.Tensor):
-        # The snapshot is a copy-on-write clone. While both share their memory, no numbers need to be compared.
-        still_shares_memory = is_unwritten(current) and current.shape == snapshot.shape
-        return still_shares_memory or torch.equal(current, snapshot)
+        # A copy-on-write snapshot also marks the original tensor, and any write removes that mark. If `is_unwritten`
+        # still finds it, the numbers need no comparison.
+        if is_unwritten(current) and current.shape == snapshot.shape:
+            return True
+        return torch.equal(current, snapshot)
     if isinstance(current, np.ndarray):
         return _are_equal(current, snapshot)
     if isinstance(current, GENERATORS):

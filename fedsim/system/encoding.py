@@ -126,8 +126,12 @@ def _encoded_container(value: Any, paths: dict[int, str]) -> Any:
 
 
 def _tensor_of_bytes(raw: bytes, shape: list[int], dtype: torch.dtype) -> torch.Tensor:
+    """Return a new tensor of this shape and type whose memory holds the bytes `raw`."""
     tensor = torch.empty(shape, dtype=dtype)
-    tensor.view(-1).view(torch.uint8).copy_(torch.tensor(np.frombuffer(raw, np.uint8)))
+    flat = tensor.view(-1)
+    # This shows the tensor's own memory as bytes, so writing to it fills the tensor.
+    bytes_of_tensor = flat.view(torch.uint8)
+    bytes_of_tensor.copy_(torch.tensor(np.frombuffer(raw, np.uint8)))
     return tensor
 
 

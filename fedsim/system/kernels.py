@@ -101,18 +101,26 @@ addressable_kernel: Any = partial(njit, cache=True, no_cfunc_wrapper=False)
 @cache
 def _cache_is_known() -> bool:
     """Return whether numba's cache has the private names that `_Cache` relies on. Say so once if it does not."""
-    # Any plain function serves to see the attributes of numba's wrapper (its dispatcher). It is never compiled.
-    plain_function = _hash.__wrapped__
-    dispatcher: Any = numba.njit(plain_function)
-    method_names = {*vars(caching.Cache), *vars(caching.IndexDataCacheFile)}
-    has_methods = {"_index_key", "_load_index"} <= method_names
-    # The class does not list the attributes of its instances, but they are among the names that `__init__` uses.
-    names_in_init = set(caching.Cache.__init__.__code__.co_names)
-    has_attributes = {"_cache_file", "_py_func"} <= names_in_init
-    if "_cache" in vars(dispatcher) and has_methods and has_attributes:
+    if _dispatcher_has_cache() and _cache_has_private_names():
         return True
     print(f"fedsim: numba {numba.__version__} has an unknown cache, so every run compiles its code", file=sys.stderr)
     return False
+
+
+def _dispatcher_has_cache() -> bool:
+    """Return whether a dispatcher, the object in which `numba.njit` wraps a function, has the attribute `_cache`."""
+    dispatcher: Any = numba.njit(lambda: None)  # It is never called, so nothing is compiled.
+    return "_cache" in vars(dispatcher)
+
+
+def _cache_has_private_names() -> bool:
+    """Return whether numba's cache classes have the private methods and attributes that fedsim uses."""
+    method_names = {*vars(caching.Cache), *vars(caching.IndexDataCacheFile)}
+    has_methods = {"_index_key", "_load_index"} <= method_names
+    # A class does not list the attributes of its instances. But `__init__` sets them, so their names occur in its code.
+    names_in_init = set(caching.Cache.__init__.__code__.co_names)
+    has_attributes = {"_cache_file", "_py_func"} <= names_in_init
+    return has_methods and has_attributes
 
 
 class _LockedFiles:

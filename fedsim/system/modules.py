@@ -25,20 +25,22 @@ FOREIGN = "torch.nn", "torch.jit", "torch.fx", "torch._", "logging", "threading"
 def copied(model: torch.nn.Module, loss: Any = None, *, share_frozen: bool = False) -> tuple[torch.nn.Module, Any]:
     """Return deep copies of a module and of its loss.
 
-    If the loss reads `model.weight`, its copy reads the copied weight. Variables that do not lead to the module stay
-    shared with the original. Unlike `deepcopy`, this keeps the hooks of parameters, and supports weights that are
-    computed from others, as with pruning.
+    If the loss uses a global variable `model`, its copy uses the copied model. A variable that has no reference to any
+    part of the model, such as a data set, is not copied.
+
+    Unlike `deepcopy`, this keeps the hooks of parameters, and supports weights that are computed from others, as with
+    pruning.
 
     Args:
         share_frozen: whether a frozen dense parameter and its copy share memory until one is written.
     """
-    # For an object whose id is in `memo`, `deepcopy` uses that entry instead of making a copy.
-    # Frozen sparse parameters always get an entry, but it is an ordinary clone, which shares no memory.
-    memo = _lazy_copies_of_frozen(model, include_dense=share_frozen)
+    # `memo` maps the id of an object to its finished copy, which `deepcopy` then uses instead of making one.
+    memo = _clones_of_frozen(model, share_frozen)
     # `deepcopy` drops the hooks of parameters, so they are copied separately and attached at the end.
     hooks = [_hooks_of(parameter) for parameter in model.parameters()]
 
     modules = [model, loss] if isinstance(loss, torch.nn.Module) else [model]
+    # The parts of the modules are copied, with everything that refers to them. Any other object is its own "copy".
     to_copy, to_share = _objects_to_copy_and_share(modules, extra_roots=[loss, hooks])
     memo |= {id(value): value for value in to_share}
     model_copy, loss_copy, hooks_copy = _deepcopy_with_functions((model, loss, hooks), to_copy, memo)
@@ -53,16 +55,17 @@ def _hooks_of(parameter: torch.Tensor) -> tuple[dict, dict]:
     return parameter._backward_hooks or {}, parameter._post_accumulate_grad_hooks or {}
 
 
-def _lazy_copies_of_frozen(model: torch.nn.Module, include_dense: bool) -> dict[int, Any]:
-    """Return copies of frozen parameters, by the ids of the originals, as a `memo` for `deepcopy`.
+def _clones_of_frozen(model: torch.nn.Module, share_dense: bool) -> dict[int, Any]:
+    """Return clones of frozen parameters, by the ids of the originals, as a `memo` for `deepcopy`.
 
-    Sparse parameters are always included. With `include_dense`, dense ones are too, as copy-on-write clones.
+    A sparse parameter always gets an ordinary clone. A dense one is only included with `share_dense`, and its clone
+    shares its memory until one of the two is written.
     """
     copies = {}
     for parameter in model.parameters():
         is_frozen = not parameter.requires_grad and type(parameter) is torch.nn.Parameter
         is_sparse = parameter.layout != torch.strided
-        if is_frozen and (include_dense or is_sparse):
+        if is_frozen and (share_dense or is_sparse):
             copies[id(parameter)] = torch.nn.Parameter(copy_on_write(parameter.detach()), requires_grad=False)
     return copies
 
@@ -157,29 +160,38 @@ class DetachedCopies(TorchFunctionMode):
 
 
 def has_attributes(value: Any) -> bool:
-    """Return whether an object is a module, or keeps its state in attributes that a user's code may change."""
+    """Return whether an object is a torch module, or keeps its state in attributes that a user's code may change."""
     if isinstance(value, torch.nn.Module):
         return True
-    return type(getattr(value, "__dict__", None)) is dict and not type(value).__module__.startswith(FOREIGN)
+    # Some objects have no `__dict__`. That of a class is a read-only view, and not a `dict`.
+    if type(getattr(value, "__dict__", None)) is not dict:
+        return False
+    # `FOREIGN` lists packages, such as `logging`, whose objects manage their state themselves.
+    return not type(value).__module__.startswith(FOREIGN)
 
 
 def _objects_to_copy_and_share(modules: list[Any], extra_roots: list[Any]) -> tuple[list[Any], list[Any]]:
     """Return the objects that a copy of some torch modules must copy, and those that it shares with the original.
 
-    The search starts at `modules` and `extra_roots`. An object must be copied if it is a part of a module, or refers to
-    such a part, directly or indirectly.
+    This divides all objects that `modules` and `extra_roots` reach. The parts of the modules, such as layers and
+    weights, are copied. So is every object that refers to a part, such as a loss function that reads a weight.
     """
-    # The parts of a module are the objects that it reaches without passing through a function.
-    parts_by_id, _ = _reachable_objects(modules, through_functions=False)
-    # Functions, methods and tuples have no state of their own. They are only copied if they lead to another part.
-    stateless_types = FunctionType | MethodType | tuple
-    stateful_part_ids = [part_id for part_id, part in parts_by_id.items() if not isinstance(part, stateless_types)]
-
+    parts = _stateful_parts(modules)
     objects_by_id, referrer_ids = _reachable_objects([*modules, *extra_roots], through_functions=True)
-    ids_to_copy = _with_all_referrers(stateful_part_ids, referrer_ids)
+    ids_to_copy = _with_all_referrers([id(part) for part in parts], referrer_ids)
     to_copy = [objects_by_id[object_id] for object_id in ids_to_copy]
     to_share = [value for object_id, value in objects_by_id.items() if object_id not in ids_to_copy]
     return to_copy, to_share
+
+
+def _stateful_parts(modules: list[Any]) -> list[Any]:
+    """Return the torch modules and the objects that they hold, such as layers, tensors and lists.
+
+    Functions, methods and tuples are left out, because they have no state themselves. The variables that a function
+    uses are not searched.
+    """
+    parts_by_id, _ = _reachable_objects(modules, through_functions=False)
+    return [part for part in parts_by_id.values() if not isinstance(part, FunctionType | MethodType | tuple)]
 
 
 def _with_all_referrers(ids: list[int], referrer_ids: dict[int, set[int]]) -> set[int]:

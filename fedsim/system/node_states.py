@@ -76,13 +76,18 @@ class NodeStates:
             self._states[node] = state
         else:
             self._states.pop(node, None)
-        for key, value in state.items():
-            # `notes` names the changed attributes. Hooks and settings that libraries store as text would clutter it.
-            path, _ = key
-            if not path.endswith(HOOKS) and not isinstance(value, str):
-                self._changed_names[name_of(key)] = None  # The dictionary serves as an ordered set.
+        self._note_changes(state)
         self._first_node_with_state = None  # The cached lowest node with a state may be outdated.
         self.version += 1
+
+    def _note_changes(self, state: State) -> None:
+        """Remember the names of the attributes in a state, to tell the user after the run which ones have changed."""
+        for key, value in state.items():
+            owner_path, _attribute_name = key  # for example, ("model.layer", "counter")
+            is_hook = owner_path.endswith(HOOKS)
+            # Hooks, and settings that libraries store as text, would clutter the note for the user.
+            if not is_hook and not isinstance(value, str):
+                self._changed_names[name_of(key)] = None  # The dictionary serves as an ordered set.
 
     def accept(self) -> None:
         """Make the current states those to which `undo` returns."""
@@ -175,11 +180,14 @@ class NodeStates:
         return np.frombuffer(text.encode(), np.uint8).copy()
 
     def _encoded_entries(self, state: State, paths: dict[int, str]) -> list[Any]:
-        """Return `[path, name, encoded value]` for each entry of a state that can be sent or saved.
+        """Return the entries of a state as lists `[path, name, encoded value]`, to send or save them.
 
-        The other entries are noted for the user. `paths` has the paths of the initial model's objects, by their ids.
+        Entries without an encoding are left out, and noted for the user. If the node has changed its hooks, all entries
+        except hooks are left out, too. `paths` has the paths of the initial model's objects, by their ids.
         """
-        if any(path.endswith(HOOKS) for path, _ in state):
+        has_changed_hooks = any(path.endswith(HOOKS) for path, _ in state)
+        if has_changed_hooks:
+            # Another attribute may claim that a hook is installed, although the receiver does not get that hook.
             return self._encoded_hooks_only(state, paths)
         entries = []
         for (path, name), value in state.items():

@@ -44,8 +44,12 @@ class Recycler:
         block = self._spare.pop() if self._spare else None
         if block is None or len(block) != size:
             block = np.empty(size, np.uint8)
-        # `lent` must live as long as any of its views. Views of a plain `block[:]` would refer directly to `block`, and
-        # not keep `lent` alive. Views of an array that is built on the buffer `block.data` do.
+        return self._lend(block)
+
+    def _lend(self, block: NDArray[np.uint8]) -> NDArray[np.uint8]:
+        """Return a second array on the memory of `block`. When that array is freed, `_take_back` gets the block."""
+        # `frombuffer` makes every view of `lent` keep `lent` alive. With `lent = block[:]`, views would only keep
+        # `block` alive, and the block could be taken back while they still use it.
         lent = np.frombuffer(block.data, np.uint8)
         finaliser = weakref.finalize(lent, _take_back, weakref.ref(self), block)
         finaliser.atexit = False  # Nothing needs recycling when the process ends.
@@ -62,7 +66,12 @@ class Recycler:
 
 
 def _take_back(owner: weakref.ref[Recycler], block: NDArray[np.uint8]) -> None:
-    recycler = owner()
+    """Keep a block that is no longer in use for its recycler, which stores at most `SPARE` blocks.
+
+    Python calls this when the array that `Recycler.block` has returned is freed. `owner` is a weak reference, so that
+    this array does not keep the recycler and its spare blocks alive.
+    """
+    recycler = owner()  # None if the recycler has been freed
     if recycler is not None and len(recycler._spare) < SPARE:
         recycler._spare.append(block)
 

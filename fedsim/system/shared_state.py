@@ -53,12 +53,17 @@ class SharedState:
         """
         self.trial_notes: list[str] = []  # notes on what the trial steps before the run have changed
         self._iterator_paths = [path for path, value in own.items() if isinstance(value, Iterator)]
-        # Inside data sets, only random generators matter. A limit of 0 bytes avoids snapshots of their arrays.
-        self._datasets = Attributes({"dataset": list(datasets)}, largest_array=0)
-        # The code of a data set may still use variables outside of it, which are watched like any others.
-        objects_in_datasets = self._datasets.objects.values()
-        self._watch_reassignments([*own.values(), *functions, *objects_in_datasets])
+        self._watch_generators_in(datasets)
+        # Like the model, a data set may have code that uses global variables.
+        search_roots = [*own.values(), *functions, *self._datasets.objects.values()]
+        # A variable can change in two ways: it gets another value, or its value is modified.
+        self._watch_reassignments(search_roots)
         self._watch_changes_in_place(ids_in_model=set(map(id, own.values())))
+
+    def _watch_generators_in(self, datasets: Iterable[Any]) -> None:
+        """Find the objects inside the data sets, and take snapshots that show whether a random generator is used."""
+        # The arrays of data sets do not matter here. With a limit of 0 bytes, none of them is copied.
+        self._datasets = Attributes({"dataset": list(datasets)}, largest_array=0)
 
     def _watch_reassignments(self, objects: list[Any]) -> None:
         """Remember each global, enclosing or class variable that the code in `objects` reaches, with its value."""
@@ -75,10 +80,11 @@ class SharedState:
             is_constant_or_code = isinstance(value, (*ATOMS, FunctionType))
             if not is_constant_or_code:
                 self._mutable_variables.append((variable.name, value))
+        # If a value is a torch module, the numbers in its parameters must be watched, too.
+        values = [_with_watchable_parameters(value) for _name, value in self._mutable_variables]
         # Each value is named by its index in `_mutable_variables`, so a change is reported by a path such as "3.cache".
-        values_by_index = {
-            str(number): _with_parameters(value) for number, (_, value) in enumerate(self._mutable_variables)
-        }
+        values_by_index = {str(index): value for index, value in enumerate(values)}
+        # The constructor takes the snapshots, and `self._contents.changed()` later compares the values with them.
         self._contents = Attributes(values_by_index, largest_array=MAX_WATCHED_BYTES)
 
     def later_notes(self) -> list[str]:
@@ -150,7 +156,7 @@ def _is_generator(attributes: Attributes, path: str) -> bool:
     return isinstance(attributes.objects.get(path), GENERATORS)
 
 
-def _with_parameters(value: Any) -> Any:
+def _with_watchable_parameters(value: Any) -> Any:
     """Prepare a value so that `Attributes`, which detects changes, also notices changed parameters of a module.
 
     `Attributes` ignores the numbers in parameters, but watches those in plain tensors. So a module becomes the pair

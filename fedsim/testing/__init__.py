@@ -17,8 +17,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Mapping, Sequence
-from functools import partial
+from collections.abc import Callable, Mapping, Sequence
 from os import PathLike
 from pathlib import Path
 from typing import Any
@@ -197,23 +196,31 @@ def _check_variants(
     `length` is the length of the runs, by default their horizon up to `LONGEST`. `has_start` says whether the user has
     chosen the initial models.
     """
-
-    def load_run(index: int, run_overrides: dict[str, Any], trial_overrides: dict[str, Any]) -> Scenario:
-        return study_of(file, sections, run_overrides | trial_overrides, short).runs[index]
-
     starts = _starts_to_try(has_start)
     runs = study_of(file, sections, overrides, short).runs
     reports = []
     for index in _first_index_of_each_variant(runs):
         run = runs[index]
-        run_overrides = overrides | _overrides_for_repetition(run)
-        # `check_algorithm` loads this run several times, and passes the `trial_overrides`.
-        load_trial = partial(load_run, index, run_overrides)
+        load_run = _loader_of_run(file, sections, overrides | _overrides_for_repetition(run), short, index)
         default_length = min(math.ceil(run.schedule["horizon"]), LONGEST)
-        reports.append(check_algorithm(load_trial, length or default_length, starts))
+        reports.append(check_algorithm(load_run, length or default_length, starts))
     first_report = reports[0]
     first_report.others = reports[1:]
     return first_report
+
+
+def _loader_of_run(
+    file: Any, sections: dict[str, Any], overrides: dict[str, Any], short: bool, index: int
+) -> Callable[[dict[str, Any]], Scenario]:
+    """Return a function that loads the run at `index` of a study, with further overrides on top of `overrides`.
+
+    `check_algorithm` uses it to repeat the run with other settings.
+    """
+
+    def load(further_overrides: dict[str, Any]) -> Scenario:
+        return study_of(file, sections, overrides | further_overrides, short).runs[index]
+
+    return load
 
 
 def _starts_to_try(has_start: bool) -> tuple[str | None, ...]:
