@@ -80,7 +80,9 @@ def _missing_packages(versions: dict[str, str | None]) -> list[str]:
 
 def _unwritable_caches() -> list[str]:
     """Return a problem for the cache of fedsim and for that of numba, if it cannot be written."""
-    default_folders = {"FEDSIM_CACHE": cache_folder(), "NUMBA_CACHE_DIR": Path(__file__).parent}
+    # By default, numba stores compiled code next to fedsim's source files. This file's folder stands for all of them.
+    source_folder = Path(__file__).parent
+    default_folders = {"FEDSIM_CACHE": cache_folder(), "NUMBA_CACHE_DIR": source_folder}
     problems = []
     for variable, default in default_folders.items():
         folder = Path(os.environ.get(variable, default))

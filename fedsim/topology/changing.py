@@ -146,21 +146,30 @@ def drawn_matching(topology: Topology, rng: np.random.Generator) -> NDArray[np.b
     """
     turn_of_edge = rng.permutation(topology.m)
     in_matching = np.zeros(topology.m, bool)
-    remaining = np.arange(topology.m)
+    is_node_free = np.ones(topology.n, bool)
+    remaining = np.arange(topology.m)  # the edges between two free nodes
     # The greedy algorithm takes an edge if its turn comes before that of every remaining edge with a common node. Each
     # pass takes all such edges at once.
     while len(remaining):
-        ends = topology.edges[remaining]  # [remaining, 2]
-        turns = turn_of_edge[remaining][:, None]  # [remaining, 1]
-        first_turn_at_node = np.full(topology.n, topology.m)  # m is later than all turns.
-        np.minimum.at(first_turn_at_node, ends, turns)
-        is_first_at_both_ends = (first_turn_at_node[ends] == turns).all(axis=1)
-        in_matching[remaining[is_first_at_both_ends]] = True
-        # Only the edges between two unmatched nodes remain.
-        is_unmatched = np.ones(topology.n, bool)
-        is_unmatched[ends[is_first_at_both_ends]] = False
-        remaining = remaining[is_unmatched[ends].all(axis=1)]
+        u, v = topology.edges[remaining].T
+        is_taken = _is_first_at_both_ends(topology, u, v, turn_of_edge[remaining])
+        in_matching[remaining[is_taken]] = True
+        is_node_free[u[is_taken]] = False
+        is_node_free[v[is_taken]] = False
+        remaining = remaining[is_node_free[u] & is_node_free[v]]
     return in_matching
+
+
+def _is_first_at_both_ends(topology: Topology, u: Ints, v: Ints, turns: Ints) -> NDArray[np.bool_]:
+    """Return for each edge `(u[k], v[k])` whether `turns[k]` is the earliest turn of the given edges at both its nodes.
+
+    The turns are distinct numbers below `topology.m`.
+    """
+    first_turn_at_node = np.full(topology.n, topology.m)
+    # Each edge lowers the entries of its two nodes to its own turn, unless they are already lower.
+    np.minimum.at(first_turn_at_node, u, turns)
+    np.minimum.at(first_turn_at_node, v, turns)
+    return (first_turn_at_node[u] == turns) & (first_turn_at_node[v] == turns)
 
 
 def split_into_matchings(topology: Topology) -> list[NDArray[np.bool_]]:
@@ -218,19 +227,24 @@ def _matching_probabilities(topology: Topology, parts: list[NDArray[np.bool_]], 
 def _best_exchange_weight(laplacians: NDArray[np.float64], chances: NDArray[np.float64], n: int) -> float:
     """Return the weight in [0, 2] that minimises the expected squared distance to consensus after one round.
 
-    Matching j has the Laplacian `laplacians[j]`, and is used with probability `chances[j]`. With the round's Laplacian
-    Lap, the contraction factor is the largest eigenvalue of `E (I - 11^T/n - weight Lap)^2`.
+    Matching j has the Laplacian `laplacians[j]`, and is used with probability `chances[j]`, independently of the
+    others. A round multiplies the deviation from consensus by the random matrix `step = I - 11^T/n - weight Lap`, where
+    Lap is the sum of the used Laplacians. The function minimises the largest eigenvalue of `E step^2`.
     """
     from scipy.optimize import minimize_scalar
 
     mean_laplacian = np.tensordot(chances, laplacians, 1)
-    # The variance is `E Lap^2 - (E Lap)^2`. It uses that the square of a matching's Laplacian is twice that Laplacian.
-    laplacian_variance = 2 * np.tensordot(chances * (1 - chances), laplacians, 1)
+    # The variances of independent terms add up. Matching j contributes `variance_of_use[j] * Lap_j^2`, and the
+    # Laplacian of a matching satisfies `Lap_j^2 = 2 Lap_j`.
+    variance_of_use = chances * (1 - chances)
+    laplacian_variance = 2 * np.tensordot(variance_of_use, laplacians, 1)
     centring = np.eye(n) - 1 / n
 
     def expected_contraction(weight: float) -> float:
         mean_step = centring - weight * mean_laplacian
-        return float(np.linalg.eigvalsh(mean_step @ mean_step + weight**2 * laplacian_variance)[-1])
+        # E step^2 = (E step)^2 + Var step, and Var step = weight^2 Var Lap.
+        mean_squared_step = mean_step @ mean_step + weight**2 * laplacian_variance
+        return float(np.linalg.eigvalsh(mean_squared_step)[-1])
 
     best: Any = minimize_scalar(expected_contraction, bounds=(0.0, 2.0), method="bounded", options={"xatol": 1e-10})
     return float(best.x)

@@ -178,9 +178,12 @@ def _grid_resistances(sides: Sequence[int]) -> list[Vector] | None:
     # At the node (i, j), the eigenvector for `eigenvalues[a, b]` has the entry `down[i, a] * across[j, b]`.
     down = _path_eigenvectors(height)
     across = _path_eigenvectors(width)
-    # The resistance of an edge is the sum over the eigenvectors of (difference of its ends)^2 / eigenvalue.
-    vertical = np.diff(down, axis=0) ** 2 @ (1 / eigenvalues) @ (across**2).T  # [height - 1, width]
-    horizontal = down**2 @ (1 / eigenvalues) @ (np.diff(across, axis=0) ** 2).T  # [height, width - 1]
+    # The resistance of an edge is the sum over the eigenvectors of (difference of its ends)^2 / eigenvalue. For the
+    # vertical edge from (i, j) to (i + 1, j), this is a product of three matrices:
+    #     sum_ab (down[i + 1, a] - down[i, a])^2 * (1 / eigenvalues[a, b]) * across[j, b]^2
+    vertical = (np.diff(down, axis=0) ** 2) @ (1 / eigenvalues) @ (across**2).T  # [height - 1, width]
+    # For a horizontal edge, the difference is taken in `across` instead.
+    horizontal = (down**2) @ (1 / eigenvalues) @ (np.diff(across, axis=0) ** 2).T  # [height, width - 1]
     return [vertical, horizontal]
 
 

@@ -147,10 +147,11 @@ def mixing_matrix(topology: Topology, kind: str = "metropolis", lazy: bool = Fal
     return _matrix_of_edge_weights(topology, _edge_weights(topology, kind), lazy)
 
 
-def _edge_weights(topology: Topology, kind: str, agree: Agree = lambda solve: solve()) -> Vector:
+def _edge_weights(topology: Topology, kind: str, agree: Agree | None = None) -> Vector:
     """Return the weight of each edge `[m]`, by the rule `kind`.
 
-    A solver's result may differ between machines, so `agree(solve)` gives all processes the result of one call.
+    A solver's result may differ between machines. In a run with several processes, `agree(solve)` therefore calls
+    `solve` in one process, and returns its result in all of them.
     """
     if topology.is_server:
         raise InputError(
@@ -162,8 +163,13 @@ def _edge_weights(topology: Topology, kind: str, agree: Agree = lambda solve: so
         raise InputError(f"mixing: unknown kind {kind!r}{did_you_mean(kind, known)}; known are {', '.join(known)}")
     if kind not in KINDS_WITH_SOLVER:
         return rule(topology)
-    shared = agree(lambda: {"weights": _cached_weights(kind, rule, topology).tolist()})
-    return np.asarray(shared["weights"])
+
+    def solve() -> dict[str, Any]:
+        """Return the optimal weights in a dictionary, which is the type of result that `agree` expects."""
+        return {"weights": _cached_weights(kind, rule, topology).tolist()}
+
+    solution = solve() if agree is None else agree(solve)
+    return np.asarray(solution["weights"])
 
 
 def _cached_weights(kind: str, rule: Callable[[Topology], Vector], topology: Topology) -> Vector:

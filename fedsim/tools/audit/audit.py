@@ -323,16 +323,22 @@ def _epsilon_at(delta: float, ledger: Ledger) -> float:
 
 
 def _releases_of_most_exposed(ledger: Ledger) -> list[tuple[float, float]]:
-    """Return `(noise multiplier z, sampling rate)` of each noisy release that concerns the most exposed worker."""
+    """Return the noisy releases that concern the most exposed worker, as pairs `(noise multiplier z, sampling rate)`.
+
+    Each release that samples the records has its own pair. All releases without sampling, whose rate is 1, are merged
+    into one last pair.
+    """
     most_exposed = int(np.argmax(ledger.exposure))
     # An entry without a worker concerns all workers.
     entries = [entry for entry in ledger.entries if entry.worker in (None, most_exposed)]
-    releases = [(entry.z, entry.rate) for entry in entries if entry.rate < 1]
-    # Without sampling, several independent Gaussian releases are equivalent to a single one.
-    sum_of_inverse_variances = sum(entry.z**-2 for entry in entries if entry.rate == 1)
-    if sum_of_inverse_variances:
-        releases.append((sum_of_inverse_variances**-0.5, 1.0))
-    return releases
+    sampled = [(entry.z, entry.rate) for entry in entries if entry.rate < 1]
+    # Gaussian releases without sampling are equivalent to a single one, whose precision 1 / z^2 is the sum of theirs.
+    # For example, four releases with z = 2 reveal as much as one with z = 1.
+    merged_precision = sum(entry.z**-2 for entry in entries if entry.rate == 1)
+    if not merged_precision:
+        return sampled
+    merged_z = merged_precision**-0.5
+    return [*sampled, (merged_z, 1.0)]
 
 
 def _noise_size_findings(noises: NoiseStatistics) -> list[str]:
@@ -416,21 +422,33 @@ def _sampled_distance(
     observer's evidence that it is present, and `claimed_shifts` is how far its presence should move that evidence.
     """
     is_absent = ~is_present
-    # Records occur in different numbers of releases, so their claimed shifts differ. Scaling gives all the same one.
-    scaled = statistic / claimed_shifts * claimed_shifts.mean()
-    present = scaled[is_present]
-    absent = scaled[is_absent]
-    # The statistic of an absent record shows the noise. Scaling would give each record another variance, so the size of
-    # the noise is estimated from the unscaled values.
+    # The evidence for an absent record shows the noise. Before any rescaling, it has the same size for all records.
     noise_std = float(statistic[is_absent].std(ddof=1))
-    shift = (present.mean() - absent.mean()) / noise_std
 
-    # The error of the shift has two sources: the difference of the means, and the estimate of the noise.
-    variance_of_difference = present.var() / is_present.sum() + absent.var() / is_absent.sum()
+    # The claimed shift differs between records. Rescale the evidence as if they all had the mean one: a record whose
+    # claimed shift is twice the mean has its evidence halved.
+    mean_claimed_shift = claimed_shifts.mean()
+    rescaled = statistic / claimed_shifts * mean_claimed_shift
+    present = rescaled[is_present]
+    absent = rescaled[is_absent]
+
+    shift = (present.mean() - absent.mean()) / noise_std
+    error = _standard_error_of_shift(shift, present, absent, noise_std)
+    return _Distance(claimed=float(mean_claimed_shift), measured=float(shift), error=error)
+
+
+def _standard_error_of_shift(
+    shift: float, present: NDArray[np.float64], absent: NDArray[np.float64], noise_std: float
+) -> float:
+    """Return the standard error of `shift = (mean(present) - mean(absent)) / noise_std`.
+
+    Both the means and `noise_std` are estimates. The latter comes from the absent records.
+    """
+    variance_of_difference = present.var() / len(present) + absent.var() / len(absent)
     error_of_means = math.sqrt(variance_of_difference) / noise_std
     # A standard deviation from n samples has the relative error 1 / sqrt(2 n).
-    error_of_noise = shift / math.sqrt(2 * is_absent.sum())
-    return _Distance(claimed=float(claimed_shifts.mean()), measured=float(shift), error=error_of_means + error_of_noise)
+    error_of_noise = shift / math.sqrt(2 * len(absent))
+    return error_of_means + error_of_noise
 
 
 def _distance_findings(name: str, distance: _Distance) -> list[str]:

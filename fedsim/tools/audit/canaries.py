@@ -47,7 +47,8 @@ class Canaries(Problem):
         Args:
             records: the number of records of each worker.
             shares: the weight of each worker in the objective.
-            side: the factor of each canary's gradient: +1, -1, or 0 if the record is left out.
+            side: the secret that the attacker must guess, as a factor of each canary's gradient. It is +1 if the canary
+                is present, -1 if the opposite record replaces it, and 0 if it is left out.
             owners: the worker of each canary.
             at_end: whether canaries are the last records of their worker, and not the first.
         """
@@ -58,13 +59,18 @@ class Canaries(Problem):
         self.side = torch.from_numpy(side)
         self.owners = owners
         self.at_end = at_end
-        # `side` is the secret that the attacker must guess, whereas `sign` is public. A canary's clipped term points in
-        # the direction `side * sign`. `sign` is +1 for a gradient, and is updated for each difference of gradients.
+        # This tells the attacker whether a present canary shows as a positive or a negative value. It starts at +1,
+        # because a present canary has a positive gradient. Only subtracting two gradients can change the sign.
+        # It never depends on `side`, so it does not reveal the secret.
         self.sign = torch.ones(self.dim, dtype=torch.float64)
 
     def unsigned_gradients(self, x: torch.Tensor) -> torch.Tensor:
         """Return the canaries' gradients before they are multiplied by their sides, `[..., m]`."""
         return HUGE * (OFFSET + x)
+
+    def _canary_gradients(self, x: torch.Tensor) -> torch.Tensor:
+        """Return each canary's gradient at x in its own coordinate, `[m]`. It is 0 if the canary is left out."""
+        return self.side * self.unsigned_gradients(x)
 
     def gradient(self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None) -> torch.Tensor:
         """Return the gradients of whole workers, `[rows, m]`: `side * HUGE` at a worker's canaries, and otherwise 0.
@@ -96,13 +102,12 @@ class CanaryRecords:
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> OneCoordinateEach:
         """Return the gradients of these records: a huge entry for a planted record (canary), and 0 for any other.
 
-        This also updates `problem.sign`, the direction in which the attacker looks for each canary.
+        This also resets `problem.sign` to +1, which tells the attacker that present canaries have positive values.
         """
         is_canary, coordinates = self._coordinates_of(node, records)
-        # The secret `side` is +1 for the canary itself, -1 for a record with the opposite gradient, and 0 for none.
-        value_by_coordinate = self._problem.side * self._problem.unsigned_gradients(x)
+        value_by_coordinate = self._problem._canary_gradients(x)
         value_by_record = torch.where(is_canary, value_by_coordinate[coordinates], 0.0)
-        # The public `sign` must not reveal `side`. It is the sign of the unsigned gradients, which are positive.
+        # An earlier difference of two gradients may have left other signs.
         self._problem.sign = torch.ones_like(x)
         return OneCoordinateEach(value_by_record, coordinates, self._problem, x)
 
@@ -145,7 +150,11 @@ class OneCoordinateEach(Gradients):
         return OneCoordinateEach(self._values * factors[:, 0], self._places, self._problem, self._x)
 
     def minus(self, other: Any) -> OneCoordinateEach:
-        """Return the differences of the gradients, and store their signs in the problem for the observer."""
-        # Apart from its factor `side`, a canary's gradient grows with x. So the difference of the points has its sign.
+        """Return these gradients minus `other`, the gradients of the same records at another point.
+
+        This also sets `problem.sign`, which tells the attacker whether a present canary now has a positive or a
+        negative value.
+        """
+        # A present canary has the gradient `HUGE * (OFFSET + x)`, so the difference is `HUGE * (x - other_x)`.
         self._problem.sign = torch.sign(self._x - other._x)
         return OneCoordinateEach(self._values - other._values, self._places, self._problem, self._x)

@@ -50,6 +50,11 @@ class Tally:
         self.squared_weights[is_released] += weight**2
 
 
+def _empty_tally(n_canaries: int) -> Tally:
+    """Return a tally to which no release has been added."""
+    return Tally(weighted_sum=np.zeros(n_canaries), squared_weights=np.zeros(n_canaries))
+
+
 class Estimate(NamedTuple):
     """A measured value with its standard error."""
 
@@ -86,15 +91,16 @@ class NoiseStatistics:
         self.squares_by_kind[kind] = _plus(self.squares_by_kind.get(kind, (0.0, 0)), (sum_of_squares, n_values))
 
     def _add_to_coordinate_correlation(self, noise: NDArray[np.float64]) -> None:
-        """Add `noise [rows, coordinates]` to the totals from which the correlation of coordinates is estimated.
+        """Add `noise [rows, coordinates]` to `coordinate_totals`, which measure the correlation of coordinates.
 
-        If k coordinates are independent, the square of their sum is k on average. Positive correlation makes it larger.
+        They are two totals over all rows: of `(sum of the row)^2`, and of `(length of the row)^2`. `_excess_variance`
+        computes its estimate from the first one, and the standard error from the second one.
         """
-        n_rows, n_coordinates = noise.shape
+        n_rows, row_length = noise.shape
         row_sums = noise.sum(axis=1)
-        squared_row_sums = float(row_sums @ row_sums)
-        squared_row_sizes = n_rows * n_coordinates**2  # only needed for the standard error of the estimate
-        self.coordinate_totals = _plus(self.coordinate_totals, (squared_row_sums, squared_row_sizes))
+        total_of_squared_sums = float(row_sums @ row_sums)
+        total_of_squared_lengths = n_rows * row_length**2
+        self.coordinate_totals = _plus(self.coordinate_totals, (total_of_squared_sums, total_of_squared_lengths))
 
     def _add_to_worker_correlation(self, noise: NDArray[np.float64]) -> None:
         """Accumulate the products of the noise of consecutive workers (rows), and the number of these products."""
@@ -121,8 +127,8 @@ class NoiseStatistics:
     def correlations(self) -> dict[str, Estimate]:
         """Return measures of the noise's correlation between rounds, coordinates and workers, with standard errors.
 
-        Each is 0 for independent noise. For rounds and coordinates, the measure is the relative excess variance of sums
-        of noise values: correlated values have a sum whose variance differs from the sum of their variances.
+        Each is near 0 for independent noise. For rounds and coordinates, it says by which fraction the variance of a
+        sum over all rounds, or over all coordinates, exceeds that of independent noise.
         """
         squares_and_counts = self.squares_by_kind.values()  # of the noise values in each kind of release
         total_square = sum(square for square, _ in squares_and_counts)
@@ -130,10 +136,8 @@ class NoiseStatistics:
         if not total_square:
             return {}
         correlations = {
-            # These totals are of sums over all rounds, one for each coordinate.
-            "rounds": _excess_variance(*self.round_totals, total_square, n_values),
-            # These totals are of sums over all coordinates, one for each row of a release.
-            "coordinates": _excess_variance(*self.coordinate_totals, total_square, n_values),
+            "rounds": _excess_variance(self.round_totals, total_square, n_values),
+            "coordinates": _excess_variance(self.coordinate_totals, total_square, n_values),
         }
         sum_of_products, n_products = self.worker_totals  # products of the noise of two workers in the same release
         if n_products:
@@ -143,23 +147,23 @@ class NoiseStatistics:
         return correlations
 
 
-def _excess_variance(
-    squared_group_sums: float, squared_group_sizes: int, total_square: float, n_values: int
-) -> Estimate:
+def _excess_variance(group_totals: tuple[float, int], total_square: float, n_values: int) -> Estimate:
     """Measure how much noise values are correlated within groups. The result is near 0 for independent noise.
 
     If the values are independent, the square of a group's sum equals the sum of its squares on average. The result is
     the ratio of the two, minus 1.
 
     Args:
-        squared_group_sums: the total over all groups of `(sum of the group's values)^2`.
-        squared_group_sizes: the total over all groups of `(number of the group's values)^2`.
+        group_totals: two totals over all groups: of `(sum of the group's values)^2`, and of `(size of the group)^2`.
         total_square: the sum of the squares of all values.
         n_values: the number of all values.
     """
-    # The square of a sum of k independent standard normal values has the variance 2 k^2.
-    standard_error = math.sqrt(2 * squared_group_sizes) / n_values
-    return Estimate(squared_group_sums / total_square - 1, standard_error)
+    total_of_squared_sums, total_of_squared_sizes = group_totals
+    ratio = total_of_squared_sums / total_square
+    # The standard error is that for correct noise, whose values are independent and standard normal. The squared sum
+    # of a group of k values then has the variance 2 k^2, and the denominator `total_square` is about `n_values`.
+    variance_of_numerator = 2 * total_of_squared_sizes
+    return Estimate(ratio - 1, standard_error=math.sqrt(variance_of_numerator) / n_values)
 
 
 def _plus(one: tuple[float, int], other: tuple[float, int]) -> tuple[float, int]:
@@ -213,7 +217,7 @@ class CanaryRun:
         assert privacy is not None
         self._has_local_trust = privacy.trust == "local"
         self._noise_multipliers = noise_multipliers  # by kind of release, the noise's deviation over the sensitivity
-        self._sensitivity_factor = privacy.factor  # the sensitivity in clipping radii: 1 or 2
+        self._neighbour_factor = privacy.factor  # 2 if a neighbouring data set replaces a record, 1 if it omits it
         self._plant_canaries(prepared, privacy, group, seed, probability_of_presence=1.0 if silent else 0.5)
         layout = Layout(prepared.topology)
         self._guard = self._observed_guard(privacy, layout, seed, silent)
@@ -249,15 +253,13 @@ class CanaryRun:
     def _start_statistics(self, n_workers: int) -> None:
         """Create the empty statistics to which `_record_release` adds each release."""
         # A tally sums the evidence on the canaries. Releases without sampling ("plain") are tallied separately.
-        self.tallies = {
-            kind: Tally(weighted_sum=np.zeros(self._n_canaries), squared_weights=np.zeros(self._n_canaries))
-            for kind in ("plain", "sampled")
-        }
+        self.tallies = {kind: _empty_tally(self._n_canaries) for kind in ("plain", "sampled")}
         # By kind of release, this is the largest change by one canary, divided by the sensitivity.
         self.reach: dict[str, float] = {}
-        self.noises = NoiseStatistics()  # the variance and the correlations of the noise
-        # The correlation between rounds needs each coordinate's noise summed over the whole run, so it only enters
-        # `noises` at the end. Row 0 is for the server's noise, and the other rows are for the workers' noise.
+        # The noise is measured in `N_NOISE_COORDINATES` extra coordinates, which have no canary.
+        self.noises = NoiseStatistics()
+        # Running sums of that noise over all releases show whether it is correlated between rounds. Row 0 is for the
+        # server's noise, and the other rows are for the workers' noise.
         self._noise_sums = np.zeros((1 + n_workers, N_NOISE_COORDINATES))
         self._n_summed_releases = np.zeros(1 + n_workers, np.int64)
 
@@ -271,16 +273,15 @@ class CanaryRun:
         runner.advance(rounds)
 
     def _store_round_totals(self) -> None:
-        """Store the totals from which `NoiseStatistics.correlations` estimates the correlation between rounds.
+        """Store `noises.round_totals`, which measure the correlation of the noise between rounds.
 
-        Each entry of `_noise_sums [sources, coordinates]` is the noise of one source (the server or a worker), summed
-        over its k releases. For independent noise, its square is k on average. Positive correlation makes it larger.
+        Each entry of `_noise_sums [sources, coordinates]` sums the noise of the server or a worker over its releases.
+        The two totals run over all these entries: one of `(the sum)^2`, and one of `(its number of terms)^2`.
         """
-        squared_sums = float(np.square(self._noise_sums).sum())
-        # The standard error of the estimate needs the total of k^2 over all entries.
-        k_by_source = self._n_summed_releases
-        total_of_squared_k = N_NOISE_COORDINATES * int(k_by_source @ k_by_source)
-        self.noises.round_totals = squared_sums, total_of_squared_k
+        total_of_squared_sums = float(np.square(self._noise_sums).sum())
+        n_terms = np.broadcast_to(self._n_summed_releases[:, None], self._noise_sums.shape)  # for each entry
+        total_of_squared_n_terms = int(np.square(n_terms).sum())
+        self.noises.round_totals = total_of_squared_sums, total_of_squared_n_terms
 
     def _canary_problem(self, prepared: Prepared, privacy: Privacy, group: str) -> Canaries:
         """Return a problem with a coordinate for each planted record (canary), and further ones for pure noise.
@@ -326,14 +327,16 @@ class CanaryRun:
         """
         kind = request.charge.name
         sampling_rate = request.charge.rate
-        is_released, rows = self._locate_canaries(request)
-        # Canary k is at coordinate k of row `rows[k]`. With these signs, a canary's presence increases its value.
-        signed_values = self._canary_signs(kind) * values[rows, np.arange(self._n_canaries)]
-        tally = self.tallies["sampled" if sampling_rate < 1 else "plain"]
-        # On average over the sampling, a canary shifts its value by this many standard deviations.
+        is_in_release, row_of_canary = self._locate_canaries(request)  # one entry for each canary
+        column_of_canary = np.arange(self._n_canaries)
+        # With these signs, a canary's presence increases its value.
+        signed_values = self._canary_signs(kind) * values[row_of_canary, column_of_canary]
+        # A canary's presence shifts its value by the sensitivity, which is `1 / noise multiplier` standard deviations.
+        # This only happens if the canary is in the sample, which has the probability `sampling_rate`.
         expected_shift = sampling_rate / self._noise_multipliers[kind]
-        tally.add(is_released, expected_shift, signed_values)
-        self._update_largest_influence(kind, signed_values[is_released])
+        tally = self.tallies["sampled" if sampling_rate < 1 else "plain"]
+        tally.add(is_in_release, expected_shift, signed_values)
+        self._update_largest_influence(kind, signed_values[is_in_release])
 
     def _locate_canaries(self, request: Release | Perturb) -> tuple[NDArray[np.bool_], NDArray[np.int64]]:
         """Return for each planted record whether a release contains it, and the row of the release in which to look."""
@@ -361,13 +364,13 @@ class CanaryRun:
         `changes` has the change by each planted record, in standard deviations of the noise.
         """
         largest = float(np.abs(changes).max(initial=0.0))
-        # The factor is 2 if the neighbouring data set replaces the record by its opposite, and 1 if it leaves it out.
-        change_between_neighbours = largest * self._sensitivity_factor
-        # One standard deviation is `noise multiplier * sensitivity`, so this product is in units of the sensitivity.
-        relative_change = change_between_neighbours * self._noise_multipliers[kind]
-        if math.isnan(relative_change):
-            relative_change = math.inf  # `max` could drop a NaN, but the audit must fail.
-        self.reach[kind] = max(self.reach.get(kind, 0.0), relative_change)
+        # Replacing a record by its opposite changes the release twice as much as leaving it out. The factor is 2 or 1.
+        change_in_deviations = largest * self._neighbour_factor
+        sensitivities_per_deviation = self._noise_multipliers[kind]  # This is the definition of the noise multiplier.
+        change_in_sensitivities = change_in_deviations * sensitivities_per_deviation
+        if math.isnan(change_in_sensitivities):
+            change_in_sensitivities = math.inf  # `max` could drop a NaN, but the audit must fail.
+        self.reach[kind] = max(self.reach.get(kind, 0.0), change_in_sensitivities)
 
     def _tally_noise(self, request: Release | Perturb, rows: NDArray[np.int64], noise: NDArray[np.float64]) -> None:
         """Add the noise of one release to the statistics `noises`, and to the running sums `_noise_sums`.

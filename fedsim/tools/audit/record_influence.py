@@ -169,11 +169,12 @@ def _run_without_noise(
 ) -> _RunLog:
     """Run the algorithm without noise, with the gradient of one record multiplied by a factor.
 
-    Return the private outputs (releases) that this run has computed, in two forms: as an observer sees them, and as
-    answers to the algorithm. If `replayed_answers` of an earlier run are given, the algorithm continues with those,
-    but the result still has the newly computed ones.
+    Return a log of the private outputs (releases) that the run computes.
 
-    `noise_multipliers` only serve to find the sensitivity of each release, from the noise that it would have had.
+    Args:
+        noise_multipliers: only serve to find the sensitivity of each release, from the noise that it would have had.
+        replayed_answers: the `answers` in the log of an earlier run. If they are given, the algorithm receives them
+            instead of this run's releases.
     """
     from fedsim.engine.rounds.run import Rounds
     from fedsim.parallel.layout import Layout
@@ -184,14 +185,13 @@ def _run_without_noise(
     guard = ReplayingGuard(prepared.setting.privacy, noise_multipliers, problem, layout, seed)
     guard.noise = ZeroNoiseFullSamples(layout, seed)
     guard.answers_to_replay = replayed_answers
-    guard.answers = []  # The guard appends each answer that it computes.
-    releases = _record_releases(guard, noise_multipliers)  # The rounds below fill this list.
+    log = _start_log(guard, noise_multipliers)
     algorithm: Any = prepared.algorithm
     x0 = start_rows(prepared.scenario, problem, layout)
     runner = Rounds(algorithm, problem, layout, matrices={}, x0=x0, seed=seed, features=[guard])
     runner.start()
     runner.advance(rounds)
-    return _RunLog(releases, guard.answers)
+    return log
 
 
 def _with_magnified_record(problem: Any, magnification: _Magnification) -> Any:
@@ -203,15 +203,16 @@ def _with_magnified_record(problem: Any, magnification: _Magnification) -> Any:
     return changed
 
 
-def _record_releases(guard: Guard, noise_multipliers: dict[str, float]) -> list[_ObservedRelease]:
-    """Return a list that collects every later private output (release) of `guard`, with its sensitivity."""
-    releases: list[_ObservedRelease] = []
+def _start_log(guard: ReplayingGuard, noise_multipliers: dict[str, float]) -> _RunLog:
+    """Return an empty log, to which `guard` adds every private output (release) that it computes from now on."""
+    log = _RunLog(releases=[], answers=[])
 
     def listen(request: Release | Perturb, seen: NDArray[np.float64]) -> None:
         # The standard deviation of the noise is the sensitivity times the noise multiplier.
         noise_deviation = guard.deviations(request)
         sensitivity = noise_deviation / noise_multipliers[request.charge.name]
-        releases.append(_ObservedRelease(request, seen, sensitivity))
+        log.releases.append(_ObservedRelease(request, seen, sensitivity))
 
     guard.audit_callbacks.append(listen)
-    return releases
+    guard.answers = log.answers  # The guard itself appends to this list.
+    return log

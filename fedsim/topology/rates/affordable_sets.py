@@ -107,9 +107,10 @@ class RateSet:
         # Either end of an edge can start an exchange, and then pays for it. These two directions are the edge's arcs.
         entries = self.arcs_to_loads.tocoo()  # one entry per arc, at (paying node, arc)
         paying_nodes, arcs = entries.row, entries.col
-        gain_of_arc = np.concatenate([gain_per_cost, gain_per_cost])
+        # With m edges, the arcs k and m + k belong to edge k.
+        edges = arcs % len(gain_per_cost)
         best_gain_of_node = np.zeros(len(self.caps))
-        np.maximum.at(best_gain_of_node, paying_nodes, gain_of_arc[arcs])
+        np.maximum.at(best_gain_of_node, paying_nodes, gain_per_cost[edges])
         return float(self.caps @ best_gain_of_node)
 
     def _bandwidth_support(self, per_cost: Vector) -> float:
