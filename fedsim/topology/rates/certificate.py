@@ -3,6 +3,7 @@
 Let `Q` be positive semidefinite with trace 1 and `Q 1 = 0`, let `p` be probabilities of the edges, and `P` the
 pseudo-inverse of any Laplacian. Define `a_e = b_e^T Q b_e`, `d_e = b_e^T P Lap(p) P b_e` and
 `rho = sum_f p_f b_f^T P b_f`. Then all rates `w` satisfy `lambda_2(w) <= a . w` and `max_e R_e(w) >= 2 rho - d . w`.
+The rates `c w` have the resistances `R_e(w) / c`. With `c = rho / (d . w)`, this gives `max_e R_e >= rho^2 / (d . w)`.
 Therefore, `sqrt(2 chi1 chi2) >= 2 rho / h(s a + d / s)` for all rates in the set and every `s > 0`, with the support
 function `h` of the set. The bound is valid even if the solver that computed `Q`, `p` and `P` is inaccurate.
 """
@@ -61,13 +62,15 @@ def lower_bound(topology: Topology, constraints: RateSet, q: Matrix, p: Vector, 
         p: nonnegative weights of the edges `[m]`. They are normalised.
         inverse: pseudo-inverse of any Laplacian `[n, n]`.
     """
-    # All edge rates w satisfy `lambda_2 <= a . w`.
-    a = _connectivity_slopes(topology, q)
-    # They also satisfy `R >= 2 rho - d . w`. Applied to the best multiple of w, this gives `R >= rho^2 / (d . w)`.
-    rho, d = _mean_resistance_and_slopes(topology, p, inverse)
+    # The candidate gives two inequalities that hold for all edge rates w.
+    a = _connectivity_slopes(topology, q)  # lambda_2 <= a . w
+    rho, d = _mean_resistance_and_slopes(topology, p, inverse)  # R >= rho^2 / (d . w)
 
-    # So `sqrt(R / lambda_2) >= rho / sqrt((a . w) (d . w))`. A geometric mean is at most the arithmetic one, so this is
-    # at least `2 rho / ((s a + d / s) . w)` for every s > 0. The best s gives the smallest denominator.
+    # Divide them, and then use `sqrt(x y) <= (s x + y / s) / 2`, which holds for every s > 0:
+    #
+    #     sqrt(R / lambda_2)  >=  rho / sqrt((a . w) (d . w))  >=  2 rho / ((s a + d / s) . w)
+    #
+    # The largest denominator over all w gives a bound for the whole set. The search then chooses the best s.
     def denominator(s: float) -> float:
         """Return the largest `(s a + d / s) . w` over all rates w in the constraint set."""
         return constraints.support(s * a + d / s)
@@ -95,11 +98,14 @@ def _mean_resistance_and_slopes(
 ) -> tuple[float, Vector]:
     """Return the weighted mean of the edges' effective resistances, and how fast it falls with each edge's rate.
 
-    `edge_weights [m]` are the weights in this mean, and not the rates. The rates enter by `laplacian_inverse`.
+    Both are evaluated at the rates whose Laplacian has the pseudo-inverse `laplacian_inverse`. The mean uses
+    `edge_weights [m]`, after negative ones are set to 0 and the others are scaled to the sum 1.
     """
     weights = np.maximum(edge_weights, 0)
     weights = weights / weights.sum()
-    # `edge_quadratic_forms(A)` is `A_uu + A_vv - 2 A_uv` for each edge (u, v).
+    # Let P be `laplacian_inverse`, and let b_e be +1 and -1 at the ends of the edge e. The resistance of an edge f
+    # falls with the rate of e at the slope `(b_e' P b_f)^2`. The weighted sum over f is `b_e' P Lap(weights) P b_e`.
+    # `edge_quadratic_forms(A)` is `b_e' A b_e` for each edge e.
     slopes = edge_quadratic_forms(
         laplacian_inverse @ weighted_laplacian(weights, topology) @ laplacian_inverse, topology
     )

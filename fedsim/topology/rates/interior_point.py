@@ -123,17 +123,18 @@ def _follow_central_path(point: _Point, best: _BestSoFar, tolerance: float, bega
 
 
 def required_communication(topology: Topology, constraints: RateSet, edge_rates: Vector) -> float:
-    """Return the communication `sqrt(2 chi1 chi2)` that some edge rates require, once scaled to fit a constraint set.
+    """Return the communication that some edge rates require, once they are scaled to fit a constraint set.
 
-    `chi1` is `1 / lambda_2` of the Laplacian. `chi2` is half the largest effective resistance, here over all edges of
-    the graph, including those with rate 0.
+    The communication is `sqrt(largest effective resistance / lambda_2)`, also written `sqrt(2 chi1 chi2)`. The largest
+    resistance is taken over all edges of the graph, including those with rate 0.
     """
     laplacian = weighted_laplacian(edge_rates, topology)
     lambda_2 = np.linalg.eigvalsh(laplacian)[1]
     if lambda_2 <= 0:
         return np.inf
     resistances = edge_quadratic_forms(pseudo_inverse(laplacian), topology)
-    # The rates must be divided by this factor to fit the set exactly, which multiplies chi1 and chi2 by it.
+    # To fit the set exactly, the rates are divided by this factor. That multiplies the resistances by it and divides
+    # lambda_2 by it. So their ratio grows by its square, and the root by the factor itself.
     overload_factor = constraints.largest_relative_load(edge_rates)
     return float(np.sqrt(resistances.max() / lambda_2)) * overload_factor
 
@@ -182,14 +183,16 @@ class _Point:
         self.arc_rates = arc_rates
         self.threshold = threshold
         self.cap_multiple = cap_multiple
-        self._update_slacks()  # This sets `cap_slack`, `resistance_slack` and `inverse_slack`, among others.
-        # On the central path, each dual variable times its slack is mu. This mu gives `caps . cap_dual = 1`, which
-        # optimality in `cap_multiple` requires.
+        self._update_slacks()  # This sets all slacks that are used below.
+
+        # Each dual variable starts at `mu / slack`. An optimum has `sum(caps * cap_dual) = 1`, so mu is chosen to make
+        # `sum(caps * mu / cap_slack) = 1`.
         mu = 1 / (constraints.caps / self.cap_slack).sum()
-        self.spectral_dual = mu * self.inverse_slack  # for lambda_2 >= threshold
         self.resistance_dual = mu / self.resistance_slack  # for resistances <= threshold
         self.rate_dual = mu / arc_rates  # for arc_rates >= 0
         self.cap_dual = mu / self.cap_slack  # for loads <= cap_multiple * caps
+        # The slack of `lambda_2 >= threshold` is a matrix, so its pseudo-inverse takes the place of `1 / slack`.
+        self.spectral_dual = mu * self.inverse_slack
         self.last_step_length = 1.0
 
     def edge_rates(self) -> Vector:
@@ -250,26 +253,33 @@ class _Point:
         return self.last_step_length
 
     def _take_primal_step(self, change: _Direction) -> float:
-        """Move the primal variables along a direction while the rates and slacks stay positive. Return the length."""
+        """Move the primal variables along a direction, and return the length of the step.
+
+        The resistances are not linear in the rates. So the step shrinks until each of their slacks keeps 2 % of its old
+        value. A step below `_SHORTEST_STEP` is taken in any case, even if it leads to an infeasible point.
+        """
         length = self._longest_primal_step(change)
         old_rates = self.arc_rates
         old_threshold = self.threshold
         old_multiple = self.cap_multiple
         old_slack = self.resistance_slack
-        # The resistances are not linear in the rates. So the step shrinks until their slack keeps 2 % of its old value.
         while True:
             self.arc_rates = old_rates + length * change.arc_rates
             self.threshold = old_threshold + length * change.threshold
             self.cap_multiple = old_multiple + length * change.cap_multiple
-            try:
-                self._update_slacks()  # This computes the new `self.resistance_slack`.
-            except np.linalg.LinAlgError:
-                # A failed factorisation means an infeasible point. A negative slack makes the test below reject it.
-                self.resistance_slack = -old_slack
+            self._update_slacks_or_mark_infeasible(old_slack)
             is_safely_feasible = (self.resistance_slack > 0.02 * old_slack).all()
             if is_safely_feasible or length < _SHORTEST_STEP:
                 return length
             length *= _BACKTRACKING_FACTOR
+
+    def _update_slacks_or_mark_infeasible(self, old_resistance_slack: Vector) -> None:
+        """Compute the slacks at a trial point. If that fails, a negative `resistance_slack` marks it infeasible."""
+        try:
+            self._update_slacks()
+        except np.linalg.LinAlgError:
+            # A matrix is not positive definite, so the true slacks are unknown.
+            self.resistance_slack = -old_resistance_slack
 
     def _longest_primal_step(self, change: _Direction) -> float:
         """Return the step length, at most 1, that goes 95 % of the way to the nearest linearised constraint."""
@@ -319,41 +329,69 @@ class _EdgeChange(NamedTuple):
 def _eliminate_arcs(point: _Point, mu: float) -> _EliminatedArcs:
     """Eliminate the arc rates from Newton's system, and return the terms that they leave in the other equations.
 
-    An edge has one or two arcs, whose rates add up. The rates cause loads, and each load has a cap. Newton's equations
-    of the arcs determine how an edge's change is split among its arcs. With this split, the loads change by
+    An edge has one or two arcs. E = `arcs_to_edges` adds up their rates, and M = `arcs_to_loads` gives their loads.
+    With the new dual variables y of the caps and a multiplier v for each edge, Newton's equation of the arcs is
 
-        caps_pull + loads_per_edge @ (change of the edge rates) - caps_block @ (new dual variables of the caps).
+        arc changes = D (mu / arc_rates - M' y + E' v),   where D = diag(arc_scales).
 
-    `mu` is the weight of the barrier that keeps the rates positive.
+    Multiplying it by E gives the first line below. Multiplying it by M, and substituting v, gives the second.
+
+        v            = (edge changes - edge_pull) / edge_scales + loads_per_edge' y
+        load changes = pull_on_loads + loads_per_edge (edge changes - edge_pull) - caps_block y
     """
     arcs_to_loads, arcs_to_edges = point.constraints.arcs_to_loads, point.constraints.arcs_to_edges
-    # An arc's scale says how strongly its rate reacts: it is the inverse of its diagonal entry in Newton's matrix.
     arc_scales = point.arc_rates / point.rate_dual  # `[arcs]`
-    edge_scales = arcs_to_edges @ arc_scales  # `[edges]`
+    edge_scales = arcs_to_edges @ arc_scales  # `[edges]`, the diagonal of E D E'
     loads_per_edge, caps_block = _load_terms(point.constraints, arc_scales, edge_scales)
-    # The barrier alone would raise each arc's rate by `arc_scale * mu / rate`. A "pull" is the effect of these rises.
-    edge_pull = arcs_to_edges @ (arc_scales * (mu / point.arc_rates))
-    pull_on_loads = arcs_to_loads @ (arc_scales * mu / point.arc_rates)
-    # The change of the edge rates already contains `edge_pull`, whose loads must not count twice.
-    caps_pull = pull_on_loads - loads_per_edge @ edge_pull
+    edge_pull = arcs_to_edges @ (arc_scales * (mu / point.arc_rates))  # E D (mu / arc_rates)
+    pull_on_loads = arcs_to_loads @ (arc_scales * mu / point.arc_rates)  # M D (mu / arc_rates)
+    caps_pull = pull_on_loads - loads_per_edge @ edge_pull  # the constant part of the load changes
     return _EliminatedArcs(arc_scales, edge_scales, loads_per_edge, caps_block, edge_pull, caps_pull)
 
 
 def _load_terms(constraints: RateSet, arc_scales: Vector, edge_scales: Vector) -> tuple[Matrix, Matrix]:
-    """Return `loads_per_edge [caps, edges]` and `caps_block [caps, caps]`, two blocks of Newton's system.
+    """Return two dense blocks of Newton's system, `loads_per_edge [caps, edges]` and `caps_block [caps, caps]`.
 
-    Let A map the arc rates to the loads, and E to the edge rates. `D = diag(arc_scales)` has each arc's rate divided by
-    its dual variable. `edge_scales` are their sums by edge, so that `E D E' = diag(edge_scales)`. Then
+    With the sparse matrices M = `arcs_to_loads` and E = `arcs_to_edges`, and with D = `diag(arc_scales)`, they are
 
-        loads_per_edge = A D E' (E D E')^-1
-        caps_block     = A D A' - A D E' (E D E')^-1 E D A'     (a Schur complement)
+        loads_per_edge = M D E' diag(1 / edge_scales)
+        caps_block     = M D M' - loads_per_edge diag(edge_scales) loads_per_edge'     (a Schur complement)
     """
-    scaled_loads = constraints.arcs_to_loads * arc_scales  # A D, sparse
-    loads_per_edge = (scaled_loads @ constraints.arcs_to_edges.T) / edge_scales  # sparse
-    coupling_by_arcs = (scaled_loads @ constraints.arcs_to_loads.T).toarray()  # A D A'
-    coupling_by_edges = (loads_per_edge * edge_scales) @ loads_per_edge.T  # A D E' (E D E')^-1 E D A'
-    caps_block = coupling_by_arcs - coupling_by_edges
+    # All these products are sparse. `matrix * vector` scales the columns, like `matrix @ diag(vector)`.
+    scaled_loads = constraints.arcs_to_loads * arc_scales  # M D
+    loads_per_edge = (scaled_loads @ constraints.arcs_to_edges.T) / edge_scales
+    coupling_by_arcs = scaled_loads @ constraints.arcs_to_loads.T
+    coupling_by_edges = (loads_per_edge * edge_scales) @ loads_per_edge.T
+    caps_block = coupling_by_arcs.toarray() - coupling_by_edges  # Dense minus sparse is dense.
     return loads_per_edge.toarray(), caps_block
+
+
+def _eliminate_edges(
+    newton_matrix: Matrix, barrier_gradient: Vector, threshold_column: Vector, arcs: _EliminatedArcs
+) -> _EdgeChange:
+    """Express the change dw of the edge rates by the other unknowns of Newton's system. Overwrite `newton_matrix`.
+
+    These unknowns are the change dt of the threshold, and the new dual variables y of the caps. Newton's equation of
+    the edges is
+
+        (newton_matrix + diag(1 / edge_scales)) dw
+            = (edge_pull / edge_scales + barrier_gradient) + threshold_column dt - loads_per_edge' y.
+
+    Solving it for each of the three terms on the right gives `dw = constant + per_threshold dt - per_cap_dual y`.
+    """
+    from scipy.linalg import cho_factor, cho_solve
+
+    newton_matrix[np.diag_indices(len(newton_matrix))] += 1 / arcs.edge_scales
+    factor = cho_factor(newton_matrix, lower=False, overwrite_a=True, check_finite=False)
+    constant_side = arcs.edge_pull / arcs.edge_scales + barrier_gradient
+    right_sides = [constant_side, threshold_column, arcs.loads_per_edge.T]
+    solved = cho_solve(factor, np.column_stack(right_sides), check_finite=False)
+    return _EdgeChange(constant=solved[:, 0], per_threshold=solved[:, 1], per_cap_dual=solved[:, 2:])
+
+
+def _edge_changes(edges: _EdgeChange, threshold_change: float, new_cap_dual: Vector) -> Vector:
+    """Return the change of the edge rates, once the two unknowns on which it depends are known."""
+    return edges.constant - edges.per_cap_dual @ new_cap_dual + threshold_change * edges.per_threshold
 
 
 class _Direction:
@@ -370,23 +408,63 @@ class _Direction:
         self.point = point
         self.mu = mu
         transfer_resistances = _edge_pair_forms(point.laplacian_inverse, point)  # `[edges, edges]`
-        self.resistance_slopes = transfer_resistances**2  # how fast each resistance falls with each edge's rate
-        # `_solve_for_primal_changes` reads these three parts of Newton's system.
-        self.threshold_column, self.threshold_diagonal = self._threshold_coefficients()
-        self.right_side = self._barrier_gradient()  # for the equations of the edges
-        self._solve_for_primal_changes(self._newton_matrix(transfer_resistances))
-        self._set_slack_and_dual_changes()
+        # The resistance of the edge e falls with the rate of the edge f at the slope `transfer_resistances[e, f]^2`.
+        self.resistance_slopes = transfer_resistances**2
+        edge_changes, arc_changes, threshold_change, cap_multiple_change, new_cap_dual = self._solve_newton_system(
+            transfer_resistances
+        )
+        self.arc_rates = arc_changes
+        self.threshold = threshold_change
+        self.cap_multiple = cap_multiple_change
+
+        # The remaining changes follow for one constraint at a time. The first is lambda_2 >= threshold.
+        self.spectral_slack, self.spectral_dual = self._spectral_changes(edge_changes, threshold_change)
+        # resistances <= threshold
+        self.resistance_slack, self.resistance_dual = self._resistance_changes(edge_changes, threshold_change)
+        # arc_rates >= 0, so the rates are their own slack
+        self.rate_dual = _dual_change(point.rate_dual, point.arc_rates, arc_changes, mu)
+        # loads <= cap_multiple * caps
+        load_changes = point.constraints.arcs_to_loads @ arc_changes
+        self.cap_slack = cap_multiple_change * point.constraints.caps - load_changes
+        self.cap_dual = new_cap_dual - point.cap_dual
+
+    def _solve_newton_system(self, transfer_resistances: Matrix) -> tuple[Vector, Vector, float, float, Vector]:
+        """Return the changes of edge rates, arc rates, `threshold` and `cap_multiple`, and the new `cap_dual`.
+
+        These five are the unknowns of Newton's linear system, which is solved by block elimination.
+        """
+        threshold_column, threshold_diagonal = self._threshold_coefficients()
+        barrier_gradient = self._barrier_gradient()
+        newton_matrix = self._newton_matrix(transfer_resistances)
+
+        # Eliminate the arc rates, and then the edge rates. This leaves a small system for the other three unknowns.
+        arcs = _eliminate_arcs(self.point, self.mu)
+        edges = _eliminate_edges(newton_matrix, barrier_gradient, threshold_column, arcs)
+        new_cap_dual, threshold_change, cap_multiple_change = self._solve_reduced_system(
+            arcs, edges, threshold_column, threshold_diagonal
+        )
+
+        # Substitute back, in the opposite order.
+        edge_changes = _edge_changes(edges, threshold_change, new_cap_dual)
+        arc_changes = self._change_of_arc_rates(edge_changes, arcs, new_cap_dual)
+        return edge_changes, arc_changes, threshold_change, cap_multiple_change, new_cap_dual
 
     def _threshold_coefficients(self) -> tuple[Vector, float]:
         """Return the column `[edges]` and the diagonal entry with which the threshold enters Newton's system.
 
-        Each has one part from `lambda_2 >= threshold`, and one from `resistances <= threshold`.
+        Each constraint on the threshold contributes its ratio `dual / slack`. That of `lambda_2 >= threshold` is a
+        matrix. With the vector b_e that is +1 and -1 at the ends of the edge e, the results are
+
+            column[e] = b_e' spectral_ratio b_e - (resistance_slopes @ resistance_ratios)[e]
+            diagonal  = trace(spectral_ratio) + sum(resistance_ratios)
+
+        The two signs in the column differ because a higher threshold tightens one constraint and loosens the other.
         """
         point = self.point
-        # A "ratio" is a dual variable divided by its slack.
         spectral_ratio = point.inverse_slack @ point.spectral_dual  # `[n, n]`
         resistance_ratios = point.resistance_dual / point.resistance_slack  # `[edges]`
-        spectral_column = edge_quadratic_forms(0.5 * (spectral_ratio + spectral_ratio.T), point.topology)
+        # `edge_quadratic_forms` needs a symmetric matrix. The symmetric part has the same quadratic forms.
+        spectral_column = edge_quadratic_forms(_symmetric_part(spectral_ratio), point.topology)
         diagonal = float(np.trace(spectral_ratio) + resistance_ratios.sum())
         column = spectral_column - self.resistance_slopes @ resistance_ratios
         return column, diagonal
@@ -404,47 +482,43 @@ class _Direction:
         return self.mu * (spectral_part + resistance_part)
 
     def _newton_matrix(self, transfer_resistances: Matrix) -> Matrix:
-        """Return the matrix H `[edges, edges]` of Newton's system, in the notation of the module's docstring.
+        """Return the matrix `[edges, edges]` with which the changes of the edge rates enter Newton's system.
 
-        `_edge_pair_forms(A)` is `K_A = B^T A B`, with the incidence matrix B. The argument `transfer_resistances` is
-        `K_P`. The three terms of H are computed in place to save memory, which overwrites the argument.
+        Two terms come from `resistances <= threshold`, and one from `lambda_2 >= threshold`. Only the upper triangle
+        is valid, because the Cholesky factorisation reads no more.
         """
-        point = self.point
-        # `S diag(p/s) S` comes from the slopes S of the resistances. Only its upper triangle is computed, because the
-        # Cholesky factorisation reads no more.
-        scales = np.sqrt(point.resistance_dual / point.resistance_slack)
-        matrix = _upper_gram_matrix(self.resistance_slopes * scales)
-        # `2 K_P o (B^T P Lap(p) P B)` comes from the second derivatives of the resistances.
-        inverse = point.laplacian_inverse
-        curvature_term = transfer_resistances  # the first factor, K_P
-        curvature_term *= 2 * _edge_pair_forms(
-            inverse @ weighted_laplacian(point.resistance_dual, point.topology) @ inverse, point
-        )
-        matrix += curvature_term
-        # `K_X o K_Y` comes from the constraint on lambda_2.
-        spectral_term = _edge_pair_forms(point.inverse_slack, point)
-        spectral_term *= _edge_pair_forms(point.spectral_dual, point)
-        matrix += spectral_term
+        matrix = self._resistance_slope_term()
+        matrix += self._resistance_curvature_term(transfer_resistances)
+        matrix += self._spectral_term()
         return matrix
 
-    def _solve_for_primal_changes(self, newton_matrix: Matrix) -> None:
-        """Solve Newton's system by block elimination, and store the changes of the primal variables and of `cap_dual`.
+    def _resistance_slope_term(self) -> Matrix:
+        """Return the upper triangle of `S diag(resistance_dual / resistance_slack) S'`, for S = `resistance_slopes`."""
+        root_of_diagonal = np.sqrt(self.point.resistance_dual / self.point.resistance_slack)
+        return _upper_gram_matrix(self.resistance_slopes * root_of_diagonal)
 
-        `cap_dual` has the dual variables of `loads <= cap_multiple * caps`. `newton_matrix` is overwritten.
+    def _resistance_curvature_term(self, transfer_resistances: Matrix) -> Matrix:
+        """Return the Hessian of `resistance_dual . resistances` in the edge rates.
+
+        Its entry (e, f) is `2 (b_e' P Lap(resistance_dual) P b_f) transfer_resistances[e, f]`. P is the pseudo-inverse
+        of the Laplacian, and b_e is +1 and -1 at the ends of the edge e.
         """
         point = self.point
-        # Eliminate the arc rates, and then the edge rates. This leaves a small system for the other unknowns.
-        arcs = _eliminate_arcs(point, self.mu)
-        edges = self._eliminate_edges(newton_matrix, arcs)
-        new_cap_dual, threshold_change, cap_multiple_change = self._solve_reduced_system(arcs, edges)
+        inverse = point.laplacian_inverse
+        term = 2 * _edge_pair_forms(
+            inverse @ weighted_laplacian(point.resistance_dual, point.topology) @ inverse, point
+        )
+        term *= transfer_resistances  # in place, to save memory
+        return term
 
-        # Substitute back. `edges` has the change of the edge rates as an affine function of this solution.
-        edge_changes = edges.constant - edges.per_cap_dual @ new_cap_dual + threshold_change * edges.per_threshold
-        self.threshold = threshold_change
-        self.cap_multiple = cap_multiple_change
-        self.edge_rates = edge_changes
-        self.arc_rates = self._change_of_arc_rates(edge_changes, arcs, new_cap_dual)
-        self.cap_dual = new_cap_dual - point.cap_dual  # The system gives the new value, and not its change.
+    def _spectral_term(self) -> Matrix:
+        """Return the part of Newton's matrix that comes from `lambda_2 >= threshold`.
+
+        Its entry (e, f) is `(b_e' inverse_slack b_f) (b_e' spectral_dual b_f)`. b_e is +1 and -1 at the ends of edge e.
+        """
+        term = _edge_pair_forms(self.point.inverse_slack, self.point)
+        term *= _edge_pair_forms(self.point.spectral_dual, self.point)  # in place, to save memory
+        return term
 
     def _change_of_arc_rates(self, edge_changes: Vector, arcs: _EliminatedArcs, new_cap_dual: Vector) -> Vector:
         """Split the change of each edge's rate among its one or two arcs, and return the arcs' changes.
@@ -452,71 +526,76 @@ class _Direction:
         By Newton's equation, an arc changes by `arc_scale * (mu / rate - price + multiplier)`. Its price is the cost of
         its loads at the dual variables `new_cap_dual`. The multiplier is the same for the arcs of an edge.
         """
-        point = self.point
-        arcs_to_loads, arcs_to_edges = point.constraints.arcs_to_loads, point.constraints.arcs_to_edges
-        arc_prices = arcs_to_loads.T @ new_cap_dual
-        # Summing the equation over the arcs of an edge gives, term by term,
-        # `edge_change = edge_pull - price_terms + edge_scale * multiplier`. Solve this for the multiplier.
-        price_terms = arcs_to_edges @ (arcs.arc_scales * arc_prices)
-        edge_multipliers = (edge_changes - arcs.edge_pull + price_terms) / arcs.edge_scales
-        return arcs.arc_scales * (self.mu / point.arc_rates - arc_prices + arcs_to_edges.T @ edge_multipliers)
+        constraints = self.point.constraints
+        arc_prices = constraints.arcs_to_loads.T @ new_cap_dual
+        edge_multipliers = self._edge_multipliers(edge_changes, arcs, arc_prices)
+        arc_multipliers = constraints.arcs_to_edges.T @ edge_multipliers  # Each arc gets that of its edge.
+        return arcs.arc_scales * (self.mu / self.point.arc_rates - arc_prices + arc_multipliers)
 
-    def _eliminate_edges(self, newton_matrix: Matrix, arcs: _EliminatedArcs) -> _EdgeChange:
-        """Express the change of the edge rates by the other unknowns of Newton's system.
+    def _edge_multipliers(self, edge_changes: Vector, arcs: _EliminatedArcs, arc_prices: Vector) -> Vector:
+        """Return the multiplier of each edge for which the changes of its arcs add up to the edge's change.
 
-        These are the change dt of the threshold, and the new dual variables y of the caps. The edges' equations are
+        The second line is the sum of the first over the arcs of an edge, term by term. It is solved for the multiplier.
 
-            M @ change = constant_side + threshold_column * dt - loads_per_edge.T @ y.
-
-        Solving with M for each of the three coefficients on the right gives the fields of the result:
-
-            change = constant + per_threshold * dt - per_cap_dual @ y.
-
-        `newton_matrix` is overwritten by the Cholesky factor of M.
+            arc_change  = arc_scale * mu / rate  -  arc_scale * price  +  arc_scale  * multiplier
+            edge_change = edge_pull              -  summed_prices      +  edge_scale * multiplier
         """
-        from scipy.linalg import cho_factor, cho_solve
+        summed_prices = self.point.constraints.arcs_to_edges @ (arcs.arc_scales * arc_prices)
+        return (edge_changes - arcs.edge_pull + summed_prices) / arcs.edge_scales
 
-        # The eliminated arcs leave two terms: a diagonal that turns `newton_matrix` into M, and one in `constant_side`.
-        newton_matrix[np.diag_indices(len(newton_matrix))] += 1 / arcs.edge_scales
-        factor = cho_factor(newton_matrix, lower=False, overwrite_a=True, check_finite=False)
-        constant_side = arcs.edge_pull / arcs.edge_scales + self.right_side
-        right_sides = [constant_side, self.threshold_column, arcs.loads_per_edge.T]
-        solved = cho_solve(factor, np.column_stack(right_sides), check_finite=False)
-        return _EdgeChange(constant=solved[:, 0], per_threshold=solved[:, 1], per_cap_dual=solved[:, 2:])
-
-    def _solve_reduced_system(self, arcs: _EliminatedArcs, edges: _EdgeChange) -> tuple[Vector, float, float]:
+    def _solve_reduced_system(
+        self, arcs: _EliminatedArcs, edges: _EdgeChange, threshold_column: Vector, threshold_diagonal: float
+    ) -> tuple[Vector, float, float]:
         """Solve the part of Newton's system that remains after the rates are eliminated, and return y, dt and dg.
 
-        y has the new dual variables of the caps. dt and dg are the changes of `threshold` and `cap_multiple`. With the
-        change dw of the edge rates, the remaining equations are
+        y has the new dual variables of the caps. dt and dg are the changes of `threshold` and `cap_multiple`.
 
-            (1)  (diag(cap_slack / cap_dual) + caps_block) y - loads_per_edge dw + caps dg = mu / cap_dual + caps_pull
-            (2)  threshold_column . dw - threshold_diagonal dt = threshold_pull
-            (3)  caps . y = 1
-
-        (1) linearises `cap_slack * cap_dual = mu`. (2) and (3) are the optimality conditions of t and g. The code
-        substitutes `dw = edges.constant + edges.per_threshold dt - edges.per_cap_dual y`, and collects the terms.
+            block y    + border dt + caps dg = side_of_caps
+            border . y + corner dt           = side_of_threshold
+            caps . y                         = 1
         """
-        point = self.point
-        loads_per_edge = arcs.loads_per_edge
-        matrix = self._reduced_matrix(
-            # the coefficient of y in (1)
-            block=np.diag(point.cap_slack / point.cap_dual) + arcs.caps_block + loads_per_edge @ edges.per_cap_dual,
-            # the coefficient of dt in (1), and by symmetry that of y in (2)
-            border=-(loads_per_edge @ edges.per_threshold),
-            # the coefficient of dt in (2)
-            corner=float(self.threshold_column @ edges.per_threshold - self.threshold_diagonal),
-        )
-        # `threshold_pull` is the derivative of the logarithmic barriers in the threshold.
-        threshold_pull = self.mu * (np.trace(point.inverse_slack) - (1 / point.resistance_slack).sum())
-        side_of_caps = self.mu / point.cap_dual + arcs.caps_pull + loads_per_edge @ edges.constant  # (1)
-        side_of_threshold = threshold_pull - self.threshold_column @ edges.constant  # (2)
-        side_of_cap_multiple = 1.0  # (3)
-        right_side = np.concatenate([side_of_caps, [side_of_threshold, side_of_cap_multiple]])
+        block, border, side_of_caps = self._equations_of_caps(arcs, edges)
+        corner, side_of_threshold = self._equation_of_threshold(edges, threshold_column, threshold_diagonal)
+        matrix = self._reduced_matrix(block, border, corner)
+        del block  # It is dense, `[caps, caps]`.
+        right_side = np.concatenate([side_of_caps, [side_of_threshold, 1.0]])
         solution = np.asarray(np.linalg.solve(matrix, right_side), np.float64)
         new_cap_dual = solution[:-2]
         threshold_change, cap_multiple_change = solution[-2:].tolist()
         return new_cap_dual, threshold_change, cap_multiple_change
+
+    def _equations_of_caps(self, arcs: _EliminatedArcs, edges: _EdgeChange) -> tuple[Matrix, Vector, Vector]:
+        """Return the coefficients of y and of dt, and the right side, in the linearised `cap_slack * cap_dual = mu`.
+
+        y is the new `cap_dual`. dt, dg and dw are the changes of `threshold`, `cap_multiple` and the edge rates. The
+        code substitutes the second line into the first:
+
+            (diag(cap_slack / cap_dual) + caps_block) y + caps dg - loads_per_edge dw = mu / cap_dual + caps_pull
+            dw = edges.constant + edges.per_threshold dt - edges.per_cap_dual y
+        """
+        point = self.point
+        loads_per_edge = arcs.loads_per_edge
+        of_y = np.diag(point.cap_slack / point.cap_dual) + arcs.caps_block + loads_per_edge @ edges.per_cap_dual
+        of_dt = -(loads_per_edge @ edges.per_threshold)
+        right_side = self.mu / point.cap_dual + arcs.caps_pull + loads_per_edge @ edges.constant
+        return of_y, of_dt, right_side
+
+    def _equation_of_threshold(self, edges: _EdgeChange, column: Vector, diagonal: float) -> tuple[float, float]:
+        """Return the coefficient of the threshold's change dt, and the right side, in its optimality condition.
+
+        The code substitutes the second line, the change dw of the edge rates, into the first:
+
+            column . dw - diagonal dt = threshold_pull
+            dw = edges.constant + edges.per_threshold dt - edges.per_cap_dual y
+
+        The coefficient of y, the new `cap_dual`, is left out. The symmetric system has it in the equations of the caps.
+        """
+        point = self.point
+        of_dt = float(column @ edges.per_threshold - diagonal)
+        # `threshold_pull` is the derivative of the logarithmic barriers in the threshold.
+        threshold_pull = self.mu * (np.trace(point.inverse_slack) - (1 / point.resistance_slack).sum())
+        right_side = float(threshold_pull - column @ edges.constant)
+        return of_dt, right_side
 
     def _reduced_matrix(self, block: Matrix, border: Vector, corner: float) -> Matrix:
         """Assemble the symmetric matrix of Newton's system that remains after the rates are eliminated.
@@ -537,34 +616,28 @@ class _Direction:
         matrix[:n_caps, multiple_index] = matrix[multiple_index, :n_caps] = self.point.constraints.caps
         return matrix
 
-    def _set_slack_and_dual_changes(self) -> None:
-        """Compute the changes of the slacks and dual variables from the changes of the primal variables.
+    def _spectral_changes(self, edge_changes: Vector, threshold_change: float) -> tuple[Matrix, Matrix]:
+        """Return the changes of the slack and of the dual variable of `lambda_2 >= threshold`. Both are `[n, n]`."""
+        point = self.point
+        n = point.topology.n
+        # The slack is `Laplacian - threshold * (I - 1/n)`, which is linear in the rates and the threshold.
+        slack_change = weighted_laplacian(edge_changes, point.topology) - threshold_change * (np.eye(n) - 1 / n)
+        # For numbers, `slack * dual = mu` needs the change `mu / slack - dual - slack_change * dual / slack`. For
+        # matrices, `inverse_slack` replaces the division. The last term is made symmetric, as the dual must stay so.
+        last_term = point.inverse_slack @ slack_change @ point.spectral_dual
+        dual_change = self.mu * point.inverse_slack - point.spectral_dual - _symmetric_part(last_term)
+        return slack_change, dual_change
 
-        Each block handles one constraint. The dual's change follows from the linearised equation `slack * dual = mu`.
-        """
-        now = self.point
-        mu = self.mu
-        n = now.topology.n
-        # `now.x` is the current value of a variable x, and `self.x` is its change.
-        edge_changes, arc_changes = self.edge_rates, self.arc_rates
-        threshold_change, cap_multiple_change = self.threshold, self.cap_multiple
-
-        # lambda_2 >= threshold
-        self.spectral_slack = weighted_laplacian(edge_changes, now.topology) - threshold_change * (np.eye(n) - 1 / n)
-        effect_of_slack = now.inverse_slack @ self.spectral_slack @ now.spectral_dual
-        self.spectral_dual = mu * now.inverse_slack - now.spectral_dual - 0.5 * (effect_of_slack + effect_of_slack.T)
-
-        # resistances <= threshold
+    def _resistance_changes(self, edge_changes: Vector, threshold_change: float) -> tuple[Vector, Vector]:
+        """Return the changes of the slacks and of the dual variables of `resistances <= threshold`, to first order."""
+        point = self.point
         fall_of_resistances = self.resistance_slopes @ edge_changes  # Higher rates lower the resistances.
-        self.resistance_slack = threshold_change + fall_of_resistances
-        self.resistance_dual = _dual_change(now.resistance_dual, now.resistance_slack, self.resistance_slack, mu)
+        slack_change = threshold_change + fall_of_resistances
+        return slack_change, _dual_change(point.resistance_dual, point.resistance_slack, slack_change, self.mu)
 
-        # arc_rates >= 0, so the rates are their own slack
-        self.rate_dual = _dual_change(now.rate_dual, now.arc_rates, arc_changes, mu)
 
-        # loads <= cap_multiple * caps. Its dual's change is already known, from `_solve_for_primal_changes`.
-        change_of_loads = now.constraints.arcs_to_loads @ arc_changes
-        self.cap_slack = cap_multiple_change * now.constraints.caps - change_of_loads
+def _symmetric_part(matrix: Matrix) -> Matrix:
+    return 0.5 * (matrix + matrix.T)
 
 
 def _upper_gram_matrix(factor: Matrix) -> Matrix:
@@ -572,6 +645,8 @@ def _upper_gram_matrix(factor: Matrix) -> Matrix:
     from scipy.linalg import get_blas_funcs
 
     (syrk,) = get_blas_funcs(("syrk",), (factor,))
+    # With `trans=1`, `syrk` returns `a.T @ a`, so `a = factor.T` gives the wanted product. BLAS needs Fortran order,
+    # which the transpose of an array in C order has without a copy.
     return syrk(1.0, factor.T, trans=1, lower=0)
 
 
@@ -599,15 +674,32 @@ def _longest_psd_step(matrix: Matrix, change: Matrix) -> float:
 
     Like Laplacians, both matrices map the vector of ones to 0. On vectors with sum 0, `matrix` is positive definite.
     """
-    from scipy.linalg import cholesky, eigh, solve_triangular
+    from scipy.linalg import eigh
 
-    n = len(matrix)
-    # Cholesky needs a positive definite matrix. Adding `shift` to all entries only changes the eigenvalue of the vector
-    # of ones: from 0 to `n * shift`, which is the mean of the eigenvalues.
-    shift = np.trace(matrix) / n / n
-    factor = cholesky(matrix + shift, lower=True, check_finite=False)
-    # With `relative_change = factor^-1 change factor^-T`, the condition becomes `I + t * relative_change >= 0`.
-    half = solve_triangular(factor, change, lower=True, check_finite=False)
-    relative_change = solve_triangular(factor, half.T, lower=True, check_finite=False)
+    # With `matrix = L L'`, the condition is `I + t * relative_change >= 0`. It ends at `1 + t * eigenvalue = 0`.
+    relative_change = _divided_on_both_sides(change, _cholesky_on_zero_sums(matrix))  # L^-1 change L^-T
     smallest_eigenvalue = eigh(relative_change, eigvals_only=True, subset_by_index=(0, 0))[0]
     return -1 / smallest_eigenvalue if smallest_eigenvalue < 0 else np.inf
+
+
+def _cholesky_on_zero_sums(matrix: Matrix) -> Matrix:
+    """Return a lower triangular L for which `L L'` acts like `matrix` on vectors with sum 0.
+
+    `matrix` is positive definite on these vectors, but maps the vector of ones to 0. So it is singular itself.
+    """
+    from scipy.linalg import cholesky
+
+    n = len(matrix)
+    mean_eigenvalue = np.trace(matrix) / n
+    # A number that is added to all entries has no effect on vectors with sum 0. Adding this one raises the eigenvalue
+    # of the vector of ones from 0 to `mean_eigenvalue`.
+    return cholesky(matrix + mean_eigenvalue / n, lower=True, check_finite=False)
+
+
+def _divided_on_both_sides(symmetric: Matrix, lower: Matrix) -> Matrix:
+    """Return `lower^-1 symmetric lower^-T`, for a symmetric and a lower triangular matrix."""
+    from scipy.linalg import solve_triangular
+
+    divided_on_left = solve_triangular(lower, symmetric, lower=True, check_finite=False)  # lower^-1 symmetric
+    divided_on_right = divided_on_left.T  # symmetric lower^-T, because `symmetric` is its own transpose
+    return solve_triangular(lower, divided_on_right, lower=True, check_finite=False)

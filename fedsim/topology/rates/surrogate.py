@@ -83,31 +83,59 @@ def _value_and_slope(arc_rates: Vector, topology: Topology, constraints: RateSet
 
 
 def _smooth_log_chi1(topology: Topology, eigenvalues: Vector, vectors: Matrix, power: float) -> tuple[float, Vector]:
-    """Return a smooth form of `log(1 / lambda_2)` of the Laplacian, and its gradient by the edge rates."""
-    # `1 / lambda_2` is the largest inverse of the positive `eigenvalues`, whose eigenvectors are `vectors [n, n - 1]`.
-    value, weights = _smooth_maximum(-np.log(eigenvalues), power)
-    fall_per_eigenvalue = weights / eigenvalues  # minus the derivative of `value` by each eigenvalue
-    # The derivative of an eigenvalue by the rate of the edge (u, v) is `(vector[u] - vector[v])^2`. The quadratic forms
-    # add these up over all eigenvectors.
-    return value, -edge_quadratic_forms((vectors * fall_per_eigenvalue) @ vectors.T, topology)
+    """Return a smooth form of `log(1 / lambda_2)` of the Laplacian, and its gradient by the edge rates.
+
+    `eigenvalues` are the positive ones, of which lambda_2 is the smallest. `vectors [n, n - 1]` are their eigenvectors.
+    """
+    logs = -np.log(eigenvalues)  # The largest is `log(1 / lambda_2)`.
+    value, gradient_by_logs = _smooth_maximum(logs, power)
+    fall_per_eigenvalue = gradient_by_logs / eigenvalues  # `-log(x)` falls at the slope `1 / x`.
+    return value, -_gradient_of_eigenvalue_sum(topology, vectors, weights=fall_per_eigenvalue)
+
+
+def _gradient_of_eigenvalue_sum(topology: Topology, vectors: Matrix, weights: Vector) -> Vector:
+    """Return the gradient by the edge rates of a weighted sum of the Laplacian's eigenvalues.
+
+    Each column x of `vectors` is an eigenvector. Its eigenvalue grows with the rate of the edge (u, v) at the slope
+    `(x[u] - x[v])^2`, which is the edge's quadratic form of the matrix `x x'`.
+    """
+    return edge_quadratic_forms(_sum_of_outer_products(vectors, weights), topology)
+
+
+def _sum_of_outer_products(vectors: Matrix, weights: Vector) -> Matrix:
+    """Return the sum of `weight * x x'` over the columns x of `vectors`."""
+    return (vectors * weights) @ vectors.T
 
 
 def _smooth_log_resistance(topology: Topology, laplacian_inverse: Matrix, power: float) -> tuple[float, Vector]:
     """Return a smooth form of `log(largest effective resistance)`, and its gradient by the edge rates."""
     resistances = edge_quadratic_forms(laplacian_inverse, topology)
-    value, weights = _smooth_maximum(np.log(resistances), power)
-    rise_per_resistance = weights / resistances  # the derivative of `value` by each resistance
-    # The derivative of the resistance of edge f by the rate of edge e is `-(b_e' laplacian_inverse b_f)^2`, where b is
-    # +1 and -1 at an edge's ends. The chain rule sums over f, and `sum_f rise_f b_f b_f'` is a weighted Laplacian.
-    sum_over_edges = weighted_laplacian(rise_per_resistance, topology)
-    return value, -edge_quadratic_forms(laplacian_inverse @ sum_over_edges @ laplacian_inverse, topology)
+    value, gradient_by_resistances = _smooth_log_of_largest(resistances, power)
+    return value, _gradient_of_resistance_sum(topology, laplacian_inverse, weights=gradient_by_resistances)
+
+
+def _gradient_of_resistance_sum(topology: Topology, laplacian_inverse: Matrix, weights: Vector) -> Vector:
+    """Return the gradient by the edge rates of a weighted sum of the edges' effective resistances.
+
+    With P = `laplacian_inverse`, the sum is `trace(W P)`, where W is the Laplacian of the `weights`. Its gradient by
+    the Laplacian of the rates is `-P W P`. Each edge's quadratic form of this matrix is the derivative by its rate.
+    """
+    laplacian_of_weights = weighted_laplacian(weights, topology)
+    return -edge_quadratic_forms(laplacian_inverse @ laplacian_of_weights @ laplacian_inverse, topology)
 
 
 def _smooth_log_load(constraints: RateSet, arc_rates: Vector, power: float) -> tuple[float, Vector]:
     """Return a smooth form of `log(largest load / its limit)`, and its gradient by the arc rates."""
     relative_loads = (constraints.arcs_to_loads @ arc_rates) / constraints.caps
-    value, weights = _smooth_maximum(np.log(relative_loads), power)
-    return value, constraints.arcs_to_loads.T @ (weights / relative_loads / constraints.caps)
+    value, gradient_by_relative_loads = _smooth_log_of_largest(relative_loads, power)
+    gradient_by_loads = gradient_by_relative_loads / constraints.caps
+    return value, constraints.arcs_to_loads.T @ gradient_by_loads
+
+
+def _smooth_log_of_largest(values: Vector, power: float) -> tuple[float, Vector]:
+    """Return a smooth form of `log(max(values))` for positive values, and its gradient by the values."""
+    smooth_log, gradient_by_logs = _smooth_maximum(np.log(values), power)
+    return smooth_log, gradient_by_logs / values  # The derivative of `log(x)` is `1 / x`.
 
 
 def decompose(topology: Topology, weights: Vector) -> tuple[Vector, NDArray[np.float64], NDArray[np.float64]]:
@@ -132,17 +160,23 @@ def _smooth_maximum(logs: Vector, power: float) -> tuple[float, Vector]:
     return float(top + np.log(total) / power), weights / total
 
 
+def _softmax(logs: Vector, power: float) -> Vector:
+    """Return weights that are proportional to `exp(power * logs)` and sum to 1."""
+    _, weights = _smooth_maximum(logs, power)
+    return weights
+
+
 def certified_lower_bound(topology: Topology, constraints: RateSet, arc_rates: Vector, power: float) -> float:
     """Return a proven lower bound of the communication that any rates within the constraints need.
 
-    The communication is `sqrt(largest effective resistance / lambda_2)`. At the trial `arc_rates`, smooth maxima with
-    this `power` give most weight to the smallest eigenvalues and the largest resistances. These weights serve as the
-    dual candidate of `lower_bound`.
+    The communication is `sqrt(largest effective resistance / lambda_2)`. `lower_bound` derives a bound from any weights
+    on the eigenvectors and on the edges. Here, the weights favour the smallest eigenvalues and the largest resistances
+    at the trial `arc_rates`. A larger `power` favours them more.
     """
     edge_rates = constraints.arcs_to_edges @ arc_rates
-    eigenvalues, eigenvectors, laplacian_inverse = decompose(topology, edge_rates)
-    _, eigenvalue_weights = _smooth_maximum(-np.log(eigenvalues), power)
+    positive_eigenvalues, eigenvectors, laplacian_inverse = decompose(topology, edge_rates)
+    eigenvalue_weights = _softmax(-np.log(positive_eigenvalues), power)
     resistances = edge_quadratic_forms(laplacian_inverse, topology)
-    _, resistance_weights = _smooth_maximum(np.log(resistances), power)
-    dual_matrix = (eigenvectors * eigenvalue_weights) @ eigenvectors.T  # the weighted sum of the eigenprojectors
+    resistance_weights = _softmax(np.log(resistances), power)
+    dual_matrix = _sum_of_outer_products(eigenvectors, eigenvalue_weights)
     return lower_bound(topology, constraints, q=dual_matrix, p=resistance_weights, inverse=laplacian_inverse)
