@@ -42,6 +42,7 @@ SOURCES, TARGETS = ({pair.split()[side] for pair in SOURCE_TARGET_NAMES} for sid
 COUNTER_PAIRS = ("12", "01", "ab", "ij", "uv", "xy")  # characters in which the names of the two columns may differ
 NODE_WORDS = re.compile(r"nodes?|vert(ex|ices)|ids?|names?|labels?|stations?|[^a-z0-9]+")  # ignored, as in `source_id`
 NODE_TABLE = ("label", "name", "title", "x", "lat", "latitude", "lon", "longitude")  # second column of a node table
+_USUAL_EDGE_LIST_WIDTH = 3  # Most lists of edges have two nodes and at most one weight in each row.
 
 # Cells that cannot be node names: empty cells, arrows, or parts of tuples.
 NO_NODE = re.compile(rf"\W*|NaN|nan|n/a|N/A|[\[(][^\])]*|{'|'.join(map(re.escape, ERRORS))}")
@@ -199,16 +200,15 @@ def _of_edge_rows(
 def _default_cost_attribute(
     body: list[Row], columns: Sequence[str], attributes: Container[str], is_konect_file: bool
 ) -> str:
-    """Return the name of the attribute from which the edges take their costs by default: "cost" or "weight".
+    """Return the attribute that gives the edges' costs by default. If the file lacks it, all edges cost the same.
 
-    It is "weight" for plain rows such as `a b 2.5`, because an unnamed third column gets this name.
+    As a rule, only an attribute named "cost" gives costs. The exception is a table of plain rows such as `a b 2.5`,
+    whose third column is the attribute "weight". Files of the KONECT collection have such rows, but no costs in them.
     """
-    has_column_names = bool(columns)
-    # In files of the KONECT collection, the columns after the two nodes are no costs.
-    if has_column_names or is_konect_file or "cost" in attributes:
-        return "cost"
-    has_at_most_three_columns = all(len(fields) <= 3 for _, fields in body)
-    return "weight" if has_at_most_three_columns else "cost"
+    may_use_weights = not columns and not is_konect_file and "cost" not in attributes
+    if may_use_weights and all(len(fields) <= 3 for _, fields in body):
+        return "weight"
+    return "cost"
 
 
 def _refuse_uneven_rows(file: str, table: Sequence[Row], columns: Sequence[str], last_node_column: int) -> None:
@@ -327,29 +327,36 @@ def _has_columns_of_edges(square: matrices.TextMatrix, table: list[Row]) -> bool
 def _is_rather_matrix(file: str, square: matrices.TextMatrix, table: list[Row], header: bool | None) -> bool:
     """Return whether the numbers of a square table are a matrix, and not a list of edges.
 
-    `header` is the user's setting. A "typical" matrix is symmetric, triangular or stochastic, or has a constant
-    diagonal, or only zeros and ones.
+    `header` is the user's setting.
 
     Raises:
         InputError: the table could be either.
     """
-    values = square.values
-    n = len(values)
-    is_narrow = n <= 3  # like most lists of edges
-    rows_would_be_valid_edges = _first_columns_may_be_edges(square, table)
-    if not rows_would_be_valid_edges:
-        if is_narrow:
-            # It may still be a list, for example with repeated edges. Only typical values show that it is a matrix.
-            return matrices.is_typical(values)
+    if _first_columns_may_be_edges(square, table):
+        return _is_matrix_despite_valid_edges(file, square.values, header)
+    if len(square.values) > _USUAL_EDGE_LIST_WIDTH:
         return True
+    # A narrow table may still be a list, for example with repeated edges. So its values must be typical of a matrix,
+    # such as symmetric ones.
+    return matrices.is_typical(square.values)
 
-    # The rows would be valid edges, so both readings are possible.
-    looks_like_list = is_narrow or _has_fractions_only_after_two_columns(values)
-    user_has_chosen_list = header is False  # The error below offers this setting as the way to choose the list.
-    if user_has_chosen_list or (looks_like_list and not matrices.is_typical(values)):
+
+def _is_matrix_despite_valid_edges(file: str, values: NDArray[np.float64], header: bool | None) -> bool:
+    """Return whether a square table of numbers is a matrix, although its rows would also be valid edges.
+
+    `header` is the user's setting. A "typical" matrix is symmetric, triangular or stochastic, or has a constant
+    diagonal, or only zeros and ones.
+
+    Raises:
+        InputError: no sign decides, and the table is not too wide for a list of edges.
+    """
+    n = len(values)
+    looks_like_list = n <= _USUAL_EDGE_LIST_WIDTH or _has_fractions_only_after_two_columns(values)
+    if header is False:
+        return False  # The error below offers this setting as the way to choose the list.
+    if looks_like_list and not matrices.is_typical(values):
         return False
-    is_wider_than_any_list = n > matrices.MAX_EDGE_LIST_WIDTH
-    if is_wider_than_any_list:
+    if n > matrices.MAX_EDGE_LIST_WIDTH:
         return True
     raise InputError(
         f"topology {file!r}: {n} rows of {n} numbers may be an adjacency matrix or a list of edges. Add matrix: true if"
@@ -368,11 +375,14 @@ def _first_columns_may_be_edges(square: matrices.TextMatrix, table: list[Row]) -
     if not has_row_above_numbers:
         return _form_simple_connected_graph(rows, ends=(0, 1))
 
-    # If the matrix has names, the first row is taken as its headings. Otherwise, it is a title.
-    edge_rows = rows[1:] if square.names else rows
-    # Headings such as `"", a, b, c` above three columns of numbers have an extra cell for a column of row labels.
+    # A first row such as `"", a, b, c` above three columns of numbers shows that column 0 has row labels.
     has_row_labels = len(rows[0]) > n
-    return _form_simple_connected_graph(edge_rows, ends=(1, 2) if has_row_labels else (0, 1))
+    node_columns = (1, 2) if has_row_labels else (0, 1)
+    if square.names:
+        rows_below_headings = rows[1:]
+        return _form_simple_connected_graph(rows_below_headings, ends=node_columns)
+    # Without names, the first row is a title. It is tested as an edge too, so that such a table usually fails the test.
+    return _form_simple_connected_graph(rows, ends=node_columns)
 
 
 def _has_fractions_only_after_two_columns(values: NDArray[np.float64]) -> bool:
@@ -443,10 +453,17 @@ def _list_each_other(neighbours: dict[str, set[str]]) -> bool:
 
 
 def _first_listings(ends: list[tuple[str, str]]) -> list[tuple[str, str]]:
-    """Return each edge once, in the direction in which it is listed first."""
-    # In reverse order, the earlier listing overwrites the later one.
-    by_nodes = {frozenset(pair): pair for pair in reversed(ends)}
-    return list(reversed(by_nodes.values()))
+    """Return each edge once, in the direction of its first listing, and at the position of its last one.
+
+    For example, `a-b, a-c, c-a, b-a` gives `a-c, a-b`.
+    """
+    edge_by_nodes: dict[frozenset[str], tuple[str, str]] = {}
+    for pair in ends:
+        nodes = frozenset(pair)
+        # Removing an edge and inserting it again moves it to the end.
+        first_listing = edge_by_nodes.pop(nodes, pair)
+        edge_by_nodes[nodes] = first_listing
+    return list(edge_by_nodes.values())
 
 
 def _neighbours_by_node(lists: Sequence[Sequence[str]]) -> dict[str, set[str]] | None:
@@ -561,7 +578,7 @@ def _node_columns_by_name(columns: Sequence[str], accepts_similar_names: bool = 
 
     With `accepts_similar_names`, adjacent names such as `city1` and `city2` among the first three count, too.
     """
-    stems = [NODE_WORDS.sub("", name) for name in columns]  # For example, `source_id` becomes `source`.
+    stems = [_without_node_words(name) for name in columns]  # For example, `source_id` becomes `source`.
     ends = _columns_with_usual_names(columns) or _columns_with_usual_names(stems)
     if ends:
         return ends
@@ -576,6 +593,11 @@ def _node_columns_by_name(columns: Sequence[str], accepts_similar_names: bool = 
         if _differ_only_in_counter(name, next_name):
             return place, place + 1
     return None
+
+
+def _without_node_words(name: str) -> str:
+    """Return a lower-case column name without punctuation, and without general words such as `node` and `id`."""
+    return NODE_WORDS.sub("", name)
 
 
 def _differ_only_in_counter(name: str, other: str) -> bool:
@@ -605,10 +627,16 @@ def _columns_with_usual_names(names: Sequence[str]) -> tuple[int, int] | None:
 
 def _is_node_table(columns: Sequence[str]) -> bool:
     """Return whether column names belong to a table of nodes, such as `id, label` or `node, lat, lon`."""
-    if len(columns) < 2 or columns[1] not in NODE_TABLE:
+    if len(columns) < 2:
         return False
-    has_only_node_words = not NODE_WORDS.sub("", columns[0])  # such as `node` or `station_id`
-    return columns[0] in ID_COLUMN_NAMES or has_only_node_words
+    first, second = columns[:2]
+    second_describes_nodes = second in NODE_TABLE  # names such as `label` and `lat`
+    return second_describes_nodes and _is_name_of_ids(first)
+
+
+def _is_name_of_ids(name: str) -> bool:
+    """Return whether a column name such as `index`, `node` or `station_id` only says that the column has ids."""
+    return name in ID_COLUMN_NAMES or _without_node_words(name) == ""
 
 
 def _node_columns(file: str, columns: Sequence[str], table: Sequence[Row], header: bool | None) -> tuple[int, int]:
@@ -636,7 +664,7 @@ def _guessed_node_columns(
 ) -> tuple[int, int]:
     """Return the indices of the columns with the two nodes of each edge: (0, 1), or (1, 2) after a column of edge ids.
 
-    `column_names` is empty if the file does not name its columns.
+    This is for files whose `column_names` do not show these columns, or that have no column names.
 
     Raises:
         InputError: `checks_cells` is true, and the cells of these columns do not look like nodes. Or the file has three
@@ -649,7 +677,7 @@ def _guessed_node_columns(
     all_rows_have_both_columns = width > target
     if checks_cells and all_rows_have_both_columns:
         pairs = [[fields[source], fields[target]] for fields in rows]
-        _refuse_doubtful_node_pairs(file, pairs, has_unknown_column_names=has_column_names)
+        _refuse_doubtful_node_pairs(file, pairs, has_column_names)
     if not has_column_names and width == 3 and _has_relations_in_middle(rows):
         raise InputError(
             f"topology {file!r}: the second column seems to name relations ({rows[0][1]!r}), not nodes. Add a first"
@@ -666,14 +694,15 @@ def _has_edge_id_column(columns: Sequence[str], rows: Sequence[Sequence[str]]) -
     return len(set(labels)) == len(labels) and all(map(str.isdecimal, labels))
 
 
-def _refuse_doubtful_node_pairs(file: str, pairs: Sequence[Sequence[str]], has_unknown_column_names: bool) -> None:
-    """Raise an error if the two cells that should be the nodes of each edge look like other data.
-
-    Nodes are implausible if a column has numbers such as 0.5, or if one column has numbers and the other one words.
-    """
-    # The test needs a first sign of other data: unknown column names, or only numbers, of which some are not whole.
-    needs_test = has_unknown_column_names or _are_fractional(chain(*pairs))
-    if needs_test and not _may_be_node_pairs(pairs):
+def _refuse_doubtful_node_pairs(file: str, pairs: Sequence[Sequence[str]], has_column_names: bool) -> None:
+    """Raise an error if the two cells that should be the nodes of each edge look like other data."""
+    if has_column_names:
+        # A column with numbers such as 0.5 is doubtful, and so is a column of numbers next to one of words.
+        is_doubtful = not _may_be_node_pairs(pairs)
+    else:
+        # The test is milder: the cells are only doubtful if all of them are numbers, and some are not whole.
+        is_doubtful = _are_fractional(chain(*pairs))
+    if is_doubtful:
         first_pair = pairs[0]
         raise InputError(
             f"topology {file!r}: {first_pair[0]!r} and {first_pair[1]!r} are no two nodes of one edge, so this is no"
@@ -752,7 +781,7 @@ def _detect_header(file: str, table: list[Row], header_setting: bool | None) -> 
     # A title, such as "Road network", may stand above the column names.
     n_title_rows = len(list(takewhile(_may_be_title, lines)))
     if n_title_rows == 0:
-        return _one_line_header(file, lines, header_setting)
+        return _one_line_header(file, lines, must_be_header=bool(header_setting))
 
     # Without column names below them, these rows are no title, and the table has no header.
     below_title = _detect_header(file, table[n_title_rows:], header_setting)
@@ -771,17 +800,18 @@ def _may_be_title(cells: Sequence[str]) -> bool:
     return sum(map(bool, cells)) == 1
 
 
-def _one_line_header(file: str, lines: list[list[str]], header_setting: bool | None) -> _Header:
-    """Return the header in the first line: the counts of nodes and edges, or column names. It is empty for an edge.
+def _one_line_header(file: str, lines: list[list[str]], must_be_header: bool) -> _Header:
+    """Return the header in the first line: the counts of nodes and edges, or column names.
 
-    If the user's `header_setting` is True, the line is never an edge. If it is None, the other lines decide.
+    If the first line is an edge instead, the result is an empty `_Header()`. The other lines decide this, unless the
+    user has declared a header (`must_be_header`).
     """
     first_row, *other_rows = lines
     has_only_numbers = len(first_row) > 1 and all(field.isdecimal() for field in first_row)
     if has_only_numbers:
-        is_counts = header_setting or (len(first_row) == 2 and _is_row_of_counts(file, first_row, other_rows))
+        is_counts = must_be_header or (len(first_row) == 2 and _is_row_of_counts(file, first_row, other_rows))
         return _Header(n_rows=1, n_nodes=int(first_row[0])) if is_counts else _Header()
-    if header_setting or _is_header_row(first_row, other_rows):
+    if must_be_header or _is_header_row(first_row, other_rows):
         return _Header(n_rows=1, columns=first_row)
     return _Header()
 
@@ -817,25 +847,30 @@ def _are_numbers(cells: Iterable[str]) -> bool:
 
 
 def _is_row_of_counts(file: str, first: list[str], rest: list[list[str]]) -> bool:
-    """Return whether the `first` row of two numbers counts the nodes and edges of the `rest`, and is not an edge.
+    """Return whether the `first` row is a size header, such as `10 15` for 10 nodes and 15 edges, and not an edge.
+
+    `rest` has the other rows. This function collects facts about them, from which `_decide_whether_counts` decides.
 
     Raises:
         InputError: both are possible.
     """
     listed_nodes = {end for fields in rest for end in fields[:2]}
     listed_edges = {frozenset(fields[:2]) for fields in rest}
-    # Nodes are usually numbered without gaps. If the first row would leave a gap as an edge, it is probably none.
-    ids_with_first_row = {int(name) for name in (*listed_nodes, *first) if name.isdecimal()}
-    n_ids_in_range = max(ids_with_first_row) - min(ids_with_first_row) + 1
+    ids_if_edge = {int(name) for name in (*listed_nodes, *first) if name.isdecimal()}  # if `first` were an edge
     return _decide_whether_counts(
         file,
         (int(first[0]), int(first[1])),
         n_nodes=len(listed_nodes),
         n_edges=len(rest),
         pair_occurs_below=frozenset(first) in listed_edges,
-        would_leave_gap=n_ids_in_range > len(ids_with_first_row),
+        would_leave_gap=_has_gap(min(ids_if_edge), max(ids_if_edge), n_ids=len(ids_if_edge)),
         both_are_nodes=listed_nodes.issuperset(first),
     )
+
+
+def _has_gap(lowest: int, highest: int, n_ids: int) -> bool:
+    """Return whether `n_ids` distinct whole numbers from `lowest` to `highest` skip a number, as 1, 2, 4 do."""
+    return n_ids < highest - lowest + 1
 
 
 def _decide_whether_counts(
@@ -867,20 +902,17 @@ def _decide_whether_counts(
     stated_nodes, stated_edges = first
     edge_count_fits = n_edges in (stated_edges, 2 * stated_edges)  # A file may have a row for each direction.
     counts_fit = stated_nodes >= n_nodes and edge_count_fits
-    if pair_occurs_below:
-        # As an edge, the first row would be a duplicate, which is unlikely. So it is enough that the counts fit.
-        return counts_fit
-
     node_count_is_exact = stated_nodes == n_nodes
-    if counts_fit:
-        # An edge may fit the counts by chance, so the row must also be unlikely as an edge.
-        is_unlikely_edge = would_leave_gap or (node_count_is_exact and not both_are_nodes)
-        if is_unlikely_edge:
-            return True
-        raise _edge_or_counts_error(file, first, n_nodes, n_edges)
 
-    # The counts do not fit. If that of the nodes is exact, the row may still be a header with a wrong count of edges.
-    if node_count_is_exact and would_leave_gap:
+    # Edges rarely repeat, and nodes are usually numbered without gaps.
+    is_unlikely_edge = pair_occurs_below or would_leave_gap or (node_count_is_exact and not both_are_nodes)
+    if counts_fit and is_unlikely_edge:
+        return True
+    if counts_fit:
+        # An edge may fit the counts by chance.
+        raise _edge_or_counts_error(file, first, n_nodes, n_edges)
+    may_be_header_with_wrong_edge_count = node_count_is_exact and would_leave_gap and not pair_occurs_below
+    if may_be_header_with_wrong_edge_count:
         raise _edge_or_counts_error(file, first, n_nodes, n_edges)
     return False
 
@@ -900,19 +932,23 @@ def _of_numbers(file: str, table: NumberTable, header_setting: bool | None, is_k
     The result is None in unclear cases, which `of_table` must decide. `header_setting` is the user's answer to whether
     there is a header, or None to detect it.
     """
-    # A header is either in the lines above the rows of numbers (`table.above`), or it is the first of these rows.
-    header_above = _header_of_numbers(table, header_setting)
-    if header_above is None or _may_start_with_row_numbers(table, header_above.columns):
-        return None
-    column_names = header_above.columns
-    n_nodes = header_above.n_nodes
+    header = _header_of_numbers(table, header_setting)
+    if header is None:
+        return None  # It is unclear what the lines above the numbers mean.
+    if _may_start_with_row_numbers(table, header.columns):
+        return None  # It is unclear whether the first column contains nodes, or only numbers the edges.
+
     if _begins_with_counts(file, table, header_setting):
-        # A first row such as `10 15` counts the nodes and edges. It moves to `table.above`.
+        # The first row of numbers is the header, such as `10 15` for 10 nodes and 15 edges.
         n_nodes = int(table.columns[0][0])
-        table = _with_first_row_as_header(table)
+        edge_table = _with_first_row_as_header(table)
+    else:
+        n_nodes = header.n_nodes
+        edge_table = table
+    header_lines = edge_table.above
     is_header_guessed = header_setting is None  # A wrong guess would drop an edge, so a note reports it.
-    notes = _header_note(file, table.above) if is_header_guessed else ()
-    return _of_number_columns(file, table, column_names, n_nodes, is_konect_file=is_konect_file, notes=notes)
+    notes = _header_note(file, header_lines) if is_header_guessed else ()
+    return _of_number_columns(file, edge_table, header.columns, n_nodes, is_konect_file=is_konect_file, notes=notes)
 
 
 def _of_number_columns(
@@ -937,15 +973,15 @@ def _of_number_columns(
         if place not in (source, target):
             name = column_names[place] if column_names else "weight"
             attributes[name] = values
-    # `cost_attribute` names the attribute that gives the costs by default. If the file lacks it, all edges cost
-    # the same. So an unnamed third column gives the costs, except in files of the KONECT collection.
-    cost_attribute = "cost" if column_names or is_konect_file else "weight"
+    # By default, an unnamed third column gives the costs, except in files of the KONECT collection. In all other cases,
+    # the edges only have costs if a column is named "cost".
+    weights_are_costs = not column_names and not is_konect_file
     return ListedGraph(
         file,
         ids,
         edges,
         attributes=attributes,
-        usual_cost=cost_attribute,
+        usual_cost="weight" if weights_are_costs else "cost",
         lines=range(table.line, table.line + len(edges)),
         notes=notes,
         form=_describe_format(column_names, source, target),
@@ -1035,26 +1071,29 @@ def _is_number(cell: str) -> bool:
 
 
 def _is_pair_of_counts(file: str, first: tuple[int, int], rest: Sequence[NDArray[np.int64]]) -> bool:
-    """Return whether the `first` row counts the nodes and edges. `rest` has the two columns of the other rows."""
+    """Return whether the `first` row is a size header, such as `10 15` for 10 nodes and 15 edges, and not an edge.
+
+    `rest` has the two columns of the other rows. This function collects facts about them, from which
+    `_decide_whether_counts` decides.
+    """
     a, b = first
     sources, targets = rest
     listed_ids = distinct_numbers(rest)  # the nodes of the other rows, sorted
     is_same = (sources == a) & (targets == b)
     is_reversed = (sources == b) & (targets == a)
 
-    # If the first row were an edge, it would add this many nodes, and the ids of all nodes would cover this range.
-    n_new_nodes = len({a, b}) - int(np.isin(listed_ids, first).sum())
+    # These would be the added nodes, and the lowest and highest of all nodes, if the first row were an edge.
+    new_ids = {node for node in first if node not in listed_ids}
     lowest_id = min(a, b, int(listed_ids[0]))
     highest_id = max(a, b, int(listed_ids[-1]))
-    n_ids_in_range = highest_id - lowest_id + 1
     return _decide_whether_counts(
         file,
         first,
         n_nodes=len(listed_ids),
         n_edges=len(sources),
         pair_occurs_below=bool((is_same | is_reversed).any()),
-        would_leave_gap=n_ids_in_range > len(listed_ids) + n_new_nodes,
-        both_are_nodes=n_new_nodes == 0,
+        would_leave_gap=_has_gap(lowest_id, highest_id, n_ids=len(listed_ids) + len(new_ids)),
+        both_are_nodes=not new_ids,
     )
 
 

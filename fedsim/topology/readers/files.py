@@ -151,9 +151,9 @@ def _missing_package(error: ImportError) -> str:
     """Return the name of the package that could not be imported. pandas only names it in the message."""
     if error.name:
         return error.name
-    # The first match counts: a word in single quotes, or `openpyxl` or `pyarrow` with an optional backtick.
-    mention = re.search(r"'(\w+)'|`?(openpyxl|pyarrow)", str(error))
-    return mention[0].strip("'`") if mention else "another package"
+    # Take the first word in the message that has single quotes, or that is `openpyxl` or `pyarrow`.
+    mention = re.search(r"'\w+'|openpyxl|pyarrow", str(error))
+    return mention[0].strip("'") if mention else "another package"
 
 
 def _conversion_advice(ending: str) -> str:
@@ -176,8 +176,9 @@ def load_yaml(path: Path) -> dict[str, Any]:
 def quoted(name: Hashable) -> str:
     """Return a node's name as written in a text table, with quotes if necessary."""
     text = str(name)
-    # Blanks, separators and comment signs need quotes, and so does a start like that of a dictionary.
-    if re.fullmatch(r'[^\s,;#%"{][^\s,;#"]*', text):
+    is_one_word = re.fullmatch(r'[^\s,;#"]+', text)  # not empty, and without blanks, separators, `#` and quotes
+    starts_like_comment_or_dictionary = text.startswith(("%", "{"))
+    if is_one_word and not starts_like_comment_or_dictionary:
         return text
     return '"' + text.replace('"', '""') + '"'
 

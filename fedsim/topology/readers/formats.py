@@ -37,9 +37,11 @@ _Edge = tuple[Any, Any, dict[str, Any]]  # source, target and attributes
 
 
 def of_networkx(file: str, graph: nx.Graph, form: str) -> ListedGraph:
-    """Return the nodes and edges of a networkx graph."""
+    """Return the nodes and edges of a networkx graph. `form` names the file's format in messages, such as "GML"."""
     edges = list(graph.edges(data=True))
-    return listed_graph(file, dict(graph.nodes(data=True)), edges, [not graph.is_directed()] * len(edges), form=form)
+    nodes = dict(graph.nodes(data=True))
+    is_undirected = not graph.is_directed()
+    return listed_graph(file, nodes, edges, two_way=[is_undirected] * len(edges), form=form)
 
 
 def listed_graph(
@@ -213,8 +215,10 @@ def _of_links(file: str, content: Any, directed: bool) -> ListedGraph:
     edges = [_edge_of(file, link) for link in links]
     if len(nodes_by_id) < len(nodes):
         raise InputError(f"topology {file!r}: {len(nodes) - len(nodes_by_id)} nodes have the id of another")
-    nodes_by_id, edges = _matched_to_ends(nodes_by_id, edges)
-    return listed_graph(file, nodes_by_id, edges, [not directed] * len(edges), form="JSON with nodes and links")
+    # Links may refer to nodes by id, by name or by index. The graph needs one kind of key for both nodes and edges.
+    nodes_by_key, edges_by_key = _matched_to_ends(nodes_by_id, edges)
+    two_way = [not directed] * len(edges)
+    return listed_graph(file, nodes_by_key, edges_by_key, two_way, form="JSON with nodes and links")
 
 
 def _edge_of(file: str, link: Any) -> _Edge:

@@ -251,6 +251,8 @@ def _sndlib(file: str, root: Element) -> ListedGraph:
     edges: list[Edge] = [
         (_end_of_link(file, link, "source"), _end_of_link(file, link, "target"), {}) for link in root.iter("link")
     ]
+    # Each link is listed as directed, from its source to its target. Like any directed file, the graph is
+    # still read as undirected, unless the user sets `directed: true`.
     return listed_graph(file, nodes, edges, two_way=[False] * len(edges), form="SNDlib")
 
 
