@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from fedsim import InputError, Rows, Serve, Shared
 from fedsim.algorithms.federated import WithEta
 from fedsim.algorithms.participation import Poisson, drawn
-from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting
+from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting, checked_members
 from fedsim.api.ranges import Positive
 from fedsim.compression.packets import Decoded, WrappedPacket
 
@@ -114,9 +114,10 @@ class FLTrust(WithEta):
         first_candidate = 1 if isinstance(self.participants, int | Poisson) else 0
         candidates = np.arange(first_candidate, n)
         folder_of_user_code = self._base
-        index_into_candidates = drawn(self.participants, k, len(candidates), rng, folder_of_user_code)
-        if index_into_candidates is None:  # all candidates take part
+        chosen = drawn(self.participants, k, len(candidates), rng, folder_of_user_code)
+        if chosen is None:  # all candidates take part
             return None
+        index_into_candidates = checked_members(chosen, len(candidates))
         return np.union1d([0], candidates[index_into_candidates])
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> Any:

@@ -351,7 +351,10 @@ def _matching_combinations(
 def _rows_of_operators(recursion: ExactRecursion, kind: str) -> tuple[Exact, Exact]:
     """Return the arguments and the values of the operators of one kind, without those whose value is always 0."""
     operators = [operator for operator in recursion.operators if operator.kind == kind and operator.value.any()]
-    return np.array([operator.argument for operator in operators]), np.array([operator.value for operator in operators])
+    shape = len(operators), recursion.transition.shape[1]  # Without operators, the arrays would have no columns.
+    arguments = np.array([operator.argument for operator in operators], dtype=object).reshape(shape)
+    values = np.array([operator.value for operator in operators], dtype=object).reshape(shape)
+    return arguments, values
 
 
 def _nonzero_inputs(recursion: ExactRecursion, state_basis: Exact) -> NDArray[np.bool_]:

@@ -254,9 +254,7 @@ def _line_of_error(error: yaml.YAMLError, text: str) -> int:
 def _error_message(error: yaml.YAMLError) -> str:
     """Return the error message of PyYAML on one line."""
     if isinstance(error, yaml.reader.ReaderError):
-        if isinstance(error.character, str):
-            return f"the character {error.character!r} is not allowed"
-        return error.reason
+        return f"the character {chr(error.character)!r} is not allowed"
     message = str(error)
     if isinstance(error, yaml.MarkedYAMLError) and (error.context or error.problem):
         # These two parts leave out the position and the quoted line.

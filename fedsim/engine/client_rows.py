@@ -23,7 +23,7 @@ import sys
 import tempfile
 import weakref
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from copy import copy
 from itertools import pairwise
 from pathlib import Path
@@ -397,11 +397,11 @@ class Store:
         return tuple(slice(0, size) for size in self._shape)
 
     def _widen_type(self, dtype: np.dtype) -> None:
-        """Convert the stored rows to `dtype`, if it is of a more general kind or has more bytes than their type."""
+        """Convert the stored rows to `dtype`, if it is of a more general kind, or of their kind with more bytes."""
         stored_type = self._initial_row.dtype
         kind_fits = np.can_cast(dtype, stored_type, "same_kind")  # false for new floats and stored integers
-        size_fits = dtype.itemsize <= stored_type.itemsize  # false for new float64 and stored float32
-        if kind_fits and size_fits:
+        is_longer = dtype.kind == stored_type.kind and dtype.itemsize > stored_type.itemsize  # float64 after float32
+        if kind_fits and not is_longer:
             return
         old_array = self._space.array
         self._initial_row = self._initial_row.astype(dtype)
@@ -476,7 +476,8 @@ class Space:
         pages = mmap.mmap(-1, size)
         # With huge pages, a single row would take two megabytes.
         if sys.platform == "linux":
-            pages.madvise(mmap.MADV_NOHUGEPAGE)
+            with suppress(OSError):  # A kernel without huge pages rejects the advice.
+                pages.madvise(mmap.MADV_NOHUGEPAGE)
         return pages
 
     def _map_file(self, size: int) -> mmap.mmap:

@@ -178,6 +178,8 @@ def _only_member(archive: zipfile.ZipFile, packed_size: int, where: str) -> tupl
     refuse_large(sum(member.file_size for member in archive.infolist()), packed_size, where)
     # Folders do not count, and neither do the metadata that macOS adds.
     names = [name for name in archive.namelist() if not name.endswith("/") and "__MACOSX" not in name]
+    if not names:
+        raise InputError(f"{where}: this archive contains no file. Pack the file again")
     is_spreadsheet = bool(SPREADSHEET_MEMBERS.intersection(names))
     is_numpy_archive = all(name.endswith(".npy") for name in names)
     if is_spreadsheet or is_numpy_archive:

@@ -350,7 +350,11 @@ def _regret_of_sign(schedule: str, step_size: float, tokens: int, share: float, 
     power_law = _growth_from_initial_error(gradient_step, curvature)
     if power_law is not None:
         return power_law
-    return Growth(law="ln N", rate=regret_of_full_step)
+    # The error lags behind the shrinking steps. This raises the regret of each direction by `decay / (decay - 1)`,
+    # as in `_regret_per_log_of_updates`.
+    decays = 2 * gradient_step * curvature.eigenvalues
+    mean_lag_factor = float(np.mean(decays / (decays - 1)))
+    return Growth(law="ln N", rate=regret_of_full_step * mean_lag_factor)
 
 
 def _regret_of_one_sign_step(step_size: float, tokens: int, n_directions: int, deviation: float) -> float:

@@ -162,7 +162,8 @@ def paper(epsilon: float, delta: float, plan: Sequence[Planned]) -> dict[str, fl
     the last round. A plan has either whole gradients alone, or refreshes and differences.
     """
     counts = {kind.name: kind.count for kind in plan}
-    if not set(counts) <= {"refresh", "difference", "gradient"}:
+    has_only_gradients = set(counts) in ({"gradient"}, {"refresh"})
+    if not has_only_gradients and set(counts) != {"refresh", "difference"}:
         raise InputError("privacy.calibration: the paper's closed form covers refreshes and differences only")
     rounds = sum(counts.values())
     alpha = 1 + math.ceil(2 * math.log(1 / delta) / epsilon)  # the order of Renyi DP that the paper uses

@@ -170,9 +170,8 @@ class ValidationErrors:
         section = path_of_kind[:-1]
         if not self.origin.is_replaced(section):
             return ""
-        top_level = path_of_kind[0]  # such as "algorithm"
-        full_name = ".".join(section)  # the same, or an inner section such as "algorithm.batch"
-        return f". The override replaces the whole section {top_level}. To change a single key, use {full_name}.KEY"
+        name = ".".join(section)  # such as "algorithm" or "algorithm.batch"
+        return f". The override replaces the whole section {name}. To change a single key, use {name}.KEY"
 
     def add_text(self, text: str) -> None:
         """Add an error, without a hint. Very long messages are shortened in the middle."""

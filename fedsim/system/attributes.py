@@ -140,14 +140,15 @@ class Attributes:
     def _watch_attributes(self, owner: Any, path: str) -> None:
         """Start to watch an object's attributes, and search their values for further objects to watch.
 
-        Usually, the object's `__dict__` is watched. An object with `__slots__` has none, so each slot is read by its
-        name.
+        An object stores them in its `__dict__`, in `__slots__`, or in both.
         """
+        has_dictionary = has_attributes(owner)
         if slots := _slots_of(owner):
-            self._compared_by_value[path] = _Fields([(owner, name) for name in slots])
+            path_of_slots = f"{path}.__slots__" if has_dictionary else path  # Each watched part needs its own path.
+            self._compared_by_value[path_of_slots] = _Fields([(owner, name) for name in slots])
             for name in slots:
                 self._watch(getattr(owner, name, None), f"{path}.{name}")
-        elif has_attributes(owner):
+        if has_dictionary:
             self._attribute_dicts[path] = vars(owner)
             for name, value in vars(owner).items():
                 self._watch(value, f"{path}.{name}")
@@ -269,10 +270,12 @@ def _changed_attributes(path: str, table: dict[str, Any], initial: dict[str, Any
 def _slots_of(value: Any) -> list[str]:
     """Return the names of the filled slots of an object, except for those from classes of the standard library.
 
-    The list is empty if the object has a `__dict__`, because that dictionary is watched instead.
+    The list is empty for an object of a library whose `__dict__` is not watched either.
     """
+    if hasattr(value, "__dict__") and not has_attributes(value):
+        return []
     classes = [cls for cls in type(value).__mro__ if not _is_from_standard_library(cls)]
-    if hasattr(value, "__dict__") or not any("__slots__" in vars(cls) for cls in classes):
+    if not any("__slots__" in vars(cls) for cls in classes):
         return []
     slots = []
     for cls in classes:

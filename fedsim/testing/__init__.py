@@ -74,6 +74,8 @@ def check(
         AssertionError: an invariant is violated. The message names it, the place, and the size of the difference.
         InputError: the candidate is neither an algorithm nor a problem, or does not support this problem.
     """
+    if length is not None and length < 0:
+        raise InputError(f"testing.check: got the length {length}. Use a positive number")
     prepare()  # This sets up the process as for a run.
     arguments = {"problem": problem, "topology": topology, "seed": seed, **sections}
     given_sections = {name: value for name, value in arguments.items() if value is not None}

@@ -82,10 +82,10 @@ def _unwritable_caches() -> list[str]:
     """Return a problem for the cache of fedsim and for that of numba, if it cannot be written."""
     # By default, numba stores compiled code next to fedsim's source files. This file's folder stands for all of them.
     source_folder = Path(__file__).parent
-    default_folders = {"FEDSIM_CACHE": cache_folder(), "NUMBA_CACHE_DIR": source_folder}
+    compiled_code_folder = Path(os.environ.get("NUMBA_CACHE_DIR", source_folder))
+    folder_by_variable = {"FEDSIM_CACHE": cache_folder(), "NUMBA_CACHE_DIR": compiled_code_folder}
     problems = []
-    for variable, default in default_folders.items():
-        folder = Path(os.environ.get(variable, default))
+    for variable, folder in folder_by_variable.items():
         if not usable(folder):
             problems.append(f"{folder} is not writable: set {variable} to a folder that is")
     return problems

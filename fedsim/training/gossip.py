@@ -541,12 +541,10 @@ class GossipDriver:
 
 def _require_ordinary_gradient_steps(dynamics: Dynamics, method_name: str) -> None:
     """Raise an error unless the method's nodes take ordinary gradient steps, which is all that a training loop does."""
-    takes_gradient_steps = dynamics.node_clocks  # A node's clock triggers its gradient steps.
-    uses_dual_gradients = dynamics.dual
-    takes_ordinary_gradient_steps = takes_gradient_steps and not uses_dual_gradients
-    if not takes_ordinary_gradient_steps:
-        # There is one message for both causes. It says that the nodes would be idle: they need no gradient of the loop.
+    if not dynamics.node_clocks:  # A node's clock triggers its gradient steps.
         raise cannot_give(needs=IDLE_NODES, method=method_name)
+    if dynamics.dual:
+        raise cannot_give(needs="dual gradients", method=method_name)
 
 
 def _require_same_rules_except_gradient_step(

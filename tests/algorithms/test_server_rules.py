@@ -1,6 +1,7 @@
 """Rules of a server against their definitions, at values that are not neutral."""
 
 import numpy as np
+import pytest
 import torch
 
 import fedsim
@@ -25,3 +26,11 @@ def test_fltrust_scales_its_step_by_alpha(tmp_path):
     )
     assert whole.model().any()
     np.testing.assert_allclose(part.model(), 0.3 * whole.model(), rtol=1e-12)
+
+
+def test_fltrust_checks_the_clients_of_a_custom_function(tmp_path):
+    """A negative number would otherwise select a client from the end."""
+    sections = {"topology": {"kind": "server", "n": 5}, "problem": {"kind": "quadratic", "dim": 2}}
+    algorithm = {"kind": "fltrust", "eta": 0.1, "participants": lambda k, n, rng: [-1]}
+    with pytest.raises(fedsim.FedsimError, match="client numbers from 0 to 4"):
+        fedsim.run(sections, algorithm=algorithm, schedule={"horizon": 1}, folder=tmp_path)

@@ -385,3 +385,26 @@ def test_no_run_beats_a_certificate(method, graphs):
         assert late > 1e-10
         assert (late / early) ** (1 / 40) <= 1 - float(proved.speed(digits=3)) + 1e-3
         assert proved.minimiser_is_fixed_point == (float((models[-1] - prepared.problem.optimum()).norm()) < 1e-5)
+
+
+@dataclass(frozen=True)
+class LateMixing(SyncAlgorithm):
+    """Decentralised gradient descent, whose first two rounds do not mix."""
+
+    kind, paper, provenance = "late_mixing", "none", "reconstruction"
+    eta: float
+    first_mixing: int
+
+    async def start(self, x0, f, rng):
+        return TwoRows(x0, 0 * x0)
+
+    async def round(self, s, k, f, rng):
+        mixed = await Mix(s.x) if k >= self.first_mixing else s.x
+        return TwoRows(mixed - self.eta * f.gradient(s.x), s.w)
+
+
+def test_first_rounds_without_mixing_do_not_change_the_rate():
+    """The rate is that of the later rounds."""
+    late, at_once = (case(LateMixing, span=(0, 0.5), eta=0.05, first_mixing=k).speed() for k in (2, 0))
+    assert float(late) == pytest.approx(float(at_once), rel=1e-6)
+    assert float(late) == pytest.approx(0.05, abs=1e-3)

@@ -42,3 +42,9 @@ def test_more_than_memory_holds_lies_on_disk_and_only_what_is_written(monkeypatc
     assert made[0][0] > 0  # a file's number, not -1
     assert made[0][1] == 4_000_000_000
     assert [len(part) for part in kept.as_saved()] == [1, 1, 1]  # and so do a checkpoint and a digest
+
+
+def test_long_integers_do_not_truncate_the_stored_floats():
+    """A more precise type only replaces the stored one if it can hold the other rows."""
+    kept = ClientRows.of([torch.full((3, 1), 0.5)]).with_rows(np.array([2]), [torch.tensor([[4]])])
+    assert kept.as_saved().whole(3).tolist() == [[0.5], [0.5], [4.0]]

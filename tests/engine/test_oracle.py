@@ -125,6 +125,31 @@ def test_further_passes_of_a_custom_loss_are_counted_and_timed():
     assert timed == [(1, [4, 8]), (2, [8, 16]), (3, [12, 24])]
 
 
+@pytest.mark.parametrize("is_padded", [False, True])
+def test_the_loss_of_other_outputs_of_a_causal_model_is_the_mean_over_next_tokens(is_padded):
+    """Records of different lengths count by their labels, as in the model's own loss."""
+
+    def next_token_loss(logits, labels):
+        return nn.functional.cross_entropy(logits[:, :-1].transpose(1, 2), labels[:, 1:])
+
+    class Causal(nn.Embedding):
+        def forward(self, tokens, labels=None):
+            logits = super().forward(tokens)
+            return {"logits": logits, "loss": None if labels is None else next_token_loss(logits, labels)}
+
+    torch.manual_seed(0)
+    model = Causal(7, 7).double()
+    tokens = torch.arange(20).reshape(4, 5) ** 2 % 7
+    labels = tokens.clone()
+    if is_padded:
+        labels[0, 2:] = labels[1, 4:] = -100
+    problem = fedsim.Network(model, clients=[(tokens, labels)]).problem(1, 0, Path())
+    sharpened = lambda model, inputs, labels: model.loss(2 * model(inputs), labels)
+    gradient = oracle(problem, [0]).gradient(start(problem, 1), loss=sharpened)
+    (expected,) = torch.autograd.grad(next_token_loss(2 * model(tokens)["logits"], labels), model.weight)
+    torch.testing.assert_close(gradient[0], expected.ravel())
+
+
 def test_given_tensors_have_one_row_for_each_node_or_one_for_all():
     """A statistic gets the row of its node. Other forms are errors."""
     problem = network()

@@ -541,3 +541,9 @@ def test_a_wrong_compiled_gradient_is_reported_with_its_node(monkeypatch):
     monkeypatch.setattr(type(problem), "compiled", lambda self, nodes: compiled(self, np.where(nodes == 6, 0, nodes)))
     with pytest.raises(AssertionError, match="the compiled gradient is another one: node 6 "):
         testing.check(problem)
+
+
+def test_a_negative_length_is_refused():
+    """The check names the argument."""
+    with pytest.raises(InputError, match="got the length -1"):
+        testing.check(Tracking, length=-1)

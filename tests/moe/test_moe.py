@@ -539,7 +539,16 @@ def test_predictions_have_the_closed_forms():
     slow = law("sign", "inv_n", 0.01, "relative")  # mean sign: c = u sqrt(2 T / pi) / sqrt(q (1 - q)), c lambda = 0.255
     assert slow.law == "N^power"
     assert slow.power == pytest.approx(1 - 2 * 0.02 * math.sqrt(128 / math.pi) * 2)
-    assert law("sign", "inv_n", 0.1, "relative").rate == pytest.approx(0.3133 * 8 * 0.1, rel=1e-3)
+    decay = 2 * 0.2 * math.sqrt(128 / math.pi) * 2
+    assert law("sign", "inv_n", 0.1, "relative").rate == pytest.approx(0.3133 * 8 * 0.1 * decay / (decay - 1), rel=1e-3)
+
+
+def test_the_predicted_regret_of_sign_steps_that_shrink_is_that_of_a_simulation():
+    """With the steps 0.05 / n, the error lags behind, and the regret is 1.6 times that of settled errors."""
+    bend = theory.Curvature(2.0, 2.0, np.array([2.0]), np.array([0.5]), np.eye(2))
+    predicted = theory.predicted_regret("sign", "inv_n", 0.05, "relative", 63, 1, bend)
+    simulated = regret(Balancing("sign", 0.05, "inv_n"), tokens=63, runs=400, steps=600, m=0.0)
+    assert slope(simulated, np.log, 100) == pytest.approx(predicted.rate, rel=0.12)
 
 
 def test_constant_steps_settle_mode_by_mode():

@@ -59,3 +59,23 @@ def test_functions_of_a_copy_refer_to_the_copy():
     assert loss() is twin.weight
     assert model.functions[0]["outer"]() is model
     assert log == [1, 1]
+
+
+def test_an_object_may_have_slots_and_other_attributes():
+    """A plain subclass of a class with `__slots__` has both, and both belong to the state of a node."""
+
+    class Slotted:
+        __slots__ = ("count",)
+
+    class Tally(Slotted):
+        pass
+
+    model = nn.ReLU()
+    model.tally = Tally()
+    model.tally.count, model.tally.total = 0, 0.0
+    attributes = Attributes({"model": model})
+    model.tally.count, model.tally.total = 2, 0.5
+    state = attributes.take()
+    assert (model.tally.count, model.tally.total) == (0, 0.0)
+    attributes.put(state)
+    assert (model.tally.count, model.tally.total) == (2, 0.5)

@@ -156,3 +156,10 @@ def _is_number(kind: pyarrow.DataType) -> bool:
     from pyarrow import types
 
     return types.is_floating(kind) or (types.is_integer(kind) and not types.is_uint64(kind))
+
+
+def with_text_as_objects(column: NDArray[Any]) -> NDArray[Any]:
+    """Return a column of NumPy's strings or bytes as Python strings, as tables hold text. Other columns stay."""
+    if column.dtype.kind == "S":
+        column = np.char.decode(column, "utf-8", "replace")
+    return column.astype(object) if column.dtype.kind == "U" else column

@@ -16,6 +16,7 @@ import pyarrow.json
 from numpy.typing import NDArray
 
 from fedsim.data.readers.arrow import arrow_columns, frame_columns
+from fedsim.data.readers.columns import with_text_as_objects
 from fedsim.data.readers.csv_table import csv_columns
 from fedsim.errors import InputError
 from fedsim.formats.compressed import COMPRESSION_SUFFIXES, opened
@@ -246,13 +247,7 @@ def _of_array(path: Path, where: str) -> Columns:
     else:
         raise InputError(f"{where}: the array has the shape {list(table.shape)}. A table has two axes; for other inputs"
                          " save features and labels in one file (numpy.savez, data.kind: npz).")  # fmt: skip
-    return {name: _with_text_as_objects(column) for name, column in columns.items()}
-
-
-def _with_text_as_objects(column: np.ndarray) -> np.ndarray:
-    """Return a column of NumPy's strings or bytes as Python strings, as tables hold text. Other columns stay."""
-    is_text = column.dtype.kind in "US"
-    return column.astype(str).astype(object) if is_text else column
+    return {name: with_text_as_objects(column) for name, column in columns.items()}
 
 
 def _as_declared_categories(values: NDArray, declaration: str) -> NDArray:

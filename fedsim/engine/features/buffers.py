@@ -173,11 +173,18 @@ class _Averaged(Feature):
         self._provisional_download = _ProvisionalDownload(before=before, downloaded=downloaded)
 
     def _ones_for_trained_clients(self) -> list[torch.Tensor]:
-        """Return weights by block: 1 if training has changed a client's buffers since its last download, else 0."""
-        return [
-            (oracle.buffers != received).any(dim=1).to(oracle.buffers)
-            for oracle, received in zip(self._oracles, self._buffers_when_last_received, strict=True)
-        ]
+        """Return weights by block: 1 if training has changed a client's buffers since its last download, else 0.
+
+        A client that has missed the deadline gets 0, because the server has not received its buffers.
+        """
+        is_present = self._run.network.here  # by node number, or None if all are present
+        weights = []
+        for oracle, received in zip(self._oracles, self._buffers_when_last_received, strict=True):
+            has_trained = (oracle.buffers != received).any(dim=1)
+            if is_present is not None:
+                has_trained &= torch.from_numpy(is_present[oracle.nodes]).to(has_trained.device)
+            weights.append(has_trained.to(oracle.buffers))
+        return weights
 
     def _plan_mean_of_trained_clients(self, weights: Sequence[torch.Tensor]) -> None:
         """Plan a mean of the buffers with each block's `weights`: 1 for a client that has trained, and else 0."""

@@ -217,8 +217,7 @@ class DefaultStep(Step):
         Otherwise it is the batch's loss, a single number.
         """
         if self.loss.shifts_labels:
-            next_labels = self.loss.targets(labels)  # Each position gets the label of the next one, which it predicts.
-            return self.loss(outputs, next_labels)
+            return self.loss.of_next_tokens(outputs, labels)
         # If the loss skips some labels, such as padding, a record with fewer real labels has a smaller weight.
         has_equal_weights = not self.loss.skips_ignored_labels
         if self.is_mean_over_records and has_equal_weights:

@@ -68,7 +68,7 @@ def _is_undirected(edge: Element, graph: Element) -> bool:
     own_setting = edge.get("directed")
     if own_setting is None:
         return graph.get("edgedefault") != "directed"
-    return own_setting.lower() == "false"
+    return own_setting.lower() in ("false", "0")
 
 
 def _check_is_one_plain_graph(file: str, root: Element) -> None:

@@ -536,6 +536,7 @@ def _labels_by_reference(labels: list[str], ends: list[tuple[str, str]]) -> dict
 def lgl(file: str, text: str) -> ListedGraph:
     """Read LGL of igraph: a line `# node`, and below it the neighbours of this node, optionally with weights."""
     node = ""
+    headed_nodes = set[str]()
     ends = list[tuple[str, str]]()
     weights = list[str | None]()
     for number, line in enumerate(text.split("\n"), start=1):
@@ -544,12 +545,15 @@ def lgl(file: str, text: str) -> ListedGraph:
             continue
         if fields[0] == "#" and len(fields) == 2:
             node = fields[1]
+            headed_nodes.add(node)
         elif node and len(fields) <= 2:  # a neighbour of the latest node, and an optional weight
             ends.append((node, fields[0]))
             weights.append(fields[1] if len(fields) > 1 else None)
         else:
             raise InputError(f"{file}:{number}: a line '# node', or a neighbour and its weight, is needed: {line!r}")
-    return graph_of_named_edges(file, ends, attributes=_weight_attribute(weights), form="LGL")
+    nodes_without_edges = headed_nodes.difference(*ends)
+    titles = {name: name for name in nodes_without_edges}  # A title adds its node to the graph.
+    return graph_of_named_edges(file, ends, titles=titles, attributes=_weight_attribute(weights), form="LGL")
 
 
 def tntp(file: str, text: str) -> ListedGraph:

@@ -293,3 +293,9 @@ def test_long_negative_identifiers_of_a_large_file_stay_different(tmp_path: Path
     rows = f"{first},0.5\n{first - 1},1.0\n" * 40_000 + ",2.5\n" * n_gaps
     (tmp_path / "t.csv").write_text(f"id,y\n{rows}")
     assert table_columns(tmp_path / "t.csv")["id"][:2].tolist() == [str(first), str(first - 1)]
+
+
+def test_bytes_in_an_array_are_read_as_utf_8(tmp_path: Path) -> None:
+    """NumPy alone would only decode ASCII."""
+    np.save(tmp_path / "t.npy", np.array([("Zürich".encode(), 1.0), (b"Bern", 2.0)], [("city", "S8"), ("y", "f8")]))
+    assert table_columns(tmp_path / "t.npy")["city"].tolist() == ["Zürich", "Bern"]

@@ -178,3 +178,33 @@ def test_a_sampled_client_that_a_mean_leaves_out_is_not_charged(tmp_path):
     algorithm = SteppingWithThree(step)
     result = fedsim.run(algorithm=algorithm, topology=SERVER, problem=problem, schedule={"horizon": 1}, folder=tmp_path)
     assert result.metrics["bytes"].iloc[-1] == (2 + 2) * 3 * 8
+
+
+def test_running_statistics_of_a_late_client_do_not_reach_the_others(tmp_path):
+    """Whatever its records are, the other clients continue with the same statistics after the server's reply."""
+
+    @dataclass(frozen=True)
+    class TwoSteps(Stepping):
+        async def cohort(self, k, n, rng):
+            return np.arange(n)
+
+    def statistics_after_reply(late_scale):
+        seen = {}
+
+        async def step(x, f, rng):
+            x, _ = await Serve(x - 0.1 * f.gradient(x), lambda rows, _: (rows.mean(0, keepdim=True), None))
+            seen.update(zip(f.nodes.tolist(), f.buffers.tolist(), strict=True))
+            return (await Mean(x - 0.1 * f.gradient(x))).expand_as(x)
+
+        torch.manual_seed(0)
+        model = torch.nn.Sequential(torch.nn.BatchNorm1d(2), torch.nn.Linear(2, 2)).double()
+        clients = [(scale * torch.randn(6, 2).double(), torch.arange(6) % 2) for scale in (1, 1, 1, late_scale)]
+        cluster = {"compute": {"gradient_seconds": 1, "speed": {"nodes": {3: 0.01}}}, "deadline": 10}
+        cluster["links"] = {"upload": 100}
+        sections = {"topology": SERVER, "cluster": cluster, "schedule": {"horizon": 1}}
+        problem = fedsim.Network(model, clients=clients)
+        result = fedsim.run(algorithm=TwoSteps(step), problem=problem, **sections, folder=tmp_path / str(late_scale))
+        assert result.metrics["late"].iloc[-1] >= 1
+        return seen[0]
+
+    assert statistics_after_reply(late_scale=1) == statistics_after_reply(late_scale=50)

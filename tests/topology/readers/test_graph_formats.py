@@ -228,6 +228,7 @@ REJECTED = {
     "page.xml": ("<?xml version='1.0'?><html/>", "Save it as GraphML"),
     "folder.tar.gz": (archive(), "this is an archive"),
     "two.zip": (zipped(a_txt=b"1 2", b_txt=b"1 2"), r"archive of 2 files \(a.txt, b.txt\)"),
+    "empty.zip": (zipped(**{"folder/": b""}), "contains no file"),
     "cut.txt.gz": (b"\x1f\x8b\x08\x00\x00", "damaged"),
     "cut.txt.bz2": (bz2.compress(text(pairs()))[:-5], "damaged"),
     "object.pkl": (b"\x80\x04\x95\x00\x00", "networkx.write_graphml"),
@@ -322,3 +323,21 @@ def test_quoted_cells_of_gdf_may_contain_commas(cell: str, label: str):
     content = f"nodedef>name,label\na,{cell}\nb,B\nedgedef>node1,node2,label,weight\na,b,{cell},'2.5'\n"
     graph = text_formats.gdf("guess.gdf", content)
     assert (graph.titles, graph.attributes) == ([label, "B"], {"label": [label], "weight": ["2.5"]})
+
+
+@pytest.mark.parametrize("false", ["false", "0"])
+def test_graphml_has_two_words_for_an_undirected_edge(tmp_path, false: str):
+    """The attribute `directed` is a truth value of XML."""
+    nodes = "".join(f'<node id="{u}"/>' for u in range(3))
+    edges = (
+        f'<edge source="0" target="1"/><edge source="1" target="2"/><edge source="2" target="0" directed="{false}"/>'
+    )
+    (tmp_path / "mixed.graphml").write_text(f'<graphml><graph edgedefault="directed">{nodes}{edges}</graph></graphml>')
+    topology = build({"file": "mixed.graphml", "directed": True}, tmp_path)
+    assert topology.arcs.tolist() == [[0, 1], [0, 2], [1, 2], [2, 0]]
+
+
+def test_a_node_of_lgl_may_have_no_neighbours():
+    """It belongs to the graph, as in other formats."""
+    graph = text_formats.lgl("lonely.lgl", "# a\nb\n# c\n")
+    assert (list(graph.ids), graph.edges.tolist()) == (["a", "b", "c"], [[0, 1]])
