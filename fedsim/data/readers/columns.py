@@ -161,5 +161,6 @@ def _is_number(kind: pyarrow.DataType) -> bool:
 def with_text_as_objects(column: NDArray[Any]) -> NDArray[Any]:
     """Return a column of NumPy's strings or bytes as Python strings, as tables hold text. Other columns stay."""
     if column.dtype.kind == "S":
-        column = np.char.decode(column, "utf-8", "replace")
+        # Invalid bytes become escapes, so that different categories in another encoding stay different.
+        column = np.char.decode(column, "utf-8", "backslashreplace")
     return column.astype(object) if column.dtype.kind == "U" else column
