@@ -369,8 +369,8 @@ def _nonzero_inputs(recursion: ExactRecursion, state_basis: Exact) -> NDArray[np
     # An argument is computed from the states and from earlier inputs, so the inputs can be decided in their order.
     for place, operator in enumerate(recursion.operators):
         state_coefficients, input_coefficients = np.split(operator.argument, [n_states])
-        contributions = np.concatenate([state_coefficients @ state_basis, input_coefficients[is_nonzero]])
-        has_nonzero_argument = (abs(contributions) > recursion.tolerance).any()
+        contributions: Exact = np.concatenate([state_coefficients @ state_basis, input_coefficients[is_nonzero]])
+        has_nonzero_argument = any(abs(part) > recursion.tolerance for part in contributions)
         is_nonzero[place] = operator.kind in ("gradient", "error") or has_nonzero_argument
     return is_nonzero
 

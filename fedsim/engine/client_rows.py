@@ -397,11 +397,12 @@ class Store:
         return tuple(slice(0, size) for size in self._shape)
 
     def _widen_type(self, dtype: np.dtype) -> None:
-        """Convert the stored rows to `dtype`, if it is of a more general kind, or of their kind with more bytes."""
+        """Convert the stored rows to `dtype`, if it is of a more general kind or has more bytes. Floats stay floats."""
         stored_type = self._initial_row.dtype
         kind_fits = np.can_cast(dtype, stored_type, "same_kind")  # false for new floats and stored integers
-        is_longer = dtype.kind == stored_type.kind and dtype.itemsize > stored_type.itemsize  # float64 after float32
-        if kind_fits and not is_longer:
+        size_fits = dtype.itemsize <= stored_type.itemsize  # false for new float64 and stored float32
+        would_truncate = stored_type.kind == "f" and dtype.kind in "iu"
+        if (kind_fits and size_fits) or would_truncate:
             return
         old_array = self._space.array
         self._initial_row = self._initial_row.astype(dtype)
