@@ -18,7 +18,7 @@ from fedsim.problems.held_out import count_hits
 from fedsim.problems.networks.row_gradients import RowGradients
 from fedsim.problems.networks.tasks import Task
 
-MIN_RECORDS_PER_PASS = 1024
+MIN_RECORDS_PER_PASS = 256  # Fewer would be slow. More would leave large gaps in the heap if the layers are wide.
 PASS_BYTES = 8 << 20  # Small models read more records at a time, until their intermediate results take this memory.
 
 
