@@ -11,7 +11,6 @@ from fedsim import InputError, Rows, Serve, Shared, SyncAlgorithm
 from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting
 from fedsim.api.ranges import Count
 from fedsim.compression import Packed
-from fedsim.system.memory import memory
 
 
 @dataclass
@@ -26,17 +25,6 @@ class State:
 def hessians(f: Oracle, x: torch.Tensor) -> torch.Tensor:
     """Return the Hessians `[rows, dim, dim]`, which cost `dim` products each."""
     return torch.stack([f.hessian_product(x, unit[None]) for unit in torch.eye(x.shape[1]).to(x)], dim=1)
-
-
-def _refuse_large_hessians(setting: Setting) -> None:
-    """Raise an InputError if the server cannot even hold one Hessian of each client. Linux would kill the process."""
-    hessian_bytes = setting.n * setting.dim**2 * setting.problem.dtype.itemsize
-    if hessian_bytes > memory():
-        raise InputError(
-            f"algorithm: fednl needs {hessian_bytes / 1e9:,.0f} GB for {setting.n} Hessians of {setting.dim:,} "
-            f"parameters, but this process may use {memory() / 1e9:,.0f} GB. Use fewer features, or a method without "
-            "Hessians, such as ef21"
-        )
 
 
 def _upper_triangles(matrices: torch.Tensor) -> Packed:
@@ -104,7 +92,7 @@ class FedNL(SyncAlgorithm):
     kind: ClassVar[str] = "fednl"
     paper: ClassVar[str] = "Safaryan et al., ICML 2022"
     provenance: ClassVar[Provenance] = "reconstruction"
-    needs: ClassVar[tuple[str, ...]] = ("hessian", "common start", "no local layers")
+    needs: ClassVar[tuple[str, ...]] = ("hessian", "hessian matrices", "common start", "no local layers")
     goals: ClassVar[tuple[str, ...]] = ("minimum",)
 
     rank: Count = 1
@@ -120,7 +108,6 @@ class FedNL(SyncAlgorithm):
         """
         if self.rank > setting.dim:
             raise InputError(f"algorithm.rank: got {self.rank} for {setting.dim} parameters. Use at most {setting.dim}")
-        _refuse_large_hessians(setting)
         if self.option == 2:
             return super().resolve(setting)
         if self.spectral:

@@ -75,6 +75,11 @@ def test_a_table_rounds_epsilon_up(tmp_path, metric, values, cells):
     assert all(cell in text for cell in cells), text
 
 
+def test_a_dash_stays_a_dash_and_two_hyphens_stay_two():
+    """TeX must only be kept from joining the hyphens."""
+    assert escaped("a\N{EN DASH}b--c") == r"a\textendash{}b-{}-c"
+
+
 @given(st.text(max_size=12))
 def test_no_character_of_a_name_is_a_command(name):
     """Without the commands that escape them, no special character is left, and braces are balanced."""

@@ -82,8 +82,7 @@ def _is_unnamed_class(class_index: int, label_text: str) -> bool:
         return True
     # The data list a label that the loss ignores after the real classes, as in ("0", "1", "-100").
     # So a negative label counts as ignored unless it is the first, as in ("-1", "1").
-    is_negative = label_text.startswith("-")
-    return is_negative and class_index > 0
+    return class_index > 0 and label_text.startswith("-")
 
 
 def _is_binary_cross_entropy(function: Any) -> bool:
