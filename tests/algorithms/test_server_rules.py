@@ -16,12 +16,14 @@ def test_krum_selects_the_client_with_the_nearest_neighbours():
         np.testing.assert_array_equal(Krum(2)(torch.from_numpy(rows), None), rows[np.argmin(scores)])
 
 
-def test_fltrust_scales_its_step_by_alpha(tmp_path):
+@pytest.mark.parametrize("sampling", [{}, {"participants": 3}], ids=["all clients", "sampled clients"])
+def test_fltrust_scales_its_step_by_alpha(sampling, tmp_path):
     """After one round from 0, the model is proportional to it."""
+    algorithm = {"kind": "fltrust", "eta": 0.5, **sampling}
     sections = {"topology": {"kind": "server", "n": 5}, "schedule": {"horizon": 1}}
     sections["problem"] = {"kind": "logistic", "l2": 0.1, "data": {"kind": "breast_cancer", "normalise": "rows"}}
     whole, part = (
-        fedsim.run(sections, algorithm={"kind": "fltrust", "eta": 0.5, "alpha": alpha}, folder=tmp_path / str(alpha))
+        fedsim.run(sections, algorithm={**algorithm, "alpha": alpha}, folder=tmp_path / str(alpha))
         for alpha in (1, 0.3)
     )
     assert whole.model().any()
@@ -34,3 +36,24 @@ def test_fltrust_checks_the_clients_of_a_custom_function(tmp_path):
     algorithm = {"kind": "fltrust", "eta": 0.1, "participants": lambda k, n, rng: [-1]}
     with pytest.raises(fedsim.FedsimError, match="client numbers from 0 to 4"):
         fedsim.run(sections, algorithm=algorithm, schedule={"horizon": 1}, folder=tmp_path)
+
+
+def test_diff2_may_return_the_model_of_any_round(tmp_path):
+    """Without noise and clipping, its models are those of gradient descent. The seed decides which one is returned."""
+    generator = np.random.default_rng(0)
+    a, b = generator.normal(size=(8, 2)), generator.normal(size=8)
+    np.savez(tmp_path / "records.npz", X=a, y=b)
+    x, path = np.zeros(2), []
+    for _ in range(3):
+        x = x - 0.1 * 2 * a.T @ (a @ x - b) / 8
+        path.append(x)
+
+    sections = {"topology": {"kind": "server", "n": 2}, "schedule": {"horizon": 3}}
+    sections["problem"] = {"kind": "least_squares", "data": {"kind": "npz", "file": str(tmp_path / "records.npz")}}
+    sections["algorithm"] = {"kind": "diff2_gd", "eta": 0.1, "restart_period": 2, "returned": "random"}
+    returned_rounds = set()
+    for seed in range(8):
+        model = np.asarray(fedsim.run(sections, seed=seed, folder=tmp_path / str(seed)).model())
+        (place,) = [place for place, point in enumerate(path) if np.allclose(point, model, rtol=1e-10)]
+        returned_rounds.add(place + 1)
+    assert returned_rounds == {1, 2, 3}
