@@ -1,5 +1,7 @@
 """Baselines for smooth convex problems, compared with their formulas in NumPy."""
 
+from types import SimpleNamespace
+
 import networkx as nx
 import numpy as np
 import pytest
@@ -13,7 +15,7 @@ from fedsim.algorithms.clipped_gossip import ClippedGossip
 from fedsim.algorithms.directed import AB, SGP, PushDIGing
 from fedsim.algorithms.dproxsgt import GradientTracking
 from fedsim.algorithms.extra import NIDS, ExactDiffusion, Extra
-from fedsim.algorithms.lead import LEAD
+from fedsim.algorithms.lead import LEAD, stable_gamma
 from fedsim.algorithms.local_steps import KGT, LED, ProxSkip
 from fedsim.algorithms.momentum import DecentLaM, QGDSGDm
 from fedsim.algorithms.optimisers import SGD
@@ -278,3 +280,12 @@ def test_proxskip_bounds_its_step_with_a_server_or_a_fixed_matrix(sections, has_
     prepared = prepare(load_study(scenario).runs[0])
     expected = 2 / prepared.problem.L.max() if has_bound else None
     assert prepared.algorithm.largest_step(prepared.setting) == expected
+
+
+@pytest.mark.parametrize("eta", [0.2, 1.2], ids=["limited by convexity", "limited by compression"])
+def test_the_dual_step_of_lead_is_the_largest_that_its_theorem_allows(eta):
+    """The two bounds of Liu et al. (ICLR 2021), for a coarse compressor and a strongly convex problem."""
+    C, mu, beta = 4, 0.5, 1.25
+    q = mu * eta * (2 - mu * eta)
+    setting = SimpleNamespace(mu=mu, mixing_eigenvalues=(1 - beta, 0.9))
+    assert stable_gamma(C, eta, setting) == pytest.approx(min(2 / ((3 * C + 1) * beta), 2 * q / ((2 - q) * C * beta)))

@@ -10,10 +10,10 @@ from torch.nn.functional import cross_entropy
 
 import fedsim
 from fedsim import Mean, Rows, Serve, Shared
-from fedsim.algorithms.fedavg import FedAvg, Scaffold
+from fedsim.algorithms.fedavg import DiLoCo, FedAvg, Scaffold
 from fedsim.algorithms.federated import ServerState, Update
 from fedsim.algorithms.hierarchical import HierarchicalFedAvg
-from fedsim.algorithms.optimisers import SGD
+from fedsim.algorithms.optimisers import SGD, Adam
 from fedsim.algorithms.personalised import PFedMe
 from fedsim.algorithms.robust import CentredClipping
 from fedsim.compression import TopK
@@ -374,3 +374,20 @@ def test_hierarchical_fedavg_counts_the_messages_of_participants():
     method = {"kind": "hierarchical_fedavg", "eta": 0.2, "group": 2, "every": 1, "compress": {"kind": "top_k", "k": 3}}
     costs = last(method | {"participants": lambda k, n, rng: [1, 2]}, 1, topology={"kind": "complete", "n": N}).metrics
     assert (costs["gradients"], costs["messages"], costs["bytes"]) == (2, 4, (3 * 8 + 3) + 3 * DIM * 8)
+
+
+def test_local_steps_leave_the_old_moments_of_a_custom_method_unchanged():
+    """A subclass may still read its state after the training, so only built-in methods reuse this memory."""
+    are_unchanged = []
+
+    @dataclass(frozen=True)
+    class Watching(DiLoCo):
+        def train(self, server, k, f, rng, correction=None, memory=None, **options):
+            before = memory.moments.clone()
+            trained = super().train(server, k, f, rng, correction, memory, **options)
+            are_unchanged.append(torch.equal(memory.moments, before))
+            return trained
+
+    last(Watching(local_steps=2, optimiser=Adam(step=0.1)), 3)
+    assert are_unchanged
+    assert all(are_unchanged)

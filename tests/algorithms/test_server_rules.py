@@ -57,3 +57,25 @@ def test_diff2_may_return_the_model_of_any_round(tmp_path):
         (place,) = [place for place, point in enumerate(path) if np.allclose(point, model, rtol=1e-10)]
         returned_rounds.add(place + 1)
     assert returned_rounds == {1, 2, 3}
+
+
+def test_fednova_with_equal_steps_clips_the_same_changes_as_fedavg(tmp_path):
+    """A robust rule sees the whole change of a typical client, and not its change per step."""
+    sections = {"topology": {"kind": "server", "n": 4}, "schedule": {"horizon": 2}}
+    sections["problem"] = {"kind": "quadratic", "dim": 3}
+    local = {"local_steps": 3, "optimiser": {"kind": "sgd", "step": 0.02}}
+    clipped = {**local, "robust": {"kind": "clipping", "radius": 0.01}}
+    fednova, fedavg, unclipped = (
+        fedsim.run(sections, algorithm={"kind": kind, **keys}, folder=tmp_path / str(number)).model()
+        for number, (kind, keys) in enumerate([("fednova", clipped), ("fedavg", clipped), ("fedavg", local)])
+    )
+    np.testing.assert_allclose(fednova, fedavg, rtol=1e-10)
+    assert not np.allclose(fedavg, unclipped, rtol=0.1)
+
+
+def test_the_last_group_must_be_large_enough_for_a_robust_rule(tmp_path):
+    """Seven nodes in groups of five leave two, of which the trimmed mean would keep none."""
+    algorithm = {"kind": "hierarchical_fedavg", "eta": 0.1, "group": 5, "robust": {"kind": "trimmed", "bad": 1}}
+    sections = {"topology": {"kind": "complete", "n": 7}, "problem": {"kind": "quadratic", "dim": 2}}
+    with pytest.raises(fedsim.InputError, match="the rule needs 3 nodes in every group"):
+        fedsim.run(sections, algorithm=algorithm, schedule={"horizon": 1}, folder=tmp_path)
