@@ -55,7 +55,6 @@ class PooledRounds(Runner):
         """Prepare the rounds of one node that has all records. Every process runs them on its own."""
         single_process_layout = Layout(SINGLE_NODE)
         self._n_rows = layout.rows
-        self._transport = layout.transport
         self._is_first_rank = layout.rank == 0
         if x0.device.type == "cpu":
             links = None
@@ -127,11 +126,7 @@ class PooledRounds(Runner):
         return self._rounds.save()
 
     def load(self, saved: dict[str, NDArray]) -> None:
-        """Continue from a checkpoint. All processes call this.
-
-        The checkpoint lists the single node as the first client, so only process 0 has received its state.
-        """
-        self._rounds.load(self._transport.broadcast_object(saved))
+        self._rounds.load(saved)
 
     def final(self) -> dict[str, NDArray]:
         return self._rounds.final()
