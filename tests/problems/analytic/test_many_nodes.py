@@ -94,7 +94,8 @@ def test_minimiser_of_many_records_is_as_accurate(monkeypatch: pytest.MonkeyPatc
     assert fast is not None
     assert np.allclose(fast, exact, rtol=1e-12, atol=0)
     numbers.features[:, 1] = numbers.features[:, 0] * (1 + 1e-6 * numbers.features[:, 3])
-    assert LeastSquares(numbers, parts)._optimum_by_normal_equations() is None
+    ill_conditioned = LeastSquares(numbers, parts)
+    assert ill_conditioned._optimum_by_normal_equations(2 * ill_conditioned.record_weights()) is None
 
 
 def test_problems_with_the_same_data_are_independent() -> None:
