@@ -51,3 +51,16 @@ def test_the_names_in_the_guide_of_0_3_0_can_be_imported(path):
     """A program that follows the guide of 0.3.0 finds every name in the same module."""
     module = import_module(f"fedsim.{path}")
     assert [name for name in IN_GUIDE[path].split() if not hasattr(module, name)] == []
+
+
+def test_the_names_of_the_federated_round_in_0_4_0_can_be_imported():
+    """The classes, functions and constants that have left this module are still found in it."""
+    names = """
+        ADAM Aggregating Averaging CommonRound ControlState Controlled Direction EXACT Federated GAUSSIAN Ints Memory
+        OnGradients Parts Preset ServerState Trained Update WithEta WithServer compressed_correction_notes
+        weightless_notes with_whole_passes
+    """
+    module = import_module("fedsim.algorithms.federated")
+    assert [name for name in names.split() if not hasattr(module, name)] == []
+    assert issubclass(import_module("fedsim.algorithms.fedavg").FedAvg, module.OnGradients)
+    assert not hasattr(module, "Missing")

@@ -9,7 +9,9 @@ from typing import ClassVar
 import numpy as np
 import torch
 
-from fedsim.algorithms.federated import Memory, OnGradients, weightless_notes
+from fedsim.algorithms.federated_options import weightless_notes
+from fedsim.algorithms.local_training import Memory
+from fedsim.algorithms.on_gradients import OnGradients
 from fedsim.algorithms.participation import Participants
 from fedsim.algorithms.server_step import ServerOptimiser
 from fedsim.api.algorithm import Constant, Draws, Oracle, Provenance, Setting

@@ -11,7 +11,8 @@ import torch
 from numpy.typing import NDArray
 from pydantic import model_validator
 
-from fedsim.algorithms.federated import ServerState, WithEta, with_whole_passes
+from fedsim.algorithms.federated import ServerState
+from fedsim.algorithms.on_gradients import WithEta, with_whole_passes
 from fedsim.algorithms.optimisers import LocalOptimiser, fitted, refitted
 from fedsim.algorithms.private import PrivateAlgorithm, radius
 from fedsim.algorithms.server_step import ServerOptimiser

@@ -8,8 +8,10 @@ from typing import ClassVar, Self
 
 import torch
 
+from fedsim.algorithms.control_variates import Controlled
 from fedsim.algorithms.estimators import Estimator
-from fedsim.algorithms.federated import ADAM, GAUSSIAN, Averaging, Controlled, Ints
+from fedsim.algorithms.federated_options import ADAM, GAUSSIAN, Ints
+from fedsim.algorithms.local_training import Averaging
 from fedsim.algorithms.optimisers import SGD, Optimiser
 from fedsim.api.algorithm import Draws, Oracle, Sampling, Setting
 from fedsim.api.ranges import Count, NonNegativeFloat

@@ -11,11 +11,11 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim import InputError, Rows, Serve, Shared
-from fedsim.algorithms.federated import WithEta
+from fedsim.algorithms.on_gradients import WithEta
 from fedsim.algorithms.participation import Poisson, drawn
 from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting, checked_members
 from fedsim.api.ranges import Positive
-from fedsim.compression.packets import Decoded, WrappedPacket
+from fedsim.compression.packets import WrappedPacket
 
 
 @dataclass
@@ -131,13 +131,6 @@ class FLTrust(WithEta):
         received_change = torch.where(is_server[:, None], change, compressed_change)
         # Each row costs its compressed size. `exchange` makes the server's row free.
         return self._as_packet(received_change, packet.lengths())
-
-    def _as_packet(self, rows: torch.Tensor, bytes_by_row: NDArray[np.int64]) -> WrappedPacket:
-        """Return a packet that decodes to `rows [rows, dim]`, and costs the given numbers of bytes."""
-        # The personal layers are the last columns. They are not sent, but remain in the decoded rows, `dense`.
-        without_personal_layers = rows[:, : self._sent_dim]
-        sent_part = Decoded(without_personal_layers.cpu(), lengths=bytes_by_row)
-        return WrappedPacket(dense=rows, packet=sent_part)
 
     async def exchange(self, s: Any, message: tuple[torch.Tensor, ...], f: Oracle) -> tuple[tuple, dict]:
         """Return `((alpha * trusted mean of the changes,), {})`: the model's step, and no changed state fields."""

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from pydantic import Field
 
-from fedsim.algorithms.federated import ADAM, Federated
+from fedsim.algorithms.federated_options import ADAM, Federated
 from fedsim.algorithms.optimisers import Optimiser
 from fedsim.api.algorithm import Constant, Draws, Oracle, Setting
 from fedsim.api.frozen import field_values

@@ -13,7 +13,8 @@ from numpy.typing import NDArray
 from pydantic import Field
 
 from fedsim import InputError, Problem, Serve
-from fedsim.algorithms.federated import ServerState, Update, WithEta
+from fedsim.algorithms.federated import ServerState, Update
+from fedsim.algorithms.on_gradients import WithEta
 from fedsim.algorithms.robust import applied
 from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting
 from fedsim.api.ranges import Share

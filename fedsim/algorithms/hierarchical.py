@@ -12,7 +12,9 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim import InputError, Route, Rows, Shared, SyncAlgorithm
-from fedsim.algorithms.federated import Parts, ServerState, Update, WithEta
+from fedsim.algorithms.aggregation import Parts
+from fedsim.algorithms.federated import ServerState, Update
+from fedsim.algorithms.on_gradients import WithEta
 from fedsim.algorithms.participation import drawn
 from fedsim.algorithms.robust import applied
 from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting, checked_members

@@ -8,7 +8,8 @@ from typing import Any, ClassVar, Self
 
 import torch
 
-from fedsim.algorithms.federated import Parts, ServerState, Update
+from fedsim.algorithms.aggregation import Parts
+from fedsim.algorithms.federated import ServerState, Update
 from fedsim.algorithms.personalised import Personalised
 from fedsim.algorithms.robust import Median, applied
 from fedsim.api.algorithm import Draws, Model, Oracle, Provenance, Setting

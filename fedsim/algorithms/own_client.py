@@ -11,7 +11,8 @@ import torch
 from pydantic import Field
 from pydantic.json_schema import SkipJsonSchema
 
-from fedsim.algorithms.federated import CommonRound, Parts, Update, WithServer
+from fedsim.algorithms.aggregation import Parts
+from fedsim.algorithms.federated import CommonRound, Update, WithServer
 from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting
 from fedsim.api.requests import Shared
 from fedsim.components.registry import find

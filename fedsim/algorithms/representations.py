@@ -9,7 +9,8 @@ from typing import Any, ClassVar, Literal, Self
 import torch
 from torch.nn.functional import cosine_similarity, one_hot, pad
 
-from fedsim.algorithms.federated import Parts, Update
+from fedsim.algorithms.aggregation import Parts
+from fedsim.algorithms.federated import Update
 from fedsim.algorithms.personalised import Personalised, PersonalState
 from fedsim.api.algorithm import Draws, Model, Oracle, Provenance, Setting
 from fedsim.api.problem import Problem

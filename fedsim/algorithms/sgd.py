@@ -8,8 +8,8 @@ from typing import ClassVar, Literal, Self
 
 import torch
 
+from fedsim.algorithms.aggregation import Aggregating
 from fedsim.algorithms.dproxsgt import WithUpdateRule, nonzeros, step_constants
-from fedsim.algorithms.federated import Aggregating
 from fedsim.algorithms.optimisers import PLAIN, ModelUpdateRule, fitted
 from fedsim.algorithms.steps import clipped
 from fedsim.api.algorithm import Constant, Draws, Oracle, Provenance, Sampling, Setting, SyncAlgorithm

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import torch
 
 from fedsim.api.algorithm import Constant
@@ -31,3 +33,8 @@ def quality_constants(quality: Quality, of: str = "") -> tuple[Constant, ...]:
     if quality.omega is not None:
         constants.append(Constant(f"omega{of}", quality.omega, "E Q(v) = v, E ||Q(v) - v||^2 <= omega ||v||^2"))
     return tuple(constants)
+
+
+def is_custom(function: Any) -> bool:
+    """Return whether a function or method is defined outside of fedsim."""
+    return not function.__module__.startswith("fedsim.")

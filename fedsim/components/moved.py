@@ -1,4 +1,4 @@
-"""Keeps modules importable under the paths that they had in released versions.
+"""Keeps modules and their names importable under the paths that they had in released versions.
 
 Programs and scenario files may name such a path, as in `fedsim.problems.logistic`. Python asks the finder of this
 module last, so it only sees names for which there is no file.
@@ -10,6 +10,7 @@ import sys
 from importlib import import_module
 from importlib.machinery import ModuleSpec
 from types import ModuleType
+from typing import Any
 
 # The old package, the new package, and the modules that kept their names.
 _FOLDERS = (
@@ -31,6 +32,25 @@ MOVED = {
     "fedsim.problems.black_box": "fedsim.problems.black_boxes.base",
     "fedsim.laws": "fedsim.invariants",
 }
+# For each module that was split, the modules that have its names now.
+MOVED_NAMES = {
+    "fedsim.algorithms.federated": {
+        "fedsim.algorithms.local_training": "Averaging Direction Memory Trained",
+        "fedsim.algorithms.on_gradients": "OnGradients WithEta with_whole_passes",
+        "fedsim.algorithms.control_variates": "ControlState Controlled",
+        "fedsim.algorithms.federated_options": (
+            "ADAM EXACT GAUSSIAN Federated Ints Preset compressed_correction_notes weightless_notes"
+        ),
+    },
+}
+
+
+def moved_name(module: str, name: str) -> Any:
+    """Return a name that has left a module, for that module's `__getattr__`. Its new module may import the old one."""
+    for new_module, names in MOVED_NAMES[module].items():
+        if name in names.split():
+            return getattr(import_module(new_module), name)
+    raise AttributeError(f"module {module!r} has no attribute {name!r}")
 
 
 class _Forwarder:

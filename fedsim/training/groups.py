@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import torch
 
-from fedsim.algorithms.federated import WithEta
+from fedsim.algorithms.on_gradients import WithEta
 from fedsim.algorithms.optimisers import SGD, Adam, Muon, warmed_up
 from fedsim.algorithms.spaces import step_key
 from fedsim.api.algorithm import Algorithm

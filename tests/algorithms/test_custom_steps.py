@@ -1,5 +1,6 @@
 """Subclasses of FedAvg that replace steps of the common round, against plain loops."""
 
+import sys
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -10,6 +11,7 @@ from torch.nn.functional import cross_entropy
 
 import fedsim
 from fedsim import Mean, Rows, Serve, Shared
+from fedsim.algorithms import subclass_guards
 from fedsim.algorithms.fedavg import DiLoCo, FedAvg, Scaffold
 from fedsim.algorithms.federated import ServerState, Update
 from fedsim.algorithms.hierarchical import HierarchicalFedAvg
@@ -391,3 +393,24 @@ def test_local_steps_leave_the_old_moments_of_a_custom_method_unchanged():
     last(Watching(local_steps=2, optimiser=Adam(step=0.1)), 3)
     assert are_unchanged
     assert all(are_unchanged)
+
+
+def test_only_custom_methods_pass_the_guards():
+    """FedAvg calls none of them, also with an attack, compression and personal layers. An empty subclass does."""
+
+    def guards_called(cls):
+        called = set()
+
+        def note(frame, event, argument):
+            if event == "call" and frame.f_code.co_filename == subclass_guards.__file__:
+                called.add(frame.f_code.co_name)
+
+        sys.setprofile(note)
+        try:
+            last(cls(**STEP, compress=TopK(k=3)), 1, local=["2"], weights="samples", **FLIP)
+        finally:
+            sys.setprofile(None)
+        return called
+
+    assert guards_called(FedAvg) == set()
+    assert guards_called(type("Mine", (FedAvg,), {})) >= {"record_origin", "origin_of_message", "note_replaced_layers"}
