@@ -23,6 +23,7 @@ COSTS_OF_SELECTION = (*_TOTALS, *(f"{count}_per_node" for count in COUNTS))
 KNOWN_COSTS = f"{', '.join(_TOTALS)}, or a count per node, such as communications_per_node"
 DEFAULT_TRIALS = 64  # cells of each variant in an open search, by default
 SEARCH_ONLY_KEYS = ("trials", "generation", "sampler", "halving", "search_seed")
+OF_COLUMN = "column "  # prefix of a direction that belongs to one metric, and not to a score of predictions
 
 
 class Goal(NamedTuple):
@@ -235,19 +236,32 @@ def _is_one_cost_with_increasing_amounts(halving: Mapping[str, list[float]]) -> 
 def score_directions(record: Any) -> dict[str, str | None]:
     """Map the name of each score in the section `record` to its better direction: highest, lowest or None.
 
-    None means that the score does not declare a direction with its key `best`.
+    None means that the score does not declare a direction with its key `best`. An entry without a function declares
+    the direction of the metric of its name. It gets the prefix `OF_COLUMN`, since a score may be named like a metric.
     """
     scores = record.get("scores") if isinstance(record, Mapping) else None
     if not isinstance(scores, Mapping):
         return {}
-    return {name: score.get("best") if isinstance(score, Mapping) else None for name, score in scores.items()}
+    directions: dict[str, str | None] = {}
+    for name, score in scores.items():
+        if not isinstance(score, Mapping):
+            directions[name] = None
+        elif score.get("function") is None:
+            directions[f"{OF_COLUMN}{name}"] = score.get("best")
+        else:
+            directions[name] = score.get("best")
+    return directions
 
 
 def higher_is_better(name: str, declared: Mapping[str, str | None]) -> bool:
     """Return whether higher values of the column `name` are better.
 
-    `declared` has `highest`, `lowest` or None for each custom score.
+    `declared` comes from `score_directions`.
     """
+    metric, _, summary = name.partition(".")
+    for column in (name,) if summary == "spread" else (name, metric):
+        if direction := declared.get(OF_COLUMN + column):
+            return direction == "highest"
     if match := score_in(name):  # such as `own_test_f1.spread`
         score_name = match["score"]
         summary_over_nodes = match["over"]

@@ -51,7 +51,10 @@ class MetricTimes:
         used_keys = key_by_metric.values()
         for key, interval in intervals.items():
             if key not in used_keys:
-                raise InputError(f"record.intervals: {key!r} is not recorded. Use one of {few(names)}")
+                raise InputError(
+                    f"record.intervals: {key!r} is not recorded, or comes from the algorithm's state at every "
+                    f"observation. Use one of {few(names)}"
+                )
             if interval < every:
                 raise InputError(f"record.intervals: got {interval:g} for {key}. Use at least record.every, {every:g}")
         self._intervals = {metric: intervals[key] for metric, key in key_by_metric.items()}

@@ -41,6 +41,7 @@ from fedsim.problems.held_out import TestScore
 from fedsim.problems.minimiser import minimiser
 from fedsim.runtime.long_waits import announced_if_slow
 from fedsim.runtime.observing.metric_times import MetricTimes
+from fedsim.runtime.observing.quantities import Quantities
 from fedsim.runtime.observing.scores import PREDICTION, Cache, Scores
 from fedsim.system.generators import seeded
 
@@ -68,12 +69,14 @@ class Evaluation(NamedTuple):
         scores: computes metrics from outputs and labels.
         tuned_on: the metric of `select`. If it is a score, it is recorded together with its value on the test records.
         prediction: the algorithm's function `(model, inputs, ...) -> outputs`, if it has one.
+        quantities: takes the names that are unknown here, if the algorithm has `state_metrics`.
     """
 
     models: Sequence[str] = ()
     scores: Scores | None = None
     tuned_on: str = ""
     prediction: Callable[..., Any] | None = None
+    quantities: Quantities | None = None
 
 
 class _Models(NamedTuple):
@@ -166,6 +169,7 @@ class Observer:
         self._store_models_and_scores(evaluation)
         self._is_builtin = comes_with_fedsim(problem)
         self._notes: list[str] = []
+        self.quantities = evaluation.quantities or Quantities()
 
         # Find the optimum with which the models are compared. It depends on the nodes that count.
         optimum_of_all_nodes = _optimum_for(problem, names, tuned_on)
@@ -393,12 +397,12 @@ class Observer:
     @property
     def notes(self) -> list[str]:
         """Notes for readers of the results."""
-        return [*self._notes, *self._scores.notes]
+        return [*self._notes, *self._scores.notes, *self.quantities.notes]
 
     @property
     def facts(self) -> dict[str, Any]:
         """Facts for interpreting the metrics: directions of scores, and what `stationarity` and `suboptimality` use."""
-        facts: dict[str, Any] = {"scores": self._scores.directions} if self._scores.custom_names else {}
+        facts: dict[str, Any] = {"scores": self._scores.directions} if self._scores.directions else {}
         if self._stationarity_step is not None:
             facts["stationarity_step"] = self._stationarity_step
         if self._optimal_loss is not None:
@@ -892,9 +896,14 @@ class Observer:
         allowed = [name for name in self._available_metrics() if name not in meaningless]
         for full_name in self.names:
             _, name = self._model_and_metric(full_name)
-            is_score = self._register_if_score(name)
-            if not is_score:
-                self._check_metric(name, allowed, meaningless)
+            with self.quantities.may_provide(full_name):
+                if not self._register_if_score(name):
+                    self._check_metric(name, allowed, meaningless)
+        self.names = tuple(name for name in self.names if name not in self.quantities)
+        for name in self._scores.declared_columns:
+            with self.quantities.may_provide(name):
+                if name not in self.names:
+                    raise InputError(f"record.scores.{name}: no recorded metric has this name. Give its function")
 
     def _available_metrics(self) -> list[str]:
         """Return the names of the built-in metrics and of those of the problem."""

@@ -29,7 +29,7 @@ from fedsim.parallel.transport import as_bytes
 from fedsim.problems.held_out import accuracy_of, loss_of
 from fedsim.runtime.observing.custom_scores import CustomScore
 from fedsim.scenario.provided_objects import SCRIPT_FUNCTION_PREFIX
-from fedsim.scenario.selection import higher_is_better, score_directions
+from fedsim.scenario.selection import OF_COLUMN, higher_is_better, score_directions
 
 if TYPE_CHECKING:
     from fedsim.api.problem import Problem
@@ -259,6 +259,9 @@ class Scores:
         }
         self.directions = score_directions({"scores": custom})
         self._notes_on_guesses: list[str] = []  # on custom scores that do not say whether higher is better
+        # An entry without a function only declares the direction of a metric of the problem or the algorithm.
+        self.declared_columns = [name for name in custom if OF_COLUMN + name in self.directions]
+        custom = {name: entry for name, entry in custom.items() if name not in self.declared_columns}
         self._custom_scores: list[CustomScore] = []
         for name, entry in custom.items():
             score = _load_custom_score(name, entry, base, objects or {})
