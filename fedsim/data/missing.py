@@ -106,7 +106,7 @@ def _no_complete_record_error(columns: Mapping[str, NDArray[Any]], name: str) ->
 
 
 def filled(data: Data, training: NDArray[np.int64] | None = None) -> Data:
-    """Return `data` with all missing cells filled, also in the test set.
+    """Return `data` with all missing cells filled, also in the test and validation sets.
 
     Numbers are filled with the mean of their column, and text with its most frequent value. If several values are
     equally frequent, the first one in sorted order is used.
@@ -126,8 +126,19 @@ def filled(data: Data, training: NDArray[np.int64] | None = None) -> Data:
         is_training = np.zeros(len(data), bool)
         is_training[training] = True
     fill_values = [_fill_value(data, gap, is_training) for gap in data.gaps]
-    test = None if data.held_out is None else _with_gaps_filled(data.held_out, fill_values)
-    return replace(_with_gaps_filled(data, fill_values), held_out=test)
+    return data.map_sets(lambda records: _with_gaps_filled(records, fill_values))
+
+
+def with_matching_gaps(data: Data) -> Data:
+    """Return `data` with a gap in all its sets for each column that has missing cells in any, as `filled` needs it."""
+    gaps_of_all = {gap.name: gap for records in (data, *data.common_sets.values()) for gap in records.gaps}
+    empty_gaps = {name: replace(gap, records=gap.records[:0]) for name, gap in gaps_of_all.items()}
+
+    def with_all_gaps(records: Data) -> Data:
+        gaps = empty_gaps | {gap.name: gap for gap in records.gaps}
+        return replace(records, gaps=tuple(gaps.values()))
+
+    return data.map_sets(with_all_gaps)
 
 
 def _fill_value(data: Data, gap: Gap, is_training: NDArray[np.bool_]) -> NDArray[np.float64]:

@@ -19,6 +19,7 @@ import fedsim
 SCHEMA = json.loads((Path(fedsim.__file__).parent / "schema.json").read_text())
 CUSTOM, DEVICES, TRACE = (Path(__file__).with_name(name) for name in ("custom.py", "devices.csv", "trace.csv"))
 NETWORK = Path(__file__).with_name("network.csv")
+TABLE, OTHER_TABLE = (str(Path(__file__).with_name(name)) for name in ("table.csv", "other-table.csv"))
 HORIZON = 6
 
 
@@ -93,11 +94,15 @@ SCORES = [
     ["tuned.own_test_accuracy", "own_test_loss.1"],
     ["own_test_r2", "test_mae", "pooled_validation_loss"],
 ]
+FILE = {"kind": "csv", "file": TABLE, "label": "y", "missing": "mean", "categorical": ["ward"]}
 # Changes that are rarely drawn together by chance, but only work or matter together.
 TOGETHER = [
     {"start.kind": "given", "start.value": [0.1, -0.2, 0.3]},
     {"problem.data.held_out": 0.2, "stop.test_loss": 0.9, "keep.best": "test_loss"},
     SET_ASIDE | {"stop.own_test_accuracy": 0.7, "keep.best": "own_validation_accuracy"},
+    {"problem.data.validation": 0.2, "keep.best": "validation_loss"},
+    {"problem.data": FILE | {"test_file": OTHER_TABLE, "normalise": "columns"}, "problem.partition.unseen": 1},
+    SET_ASIDE | {"problem.data": FILE | {"validation_file": OTHER_TABLE}, "keep.best": "validation_accuracy"},
     {"algorithm.eta": 1e30, "algorithm.step": 1e30, "algorithm.optimiser.step": 1e30},  # These runs diverge.
     SET_ASIDE | {"problem.partition.unseen": 1},
     SET_ASIDE | {"record.scores": {"cost": f"{CUSTOM}:cost"}},

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -14,6 +15,7 @@ from fedsim.errors import InputError
 
 # Numbers with currency signs, separators of thousands or a percent sign.
 NUMBER = re.compile(r"[-+]?[$€£¥]?(\d{1,3}([.,'’\s]\d{3})+|\d+)([.,]\d+)?([eE][-+]?\d+)?\s*[%$€£¥]?")
+PLAIN_NUMBER = re.compile(r"[-+]?(\d{1,15}(\.\d*)?|\.\d+)")  # Longer whole numbers may become equal as floats.
 WITH_UNIT = re.compile(r"[-+]?\d+([.,]\d+)?\s*([^\W\d_][^\d,;]*\d?)")
 TOTAL = re.compile(
     r"(grand[ -]?|sub-?)?(totale?s?|sums?|averages?|mean|summe|gesamt|insgesamt|mittelwert|somme|moyenne|suma)\s*:?",
@@ -70,8 +72,10 @@ def _levels_of_indices(indices: NDArray[Any]) -> tuple[list[int], NDArray[np.int
     return np.flatnonzero(is_level).tolist(), rank_by_value[indices.reshape(-1)]
 
 
-def categories(key: str, values: NDArray[Any], name: str, remedy: str) -> Levels:
+def categories(key: str, values: NDArray[Any], name: str, remedy: str, advice_on_codes: str = "") -> Levels:
     """Return the categories of a text column, in the form of `levels_of`.
+
+    The errors end with `remedy` if the column has no text, and with `advice_on_codes` if its text looks like values.
 
     Raises:
         InputError: the column contains objects other than text, or numbers or dates in a format that fedsim cannot
@@ -79,9 +83,54 @@ def categories(key: str, values: NDArray[Any], name: str, remedy: str) -> Levels
     """
     _refuse_other_than_text(key, values, name, remedy)
     levels, codes = levels_of(values)
-    _refuse_misread_numbers(key, levels, codes, name)
-    _refuse_units_and_dates(key, levels, codes, name)
+    try:
+        _refuse_misread_numbers(key, levels, codes, name)
+        _refuse_units_and_dates(key, levels, codes, name)
+    except InputError as error:
+        raise InputError(f"{error}{advice_on_codes}") from None
     return list(levels), codes
+
+
+def declared_categories(key: str, values: NDArray[Any], name: str) -> Levels:
+    """Return the categories of a column of texts or numbers, whatever they look like. Numbers are sorted by size."""
+    if values.dtype.kind not in "fiub":
+        _refuse_other_than_text(key, values, name, remedy="Convert it to text")
+        levels, codes = levels_of(values)
+        return list(levels), codes
+    is_present = ~np.isnan(values)
+    codes = np.full(len(values), -1)
+    numbers, codes[is_present] = levels_of(values[is_present])
+    return [str(int(number)) if float(number).is_integer() else repr(number) for number in numbers], codes
+
+
+def as_numbers_if_distinct(values: NDArray[Any]) -> NDArray[Any]:
+    """Return codes that were read as text as numbers, unless one is a word, or two become equal, as 1.1 and 1.10 do.
+
+    The codes of a CSV file then have the same order as those of a file with numeric columns.
+    """
+    if _non_text_content(values) is not None:
+        return values
+    levels, codes = levels_of(values)
+    numbers = [_plain_number(level) for level in levels]
+    if None in numbers or len(set(numbers)) < len(numbers):
+        return values
+    return np.array([*numbers, np.nan])[codes]  # The code -1 selects the appended NaN.
+
+
+def places_among(known: Sequence[str], levels: Sequence[str]) -> NDArray[np.int64]:
+    """Return the index of each of the `levels` among the `known` categories, or -1 if it is not one of them.
+
+    Another file may spell a number differently, such as 1.0 for 1. This counts if only one category has its value.
+    """
+    by_text = {category: place for place, category in enumerate(known)}
+    numbers = [_plain_number(category) for category in known]
+    counts = Counter(numbers)
+    by_number = {number: place for place, number in enumerate(numbers) if number is not None and counts[number] == 1}
+    return np.array([by_text.get(level, by_number.get(_plain_number(level), -1)) for level in levels], np.int64)
+
+
+def _plain_number(text: str) -> Any:
+    return float(text) if PLAIN_NUMBER.fullmatch(text) else None
 
 
 def remarks(key: str, levels: Sequence[str], codes: NDArray[np.int64]) -> list[str]:
@@ -100,6 +149,19 @@ def remarks(key: str, levels: Sequence[str], codes: NDArray[np.int64]) -> list[s
             f" becomes an input. If it names records or days, leave it out: data.drop: [{key}]"
         ]
     return []
+
+
+def remarks_on_numbers(key: str, levels: Sequence[str], advice_on_codes: str) -> list[str]:
+    """Return a note if most of the categories that `categories` has accepted look like numbers."""
+    words = [level for level in levels if not NUMBER.fullmatch(level)]
+    are_long_identifiers = all(map(str.isdecimal, levels))
+    if 2 * len(words) >= len(levels) or are_long_identifiers:
+        return []
+    example = words[0] if words else next(level for level in levels if not level.isdecimal())
+    return [
+        f"data: column {key!r} has numbers and text such as {example!r}, so each of its {len(levels)} values is a"
+        f" category. If it has amounts, correct or empty these cells{advice_on_codes}"
+    ]
 
 
 def total_row(columns: Mapping[str, NDArray[Any]]) -> list[str]:
@@ -152,12 +214,12 @@ def _refuse_misread_numbers(key: str, levels: Sequence[str], codes: NDArray[np.i
     word_codes = np.flatnonzero(~is_number)  # A word is any level that is no number.
     word_records = np.flatnonzero(np.isin(codes, word_codes))
 
-    # If even that number has only digits, the column may have true categories.
-    if most_formatted.isdecimal():
-        may_be_long_identifiers = len(word_records) == 0
-        may_be_mixed_codes = len(word_records) > len(codes) / 10  # such as 1, 2, 3 and G
-        if may_be_long_identifiers or may_be_mixed_codes:
-            return
+    may_be_long_identifiers = len(word_records) == 0 and most_formatted.isdecimal()
+    are_plain = most_formatted.replace(".", "").isdecimal()
+    has_many_words = len(word_records) > len(codes) / 10
+    may_be_mixed_codes = are_plain and has_many_words and any(map(str.isdecimal, numbers))  # as 428, 250.83 and V57
+    if may_be_long_identifiers or may_be_mixed_codes:
+        return
 
     # The error shows the first word, or else the number with the most formatting.
     if len(word_records):

@@ -80,6 +80,7 @@ class Layout:
         separator: character between two cells. A blank means any number of blanks and tabs.
         quote: quotation mark around cells.
         decimal_mark: decimal point or comma.
+        text_places: indices of the columns that stay text.
     """
 
     n_lines_above: int
@@ -87,6 +88,7 @@ class Layout:
     separator: str
     quote: str
     decimal_mark: str
+    text_places: frozenset[int]
 
 
 def layout(
@@ -97,6 +99,7 @@ def layout(
     label: str = "",
     drop: Collection[str] = (),
     quote: str = "",
+    texts: Collection[str] = (),
     whole: bool = True,
 ) -> Layout:
     """Return the layout of a table.
@@ -108,6 +111,7 @@ def layout(
         label: column to predict. If the first line contains it, this line is the header.
         drop: columns that are not used as features. They are ignored when the decimal point is detected.
         quote: quotation mark around cells (default: detect it).
+        texts: columns that stay text. They are ignored like those in `drop`.
         whole: whether `text` is the complete file.
 
     Raises:
@@ -130,7 +134,8 @@ def layout(
         names=names,
         separator=separator,
         quote=quote,
-        decimal_mark=_decimal_separator(file, names, records, separator, drop),
+        decimal_mark=_decimal_separator(file, names, records, separator, {*drop, *texts}),
+        text_places=frozenset(place for place, name in enumerate(names) if name.strip() in texts),
     )
 
 

@@ -51,6 +51,7 @@ def csv_columns(
     label: str = "",
     drop: Collection[str] = (),
     quote: str = "",
+    texts: Collection[str] = (),
 ) -> dict[str, NDArray[Any]]:
     """Return the columns of a text table by name, each as an array `[N]`.
 
@@ -67,6 +68,7 @@ def csv_columns(
         label: name or number of the column to predict. It helps to detect the header.
         drop: columns that are not used as features. They are returned too, but do not decide the decimal mark.
         quote: quotation mark around cells (default: detect it).
+        texts: columns that stay text, even if they look like numbers or dates.
 
     Raises:
         InputError: the file is not a table, its layout is ambiguous, or two columns have the same name.
@@ -74,7 +76,7 @@ def csv_columns(
     name = name or f"data.file: {source}"
     try:
         with opened(source, name) as file, _without_reports_of_decoding():
-            return _detect_layout_and_read(file, name, header, label, drop, quote)
+            return _detect_layout_and_read(file, name, header, label, drop, quote, texts)
     except (pyarrow.ArrowException, OSError, EOFError, UnicodeError, ValueError) as error:
         if isinstance(error, InputError):
             raise
@@ -99,7 +101,13 @@ def _without_reports_of_decoding() -> Iterator[None]:
 
 
 def _detect_layout_and_read(
-    file: BinaryIO, name: str, header: bool | None, label: str, drop: Collection[str], quote: str
+    file: BinaryIO,
+    name: str,
+    header: bool | None,
+    label: str,
+    drop: Collection[str],
+    quote: str,
+    texts: Collection[str],
 ) -> dict[str, NDArray[Any]]:
     """Return the columns of a text table, whose layout is found from the beginning of the file."""
     start = file.read(LAYOUT_SAMPLE_BYTES)
@@ -112,7 +120,7 @@ def _detect_layout_and_read(
     if b"\0" in start:
         raise InputError(f"{name} is not a text file. Save the table as CSV or Parquet.")
     text = start.decode("utf-8-sig", "replace")
-    form = layout(name, text, header=header, label=label, drop=drop, quote=quote, whole=is_whole_file)
+    form = layout(name, text, header=header, label=label, drop=drop, quote=quote, texts=texts, whole=is_whole_file)
     if any("\N{REPLACEMENT CHARACTER}" in title for title in form.names):
         raise InputError(f"{name}: names of columns are not in UTF-8. Save the file as such (of Excel: CSV UTF-8).")
     if form.separator == " ":
@@ -174,7 +182,7 @@ class _ArrowReader:
             null_values=MISSING,
             strings_can_be_null=True,
             decimal_point=form.decimal_mark,
-            column_types=types,
+            column_types=types | {str(place): pyarrow.string() for place in form.text_places},
             include_columns=only,
         )
         return {"read_options": reading, "parse_options": parsing, "convert_options": conversion}
@@ -330,6 +338,7 @@ def _separated_by_blanks(file: BinaryIO, form: Layout) -> dict[str, NDArray[Any]
         skiprows=form.n_lines_above,
         quotechar=form.quote,
         decimal=form.decimal_mark,
+        dtype=dict.fromkeys(form.text_places, object),
         na_values=list(MISSING),
         keep_default_na=False,
         **precision,
@@ -345,14 +354,14 @@ def _cleaned_columns(columns: list[Any], matrix: Matrix | None, form: Layout) ->
     """
     names = [name.strip() for name in form.names]
     for place, column in enumerate(columns):
-        columns[place] = _cleaned_column(column, form.decimal_mark, has_name=bool(names[place]))
+        columns[place] = _cleaned_column(column, form.decimal_mark, bool(names[place]), place in form.text_places)
     # A column that is to be left out has become None.
     kept_places = [place for place, column in enumerate(columns) if column is not None]
     arrays = named_columns([names[place] for place in kept_places], [columns[place] for place in kept_places])
     return _without_empty_rows(arrays, matrix)
 
 
-def _cleaned_column(column: Any, decimal_mark: str, has_name: bool) -> Any:
+def _cleaned_column(column: Any, decimal_mark: str, has_name: bool, stays_text: bool) -> Any:
     """Return a column with its text trimmed, and converted to numbers if possible. None if it is unnamed and empty."""
     if not isinstance(column, pyarrow.ChunkedArray):  # This is a NumPy view of numeric features.
         return column
@@ -361,7 +370,7 @@ def _cleaned_column(column: Any, decimal_mark: str, has_name: bool) -> Any:
     is_text = pyarrow.types.is_string(column.type) or pyarrow.types.is_dictionary(column.type)
     if not is_text:
         return column
-    cells = _text_or_numbers(column, decimal_mark)
+    cells = _text_or_numbers(column, decimal_mark, stays_text)
     if not has_name and missing_cells(cells).all():  # Trimming may leave only missing cells.
         return None
     return cells
@@ -393,7 +402,7 @@ def _empty_rows(arrays: dict[str, NDArray[Any]]) -> NDArray[np.bool_]:
     return is_empty
 
 
-def _text_or_numbers(column: pyarrow.ChunkedArray, decimal_mark: str) -> NDArray[Any]:
+def _text_or_numbers(column: pyarrow.ChunkedArray, decimal_mark: str, stays_text: bool) -> NDArray[Any]:
     """Return a text column without blanks around its cells, or as numbers if all cells are numbers.
 
     The numbers are integers if all are whole and none is missing, and otherwise floats.
@@ -401,7 +410,7 @@ def _text_or_numbers(column: pyarrow.ChunkedArray, decimal_mark: str) -> NDArray
     # Only the distinct texts are converted. `codes` has each cell's index among them, or -1 if the cell is missing.
     levels, codes = levels_of_text(column)
     texts = [_trimmed(text) for text in levels]
-    numbers = _as_numbers(texts, decimal_mark)
+    numbers = None if stays_text else _as_numbers(texts, decimal_mark)
     if numbers is None:
         texts_or_none = [None if text in MISSING else text for text in texts]
         return np.array([*texts_or_none, None], dtype=object)[codes]  # The code -1 selects the appended None.

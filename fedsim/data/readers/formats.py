@@ -74,7 +74,9 @@ _ARFF_QUOTED_VALUE_OR_COMMENT = re.compile(
 )
 
 
-def table_columns(path: Path, *, header: bool | None = None, label: str = "", drop: Collection[str] = ()) -> Columns:
+def table_columns(
+    path: Path, *, header: bool | None = None, label: str = "", drop: Collection[str] = (), texts: Collection[str] = ()
+) -> Columns:
     """Return the columns of a table in the form that `encode` expects.
 
     The file extension determines the format. Unknown extensions are read as CSV.
@@ -84,6 +86,7 @@ def table_columns(path: Path, *, header: bool | None = None, label: str = "", dr
         header: see `csv_columns`.
         label: see `csv_columns`.
         drop: see `csv_columns`.
+        texts: see `csv_columns`. Formats that store the types of their columns ignore it.
 
     Raises:
         InputError: the table cannot be read. If a command can convert it, the message contains this command.
@@ -101,12 +104,12 @@ def table_columns(path: Path, *, header: bool | None = None, label: str = "", dr
         # Excel sheets may have titles and empty rows, which the CSV reader handles.
         rows = _read_frame(path, where, reader_name="read_excel", arguments={})
         content = rows.to_csv(index=False, header=False).encode()
-        return csv_columns(content, name=where, header=header, label=label, drop=drop)
+        return csv_columns(content, name=where, header=header, label=label, drop=drop, texts=texts)
     if ending in ARROW:
         return read_by_arrow(path, ending)
     if ending in FRAMES:
         return _of_statistics_file(path, where, ending)
-    return csv_columns(path, header=header, label=label, drop=drop)
+    return csv_columns(path, header=header, label=label, drop=drop, texts=texts)
 
 
 def _format_suffix(path: Path) -> str:

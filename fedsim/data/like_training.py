@@ -1,0 +1,175 @@
+"""Test and validation records from other files, with the features and classes of the training records.
+
+The training records are only read. The caller adds the name of the file to errors and notes, and fills missing cells.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedsim.data.in_memory import as_data
+from fedsim.data.missing import Missing, complete_records, missing_cells, refuse_missing
+from fedsim.data.readers.categories import declared_categories, levels_of, places_among
+from fedsim.data.records import Data, Gap
+from fedsim.data.table import class_name, notes_on_filling, usable_extremes
+from fedsim.errors import InputError, did_you_mean, few
+
+
+def table(columns: Mapping[str, NDArray[Any]], train: Data, name: str, drop: Collection[str], missing: Missing) -> Data:
+    """Return the records of a table, whose columns are matched by name. `train` must still have all its features.
+
+    A category that `train` lacks becomes 0 in all features of its column.
+
+    Raises:
+        InputError: a column is missing, has text in place of numbers, or has an unknown class.
+    """
+    used = _used_columns(columns, train, drop)
+    notes = []
+    if missing == "refuse":
+        refuse_missing(used, name, train.label, remedy=True)
+    else:
+        kept, notes = complete_records(used, train.label, missing, name)
+        used = {key: values[kept] for key, values in used.items()}
+    labels = used.pop(train.label)
+
+    features = np.zeros((len(labels), len(train.feature_names)))
+    n_categories = dict(train.one_hot)
+    gaps = []
+    end = 0
+    for key, values in used.items():
+        begin, end = end, end + n_categories.get(key, 1)
+        is_missing = missing_cells(values)
+        if is_missing.any():
+            gaps.append(Gap(key, key in n_categories, np.arange(begin, end), np.flatnonzero(is_missing)))
+        if key not in n_categories:
+            features[:, begin] = _numbers(values, f"column {key!r}")
+            continue
+        known = [feature.removeprefix(f"{key}=") for feature in train.feature_names[begin:end]]
+        levels, codes = declared_categories(key, values, name)
+        place_of_level = places_among(known, levels)
+        places = np.append(place_of_level, -1)[codes]  # The code -1 of a missing cell selects the appended -1.
+        is_known = places >= 0
+        features[is_known, begin + places[is_known]] = 1.0
+        if unknown := [level for level, place in zip(levels, place_of_level, strict=True) if place < 0]:
+            notes.append(
+                f"column {key!r} has categories that the training file lacks ({few(map(repr, unknown), 5)}), so all its"
+                f" features are 0 in {np.count_nonzero(~is_known & ~is_missing)} of {len(labels)} records"
+            )
+    return records(features, labels, train, name, [*notes, *notes_on_filling(tuple(gaps))], tuple(gaps))
+
+
+def _used_columns(columns: Mapping[str, NDArray[Any]], train: Data, drop: Collection[str]) -> dict[str, NDArray[Any]]:
+    """Return the label and the columns that become features, in the order of the training file."""
+    have_no_names = list(train.columns) == [str(place) for place in range(len(train.columns))]
+    if have_no_names and len(columns) != len(train.columns):
+        raise InputError(
+            f"it has {len(columns)} columns, and the training file has {len(train.columns)}. Give both the same "
+            "columns, or name them in a first line"
+        )
+    keys = [key for key in train.columns if key == train.label or key not in drop]
+    if absent := [key for key in keys if key not in columns]:
+        hint = did_you_mean(absent[0], columns.keys() - train.columns.keys())
+        raise InputError(
+            f"it lacks the training file's column(s) {few(map(repr, absent))}{hint}; it has {few(map(repr, columns))}."
+            " Give both files the same columns"
+        )
+    return {key: columns[key] for key in keys}
+
+
+def records(
+    features: Any, labels: NDArray[Any], train: Data, name: str, notes: Sequence[str] = (), gaps: tuple[Gap, ...] = ()
+) -> Data:
+    """Return the records of a matrix with the features of `train`, and of labels as a file has them.
+
+    Raises:
+        InputError: there are no records, a class is unknown, or a value outside of the `gaps` is not a usable number.
+    """
+    for gap in gaps:  # Only the cells that will not be filled are checked.
+        features[np.ix_(gap.records, gap.features)] = 0.0
+    data = replace(
+        train,
+        features=features,
+        labels=_labels(labels, train, name),
+        name=name,
+        notes=tuple(notes),
+        gaps=gaps,
+        columns={},
+        places=None,
+    )
+    usable_extremes(data)
+    return data
+
+
+def network_inputs(inputs: NDArray[Any], labels: NDArray[Any], train: Data, name: str, stored_type: Any) -> Data:
+    """Return records for a network, such as images. The inputs of `train` were stored with the type `stored_type`.
+
+    Raises:
+        InputError: the records have another shape or scale than those of `train`, or a class is unknown.
+    """
+    check_shape(inputs, train.features, "inputs")
+    if (inputs.dtype == np.uint8) != (stored_type == np.uint8) or not np.can_cast(
+        inputs.dtype, stored_type, "same_kind"
+    ):
+        # Only bytes are divided by 255, and only whole numbers are tokens.
+        raise InputError(f"its inputs are {inputs.dtype}, and those of the training file {stored_type}. Use one type")
+    labels = labels[:, 0] if labels.shape[1:] == (1,) else labels
+    check_shape(labels, train.labels, "labels")
+    labels = _labels(labels, train, name)
+    converted = as_data((inputs.astype(stored_type, copy=False), np.zeros(len(labels))), name=name)
+    return replace(train, features=converted.features, labels=labels, name=name, notes=(), columns={}, held_out=None)
+
+
+def check_shape(values: NDArray[Any], of_training: Any, what: str) -> None:
+    """Raise an error if the features or labels of a record have another shape than those of a training record."""
+    if values.ndim == 0 or values.shape[1:] != tuple(of_training.shape[1:]):
+        raise InputError(
+            f"its {what} have the shape {list(values.shape)}, and those of the training file "
+            f"{list(of_training.shape)}. Give all records the same shape"
+        )
+
+
+def _labels(values: NDArray[Any], train: Data, name: str) -> NDArray[Any]:
+    """Return labels as the class numbers of `train`, or as numbers of the same type if it has no list of classes."""
+    if not len(values):
+        raise InputError("it has no records. Add some, or remove this key")
+    label = train.label or "label"
+    refuse_missing({label: values}, name, label)
+    if not train.classes:
+        numbers = _numbers(values, f"the label {label!r}")
+        if train.labels.dtype.kind != "f" and (numbers != numbers.round()).any():
+            raise InputError("its labels have fractions, and those of the training file are classes. Use integers")
+        return numbers.astype(train.labels.dtype)
+    if values.dtype.kind in "fiub":
+        distinct, codes = levels_of(values)
+        # The names of classes are rounded, unless the label is `categorical`.
+        exact_names, _ = declared_categories(label, np.array(distinct), name)
+        names = [
+            exact if exact in train.classes else class_name(value)
+            for exact, value in zip(exact_names, distinct, strict=True)
+        ]
+    else:
+        names, codes = declared_categories(label, values, name)
+    places = places_among(train.classes, names)
+    if unknown := [one for one, place in zip(names, places, strict=True) if place < 0]:
+        raise InputError(
+            f"it has classes that the training file lacks: {few(map(repr, unknown), 5)}. Correct them to one of "
+            f"{few(map(repr, train.classes))}, or remove their records"
+        )
+    return places[codes]
+
+
+def _numbers(values: NDArray[Any], what: str) -> NDArray[Any]:
+    """Return a column that has numbers in the training file, or raise an error that shows a cell without one."""
+    if values.dtype.kind in "fiub":
+        return values
+    cells = [(record, str(cell)) for record, cell in enumerate(values.ravel()) if cell is not None]
+    if not cells:
+        return np.full(values.shape, np.nan)
+    words = ((record, cell) for record, cell in cells if not cell.lstrip("+-").replace(".", "", 1).isdecimal())
+    record, cell = next(words, cells[0])
+    raise InputError(f"{what} has numbers in the training file, but {cell!r} in record {record} is text. Correct it")
