@@ -10,7 +10,7 @@ from typing import Any
 from fedsim.components import registry
 from fedsim.errors import InputError, few
 from fedsim.scenario.provided_objects import Provided
-from fedsim.scenario.reported import Variant
+from fedsim.scenario.variants import Variant
 
 KEYS_AFFECTING_WEIGHTS = ("algorithm", "algorithm.kind", "algorithm.robust", "problem", "problem.weights")
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -20,42 +20,11 @@ from fedsim.scenario.learning_rate import LR, resolve_lr_key
 from fedsim.scenario.overrides import apply_in_place
 from fedsim.scenario.provided_objects import Provided
 from fedsim.scenario.selection import MOST_RUNS
-from fedsim.scenario.validate import Origin, ValidationErrors
+from fedsim.scenario.validate import ValidationErrors
+from fedsim.scenario.variants import Variant
 
 UNSWEEPABLE_KEYS = ("name", "claim", "seed", "seeds", "variants", "baselines", "sweep", "report", "select", "short")
 NOT_REPORTED = (*UNSWEEPABLE_KEYS, "data_seed")
-
-
-@dataclass(frozen=True)
-class Variant:
-    """The merged sections of one variant, for one value of the reported axis.
-
-    Attributes:
-        variant: its name, with the value.
-        sections: its sections, overrides applied.
-        origin: position of each key in the scenario.
-        name_in_file: its name in the file, if there is a reported axis.
-        reported_title: the reported value as text, which is the title of panels and columns.
-        reported: the reported keys with their values.
-        baseline: its name in `baselines`, if it is one.
-        warnings: sentences about settings that it has lost.
-        common_key_names: the keys of its algorithm that all methods of a study with baselines have in common.
-    """
-
-    variant: str | None
-    sections: dict[str, Any]
-    origin: Origin
-    name_in_file: str | None = None
-    reported_title: str = ""
-    reported: Mapping[str, Any] = field(default_factory=dict)
-    baseline: str = ""
-    warnings: tuple[str, ...] = ()
-    common_key_names: tuple[str, ...] = ()
-
-    @property
-    def method_name(self) -> str | None:
-        """The name without a reported value: `fedavg` for the variant `fedavg, n = 8`."""
-        return self.name_in_file or self.variant
 
 
 def reported_keys(parts: Sequence[Variant]) -> str:

@@ -19,7 +19,7 @@ from fedsim.results.journal import Journal
 from fedsim.runtime import checkpoints, parameters, shutdown
 from fedsim.runtime.build import prepare
 from fedsim.runtime.parameters import as_started
-from fedsim.scenario import load
+from fedsim.scenario import sections
 from fedsim.scenario.load import load_study
 from fedsim.scenario.sections import Schedule
 from fedsim.study.pending import read_pending_run
@@ -166,7 +166,7 @@ def test_a_run_goes_on_although_a_later_version_fills_in_more_defaults(tmp_path,
 
     whole = fedsim.run(PRIVATE, folder=tmp_path / "whole")
     interrupted(PRIVATE, tmp_path / "run", at=5)
-    monkeypatch.setitem(load.CLASS_BY_SECTION, "schedule", Later)
+    monkeypatch.setitem(sections.CLASS_BY_SECTION, "schedule", Later)
     assert load_study(PRIVATE).runs[0].digest() != whole.facts["scenario_digest"]
     assert fedsim.resume(tmp_path / "run").digest == whole.digest
 

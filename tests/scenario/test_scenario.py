@@ -373,7 +373,7 @@ def test_the_digest_ignores_what_results_do_not_depend_on(tmp_path):
 )
 def test_studies_beyond_the_limits_are_refused_before_they_are_built(tmp_path, monkeypatch, text, message):
     """Runs are counted before the first one is made, and the values of a file before they become objects."""
-    monkeypatch.setattr("fedsim.scenario.load._RunBuilder.reported_and_tuning_runs", None)
+    monkeypatch.setattr("fedsim.scenario.runs.RunBuilder.runs_of", None)
     assert message in mistakes(tmp_path, GOOD + text)
 
 

@@ -1,0 +1,184 @@
+"""Turns the merged sections of one run into a `Scenario`: checks them, adds their defaults and builds their objects.
+
+Variants, cells and seeds share the sections that they do not change, as the same dictionaries. Each of these is checked
+and made into an object once (`SharedSections`), so that a large grid costs little more than its swept sections.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from fedsim.errors import printable, quoted
+from fedsim.scenario.apps import complete_flower_app
+from fedsim.scenario.defaults import weighs_samples, with_weights
+from fedsim.scenario.provided_objects import (
+    Provided,
+    ProvidedObjects,
+    extract_score_functions,
+    objects_in,
+    with_objects_as_names,
+)
+from fedsim.scenario.scenario import SECTIONS, Scenario, files_of_section, hashes_of_named_code, hashes_of_user_modules
+from fedsim.scenario.sections import CLASS_BY_SECTION
+from fedsim.scenario.shared_sections import CheckedSection, SharedSections
+from fedsim.scenario.validate import (
+    ValidationErrors,
+    check_start,
+    check_stop,
+    checked_component,
+    complete,
+    complete_cluster,
+    is_section,
+)
+from fedsim.scenario.variant_plan import VALID_SEED, is_seed
+
+KINDS_WITH_OWN_START = ("module", "function", "command")  # problems with their own starting point, which is the default
+REQUIRED_SECTIONS = ("topology", "problem", "algorithm", "schedule")
+SECTIONS_WITH_DEFAULTS = ("start", "record", "engine")  # Every run has these, even if the scenario omits them.
+
+
+def resolve(
+    merged: dict[str, Any],
+    name: str,
+    seed: int,
+    weights: str,
+    shared: SharedSections,
+    errors: ValidationErrors,
+    base: Path,
+) -> Scenario:
+    """Return the run that some sections describe. It is only usable if this has added no `errors`.
+
+    Args:
+        merged: the sections after all overrides. A script may have given some of them as Python objects.
+        name: name of the study.
+        seed: seed of the run.
+        weights: the study's default weights of the nodes in the objective.
+        shared: the checked sections of the previous run.
+        errors: collects the errors, with the origin of these sections.
+        base: folder for relative file names.
+    """
+    # This module imports torch, which is not needed before.
+    from fedsim.scenario.combinations import complete_and_check_schedule
+
+    merged = complete_flower_app(merged, errors)
+    for key in REQUIRED_SECTIONS:
+        if merged.get(key) is None:
+            text = "this section is missing. Every scenario needs topology, problem, algorithm and schedule"
+            errors.add((key,), text)
+
+    # Python objects replace whole sections. Inside the other sections, functions and objects become names.
+    provided = _provided_objects(merged, errors, base)
+    keys = [key for key in SECTIONS if merged.get(key) is not None and key not in provided.names]
+    written = {key: merged[key] for key in keys if is_section((key,), merged[key], errors)}
+    score_functions = extract_score_functions(written)
+    written = with_objects_as_names(written)
+
+    # Two defaults depend on other sections: `start.kind` on the problem, and `problem.weights` on the method.
+    if provided.problem is None:
+        has_own_start = written.get("problem", {}).get("kind") in KINDS_WITH_OWN_START
+    else:
+        has_own_start = provided.problem.own_start
+    defaults = {
+        "start": "problem" if has_own_start else None,
+        "problem": weights if weighs_samples(merged, base) else None,
+    }
+
+    checked: dict[str, CheckedSection] = {}
+    for key in dict.fromkeys([*written, *SECTIONS_WITH_DEFAULTS]):
+        section, default = written.get(key), defaults.get(key)
+        check = partial(_checked_section, key, section or {}, default, errors, base)
+        checked[key] = shared.once(key, (section, default), check)
+
+    sections = {key: section.values for key, section in checked.items()}
+    if "schedule" in sections:
+        sections["schedule"] = dict(sections["schedule"])  # Other runs share the checked one.
+    complete_and_check_schedule(sections, base, provided, errors)
+
+    return Scenario(
+        name=name,
+        seed=seed,
+        data_seed=_data_seed(merged, seed, errors),
+        sections=sections,
+        components={key: section.component for key, section in checked.items()},
+        base=base,
+        claim=checked_text("claim", merged.get("claim", ""), errors),
+        provided=provided,
+        given={key: merged[key] for key in provided.names},
+        score_functions=score_functions,
+        sources=dict(sorted(pair for section in checked.values() for pair in section.code.items())),
+        modules=dict(sorted(pair for section in checked.values() for pair in section.modules.items())),
+        named_files=tuple(file for section in checked.values() for file in section.files),
+        origin=errors.origin,
+        weights=weights,
+    )
+
+
+def _provided_objects(merged: dict[str, Any], errors: ValidationErrors, base: Path) -> ProvidedObjects:
+    """Return the Python objects that replace sections. After an error, return enough to check the other keys."""
+    with errors.collecting():
+        return objects_in(merged, base)
+    # There are two likely causes: an object has rejected a swept value, or an algorithm could not be built from a
+    # section that contains a script's function.
+    fallback = {key: value.original if isinstance(value, Provided) else value for key, value in merged.items()}
+    if isinstance(merged.get("algorithm"), Mapping):
+        fallback["algorithm"] = None
+    return objects_in(fallback, base)
+
+
+def _checked_section(
+    key: str, section: Mapping[str, Any], default: str | None, errors: ValidationErrors, base: Path
+) -> CheckedSection:
+    """Check a section, make the object that it describes, and find the code and the files that it uses.
+
+    `default` is that of `start.kind` or of `problem.weights`, if there is one.
+    """
+    if key == "start":
+        if default:
+            section = {"kind": default, **section}
+        check_start(section, errors)
+    elif key == "problem":
+        section = with_weights(section, default, base)
+
+    # A section with a fixed class gets its defaults. The others, such as `algorithm`, keep their values as written.
+    if key == "cluster":
+        values, component = complete_cluster(section, base, errors)
+    elif key in CLASS_BY_SECTION:
+        values, component = complete(key, CLASS_BY_SECTION[key], section, errors)
+    elif key == "stop":
+        check_stop(section, errors)
+        values, component = dict(section), None
+    else:
+        values, component = dict(section), checked_component(key, section, base, errors)
+
+    return CheckedSection(
+        values,
+        component,
+        code=hashes_of_named_code(values, base),
+        modules=hashes_of_user_modules(values, base),
+        files=files_of_section(key, values, component, base),
+    )
+
+
+def _data_seed(merged: Mapping[str, Any], run_seed: int, errors: ValidationErrors) -> int:
+    """Return the key `data_seed`, or else the key `seed`, or else 0. "each" stands for the run's own seed."""
+    has_data_seed = merged.get("data_seed") is not None
+    value = merged["data_seed"] if has_data_seed else merged.get("seed", 0)
+    if value == "each":
+        return run_seed
+    if is_seed(value):
+        return int(value)
+    if has_data_seed:  # An invalid key `seed` is reported elsewhere.
+        errors.add(("data_seed",), f"got {quoted(value)}. Use {VALID_SEED}, or each")
+    return 0
+
+
+def checked_text(key: str, value: Any, errors: ValidationErrors) -> str:
+    """Return a text or a number as a printable text. For other values, add an error and return an empty text."""
+    if isinstance(value, str | int | float) and not isinstance(value, bool):
+        text = str(value)
+        return text if text.isprintable() else printable(text)
+    errors.add((key,), f"got {quoted(value)}. Use a text")
+    return ""

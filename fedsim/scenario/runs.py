@@ -1,0 +1,208 @@
+"""Makes the runs of a variant: one for each cell and seed, and with `select` also the shorter runs for tuning."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+from fedsim.columns import CLOCKS, CONDITIONS, column_of, count_of, on_test_records, score_in
+from fedsim.scenario.baselines import warnings_on_untuned
+from fedsim.scenario.grid import Cell, cells_of, probe_cells
+from fedsim.scenario.learning_rate import resolve_lr_key
+from fedsim.scenario.replaced import warnings_on_dropped_keys, warnings_on_swept_overrides
+from fedsim.scenario.resolve import resolve
+from fedsim.scenario.scenario import Scenario
+from fedsim.scenario.selection import Select
+from fedsim.scenario.shared_sections import SharedSections
+from fedsim.scenario.validate import ValidationErrors
+from fedsim.scenario.variant_plan import VariantPlan
+from fedsim.scenario.variants import Variant
+
+DEFAULT_METRICS = ("distance", "consensus", "loss")
+
+
+@dataclass(frozen=True)
+class RunBuilder:
+    """Makes the runs of a study, one variant after another.
+
+    Attributes:
+        name: name of the study.
+        base: folder for relative file names.
+        errors: collects the errors.
+        weights: default weights of the nodes in the objective.
+        uses_builtin_search: whether the open search tunes the variants.
+        shared: the checked sections of the previous run.
+        n_nodes_by_graph: the sizes of the graphs that were built for budgets per node.
+    """
+
+    name: str
+    base: Path
+    errors: ValidationErrors
+    weights: str
+    uses_builtin_search: bool
+    shared: SharedSections = field(default_factory=SharedSections)
+    n_nodes_by_graph: dict[str, float] = field(default_factory=dict)
+
+    def runs_of(
+        self, plan: VariantPlan, proposed: Sequence[Cell] | None = None
+    ) -> tuple[list[Scenario], list[Scenario]]:
+        """Return a variant's reported runs and its tuning runs. Both cover every cell, since none is selected yet.
+
+        A search has no grid. It gets the `proposed` cells, or examples until it has proposed some.
+        """
+        variant, select = plan.variant, plan.select
+        reported_runs = []
+        if not select:
+            for cell, cell_title in cells_of(None, plan.axes):
+                run, sections = self._run_of_cell(plan, variant, cell, cell_title)
+                reported_runs += _for_each_seed(run, sections, plan.seeds, _joined(plan.name, cell_title))
+            return reported_runs, []
+
+        if self.uses_builtin_search:
+            variant = _with_metric_recorded(variant, select.compared_metric)
+        cells = (proposed or probe_cells(plan.axes)) if select.trials else None
+        tuning_runs = []
+        for cell, cell_name in cells_of(plan.name, plan.axes, cells):
+            # Only the selected cell is reported, so the reported runs are named after the variant instead of the cell.
+            run, sections = self._run_of_cell(plan, variant, cell, cell_title=None)
+            reported_run, tuning_run = self._reported_and_tuning_version(run, select)
+            reported_runs += _for_each_seed(reported_run, sections, plan.seeds, plan.name)
+            tuning_runs += _for_each_seed(tuning_run, sections, plan.tuning_seeds, cell_name)
+        return reported_runs, tuning_runs
+
+    def _run_of_cell(
+        self, plan: VariantPlan, variant: Variant, cell: Cell, cell_title: str | None
+    ) -> tuple[Scenario, dict[str, Any]]:
+        """Return the run of a cell with the first seed, and its sections as they are written."""
+        # A swept kind or file removes the other keys of its section, so the values from `report` are set again.
+        replaces_section = any(key.endswith((".kind", ".file")) for key in cell)
+        changes = {**variant.reported, **cell} if replaces_section else cell
+        changed = variant.with_overrides(changes, ("sweep",), self.errors, self.base)
+
+        errors = replace(self.errors, origin=changed.origin)
+        run = resolve(changed.sections, self.name, plan.seeds[0], self.weights, self.shared, errors, self.base)
+
+        # With a section `report`, results show the method ("fedavg, lr=0.1") and the value ("n = 8") separately.
+        reported_as = {}
+        if variant.reported_title:
+            method = _joined(variant.name_in_file, cell_title) or self.name
+            reported_as = {"method": method, "value": variant.reported_title}
+        warnings = tuple(self._warnings(plan, changed, cell, run))
+        run = replace(run, parent_variant=plan.name, cell=cell, reported_as=reported_as, warnings=warnings)
+        return run, changed.sections
+
+    def _warnings(self, plan: VariantPlan, changed: Variant, cell: Cell, run: Scenario) -> Iterator[str]:
+        """Yield the warnings about a variant, and about one of its cells, whose values `changed` has."""
+        variant = plan.variant
+        yield from variant.warnings
+        yield from warnings_on_swept_overrides(variant.sections, variant.origin, plan.axes)
+        yield from warnings_on_dropped_keys(changed.sections, changed.origin, self.base)
+
+        # The plan has removed the axes `lr` that do not apply, unless the method is swept, too.
+        section = changed.sections.get("algorithm")
+        method = section.get("kind") if isinstance(section, Mapping) else plan.name
+        skipped_in_cell = [key for key in cell if resolve_lr_key(key, section, self.base) is None]
+        for key in (*plan.skipped_lr_keys, *skipped_in_cell):
+            yield f"{method} has no step size, so it skips the axis {key}"
+
+        # Baselines are tuned, so the user should know which parameters of their own method are not.
+        if variant.sections.get("baselines") is not None:
+            algorithm = run.provided.algorithm or run.components.get("algorithm")
+            yield from warnings_on_untuned(variant, algorithm, self.base)
+
+    def _reported_and_tuning_version(self, run: Scenario, select: Select) -> tuple[Scenario, Scenario]:
+        """Return the version of a run that the study reports, and the one that is used for tuning.
+
+        The tuning run ends at the budget `select.at`. Under fedsim's own search, it also ends at the target
+        `select.to`, and the reported run is usually shortened in the same way.
+        """
+        errors = replace(self.errors, origin=run.origin)
+        metric = select.compared_metric
+
+        stop = dict(run.stop or {})
+        for cost, limit in ({} if select.at == "end" else select.at).items():
+            if total := count_of(cost):  # With 8 nodes, `gradients_per_node: 100` becomes `gradients: 800`.
+                if total not in CONDITIONS:
+                    continue
+                cost, limit = total, limit * self._count_nodes(run, errors)
+            user_limit = stop.get(cost, limit)
+            if isinstance(user_limit, int | float):  # `check_stop` reports anything else.
+                stop[cost] = min(limit, user_limit)
+        if self.uses_builtin_search and select.goal is not None:
+            goal_metric, target = select.goal
+            # The limits in `stop` must be positive.
+            if target > 0 and (goal_metric in CONDITIONS or score_in(goal_metric)):
+                stop = {goal_metric: target, **stop}
+
+        shortened = {**run.sections, "stop": stop} if stop else dict(run.sections)
+        tuning_run = replace(run, sections=shortened, tuned_on=metric, is_tuning=True)
+        _check_tuning_run(tuning_run, select, errors)
+
+        # After tuning on validation records, the study reports the test score, which may reach the target later.
+        has_validation_target = select.goal is not None and on_test_records(metric) != metric
+        if self.uses_builtin_search and not has_validation_target:
+            return replace(run, sections=shortened, tuned_on=metric), tuning_run
+        return replace(run, tuned_on=metric), tuning_run
+
+    def _count_nodes(self, run: Scenario, errors: ValidationErrors) -> float:
+        """Return the number of nodes; infinity if the graph is wrong, which has been or will be reported."""
+        from fedsim.topology.build import build
+
+        if run.provided.topology is not None:
+            return run.provided.topology.n
+        component = run.components.get("topology")
+        if component is None:
+            return math.inf
+        graph = repr((run.topology, run.data_seed))
+        if graph not in self.n_nodes_by_graph:
+            self.n_nodes_by_graph[graph] = math.inf
+            with errors.collecting():
+                self.n_nodes_by_graph[graph] = build(run.topology, run.base, run.data_seed, component).n
+        return self.n_nodes_by_graph[graph]
+
+
+def _check_tuning_run(run: Scenario, select: Select, errors: ValidationErrors) -> None:
+    """Add an error if a search depends on real time, or if a run ends before the last budget of `select.halving`."""
+    stop = run.stop or {}
+    if select.trials and "seconds" in stop:
+        errors.add(("stop", "seconds"), "a search with this limit cannot be repeated. Use a count, or cluster_seconds")
+    if select.budgets:
+        cost, last_budget = select.budgets[-1]
+        horizon = (run.schedule or {}).get("horizon") if cost in CLOCKS else None
+        for end in (horizon, stop.get(cost)):
+            if isinstance(end, int | float) and end <= last_budget:
+                text = f"got {last_budget:g}, but runs end at {cost} = {end:g}. Use lower budgets"
+                errors.add(("select", "halving"), text)
+
+
+def _with_metric_recorded(variant: Variant, metric: str) -> Variant:
+    """Return the variant with `metric` in `record.metrics`, if fedsim can compute it for every kind of problem.
+
+    An invalid section `record` stays unchanged. It is reported elsewhere.
+    """
+    record = variant.sections.get("record") or {}
+    if not isinstance(record, Mapping) or column_of(metric).of is None:
+        return variant
+    listed = record.get("metrics")
+    if not isinstance(listed, list | None) or metric in (listed or DEFAULT_METRICS):
+        return variant
+    # A new list replaces the defaults. It keeps `consensus`, which shows whether the models drift apart.
+    metrics = [*(listed or ["consensus"]), metric]
+    return replace(variant, sections={**variant.sections, "record": {**record, "metrics": metrics}})
+
+
+def _for_each_seed(
+    run: Scenario, sections: Mapping[str, Any], seeds: Sequence[int], name: str | None
+) -> list[Scenario]:
+    """Return a run with this name for each seed. With `data_seed: each`, its data get that seed, too."""
+    if sections.get("data_seed") == "each":
+        return [replace(run, seed=seed, data_seed=seed, variant=name) for seed in seeds]
+    return [replace(run, seed=seed, variant=name) for seed in seeds]
+
+
+def _joined(name: str | None, cell_title: str | None) -> str | None:
+    """Join "fedavg" and "lr=0.1" into "fedavg, lr=0.1". Either part may be missing. If both are, return None."""
+    return ", ".join(part for part in (name, cell_title) if part) or None
