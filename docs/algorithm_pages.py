@@ -14,7 +14,7 @@ from tables import groups, linked, row, sections_in, summary, table, types_of
 from fedsim.algorithms.private import PrivateAlgorithm
 from fedsim.cli.keys import Key, keys_of_section, text_of
 from fedsim.components import registry
-from fedsim.components.factory import kinds_of
+from fedsim.components.declared_keys import kinds_of
 from fedsim.report.sources import MEANING as PROVENANCE
 
 ROOT = Path(__file__).parent.parent

@@ -12,7 +12,8 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_typ
 from pydantic.fields import FieldInfo
 
 from fedsim.api.frozen import field_values
-from fedsim.components.factory import Registered, kinds_of
+from fedsim.components.declared_keys import kinds_of
+from fedsim.components.factory import Registered
 
 WORDS_BY_TYPE = {int: "whole number", float: "number", bool: "true | false", str: "text"}
 SYMBOL_BY_BOUND = {"gt": ">", "ge": ">=", "lt": "<", "le": "<="}

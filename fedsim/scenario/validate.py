@@ -14,7 +14,8 @@ from fedsim.api.search import Around, Scales
 from fedsim.cluster.files import cluster_of
 from fedsim.cluster.sections import Cluster
 from fedsim.columns import CONDITIONS, score_in
-from fedsim.components.factory import MISSING, build, make
+from fedsim.components.factory import build, make
+from fedsim.components.mistakes import MISSING
 from fedsim.components.parse import KeyLines
 from fedsim.errors import InputError, did_you_mean, printable, quoted, refusal
 from fedsim.scenario.learning_rate import algorithm_class

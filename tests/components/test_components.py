@@ -9,7 +9,8 @@ from typing import get_args, get_type_hints
 import pytest
 
 from fedsim.components import registry
-from fedsim.components.factory import Registered, build, dataclasses_in, kinds_of
+from fedsim.components.declared_keys import dataclasses_in, kinds_of
+from fedsim.components.factory import Registered, build
 from fedsim.errors import InputError
 from fedsim.problems.build import checked
 from fedsim.problems.parameters import PERCEPTRONS
