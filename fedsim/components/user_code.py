@@ -28,6 +28,7 @@ from fedsim.errors import InputError
 from fedsim.files import sha256_of
 
 Sources = Mapping[Path, bytes]
+_Specs = dict[str, ModuleSpec | None]
 FILE_MODULE_PREFIX = "_fedsim_user_"  # the beginning of the names of modules that scenarios name as files
 
 _pinned_sources: dict[Path, bytes] = {}
@@ -38,6 +39,95 @@ _loaded_by_fedsim: dict[str, tuple[Path, str]] = {}  # file and hash of the modu
 _first_hashes_of_script_modules: dict[str, str] = {}
 _statically_known_files: set[Path] = set()  # files that scenarios name, or that import statements reach
 _hashes_with_dynamic_imports: set[str] = set()  # hashes of the loaded files that call a function to import a module
+
+
+def load(module: str, base: Path) -> ModuleType:
+    """Import `file.py` or `package.module`, which can import other files from the scenario's folder `base`.
+
+    Modules are imported again if their text has changed, or if they came from the folder of another scenario.
+    """
+    if _Finder not in sys.meta_path:
+        sys.meta_path.insert(sys.meta_path.index(PathFinder), _Finder)  # pyright: ignore[reportArgumentType]
+
+    # A folder that Python or the user has put on the path keeps its place.
+    folder = str(base.resolve())
+    if folder not in sys.path and folder not in _added_scenario_folders:
+        _added_scenario_folders.append(folder)
+    if folder in _added_scenario_folders:
+        sys.path[:] = _search_path(base)
+
+    _forget_outdated(module, base)
+    file = _named_file(module, base)
+    if file is None:
+        return importlib.import_module(module)
+    if not exists(file):
+        raise InputError(f"{file}: there is no such file. fedsim looks for custom classes in the scenario's folder")
+
+    # A file runs as a new module, whose name is unique to its path.
+    path_hash = hashlib.sha256(str(file.resolve()).encode()).hexdigest()[:8]
+    name = f"{FILE_MODULE_PREFIX}{file.stem}_{path_hash}"
+    loader = _Loader(name, str(file))
+    spec = importlib.util.spec_from_file_location(name, file, loader=loader)
+    assert spec is not None
+    loaded = sys.modules[name] = importlib.util.module_from_spec(spec)  # Dataclasses need the entry of their module.
+    loader.exec_module(loaded)
+    return loaded
+
+
+def files_of(module: str, base: Path) -> dict[str, Path]:
+    """Return the files of the user's modules that importing `module` may load, by module name. No code runs.
+
+    If `module` is a path such as `file.py`, it has no module name. The result then only has the files that it imports.
+    """
+    file = _named_file(module, base)
+    if file is None:
+        return _reachable_files([module], base)
+    if not exists(file):
+        return {}
+    _statically_known_files.add(file.resolve())
+    imported = _reachable_files(_imports(source_of(file), package=""), base)
+    return imported if module.endswith(".py") else imported | {module: file.resolve()}
+
+
+def hashes_of(modules: Iterable[str], base: Path) -> dict[str, str]:
+    """Return the SHA-256 of all `files_of` some modules, by name."""
+    files = {name: file for module in modules for name, file in files_of(module, base).items()}
+    return {name: hash_of(files[name]) for name in sorted(files)}
+
+
+def dynamic_import_hashes(base: Path, known_hashes: Collection[str] = ()) -> dict[str, str]:
+    """Return the hash, by path, of the user's files that a run may have imported dynamically, as by `import_module`.
+
+    Args:
+        base: the scenario's folder. Paths of files inside it are relative to it.
+        known_hashes: hashes of the files that the run's scenario and import statements name.
+    """
+    base = base.resolve()
+    imports_dynamically = not _hashes_with_dynamic_imports.isdisjoint(known_hashes)
+    hashes = {}
+    for file, file_hash in sorted(_loaded_by_fedsim.values()):
+        # Only a dynamic import can have loaded a file that no run names. If another run has loaded a file, importing
+        # it again leaves no trace, so any dynamic import may have used it.
+        if file not in _statically_known_files or (imports_dynamically and file_hash not in known_hashes):
+            path = file.relative_to(base) if file.is_relative_to(base) else file
+            hashes[str(path)] = file_hash
+    return hashes
+
+
+def changed(hashes: Mapping[str, str], base: Path) -> list[str]:
+    """Return the files in an earlier result of `dynamic_import_hashes` that have changed since."""
+    return [file for file, known in hashes.items() if not _has_hash(base / file, known)]
+
+
+def own_file(module: str) -> Path | None:
+    """Return the file of an imported module, if it belongs to the user."""
+    file = getattr(sys.modules.get(module), "__dict__", {}).get("__file__")
+    if file and _is_user_module(module, file) and exists(Path(file)):
+        return Path(file)
+    return None
+
+
+# Pinned texts
 
 
 def source_of(file: Path) -> bytes:
@@ -98,6 +188,13 @@ def pinned_as(sources: Sources) -> Iterator[None]:
             _pinned_sources.update(texts_of_caller)
 
 
+def _has_hash(file: Path, expected_hash: str) -> bool:
+    return exists(file) and hash_of(file) == expected_hash
+
+
+# Loaded modules
+
+
 class _Loader(SourceFileLoader):
     """Runs the text that is hashed. Python's cached byte code misses edits within the same second."""
 
@@ -121,39 +218,46 @@ class _Finder:
 
     @staticmethod
     def find_spec(name: str, path: Sequence[str] | None = None, target: Any = None) -> ModuleSpec | None:
-        """Find a module as Python does. A source file of the user gets a loader that records which text has run."""
         spec = PathFinder.find_spec(name, path, target)
         if spec and spec.origin and type(spec.loader) is SourceFileLoader and _is_user_module(name, spec.origin):
             spec.loader = _Loader(name, spec.origin)
         return spec
 
 
-def load(module: str, base: Path) -> ModuleType:
-    """Import `file.py` or `package.module`, which can import other files from the scenario's folder `base`.
+def _forget_outdated(module: str, base: Path) -> None:
+    """Remove outdated modules from `sys.modules`, so that importing `module` runs their current files."""
+    needed_files = files_of(module, base)
 
-    Modules are imported again if their text has changed, or if they came from the folder of another scenario.
-    """
-    _install_import_hook()
-    _add_to_search_path(base)
-    _forget_outdated(module, base)
-    file = _named_file(module, base)
-    if file is None:
-        return importlib.import_module(module)
-    if not exists(file):
-        raise InputError(f"{file}: there is no such file. fedsim looks for custom classes in the scenario's folder")
-    return _execute_as_module(file)
+    # A module that fedsim has loaded is outdated if its name now leads to another file, or if its file has changed.
+    outdated = set()
+    specs: _Specs = {}
+    for name, (file, file_hash) in list(_loaded_by_fedsim.items()):
+        spec = None if name.startswith(FILE_MODULE_PREFIX) else _spec_of_user_module(name, base, specs)
+        leads_elsewhere = spec is not None and spec.origin is not None and Path(spec.origin).resolve() != file
+        if leads_elsewhere or not _has_hash(file, file_hash):
+            outdated.add(name)
+
+    # There is no hash from the import of a module that the script has loaded. The first call that sees it records one.
+    for name in (needed_files.keys() & sys.modules.keys()) - _loaded_by_fedsim.keys():
+        current_hash = hash_of(needed_files[name])
+        if _first_hashes_of_script_modules.setdefault(name, current_hash) != current_hash:
+            outdated.add(name)
+    outdated.discard("__main__")
+    if not outdated:
+        return
+
+    # A module that imports an outdated one, even indirectly, would keep using the old code.
+    importers = {name for name in needed_files if not outdated.isdisjoint(_reachable_files([name], base))}
+    for name in outdated | importers:
+        for table in (sys.modules, _loaded_by_fedsim, _first_hashes_of_script_modules):
+            table.pop(name, None)
+        # `from package import module` would still find the old attribute.
+        package, _, child = name.rpartition(".")
+        if package in sys.modules:
+            vars(sys.modules[package]).pop(child, None)
 
 
-def _execute_as_module(file: Path) -> ModuleType:
-    """Run a Python file as a new module, whose generated name is unique to the file's path."""
-    path_hash = hashlib.sha256(str(file.resolve()).encode()).hexdigest()[:8]
-    name = f"{FILE_MODULE_PREFIX}{file.stem}_{path_hash}"
-    loader = _Loader(name, str(file))
-    spec = importlib.util.spec_from_file_location(name, file, loader=loader)
-    assert spec is not None
-    loaded = sys.modules[name] = importlib.util.module_from_spec(spec)  # Dataclasses need the entry of their module.
-    loader.exec_module(loaded)
-    return loaded
+# Finding modules without running them
 
 
 def _named_file(module: str, base: Path) -> Path | None:
@@ -162,23 +266,6 @@ def _named_file(module: str, base: Path) -> Path | None:
         return base / module
     beside = base / f"{module}.py"
     return beside if exists(beside) else None
-
-
-def _install_import_hook() -> None:
-    """Make Python load the user's modules with `_Loader`, which records their hashes. Further calls do nothing."""
-    if _Finder not in sys.meta_path:
-        sys.meta_path.insert(sys.meta_path.index(PathFinder), _Finder)  # pyright: ignore[reportArgumentType]
-
-
-def _add_to_search_path(base: Path) -> None:
-    """Let Python find the modules of the scenario folder `base`, before those of other scenarios."""
-    folder = str(base.resolve())
-    if folder not in _added_scenario_folders:
-        if folder in sys.path:
-            return  # Python or the user has put the folder on the path, so it keeps its place.
-        _added_scenario_folders.append(folder)
-    # This puts the folder on the path, or moves it: after Python's usual folders, and before those of other scenarios.
-    sys.path[:] = _search_path(base)
 
 
 def _search_path(base: Path) -> list[str]:
@@ -191,147 +278,10 @@ def _search_path(base: Path) -> list[str]:
     return path + of_other_scenarios
 
 
-def _forget_outdated(module: str, base: Path) -> None:
-    """Remove outdated modules from `sys.modules`, so that importing `module` runs their current files."""
-    needed_files = files_of(module, base)
-    outdated = _outdated_among_loaded(base) | _outdated_of_script(needed_files)
-    outdated.discard("__main__")
-    if not outdated:
-        return
-    # A module that imports an outdated one, even indirectly, would keep using the old code.
-    importers = set()
-    for name in needed_files:
-        imported_modules = _reachable_files([name], base).keys()
-        if outdated.intersection(imported_modules):
-            importers.add(name)
-    for name in outdated | importers:
-        _forget_module(name)
-
-
-def _outdated_among_loaded(base: Path) -> set[str]:
-    """Return the names of the user's modules that fedsim has loaded and that must be loaded again.
-
-    A module is outdated if its file has changed, or if importing its name from the scenario folder `base` would now
-    find a different file.
-    """
-    spec_cache: dict[str, ModuleSpec | None] = {}
-    outdated = set()
-    for name, (file, file_hash) in list(_loaded_by_fedsim.items()):
-        if _finds_other_file(name, file, base, spec_cache) or not _has_hash(file, file_hash):
-            outdated.add(name)
-    return outdated
-
-
-def _finds_other_file(name: str, loaded_file: Path, base: Path, spec_cache: dict[str, ModuleSpec | None]) -> bool:
-    """Return whether importing `name` from the scenario folder `base` would find another file than `loaded_file`."""
-    if name.startswith(FILE_MODULE_PREFIX):  # A module given as `file.py` is loaded by its path, and not by its name.
-        return False
-    spec = _spec_of_user_module(name, base, spec_cache)
-    return spec is not None and spec.origin is not None and Path(spec.origin).resolve() != loaded_file
-
-
-def _outdated_of_script(files: Mapping[str, Path]) -> set[str]:
-    """Return the modules in `files` that the user's own program has imported, and whose files have changed since.
-
-    fedsim has not loaded these modules, so it has no hash from their import. The first call that sees a module records
-    its hash, and later calls compare with that.
-    """
-    imported_by_script = (files.keys() & sys.modules.keys()) - _loaded_by_fedsim.keys()
-    outdated = set()
-    for name in imported_by_script:
-        current_hash = hash_of(files[name])
-        first_hash = _first_hashes_of_script_modules.setdefault(name, current_hash)
-        if current_hash != first_hash:
-            outdated.add(name)
-    return outdated
-
-
-def _forget_module(name: str) -> None:
-    """Remove all traces of a module, so that the next import runs its file again."""
-    for table in (sys.modules, _loaded_by_fedsim, _first_hashes_of_script_modules):
-        table.pop(name, None)
-    # `from package import module` would still find the old attribute.
-    package, _, child = name.rpartition(".")
-    if package in sys.modules:
-        vars(sys.modules[package]).pop(child, None)
-
-
-def _has_hash(file: Path, expected_hash: str) -> bool:
-    return exists(file) and hash_of(file) == expected_hash
-
-
-def files_of(module: str, base: Path) -> dict[str, Path]:
-    """Return the files of the user's modules that importing `module` may load, by module name. No code runs.
-
-    If `module` is a path such as `file.py`, it has no module name. The result then only has the files that it imports.
-    """
-    file = _named_file(module, base)
-    if file is None:  # a name such as `package.module`, which Python must search for
-        return _reachable_files([module], base)
-    if module.endswith(".py"):  # a path
-        return _files_imported_by(file, base) if exists(file) else {}
-    return _files_imported_by(file, base) | {module: file.resolve()}  # the name of a module directly in `base`
-
-
-def _files_imported_by(file: Path, base: Path) -> dict[str, Path]:
-    """Return the user's files that the import statements of `file` reach, even indirectly, by module name."""
-    # A scenario names this file, so `dynamic_import_hashes` must not take it for one that a dynamic import has loaded.
-    _statically_known_files.add(file.resolve())
-    imported_names = _imports(source_of(file), package="")
-    return _reachable_files(imported_names, base)
-
-
-def hashes_of(modules: Iterable[str], base: Path) -> dict[str, str]:
-    """Return the SHA-256 of all `files_of` some modules, by name."""
-    files = {name: file for module in modules for name, file in files_of(module, base).items()}
-    return {name: hash_of(files[name]) for name in sorted(files)}
-
-
-def dynamic_import_hashes(base: Path, known_hashes: Collection[str] = ()) -> dict[str, str]:
-    """Return the hash, by path, of the user's files that a run may have imported dynamically, as by `import_module`.
-
-    Args:
-        base: the scenario's folder. Paths of files inside it are relative to it.
-        known_hashes: hashes of the files that the run's scenario and import statements name.
-    """
-    base = base.resolve()
-    run_imports_dynamically = any(file_hash in _hashes_with_dynamic_imports for file_hash in known_hashes)
-    hashes = {}
-    for file, file_hash in sorted(_loaded_by_fedsim.values()):
-        is_named_by_run = file_hash in known_hashes
-        if _may_be_imported_dynamically(file, is_named_by_run, run_imports_dynamically):
-            path = file.relative_to(base) if file.is_relative_to(base) else file
-            hashes[str(path)] = file_hash
-    return hashes
-
-
-def _may_be_imported_dynamically(loaded_file: Path, is_named_by_run: bool, run_imports_dynamically: bool) -> bool:
-    """Return whether the current run may have imported a loaded file dynamically, as by `import_module`.
-
-    A run names a file if its scenario or its import statements do. Earlier runs of this process may have loaded it too.
-    """
-    is_named_by_any_run = loaded_file in _statically_known_files
-    if not is_named_by_any_run:
-        return True  # Only a dynamic import can have loaded it.
-    if is_named_by_run:
-        return False
-    # Another run has loaded the file. Importing it again leaves no trace, so any dynamic import may have used it.
-    return run_imports_dynamically
-
-
-def changed(hashes: Mapping[str, str], base: Path) -> list[str]:
-    """Return the files in an earlier result of `dynamic_import_hashes` that have changed since."""
-    return [file for file, known in hashes.items() if not _has_hash(base / file, known)]
-
-
 def _reachable_files(names: Iterable[str], base: Path) -> dict[str, Path]:
-    """Return the files of the user's modules `names`, of their packages, and of all that they import, by module name.
-
-    The files are also recorded, so that `dynamic_import_hashes` can tell them from files that only dynamic imports
-    load.
-    """
+    """Return the files of the user's modules `names`, of their packages, and of all that they import, by name."""
     files: dict[str, Path] = {}
-    spec_cache: dict[str, ModuleSpec | None] = {}
+    specs: _Specs = {}
     waiting = list(names)
     while waiting:
         name = waiting.pop()
@@ -340,81 +290,14 @@ def _reachable_files(names: Iterable[str], base: Path) -> dict[str, Path]:
             waiting.append(package)
         if name in files:
             continue
-        file = _file_of_user_module(name, base, spec_cache)
-        if file is None:
+        spec = _spec_of_user_module(name, base, specs)
+        if spec is None or not spec.origin or not exists(Path(spec.origin)):
             continue
-        files[name] = file
+        file = files[name] = Path(spec.origin).resolve()
         _statically_known_files.add(file)
         if file.suffix == ".py":
-            package_of_relative_imports = name if file.stem == "__init__" else package
-            waiting += _imports(source_of(file), package_of_relative_imports)
+            waiting += _imports(source_of(file), package=name if file.stem == "__init__" else package)
     return files
-
-
-def _file_of_user_module(name: str, base: Path, spec_cache: dict[str, ModuleSpec | None]) -> Path | None:
-    """Return the file of a module, or None if the module is not the user's or has no file."""
-    spec = _spec_of_user_module(name, base, spec_cache)
-    if spec is None or not spec.origin or not exists(Path(spec.origin)):
-        return None
-    return Path(spec.origin).resolve()
-
-
-def _spec_of_user_module(name: str, base: Path, spec_cache: dict[str, ModuleSpec | None]) -> ModuleSpec | None:
-    """Return where Python would find a module of the user, or None for all other names."""
-    if name not in spec_cache:
-        spec = _locate(name, base, spec_cache)
-        spec_cache[name] = spec if spec and _belongs_to_user(name, spec) else None
-    return spec_cache[name]
-
-
-def _locate(name: str, base: Path, spec_cache: dict[str, ModuleSpec | None]) -> ModuleSpec | None:
-    """Return where Python would find a module, without running any code."""
-    # A module that fedsim has loaded is searched again, because it may have come from another scenario's folder.
-    if name in sys.modules and name not in _loaded_by_fedsim:
-        return _spec_of_loaded(name)
-    package, _, child = name.rpartition(".")
-    if not package:
-        return _locate_top_level(name, base)
-    parent = _spec_of_user_module(package, base, spec_cache)
-    if parent is None:
-        return None
-    # Search for `child`, and not for the dotted name. With that name, Python would need the parent in `sys.modules` to
-    # find a package without `__init__.py`, but the parent may not be imported.
-    return _spec_in_folders(child, list(parent.submodule_search_locations or ()))
-
-
-def _locate_top_level(name: str, base: Path) -> ModuleSpec | None:
-    """Return where Python would find a module whose name has no dot, or None if there is no such module."""
-    if not name.isidentifier():
-        return None
-    if spec := _spec_in_folders(name, _search_path(base)):
-        return spec
-    try:
-        return importlib.util.find_spec(name)  # Editable installations have their own finders.
-    except (ImportError, ValueError):
-        return None
-
-
-def _spec_of_loaded(name: str) -> ModuleSpec:
-    """Return a spec with the file and the folders of a module that is already imported."""
-    attributes = getattr(sys.modules[name], "__dict__", {})
-    spec = ModuleSpec(name, None, origin=attributes.get("__file__"))
-    spec.submodule_search_locations = attributes.get("__path__")
-    return spec
-
-
-def _belongs_to_user(name: str, spec: ModuleSpec) -> bool:
-    """Return whether the file or a folder of a module lies outside of fedsim, Python and the installed packages."""
-    places = [spec.origin, *(spec.submodule_search_locations or ())]
-    return any(_is_user_module(name, place) for place in places if isinstance(place, str))
-
-
-def _spec_in_folders(name: str, folders: list[str]) -> ModuleSpec | None:
-    """Return the spec of a module in these folders. The folders of a package become a plain list."""
-    spec = PathFinder.find_spec(name, folders)
-    if spec is not None and spec.submodule_search_locations is not None:
-        spec.submodule_search_locations = list(spec.submodule_search_locations)
-    return spec
 
 
 @lru_cache(maxsize=1024)
@@ -437,12 +320,39 @@ def _imports(source: bytes, package: str) -> tuple[str, ...]:
     return tuple(names)
 
 
-def own_file(module: str) -> Path | None:
-    """Return the file of an imported module, if it belongs to the user."""
-    file = getattr(sys.modules.get(module), "__dict__", {}).get("__file__")
-    if file and _is_user_module(module, file) and exists(Path(file)):
-        return Path(file)
-    return None
+def _spec_of_user_module(name: str, base: Path, specs: _Specs) -> ModuleSpec | None:
+    """Return where Python would find a module of the user, or None for all other names. `specs` caches the answers."""
+    if name in specs:
+        return specs[name]
+    package, _, child = name.rpartition(".")
+    spec = None
+    # A module that fedsim has loaded is searched again, because it may have come from another scenario's folder.
+    if name in sys.modules and name not in _loaded_by_fedsim:
+        attributes = getattr(sys.modules[name], "__dict__", {})
+        spec = ModuleSpec(name, None, origin=attributes.get("__file__"))
+        spec.submodule_search_locations = attributes.get("__path__")
+    elif package:
+        # With the dotted name, Python would need the parent in `sys.modules` to find a package without `__init__.py`.
+        if parent := _spec_of_user_module(package, base, specs):
+            spec = _spec_in_folders(child, list(parent.submodule_search_locations or ()))
+    elif name.isidentifier():
+        spec = _spec_in_folders(name, _search_path(base))
+        if spec is None:
+            with suppress(ImportError, ValueError):
+                spec = importlib.util.find_spec(name)  # Editable installations have their own finders.
+
+    places = [spec.origin, *(spec.submodule_search_locations or ())] if spec else []
+    is_of_user = any(_is_user_module(name, place) for place in places if isinstance(place, str))
+    specs[name] = spec if is_of_user else None
+    return specs[name]
+
+
+def _spec_in_folders(name: str, folders: list[str]) -> ModuleSpec | None:
+    """Return the spec of a module in these folders. The folders of a package become a plain list."""
+    spec = PathFinder.find_spec(name, folders)
+    if spec is not None and spec.submodule_search_locations is not None:
+        spec.submodule_search_locations = list(spec.submodule_search_locations)
+    return spec
 
 
 def _is_user_module(module: str, place: str) -> bool:
