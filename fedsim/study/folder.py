@@ -22,15 +22,16 @@ from fedsim.system import processes
 
 if TYPE_CHECKING:
     from fedsim.parallel.transport import Transport
+    from fedsim.scenario.scenario import Scenario
 
 
-def usable_folder(folder: str | Path | None, name: str, scenario_yaml: str | None = None) -> Path:
+def usable_folder(folder: str | Path | None, name: str, single_run: Scenario | None = None) -> Path:
     """Return the folder for the results.
 
     Args:
         folder: the one that the user chose, if any.
         name: name of the study, for a new folder.
-        scenario_yaml: the text of `scenario.yaml` if this is a single run.
+        single_run: its only run, if it has no others.
 
     Raises:
         InputError: the folder already contains results or files with the same names, or is not writable.
@@ -40,7 +41,7 @@ def usable_folder(folder: str | Path | None, name: str, scenario_yaml: str | Non
             root = Path(folder)
         else:
             root = _new_folder(name, Path("runs"))
-        refuse_results(root, scenario_yaml)
+        refuse_results(root, single_run)
         refuse_unwritable(root)
     except OSError as error:
         raise InputError(
@@ -49,17 +50,18 @@ def usable_folder(folder: str | Path | None, name: str, scenario_yaml: str | Non
     return root
 
 
-def refuse_results(root: Path, scenario_yaml: str | None = None) -> None:
+def refuse_results(root: Path, single_run: Scenario | None = None) -> None:
     """Check that a folder contains no files that a run or a study would overwrite.
 
-    A `scenario.yaml` with the text `scenario_yaml` is allowed: a process that was killed before its run leaves it.
+    The `scenario.yaml` of `single_run` is allowed: a process that was killed before its run leaves it.
 
     Raises:
         InputError: the message names the files.
     """
     existing = [name for name in WRITTEN if (root / name).exists()]
-    has_only_this_scenario = existing == [SCENARIO] and (root / SCENARIO).read_text(encoding="utf-8") == scenario_yaml
-    if existing and not has_only_this_scenario:
+    if single_run and existing == [SCENARIO] and (root / SCENARIO).read_text(encoding="utf-8") == single_run.to_yaml():
+        return
+    if existing:
         raise InputError(
             f"{root}: this folder already contains results, or files with the same names ({', '.join(existing)})."
             f" Choose another folder{_hint_on_existing_results(root)}"

@@ -6,8 +6,8 @@ import multiprocessing
 import os
 import threading
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager
-from dataclasses import dataclass, replace
+from contextlib import AbstractContextManager, ExitStack
+from dataclasses import replace
 from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -88,173 +88,37 @@ def run(
         Diverged: a value is not finite any more. The results so far are in the folder `error.folder`.
     """
     prepare_machine()
-    connected()  # This connects the processes of a job, if there are several.
+    transport = connected()
     named_sections = {"topology": topology, "problem": problem, "algorithm": algorithm}
     sections |= {name: value for name, value in named_sections.items() if value is not None}
     if isinstance(scenario, str | PathLike):
         scenario = located(scenario)
-    if isinstance(scenario, Path) and scenario.is_dir():  # This is a folder of finished runs.
-        changes = {**sections, **parse_overrides(overrides)}
-        with _restricting_custom_code(scenario, changes):
-            study, earlier = _changed_study_and_old_runs(scenario, changes, short)
-            return _run(study, folder, progress, earlier)
-    return _run(study_of(scenario, sections, overrides, short), folder, progress, earlier={})
 
+    with ExitStack() as stack:
+        # Load the study. From a folder of results, it may take over the `earlier` runs.
+        if isinstance(scenario, Path) and scenario.is_dir():
+            changes = {**sections, **parse_overrides(overrides)}
+            stack.enter_context(_restricting_custom_code(scenario, changes))
+            study, earlier = _changed_study(scenario, changes, short)
+        else:
+            study, earlier = study_of(scenario, sections, overrides, short), {}
+        refuse_disagreement((*study.tuning, *study.runs), transport)
+        _refuse_missing_ranks(study, transport.size)
+        if study.is_sweep:
+            return run_sweep(study, folder, progress)
 
-def _restricting_custom_code(folder: str | Path, changes: Mapping[str, Any]) -> AbstractContextManager[None]:
-    """Return a context that limits which custom code may run during work on a folder of results.
-
-    If the user has created the folder, there is no limit. If it was copied from elsewhere, only the code that the user
-    names in the overrides `changes` may run.
-    """
-
-    def read_ownership_and_bases() -> dict[str, Any]:
-        results = load(folder)
-        is_users_own = is_own(results)
-        # A run's base is the folder in which relative file names, such as those in `changes`, are looked up.
-        bases = {str(run.base) for run in results.runs} if changes else set()
-        return {"is_own": is_users_own, "bases": sorted(bases)}
-
-    origin = on_root(read_ownership_and_bases)
-    allowed_code = [code for base in origin["bases"] for code in named_by_user(changes, Path(base))]
-    return guarded(folder, allowed_code, is_trusted=origin["is_own"])
-
-
-def _run(
-    study: Study, folder: str | Path | None, progress: Progress | None, earlier: Mapping[str, Result]
-) -> Result | StudyResult:
-    """Run a loaded study. `earlier` has finished runs from which it may take the results."""
-    transport = connected()
-    refuse_disagreement((*study.tuning, *study.runs), transport)
-    _refuse_missing_ranks(study, transport.size)
-    if study.is_sweep:
-        return run_sweep(study, folder, progress)
-    root = _folder_for_results(study, folder)
-    is_chosen_by_fedsim = not folder
-    with attach_folder_to_errors(root, removes_if_rejected=is_chosen_by_fedsim), using_threads(_n_usable_threads()):
-        if len(study.runs) > 1:
+        single_run = study.runs[0] if len(study.runs) == 1 else None
+        root = Path(on_root(lambda: str(usable_folder(folder, study.name, single_run))))
+        stack.enter_context(attach_folder_to_errors(root, removes_if_rejected=not folder))
+        stack.enter_context(using_threads(_n_usable_threads()))
+        if single_run is None:
             return run_study(study, root, progress, earlier=earlier)
-        return _run_single(study, root, progress, earlier)
 
-
-def _folder_for_results(study: Study, requested_folder: str | Path | None) -> Path:
-    """Return the folder for a study's results, which rank 0 checks, or chooses if the user has requested none."""
-    # A single run that was killed before its start leaves only its `scenario.yaml`. If that file has this text, the
-    # folder still counts as unused.
-    single_scenario_yaml = study.runs[0].to_yaml() if len(study.runs) == 1 else None
-    return Path(on_root(lambda: str(usable_folder(requested_folder, study.name, single_scenario_yaml))))
-
-
-def _run_single(study: Study, root: Path, progress: Progress | None, earlier: Mapping[str, Result]) -> Result:
-    """Simulate a study's only run. If an earlier run differs only in its cluster, just compute the new times."""
-    announce(study, prints_plan=False)
-    scenario = next(iter(study.runs))
-    if scenario.folder in earlier and (result := try_retime(scenario, earlier[scenario.folder], root)):
-        return result
-    return run_one(scenario, root, progress=progress)
-
-
-def _n_usable_threads() -> int:
-    """Return the number of threads that a run outside of a sweep may use.
-
-    It is 1 if the cores may be in use: by other workers, by other ranks, or by torch's own threads, to which the user
-    gives them with `FEDSIM_THREADS`.
-    """
-    is_child_process = multiprocessing.parent_process() is not None
-    is_side_thread = threading.current_thread() is not threading.main_thread()
-    is_worker = is_child_process or is_side_thread
-    if is_worker or connected().size > 1 or "FEDSIM_THREADS" in os.environ:
-        return 1
-    openmp_limit = _openmp_thread_limit()
-    return max(1, min(free_cores(), MOST_THREADS, openmp_limit))
-
-
-def _openmp_thread_limit() -> int:
-    """Return the number of threads that `OMP_NUM_THREADS` allows, or `MOST_THREADS` if it gives no number."""
-    # The variable may list a number for each level of nesting, such as "4,2". The first is the outermost.
-    limit = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0]
-    return int(limit) if limit.isdigit() else MOST_THREADS
-
-
-def _refuse_missing_ranks(study: Study, size: int) -> None:
-    """Raise an error if `engine.slow`, which slows down single ranks, names one that a job of this `size` lacks.
-
-    Only new runs are checked, because a run may be resumed with fewer processes.
-    """
-    for scenario in (*study.tuning, *study.runs):
-        with scenario.origin.with_source_location("engine", "slow"):
-            for rank in scenario.engine.get("slow") or {}:
-                if not 0 <= int(rank) < size:
-                    raise InputError(
-                        f"engine.slow: there is no rank {rank} in a job of {size} processes, which "
-                        "are numbered from 0. Start more processes, or remove it"
-                    )
-
-
-def _changed_study_and_old_runs(
-    folder: Path, overrides: dict[str, Any], short: bool
-) -> tuple[Study, dict[str, Result]]:
-    """Apply overrides to the runs of a result folder. Return them as a new study, and the old runs by folder name.
-
-    `short` is the option `--short`, and is passed on to `load_study`.
-
-    Raises:
-        InputError: there are no overrides, the folder is not trusted, or its tuning has not ended. Also if an override
-            adds seeds or a sweep, or if the runs need a script's Python objects, which folders do not store.
-    """
-    if not overrides:
-        raise InputError(
-            f"{folder}: this folder contains results. To compute them for another cluster, add a "
-            "setting such as cluster.file=phones; to continue, use `fedsim resume`"
-        )
-    # With `plays`, the check also covers the custom code that a simulation of these runs would execute.
-    refuse_unsafe_folder(folder, plays=True)
-    results = load(folder)
-    if not results.runs:
-        command = f"fedsim resume {shell_word(folder)}"
-        raise InputError(f"{folder}: the tuning has not selected any cells yet. Continue with `{command}`")
-    runs = tuple(_changed_scenario(result, overrides, short, folder) for result in results.runs)
-    # The new study keeps the section `report` and the compared metric, so that its figures match the old ones.
-    reported = results.facts.get("reported") or ""  # the keys of that section as one text, such as "topology.n"
-    study = Study(runs[0].name, runs, runs[0].claim, reported=reported, question=_question_of(results))
-    return study, {result.folder.name: result for result in results.runs}
-
-
-def _changed_scenario(result: Result, overrides: dict[str, Any], short: bool, root: Path) -> Scenario:
-    """Return the scenario of a finished run, with the overrides applied.
-
-    It keeps its variant, its folder name, its labels in reports, and the metric that it was tuned on. `root` is the
-    folder that an error names.
-    """
-    facts = result.facts
-    refuse_objects(result.folder, facts)
-    changed = load_study(result.folder / SCENARIO, overrides=overrides, short=short, base=result.base)
-    if len(changed.runs) != 1 or changed.is_sweep:
-        raise InputError(f"{root}: finished runs cannot get new seeds or sweeps. Run the original scenario with them")
-    return replace(
-        changed.runs[0],
-        variant=facts["variant"],
-        reported_as=facts.get("reported_as", {}),
-        tuned_on=facts.get("tuned_on", ""),
-        folder=result.folder.name,
-    )
-
-
-def _question_of(results: Result | StudyResult) -> dict[str, Any]:
-    """Return the question by which finished results compare methods, such as the lowest loss, or {} without one."""
-    # `study.json` stores the question under "select" if the study was tuned, and otherwise under "question".
-    stored = results.facts.get("select") or results.facts.get("question") or {}
-    question = {key: stored[key] for key in ("metric", "best", "at", "to", "cost") if key in stored}
-    # The stored metric may be the one for tuning, such as `validation_accuracy`, while reports show `test_accuracy`.
-    if reported_metric := _metric_in_reports(results):
-        question["metric"] = reported_metric
-    return question
-
-
-def _metric_in_reports(results: Result | StudyResult) -> str | None:
-    """Return the metric by which the reports of these results compare methods, or None if they have no question."""
-    question = stated_question([results])  # This function takes a list of studies.
-    return question.metric if question else None
+        announce(study, prints_plan=False)
+        # If the earlier run differs only in its cluster, only the new times are computed.
+        if single_run.folder in earlier and (result := try_retime(single_run, earlier[single_run.folder], root)):
+            return result
+        return run_one(single_run, root, progress=progress)
 
 
 @user_code.pinning()
@@ -289,141 +153,176 @@ def resume(
             that the result would differ from that of an uninterrupted run.
     """
     prepare_machine()
+    root = Path(folder)
     on_root(lambda: _repair_and_check_folder(folder, trust))
     common_objects = {"topology": topology, "problem": problem, "algorithm": algorithm}
     common_objects = as_plain_data({name: value for name, value in common_objects.items() if value is not None})
     variant_objects = as_plain_data(variants or {})
     changes = parse_overrides(overrides)
+
     with _restricting_custom_code(folder, changes):
-        return _resume(Path(folder), changes, common_objects, variant_objects, progress)
+        # Read the runs. A rank that cannot see the folder reads a temporary copy, which the simulation does not need.
+        with (
+            attach_folder_to_errors(root, removes_if_rejected=False),
+            readable_everywhere(root, connected()) as readable,
+        ):
+            saved = load(readable)
+            _check_sweep_can_resume(saved, changes)
+            # If nothing is simulated, it is no error that objects are missing.
+            objects = {}
+            if changes or common_objects or variant_objects or any(run.status != "finished" for run in saved.runs):
+                objects = objects_needed_again(saved, common_objects, variant_objects)
+
+            def with_real_folder(scenario: Scenario, run: Result) -> tuple[Scenario, Path]:
+                if isinstance(saved, StudyResult):
+                    scenario = replace(scenario, folder=run.folder.name)
+                return scenario, root / run.folder.relative_to(readable)
+
+            if changes:
+                # All runs are checked before the first one is extended.
+                longer = [(longer_scenario(run, objects[run.facts.get("variant")], changes), run) for run in saved.runs]
+                for scenario, run in longer:
+                    if scenario is not None:  # Otherwise, the run already has this horizon.
+                        extend_run(*with_real_folder(scenario, run), progress)
+                return Result(root) if isinstance(saved, Result) else end_study(root, errors=())
+            if isinstance(saved, Result) and saved.status == "finished":
+                return Result(root)
+
+            sweep_arguments, waiting = None, []
+            if isinstance(saved, StudyResult) and "source" in saved.facts:
+                sweep_arguments = saved.facts["source"] | {"base": str(saved.cells[0].base)}
+            else:
+                for run in saved.runs:
+                    if isinstance(saved, Result) or not has_ended(run.folder):
+                        scenario = read_pending_run(run.folder, objects[run.facts.get("variant")])
+                        waiting.append(with_real_folder(scenario, run))
+
+        if sweep_arguments:
+            return continue_sweep(sweep_arguments, root, progress)
+        refuse_disagreement([scenario for scenario, _ in waiting], connected())
+        with attach_folder_to_errors(root, removes_if_rejected=False), using_threads(_n_usable_threads()):
+            if isinstance(saved, Result):
+                return run_one(*waiting[0], progress=progress, again=True)
+            errors = simulate(waiting, ended=final_row_reporter(progress), progress=progress)
+            return end_study(root, errors)
 
 
-def _resume(
-    root: Path,
-    changes: dict[str, Any],
-    common_objects: dict[str, Any],
-    variant_objects: dict[str, Any],
-    progress: Progress | None,
-) -> Result | StudyResult:
-    """Resume a folder: extend its runs if there are `changes`, or else continue its sweep or its unfinished runs."""
-    with (
-        attach_folder_to_errors(root, removes_if_rejected=False),  # Exceptions get `root` as their attribute `folder`.
-        readable_everywhere(root, connected()) as readable,  # `root`, or a temporary copy if this rank cannot see it
-    ):
-        saved = _load_saved_runs(root, readable, changes, common_objects, variant_objects)
-        if changes:
-            return saved.extend(changes, progress)  # This reads further files from `readable`.
-        if saved.is_single_run and saved.results.status == "finished":
-            return Result(root)
-        arguments_to_load_sweep = saved.sweep_source()  # None if the folder is no sweep
-        pending_runs = [] if arguments_to_load_sweep else saved.pending()
-    # Everything has been read from `readable`, so the simulation does not need the temporary copy.
-    if arguments_to_load_sweep:
-        return continue_sweep(arguments_to_load_sweep, root, progress)
-    return _continue_runs(pending_runs, root, progress, saved.is_single_run)
+def _restricting_custom_code(folder: str | Path, changes: Mapping[str, Any]) -> AbstractContextManager[None]:
+    """Return a context that limits which custom code may run during work on a folder of results.
 
-
-def _load_saved_runs(
-    root: Path,
-    readable: Path,
-    changes: dict[str, Any],
-    common_objects: dict[str, Any],
-    variant_objects: dict[str, Any],
-) -> _SavedRuns:
-    """Read the runs of the folder `root` from `readable`, which is the folder itself or a copy.
-
-    Folders store no Python objects, so the script passes them again: `common_objects` for all variants, and
-    `variant_objects` for single ones. `changes` are the overrides that extend the horizon.
+    If the user has created the folder, there is no limit. If it was copied from elsewhere, only the code that the user
+    names in the overrides `changes` may run.
     """
-    results = load(readable)
-    _check_sweep_can_resume(results, changes)
-    is_unfinished = any(run.status != "finished" for run in results.runs)
-    will_simulate = bool(changes) or is_unfinished
-    has_passed_objects = bool(common_objects or variant_objects)
-    if will_simulate or has_passed_objects:
-        objects_by_variant = objects_needed_again(results, common_objects, variant_objects)
+
+    def read_origin() -> dict[str, Any]:
+        results = load(folder)
+        # A run's base is the folder in which relative file names, such as those in `changes`, are looked up.
+        return {"is_own": is_own(results), "bases": sorted({str(run.base) for run in results.runs}) if changes else []}
+
+    origin = on_root(read_origin)
+    allowed_code = [code for base in origin["bases"] for code in named_by_user(changes, Path(base))]
+    return guarded(folder, allowed_code, is_trusted=origin["is_own"])
+
+
+def _n_usable_threads() -> int:
+    """Return the number of threads that a run outside of a sweep may use.
+
+    It is 1 if the cores may be in use: by other workers, by other ranks, or by torch's own threads, to which the user
+    gives them with `FEDSIM_THREADS`.
+    """
+    is_worker = multiprocessing.parent_process() is not None or threading.current_thread() != threading.main_thread()
+    if is_worker or connected().size > 1 or "FEDSIM_THREADS" in os.environ:
+        return 1
+    # The variable may list a number for each level of nesting, such as "4,2". The first is the outermost.
+    openmp_limit = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0]
+    limit = min(int(openmp_limit), MOST_THREADS) if openmp_limit.isdigit() else MOST_THREADS
+    return max(1, min(free_cores(), limit))
+
+
+def _refuse_missing_ranks(study: Study, size: int) -> None:
+    """Raise an error if `engine.slow`, which slows down single ranks, names one that a job of this `size` lacks.
+
+    Only new runs are checked, because a run may be resumed with fewer processes.
+    """
+    for scenario in (*study.tuning, *study.runs):
+        with scenario.origin.with_source_location("engine", "slow"):
+            for rank in scenario.engine.get("slow") or {}:
+                if not 0 <= int(rank) < size:
+                    raise InputError(
+                        f"engine.slow: there is no rank {rank} in a job of {size} processes, which "
+                        "are numbered from 0. Start more processes, or remove it"
+                    )
+
+
+def _changed_study(folder: Path, overrides: dict[str, Any], short: bool) -> tuple[Study, dict[str, Result]]:
+    """Apply overrides to the runs of a result folder. Return them as a new study, and the old runs by folder name."""
+    if not overrides:
+        raise InputError(
+            f"{folder}: this folder contains results. To compute them for another cluster, add a "
+            "setting such as cluster.file=phones; to continue, use `fedsim resume`"
+        )
+    refuse_unsafe_folder(folder, plays=True)
+    results = load(folder)
+    if not results.runs:
+        command = f"fedsim resume {shell_word(folder)}"
+        raise InputError(f"{folder}: the tuning has not selected any cells yet. Continue with `{command}`")
+
+    # Each run keeps its names, and the metric that it was tuned on.
+    runs = []
+    for result in results.runs:
+        facts = result.facts
+        refuse_objects(result.folder, facts)
+        changed = load_study(result.folder / SCENARIO, overrides=overrides, short=short, base=result.base)
+        if len(changed.runs) != 1 or changed.is_sweep:
+            raise InputError(
+                f"{folder}: finished runs cannot get new seeds or sweeps. Run the original scenario with them"
+            )
+        runs.append(
+            replace(
+                changed.runs[0],
+                variant=facts["variant"],
+                reported_as=facts.get("reported_as", {}),
+                tuned_on=facts.get("tuned_on", ""),
+                folder=result.folder.name,
+            )
+        )
+
+    # The study keeps its question and its reported keys, so that its figures match the old ones. The stored metric may
+    # be the one for tuning, such as `validation_accuracy`, while reports show `test_accuracy`.
+    stored = results.facts.get("select") or results.facts.get("question") or {}
+    question = {key: stored[key] for key in ("metric", "best", "at", "to", "cost") if key in stored}
+    if (stated := stated_question([results])) and stated.metric:
+        question["metric"] = stated.metric
+    reported = results.facts.get("reported") or ""
+    study = Study(runs[0].name, tuple(runs), runs[0].claim, reported=reported, question=question)
+    return study, {result.folder.name: result for result in results.runs}
+
+
+def _repair_and_check_folder(folder: str | Path, trust: bool) -> None:
+    """Complete what a killed process has left half done, and raise an error if the folder is unwritable or unsafe.
+
+    With `trust`, a copied folder is adopted as the user's own.
+    """
+    root = Path(folder)
+    finish_swaps(root)  # The process may have been replacing a run by its extension to a longer horizon.
+    if (root / RUN).exists():  # It may have been creating the files of a single run.
+        refuse_unwritable(root)
+        RunFolder(root).finish_pending()
+    elif not (root / STUDY).exists() and ((root / SCENARIO).exists() or any(root.glob(f"*/{RUN}"))):
+        # A study writes its `study.json` last.
+        raise InputError(
+            f"{folder}: this study was interrupted before its first run started. Repeat its command with this folder"
+        )
+
+    refuse_unwritable(load(folder).folder)
+    if trust:
+        adopt(folder)
     else:
-        objects_by_variant = {}  # Nothing needs the objects, so it is no error if they are missing.
-    return _SavedRuns(results, root, readable, objects_by_variant)
-
-
-def _continue_runs(
-    waiting: list[tuple[Scenario, Path]], root: Path, progress: Progress | None, is_single_run: bool
-) -> Result | StudyResult:
-    """Continue a single run, or the waiting runs of a study, from their last checkpoints."""
-    refuse_disagreement([scenario for scenario, _ in waiting], connected())
-    with attach_folder_to_errors(root, removes_if_rejected=False), using_threads(_n_usable_threads()):
-        if is_single_run:
-            scenario, folder = waiting[0]
-            return run_one(scenario, folder, progress=progress, again=True)
-        errors = simulate(waiting, ended=final_row_reporter(progress), progress=progress)
-        return end_study(root, errors)
-
-
-@dataclass(frozen=True)
-class _SavedRuns:
-    """The runs of a folder that is resumed.
-
-    Attributes:
-        results: the runs, as they were read from `readable`.
-        root: the real folder.
-        readable: the real folder, or this rank's copy of its descriptions.
-        objects: the Python objects of each variant.
-    """
-
-    results: Result | StudyResult
-    root: Path
-    readable: Path
-    objects: Mapping[Any, Any]
-
-    @property
-    def is_single_run(self) -> bool:
-        return isinstance(self.results, Result)
-
-    def _objects_of(self, run: Result) -> Mapping[str, Any]:
-        return self.objects[run.facts.get("variant")]
-
-    def extend(self, changes: Mapping[str, Any], progress: Progress | None) -> Result | StudyResult:
-        """Extend the finished runs to the horizon in `changes`. All runs are checked before the first one starts."""
-        runs = self.results.runs
-        longer = [longer_scenario(run, self._objects_of(run), changes) for run in runs]
-        for scenario, run in zip(longer, runs, strict=True):
-            if scenario is None:  # The run already has this horizon.
-                continue
-            named_scenario, folder = self._with_real_folder(scenario, run)
-            extend_run(named_scenario, folder, progress)
-        return Result(self.root) if self.is_single_run else end_study(self.root, errors=())
-
-    def sweep_source(self) -> dict[str, Any] | None:
-        """Return the arguments with which a sweep is loaded again, or None if this is no sweep."""
-        if isinstance(self.results, Result) or "source" not in self.results.facts:
-            return None
-        saved_arguments = self.results.facts["source"]
-        # The base is the folder to which the scenario's file names are relative.
-        return saved_arguments | {"base": str(self.results.cells[0].base)}
-
-    def pending(self) -> list[tuple[Scenario, Path]]:
-        """Return the scenario and the real folder of each run to continue. A single run counts even if it has ended."""
-        runs = [run for run in self.results.runs if self.is_single_run or not has_ended(run.folder)]
-        scenarios = [read_pending_run(run.folder, self._objects_of(run)) for run in runs]
-        return [self._with_real_folder(scenario, run) for scenario, run in zip(scenarios, runs, strict=True)]
-
-    def _with_real_folder(self, scenario: Scenario, run: Result) -> tuple[Scenario, Path]:
-        """Return the scenario of `run`, and its folder under `root`, since `run` may have been read from a copy.
-
-        In a study, the scenario also gets the folder's name, which identifies the run.
-        """
-        if isinstance(self.results, StudyResult):
-            scenario = replace(scenario, folder=run.folder.name)
-        return scenario, self.root / run.folder.relative_to(self.readable)
+        refuse_unsafe_folder(folder, plays=True)
 
 
 def _check_sweep_can_resume(results: Result | StudyResult, changes: Mapping[str, Any]) -> None:
-    """Raise an error if the results are a sweep that `resume` cannot continue.
-
-    A sweep cannot get a longer horizon (`changes`). Nor can it be resumed if a script has passed Python objects, such
-    as a problem, since the folder does not store them.
-    """
+    """Raise an error if the results are a sweep that should get a longer horizon, or that has Python objects."""
     if isinstance(results, Result) or "sweep" not in results.facts:
         return
     if changes:
@@ -435,41 +334,4 @@ def _check_sweep_can_resume(results: Result | StudyResult, changes: Mapping[str,
         raise InputError(
             f"{results.folder}: this sweep has Python objects, which the folder does not contain. To continue it,"
             " repeat its call of fedsim.sweep with this folder"
-        )
-
-
-def _is_half_created_study(root: Path) -> bool:
-    """Return whether a folder has a scenario or folders of runs, but lacks the `study.json` that is written last."""
-    if (root / STUDY).exists():
-        return False
-    return (root / SCENARIO).exists() or any(root.glob(f"*/{RUN}"))
-
-
-def _repair_and_check_folder(folder: str | Path, trust: bool) -> None:
-    """Prepare a folder for `resume`, and raise an error if it cannot be written to or is unsafe to run.
-
-    With `trust`, a copied folder is adopted as the user's own.
-    """
-    _repair_after_kill(folder)
-    results = load(folder)  # This raises an error if the folder is neither a run nor a study.
-    refuse_unwritable(results.folder)
-    if trust:
-        adopt(folder)
-    else:
-        # With `plays`, the check also covers the custom code that a simulation of these runs would execute.
-        refuse_unsafe_folder(folder, plays=True)
-
-
-def _repair_after_kill(folder: str | Path) -> None:
-    """Complete the changes to a folder that a killed process has left half done, or raise an error if that fails."""
-    root = Path(folder)
-    finish_swaps(root)  # The process may have been replacing a run by its extension to a longer horizon.
-    is_single_run = (root / RUN).exists()
-    if is_single_run:
-        # The process may have been creating the run's files. Completing them needs write access.
-        refuse_unwritable(root)
-        RunFolder(root).finish_pending()
-    elif _is_half_created_study(root):
-        raise InputError(
-            f"{folder}: this study was interrupted before its first run started. Repeat its command with this folder"
         )
