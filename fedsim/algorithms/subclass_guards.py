@@ -28,7 +28,7 @@ from fedsim.errors import RunError
 _MODEL_NEARNESS_FACTOR = 4
 
 
-def record_read_options(cls: type) -> None:
+def record_read_options(cls: Any) -> None:
     """Let the objects of a class add the attributes that are read to their set `_read_options`, if they have one."""
     if "__getattribute__" not in vars(cls):
         cls.__getattribute__ = _getattribute_recording
