@@ -197,6 +197,19 @@ def test_top_k_keeps_the_largest_and_the_first_of_equals():
     assert (one != 0).sum(dim=1).tolist() == [1, 1]
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+@pytest.mark.parametrize(("rows", "dim", "k"), [(20, 10, 3), (3000, 10, 3), (3, 128, 5), (3, 130, 1), (9, 200, 30)])
+def test_top_k_of_small_and_large_arrays_equals_a_stable_sort(rows, dim, k, dtype):
+    """This holds with ties and with nan, which counts as infinite. The counted bytes are those of the encoded rows."""
+    values = np.random.default_rng(0).choice([-np.inf, -2, -0.0, 0.5, 2, 3, np.nan], (rows, dim))
+    values[0] = np.arange(dim)
+    packet = packed({"kind": "top_k", "k": k}, torch.from_numpy(values).to(dtype))
+    magnitudes = np.where(np.isnan(values), np.inf, np.abs(values))
+    ranks = np.argsort(-magnitudes, axis=1, kind="stable").argsort(axis=1)
+    np.testing.assert_array_equal(packet.dense, np.where(ranks < k, values, 0))
+    assert packet.lengths()[:20].tolist() == [len(packet.encode(row)) for row in range(min(rows, 20))]
+
+
 def test_different_rounds_and_seeds_draw_differently():
     """Random compressors depend on seed and round, and on nothing else."""
     v = torch.ones(1, 64, dtype=torch.float64)
