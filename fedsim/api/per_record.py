@@ -52,6 +52,19 @@ class RecordGradients(Protocol):
         ...
 
 
+class OnDevice:
+    """Per-record gradients that are computed on a device, and so need their points x there."""
+
+    def __init__(self, gradients: RecordGradients, device: torch.device) -> None:
+        self.device = device
+        self.chunk = gradients.chunk
+        self._gradients = gradients
+
+    def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> Gradients:
+        """Return the gradients of these records, on the device."""
+        return self._gradients.at(node, records, x)
+
+
 class Explicit(Gradients):
     """Stored gradients `[m, dim]`, with the sizes of the tensor groups."""
 
@@ -73,7 +86,7 @@ class Explicit(Gradients):
     def scaled(self, factors: torch.Tensor) -> Explicit:
         """Return the gradients times `factors [m, groups]`. A group's factor applies to all of its parameters."""
         factor_by_parameter = torch.repeat_interleave(
-            factors.to(self.gradients.dtype), torch.tensor(self._sizes), dim=1
+            factors.to(self.gradients.dtype), torch.tensor(self._sizes, device=factors.device), dim=1
         )
         return Explicit(self.gradients * factor_by_parameter, self._sizes)
 

@@ -63,16 +63,21 @@ def clipped_sum(
         before: another point, `[dim]`. `g_j` is then the difference between the gradients at x and at this point.
         chunk: number of records that are processed at a time. It only affects rounding, and the problem has a default.
     """
+    # The gradients are computed and clipped on the problem's device. Only their sum returns to that of x.
+    device = getattr(gradients, "device", x.device)
+    point = x.to(device)
+    earlier_point = None if before is None else before.to(device)
+    record_weights = torch.from_numpy(weights).to(device)[:, None]
 
     def gradients_of(some_records: NDArray[np.int64]) -> Signals:
-        return _gradients_or_differences(gradients, node, some_records, x, clip, before)
+        return _gradients_or_differences(gradients, node, some_records, point, clip, earlier_point)
 
-    total = torch.zeros_like(x)
+    total = torch.zeros_like(point)
     chunk_size = chunk or gradients.chunk
     for begin in range(0, len(records), chunk_size):
         part = slice(begin, begin + chunk_size)
-        _add_clipped_gradients(total, gradients_of, records[part], torch.from_numpy(weights[part])[:, None], clip)
-    return total
+        _add_clipped_gradients(total, gradients_of, records[part], record_weights[part], clip)
+    return total.to(x.device)
 
 
 def _add_clipped_gradients(
@@ -94,7 +99,7 @@ def _add_clipped_gradients(
         if not is_finite.any():
             return
         # Compute the gradients again without these records. A weight of 0 would not remove a nan from the sum.
-        per_record = gradients_of(records[is_finite.numpy()])
+        per_record = gradients_of(records[is_finite.numpy(force=True)])
         squared_norms = squared_norms[is_finite]
         weights = weights[is_finite]
     total += per_record.sum(weights * _clipping_factors(squared_norms, clip, total.dtype))
@@ -135,5 +140,5 @@ def _clipping_factors(squared: torch.Tensor, clip: Clip, dtype: torch.dtype) -> 
     """Return the clipping factors `[m, groups]` for these squared norms. They are 1 for an infinite radius."""
     radius = float(clip.radius)
     if math.isinf(radius):
-        return torch.ones(squared.shape, dtype=torch.float64)
+        return torch.ones(squared.shape, dtype=torch.float64, device=squared.device)
     return factors(squared, radius, clip.per_layer, dtype)

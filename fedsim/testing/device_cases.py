@@ -30,6 +30,9 @@ FEDAVG = {"kind": "fedavg", "local_steps": 2, "optimiser": SGD, "batch": B}
 DILOCO = {"kind": "diloco", "local_steps": 4, "batch": B, "optimiser": {"kind": "adamw", "step": 0.01}}
 DSGD = {"kind": "decentralized_sgd", "eta": 0.1}
 USER = {"unit": "user", "epsilon": 8.0, "delta": 1e-3}
+RECORD = {"epsilon": 8.0, "delta": 1e-3}
+DP_GD = {"kind": "dp_gd", "eta": 0.1, "clip_grad": 0.5}
+DIFF2 = {**DP_GD, "kind": "diff2_gd", "restart_period": 2, "clip_diff": 0.2}
 
 
 class Words(nn.Module):
@@ -276,6 +279,19 @@ CASES: dict[str, Case] = {
     "unused": case(DILOCO, problem=network(lambda: with_unused(plain()))),
     "top-k": case({"kind": "cdproxsgt", "eta": 0.1, "compress": TOP, "compress_y": "natural"}, RING),
     "dp_fedavg": case({"kind": "dp_fedavg", "eta": 0.1, "clip_model": 1.0}, privacy=USER),
+    "dp_gd": case(DP_GD, privacy=RECORD),
+    "dp_gd-lstm": case(DP_GD, problem=network(Words, "tokens"), privacy={**RECORD, "trust": "local"}),
+    "diff2_gd": case(DIFF2, problem=mlp(l2=0.01, penalise_bias=False), privacy=RECORD),
+    "diff2_gd-layers": case(
+        {**DIFF2, "clipping": "per_layer", "inner_clip": True},
+        problem=network(frozen),
+        privacy={**RECORD, "trust": "secagg"},
+    ),
+    "diff2_gd-step": case(DIFF2, problem=network(plain, **STEP), privacy=RECORD),
+    # Without `privacy`, these methods sample records in the same way, and need no package for the accounting.
+    "diff2_bvr_l_sgd": case({"kind": "diff2_bvr_l_sgd", "eta": 0.1, "restart_period": 2}),
+    "dp_sgd": case({**DP_GD, "kind": "dp_sgd", "batch_rate": 0.5}, problem=network(plain, "dataset")),
+    "dp_srm": case({**DP_GD, "kind": "dp_srm", "clip_diff": 0.2, "batch_rate": 0.5}),
     "fedzo": case({"kind": "fedzo", "local_steps": 2, "optimiser": SGD}),
     "fedzo-l2": case({"kind": "fedzo", "local_steps": 2, "optimiser": SGD}, problem=mlp(l2=0.01)),
     "scaffold_zo": case({"kind": "scaffold_zo", "local_steps": 2, "optimiser": SGD}),

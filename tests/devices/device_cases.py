@@ -9,10 +9,8 @@ from golden.cases import CASES as GOLDEN
 from fedsim.testing import device_cases
 from fedsim.testing.device_cases import DATA, MLP, RING, SERVER, UNEQUAL, case, network, normed
 
-# These methods need constants, dual gradients or a special problem, or reject a GPU because they clip the gradients
-# of single records.
+# These methods need constants, dual gradients or a special problem.
 WITHOUT_NETWORKS = {"dadao", "continuized", "msda", "adom_plus", "admm", "router_replay"}
-WITHOUT_NETWORKS |= {"diff2_gd", "diff2_bvr_l_sgd", "dp_gd", "dp_sgd", "dp_srm"}
 # DANE needs L. The others need the problems ridge_tuning and allocation, and only networks compute on a device.
 WITHOUT_NETWORKS |= {"dane", "fednest", "dual_diffusion"}
 TRAITS = {name: [0, 1] for name in ("state in place", "draws", "parts", "collect", "serve", "gather")}

@@ -149,14 +149,6 @@ def test_layers_are_the_same_by_factors_and_written_down():
     assert odd.per_record()._sizes == [4 * 4 + 4, 4 * 3 + 3]
 
 
-def test_single_records_on_another_device_are_refused():
-    """Per-record gradients are computed on the CPU; the message says so before anything is run."""
-    p = problem(NETWORK)
-    p._device = torch.device("cuda")
-    with pytest.raises(Unsupported, match="gradients of single records are computed on the CPU"):
-        p.per_record()
-
-
 def in_double(signals):
     return DenseSignals(
         signals.layers, [LayerSignals(p.inputs.double(), p.output_gradients.double()) for p in signals.parts]

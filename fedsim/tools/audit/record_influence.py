@@ -36,6 +36,7 @@ class Magnified:
 
     def __init__(self, source: RecordGradients, worker: int, record: int, factor: float) -> None:
         self.chunk = source.chunk
+        self.device = getattr(source, "device", "cpu")
         self._source = source
         self._worker = worker
         self._magnified_record = record
@@ -50,7 +51,7 @@ class Magnified:
         if node != self._worker or self._magnified_record not in records:
             return gradients
         factors = torch.ones_like(gradients.squared_norms(), dtype=torch.float64)
-        factors[torch.from_numpy(records == self._magnified_record)] = self._factor
+        factors[torch.from_numpy(records == self._magnified_record).to(factors.device)] = self._factor
         return gradients.scaled(factors)
 
 
