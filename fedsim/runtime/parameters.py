@@ -8,6 +8,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedsim import __version__
 from fedsim.api.frozen import with_fields
 from fedsim.components.parse import read_yaml
 from fedsim.parallel.collectives import compute_on_root
@@ -64,6 +65,7 @@ def as_started(prepared: Prepared, folder: Path) -> tuple[Prepared, Started]:
         return prepared, Started()
     algorithm = _algorithm_as_started(prepared, recorded["parameters"], old_defaults=recorded["defaults"])
     restored = _with_noise_multipliers(replace(prepared, algorithm=algorithm), recorded["multipliers"])
+    restored = replace(restored, noise_seed=recorded["noise_seed"])
     return restored, Started(recorded["version"], tuple(recorded["notes"]))
 
 
@@ -119,7 +121,22 @@ def _read_start_facts(folder: Path) -> dict[str, Any]:
         "parameters": newest_checkpoint.get("parameters") or facts.get("parameters", {}),
         "defaults": _defaults_of_first_version(folder, facts) if version == "0.1.0" else {},
         "multipliers": facts.get("privacy", {}).get("multipliers"),
+        "noise_seed": None if version == __version__ else _recorded_noise_seed(folder),
     }
+
+
+def _recorded_noise_seed(folder: Path) -> int | None:
+    """Return the seed of the last release in a run's ledger, or None if there is none, or if its noise was secure."""
+    from fedsim.privacy.ledger import FILE, read, without_incomplete_line
+
+    if not (folder / FILE).is_file():
+        return None
+    text = without_incomplete_line((folder / FILE).read_text(encoding="utf-8", errors="replace"))
+    _, entries = read(text) if text else ({}, [])
+    try:
+        return int(entries[-1].key, 16)
+    except (IndexError, ValueError):
+        return None
 
 
 def _defaults_of_first_version(folder: Path, facts: dict[str, Any]) -> Mapping[str, Any]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import math
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
@@ -76,6 +75,7 @@ def privacy_guard_of(p: Prepared) -> Guard | None:
         return None
     from fedsim.engine.features.guard import Guard
     from fedsim.privacy.noise_multipliers import multipliers, promised
+    from fedsim.runtime.noise_seed import noise_seed
 
     privacy = p.setting.privacy
     if privacy is None:
@@ -83,7 +83,7 @@ def privacy_guard_of(p: Prepared) -> Guard | None:
     else:
         noise_multipliers = multipliers(privacy, p.algorithm.plan(p.setting))
     budget = _epsilon_budget(p)  # the lower one of `privacy.epsilon` and `stop.epsilon`
-    seed = _noise_seed(p.scenario)
+    seed = noise_seed(p) if p.noise_seed is None else p.noise_seed
     guard = Guard(privacy, noise_multipliers, p.problem, p.layout, seed, budget)
     # The noise is calibrated to `privacy.epsilon`, which says nothing about a lower `stop.epsilon`.
     is_calibrated_for_budget = privacy is not None and budget == privacy.epsilon
@@ -99,12 +99,6 @@ def _epsilon_budget(p: Prepared) -> float | None:
     guaranteed = p.setting.privacy.epsilon if p.setting.privacy else None
     stop_at = (p.scenario.stop or {}).get("epsilon")
     return min((float(bound) for bound in (guaranteed, stop_at) if bound is not None), default=None)
-
-
-def _noise_seed(scenario: Scenario) -> int:
-    """Return another seed for every scenario, because noise that is common to two releases could be subtracted."""
-    hashed = hashlib.sha256(f"noise {scenario.digest()}".encode())
-    return int(hashed.hexdigest()[:16], 16)  # the first 64 bits
 
 
 def clock_of(p: Prepared, platform: Platform, layout: Layout) -> ClusterClock:

@@ -1,0 +1,106 @@
+"""Reproducible noise depends on the settings and on the content of the data, but not on the place of a file."""
+
+import numpy as np
+import pytest
+import torch
+
+import fedsim
+from fedsim.algorithms.private_sgd import DPGD
+from fedsim.results.folder import RunFolder
+from fedsim.runtime import noise_seed
+from fedsim.runtime.build import prepare
+from fedsim.scenario.load import load_study
+
+TABLE = "a,y\n1.5,0\n2.5,1\n0.5,0\n4,1\n"
+SOURCE = "from fedsim.data.known import Iris\n\n\nclass Own(Iris):\n    pass\n"
+X, Y = np.arange(8.0).reshape(4, 2), np.array([0, 1, 0, 1])
+PRIVATE = {
+    "topology": {"kind": "server", "n": 2},
+    "algorithm": {"kind": "dp_gd", "eta": 0.1, "clip_grad": 1.0},
+    "privacy": {"epsilon": 2, "delta": 1e-5},
+    "schedule": {"horizon": 4},
+    "checkpoint": {"every": 1},
+}
+
+
+def seed_of(problem, base=None, **sections):
+    return noise_seed.noise_seed(prepare(load_study({**PRIVATE, "problem": problem, **sections}, base=base).runs[0]))
+
+
+def on_file(path, text=TABLE, **keys):
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(text)
+    return {"kind": "logistic", "data": {"kind": "csv", "file": str(path), "label": "y", **keys}}
+
+
+def test_the_same_file_gives_the_same_run_wherever_it_is(tmp_path):
+    problems = on_file(tmp_path / "a.csv"), on_file(tmp_path / "other" / "b.csv")
+    first, second = (fedsim.run(**PRIVATE, problem=one, folder=tmp_path / str(k)) for k, one in enumerate(problems))
+    assert first.digest == second.digest
+
+
+def test_other_data_or_settings_have_other_noise(tmp_path):
+    """This also holds under the same file name. What a run records does not count."""
+    file = tmp_path / "a.csv"
+    seeds = [
+        seed_of(on_file(file, TABLE + "3,0\n")),
+        seed_of(on_file(file, bias=True)),
+        seed_of(on_file(file), seed=1),
+        seed_of(on_file(file)),
+    ]
+    assert len(set(seeds)) == 4
+    assert seed_of(on_file(file), record={"every": 2}) == seeds[-1]
+
+
+def test_custom_code_counts_by_its_content(tmp_path):
+    seeds = []
+    for name, text in (("a.py", SOURCE), ("b.py", SOURCE), ("c.py", SOURCE + "    held = 1\n")):
+        (tmp_path / name).write_text(text)
+        seeds.append(seed_of({"kind": "multinomial", "data": {"kind": f"{tmp_path / name}:Own"}}))
+    assert seeds[0] == seeds[1] != seeds[2]
+
+
+def test_files_in_a_folder_count_by_their_content():
+    def hidden(folder, content):
+        return noise_seed._without_paths({"kind": "text", "file": folder}, {f"{folder}/one.txt": content})
+
+    assert hidden("/a", "1") == hidden("b/c", "1") != hidden("/a", "2")
+
+
+@pytest.mark.parametrize(
+    "problem",
+    [
+        lambda X, l2: {"kind": "logistic", "l2": l2, "data": (X, Y)},
+        lambda X, l2: fedsim.Network(torch.nn.Linear(2, 2), (X, Y), l2=l2),
+    ],
+)
+def test_objects_count_by_their_data_and_settings(problem):
+    seeds = [
+        seed_of(problem(X, 0.1)),
+        seed_of(problem(X + 1, 0.1)),
+        seed_of(problem(X, 0.2)),
+        *(seed_of(problem(X, 0.1), algorithm=DPGD(eta=eta, clip_grad=1.0)) for eta in (0.1, 0.2)),
+    ]
+    assert len(set(seeds)) == 5
+    assert seed_of(problem(X.copy(), 0.1)) == seeds[0]
+
+
+@pytest.mark.parametrize("version", ["0.4.0", fedsim.__version__])
+def test_an_interrupted_run_continues_with_its_own_noise(tmp_path, monkeypatch, version):
+    """Another version has derived another seed. No release counts twice."""
+
+    def interrupt(_name, now, *_):
+        if now >= 3:
+            raise InterruptedError
+
+    scenario = {**PRIVATE, "problem": on_file(tmp_path / "a.csv")}
+    with monkeypatch.context() as earlier:
+        if version != fedsim.__version__:
+            earlier.setattr(noise_seed, "noise_seed", lambda _: 7)
+        whole = fedsim.run(**scenario, folder=tmp_path / "whole")
+        with pytest.raises(InterruptedError):
+            fedsim.run(**scenario, folder=tmp_path / "run", progress=interrupt)
+    files = RunFolder(tmp_path / "run")
+    files.write_run(files.read_run() | {"started_with": version})
+    resumed = fedsim.resume(tmp_path / "run")
+    assert (resumed.digest, resumed.facts["privacy"]["releases"]) == (whole.digest, 4)
