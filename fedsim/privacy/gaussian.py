@@ -14,18 +14,25 @@ from functools import lru_cache
 from typing import Any, cast
 
 RTOL: Any = 1e-14
+LARGE_MU = 1e3  # from about here on, epsilon and mu^2 / 2 cancel each other in too many digits
 
 
 def delta_of(epsilon: float, mu: float) -> float:
     """Return the delta at which a mu-GDP mechanism is (epsilon, delta)-DP."""
-    from scipy.special import log_ndtr
+    from scipy.special import erfcx, log_ndtr, ndtr
 
     if mu == 0:
         return 0.0
+    if mu > LARGE_MU:
+        # With a, b = -epsilon/mu +- mu/2, the second term is exp(-a^2/2) erfcx(-b/sqrt(2)) / 2, without large factors.
+        a = -epsilon / mu + mu / 2
+        return float(ndtr(a) - math.exp(-a * a / 2) * erfcx((mu - a) / math.sqrt(2)) / 2)
     # delta = Phi(-epsilon/mu + mu/2) - exp(epsilon) Phi(-epsilon/mu - mu/2). Logarithms avoid an overflow.
     log_first = float(log_ndtr(-epsilon / mu + mu / 2))
+    if log_first == -math.inf:
+        return 0.0
     log_second = epsilon + float(log_ndtr(-epsilon / mu - mu / 2))
-    return -math.exp(log_first) * math.expm1(log_second - log_first)
+    return -math.exp(log_first) * math.expm1(min(log_second - log_first, 0.0))
 
 
 @lru_cache(maxsize=4096)
@@ -49,10 +56,10 @@ def epsilon_of(mu: float, delta: float) -> float:
 def mu_of(epsilon: float, delta: float) -> float:
     """Return the largest mu for which a mu-GDP mechanism is (epsilon, delta)-DP, with a relative error of 1e-12."""
     # delta increases with mu. Find a mu that is too large, and then search below it.
-    low = 1e-12
     high = 1.0
     while delta_of(epsilon, high) < delta:
         high *= 2
+    low = high / 2 if high > LARGE_MU else 1e-12
     return _root(lambda mu: delta_of(epsilon, mu) - delta, low, high)
 
 

@@ -34,13 +34,15 @@ def multipliers(privacy: Privacy, plan: Sequence[Planned]) -> dict[str, float]:
 
 
 def _checked_multipliers(values: dict[str, float], plan: Sequence[Planned]) -> dict[str, float]:
-    """Return the noise multipliers that the user has set, after checking their names.
+    """Return the noise multipliers that the user has set, after checking their sizes and names.
 
     `plan` lists the kinds of noisy messages ("releases") that the algorithm sends. Every name must be one of these
     kinds. Every kind needs a multiplier, unless it is never sent (`count` is 0).
     """
     names = [kind.name for kind in plan]
-    for name in values:
+    for name, value in values.items():
+        if not 1e-100 <= value <= 1e100:  # The accounting squares it.
+            raise InputError(f"privacy.multipliers.{name}: got {value:g}. Use a number from 1e-100 to 1e100")
         if name not in names:
             hint = did_you_mean(name, names)
             raise InputError(

@@ -16,15 +16,20 @@ from fedsim.privacy.gaussian import epsilon_of
 Events = tuple[tuple[float, float, int], ...]
 """Noise multiplier z, sampling rate and count, with one entry for each kind of release."""
 GRID = 1e-3  # privacy losses are rounded up to multiples of this number
+MIN_MULTIPLIER = 0.01  # The grid has about 1 / (GRID z^2) points, which a smaller z would not fit into memory.
 
 
 @lru_cache(maxsize=512)
 def epsilon_of_events(events: Events, delta: float, relation: str) -> float:
     """Return an upper bound for the epsilon of a sequence of Gaussian releases at `delta`, with the accuracy `GRID`.
 
+    If there is almost no noise, the bound ignores the sampling.
+
     Raises:
         InputError: dp-accounting is not installed.
     """
+    if any(z < MIN_MULTIPLIER for z, _, count in events if count):
+        return _epsilon_without_sampling(events, delta)  # Sampling can only lower it.
     try:
         from dp_accounting import dp_event
         from dp_accounting.pld import PLDAccountant
@@ -51,5 +56,9 @@ def epsilon_of_events(events: Events, delta: float, relation: str) -> float:
 def total_epsilon(events: Events, delta: float, relation: str) -> float:
     """Return the epsilon of a sequence of releases at `delta`. It is exact if no release uses sampling."""
     if all(rate == 1 for _, rate, _ in events):
-        return epsilon_of(math.sqrt(sum(count / z**2 for z, _, count in events)), delta)
+        return _epsilon_without_sampling(events, delta)
     return epsilon_of_events(events, delta, relation)
+
+
+def _epsilon_without_sampling(events: Events, delta: float) -> float:
+    return epsilon_of(math.sqrt(sum(count / z**2 for z, _, count in events)), delta)

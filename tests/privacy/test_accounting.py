@@ -26,6 +26,22 @@ SEQUENCES = {
 }
 
 
+@pytest.mark.parametrize("z", [2e-3, 5e-4, 1e-10, 1e-100])
+def test_almost_no_noise_has_a_huge_but_right_epsilon(z):
+    """The privacy loss is normal, and epsilon tends to its quantile minus 1. Sampling gets the same bound."""
+    mu = 1 / z
+    epsilon = epsilon_of(mu, DELTA)
+    assert epsilon == pytest.approx(mu**2 / 2 + mu * norm.isf(DELTA) - 1, rel=1e-13, abs=0.01)
+    assert mu_of(epsilon, DELTA) == pytest.approx(mu, rel=1e-11)
+    assert epsilon_of_events(((z, 0.1, 1),), DELTA, "zero_out") == pytest.approx(epsilon)
+
+
+@pytest.mark.parametrize("z", [1e-200, 1e200])
+def test_a_multiplier_whose_square_is_out_of_range_is_an_error(z):
+    with pytest.raises(InputError, match=r"privacy\.multipliers\.model: got 1e.200"):
+        multipliers(Privacy(delta=DELTA, multipliers={"model": z}), [Planned("model", 3)])
+
+
 @pytest.mark.parametrize(("epsilon", "sequence"), SEQUENCES.items(), ids=str)
 def test_two_kinds_of_gaussians_cost_what_exact_accounting_says(epsilon, sequence):
     """The three published sequences have their exact epsilon to 1e-4; PLD agrees to 1e-3, Renyi DP is above."""
