@@ -11,7 +11,7 @@ from typing import Any
 from tables import Group, groups, row, sections_in, summary, table, types_of
 
 from fedsim.cli.keys import Key, keys_of_section, text_of
-from fedsim.columns import COUNTS, TABLE, Counts
+from fedsim.columns import TABLE
 from fedsim.components import registry
 from fedsim.components.factory import keys_of
 from fedsim.problems.parameters import PERCEPTRONS
@@ -193,10 +193,9 @@ def _arguments(kind: str, model: Any) -> type:
 
 def columns_page() -> str:
     """Return the reference of all recorded columns."""
-    counts = {key.name: key.meaning for key in keys_of_section(Counts) if key.name in COUNTS}
     lines = ["# Columns and metrics", "", COLUMNS, "", row("column", "meaning", "`stop`"), "|---|---|---|"]
     for column in TABLE:
-        meaning = counts.get(column.name, column.meaning or column.label)
+        meaning = column.meaning or column.label
         lines.append(row(f"`{column.name}`", meaning, f"`{column.stop}`" if column.stop else ""))
     return "\n".join([*lines, ""])
 

@@ -22,12 +22,8 @@ Ints = NDArray[np.int64]
 AVERAGED_COSTS = frozenset(["samples"])
 
 
-class Computation(NamedTuple):
-    """Passes of some nodes through their records; see `Account.charge_nodes`."""
-
-    nodes: Ints
-    passes: int
-    costs: Mapping[str, Ints | int]
+# Passes of some nodes through their records: the arguments of `Account.charge_nodes`.
+Computation = tuple[Ints, int, Mapping[str, Ints | int]]
 
 
 class _Tally(NamedTuple):
@@ -65,25 +61,26 @@ class RoundCosts(Account):
     def __init__(self) -> None:
         self._settled_costs: dict[str, int] = {}  # costs that no deadline can change
         self._computations: list[Computation] = []
-        self._counted_names: Collection[str] = frozenset(COUNTS)
+        self._ignored: Collection[str] = ()
 
     def charge(self, **amounts: int) -> None:
+        settled = self._settled_costs
         for name, amount in amounts.items():
-            if name in self._counted_names:
-                self._settled_costs[name] = self._settled_costs.get(name, 0) + amount
+            if name not in self._ignored:
+                settled[name] = settled.get(name, 0) + amount
 
     def charge_nodes(self, nodes: Ints, passes: int, costs: Mapping[str, Ints | int]) -> None:
-        self._computations.append(Computation(nodes, passes, costs))
+        self._computations.append((nodes, passes, costs))
 
     @contextmanager
     def only(self, names: Collection[str]) -> Iterator[None]:
         """Within this context, let `charge` add only to the counters in `names`, and ignore all other amounts."""
-        before = self._counted_names
-        self._counted_names = names
+        before = self._ignored
+        self._ignored = frozenset(COUNTS).difference(names)
         try:
             yield
         finally:
-            self._counted_names = before
+            self._ignored = before
 
     def has_computed(self, name: str) -> bool:
         """Return whether any computation recorded in this round has a nonzero cost `name`, such as `gradients`."""
@@ -149,8 +146,9 @@ class RoundCosts(Account):
 
         The records by node are dropped, so `cut_off` can no longer cancel them for a node that misses a deadline.
         """
-        for computation in self._computations:
-            for name, amounts in computation.costs.items():
-                self._settled_costs[name] = self._settled_costs.get(name, 0) + sum_over(computation.nodes, amounts)
+        settled = self._settled_costs
+        for nodes, _, costs in self._computations:
+            for name, amounts in costs.items():
+                settled[name] = settled.get(name, 0) + sum_over(nodes, amounts)
         self._computations = []
-        return self._settled_costs
+        return settled

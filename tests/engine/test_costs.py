@@ -1,8 +1,13 @@
 """The costs of a round count once they are committed, and only as far as deadlines and budgets allow."""
 
+import inspect
+import sys
+import types
+
 import numpy as np
 import pytest
 
+from fedsim import columns
 from fedsim.columns import Counts
 from fedsim.engine.costs import RoundCosts
 
@@ -72,3 +77,25 @@ def test_data_that_extend_a_message_cost_only_their_bytes():
         costs.charge_sum(2, 3, 20, 70)
     costs.charge(messages=1)
     assert costs.after(Counts()) == Counts(bytes=90, messages=1)
+
+
+def test_a_line_in_the_table_of_columns_defines_a_count(monkeypatch):
+    """The new count follows the released ones, by whose order older checkpoints are read."""
+    source = inspect.getsource(columns).replace("TABLE = (\n", 'TABLE = (\n    Column("hops", "cost", "hops"),\n')
+    changed = types.ModuleType("changed_columns")
+    monkeypatch.setitem(sys.modules, changed.__name__, changed)
+    exec(source, vars(changed))
+    counts = changed.Counts()
+    costs = RoundCosts()
+    costs.charge(hops=3, messages=1)
+    costs.charge_nodes(np.arange(2), 1, {"hops": 2})
+    costs.commit(counts)
+    assert list(counts.as_dict().items()) == [*Counts(messages=1).as_dict().items(), ("hops", 7)]
+
+
+def test_a_cost_without_a_column_is_an_error():
+    """It is never dropped."""
+    costs = RoundCosts()
+    costs.charge(hops=3)
+    with pytest.raises(KeyError, match="hops"):
+        costs.commit(Counts())
