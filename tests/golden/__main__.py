@@ -18,6 +18,7 @@ from typing import Any
 from .cases import CASES, ON_TWO_RANKS
 from .commits import git, outcomes, processor, tree_of
 from .compare import difference
+from .random_cases import random_cases
 
 GOLDEN = Path(__file__).with_name("golden.json")
 
@@ -28,6 +29,7 @@ def main() -> int:
     parser.add_argument("old", nargs="?", help="a commit (default: where this branch left main)")
     parser.add_argument("new", nargs="?", help="a later one (default: the working tree as it is)")
     parser.add_argument("--shipped", action="store_true", help="play the short forms of all shipped scenarios instead")
+    parser.add_argument("--random", type=int, metavar="N", help="play N random scenarios of the search instead")
     parser.add_argument("--update", action="store_true", help="only write the working tree's numbers to golden.json")
     given = parser.parse_args()
     if given.update:
@@ -36,6 +38,9 @@ def main() -> int:
     if old == new:
         print("both have the same code; name an older commit")
         return 0
+    if given.random:
+        jobs = {1: random_cases(given.random)}
+        return _report(outcomes(old, jobs), outcomes(new, jobs), with_texts=True)
     play = _shipped if given.shipped else _cases
     return _report(play(old), play(new))
 
@@ -51,13 +56,14 @@ def _shipped(tree: str) -> dict[str, Any]:
     return outcomes(tree, {1: {file: file for file in files}})
 
 
-def _report(old: Mapping[str, Any], new: Mapping[str, Any]) -> int:
+def _report(old: Mapping[str, Any], new: Mapping[str, Any], with_texts: bool = False) -> int:
     """Print a line for each case that differs or cannot be compared; return 1 if any differs, or none agrees."""
     agree, differ, others = 0, 0, 0
     missing = {"refused": "there is no such case"}
     for name in {**old, **new}:
         before, after = old.get(name, missing), new.get(name, missing)
         trouble = before.get("refused") or before.get("failed")
+        before = {part: value for part, value in before.items() if with_texts or part != "texts"}
         text = "" if trouble else difference(before, after)
         if trouble:
             print(shorten(f"{name}: not compared, since the older version does not play it: {trouble}", 200))

@@ -64,7 +64,7 @@ def outcomes(tree: str, jobs: Mapping[int, Mapping[str, Any]]) -> dict[str, Any]
     file = CACHE / f"{tree}-{player[:16]}.json"
     known = json.loads(file.read_text()) if file.exists() else {}  # name: [case, outcome]
     cases = {name: case for part in jobs.values() for name, case in part.items()}
-    new = {name for name, case in cases.items() if name not in known or known[name][0] != case}
+    new = {name for name, case in cases.items() if name not in known or known[name][0] != json.loads(json.dumps(case))}
     if new:
         print(f"playing {len(new)} cases by the code in git tree {tree[:12]} ...", file=sys.stderr)
         left = {ranks: {name: case for name, case in part.items() if name in new} for ranks, part in jobs.items()}

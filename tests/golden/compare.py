@@ -11,7 +11,7 @@ Outcome = Mapping[str, Any]
 
 
 def difference(old: Outcome, new: Outcome, rounded: bool = False) -> str:
-    """Say which parts of `old` (digest, state, counts, metrics) differ in `new`, in what, and which agree; "": all do.
+    """Say which parts of `old` (digest, state, counts, ...) differ in `new`, in what, and which agree; "": all do.
 
     A count that one side does not know is 0 there; metrics that only `new` has are no difference.
 
@@ -25,8 +25,8 @@ def difference(old: Outcome, new: Outcome, rounded: bool = False) -> str:
     same = _close(new) if rounded else operator.eq
     differ, agree = [], []
     for part, before in old.items():
-        names = _different(part, before, new[part], same)
-        if not before and not new[part]:
+        names = _different(part, before, new.get(part, {}), same)
+        if not before and not new.get(part):
             continue  # shipped scenarios leave no checkpoint
         if names:
             differ.append(f"{part} ({', '.join(names)})")
@@ -38,7 +38,9 @@ def difference(old: Outcome, new: Outcome, rounded: bool = False) -> str:
 def _different(part: str, old: Any, new: Any, same: Any) -> list[str]:
     if part == "digest":
         return [] if old == new else [f"{old[:8]} -> {new[:8]}"]
-    if part == "state":
+    if part == "texts":
+        return [f"{old.get(name)!r} -> {new.get(name)!r}" for name in {**old, **new} if old.get(name) != new.get(name)]
+    if part in ("state", "tables"):
         return [name for name in {**old, **new} if old.get(name) != new.get(name)]
     if part == "counts":
         pairs, same = {name: (old.get(name, 0), new.get(name, 0)) for name in {**old, **new}}, operator.eq

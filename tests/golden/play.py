@@ -38,25 +38,37 @@ def _played(case: Any, folder: Path, read: bool) -> Outcome:
     for place, scenario in enumerate(case if isinstance(case, list) else [case]):
         try:
             result = fedsim.run(scenario, short=isinstance(scenario, str), folder=folder / str(place))
-            return _outcome(result) if read else {}
+            outcome = _outcome(result) if read else {}
         except fedsim.InputError as error:
-            refusals.append(" ".join(str(error).split()))
+            refusals.append(_text(error, folder))
+            continue
+        except fedsim.Diverged as error:
+            outcome = {"digest": "diverged", "texts": {"error": _text(error, folder)}}
         except Exception as error:  # the others are worth playing
             where = traceback.extract_tb(error.__traceback__)[-1]
             text = f"{type(error).__name__}: {error} ({Path(where.filename).name}:{where.lineno})"
             return {"failed": " ".join(text.split())}
+        texts = {f"error of form {number}": refusal for number, refusal in enumerate(refusals)}
+        return outcome | {"texts": outcome.get("texts", {}) | texts}
     return {"refused": " / ".join(refusals)}
 
 
+def _text(error: Exception, folder: Path) -> str:
+    """Return a message in one line, without the temporary folder in which the code and the results lie."""
+    return " ".join(str(error).replace(str(folder.parents[1]), "...").split())
+
+
 def _outcome(result: Any) -> Outcome:
-    """Return digest, hashes of the last checkpoint's real numbers, counts and last metrics of a run, or of a study."""
-    outcome: Outcome = {"digest": result.digest, "state": {}, "counts": {}, "metrics": {}}
+    """Return digest, hashes of the last checkpoint's real numbers, counts and metrics of a run, or of a study."""
+    outcome: Outcome = {"digest": result.digest, "state": {}, "counts": {}, "metrics": {}, "tables": {}}
     for run in result.runs:
         label = f"{run.folder.name}: " if len(result.runs) > 1 else ""
         totals, last = run.facts["totals"], run.metrics.iloc[-1].dropna()
         metrics = {name: float(value) for name, value in last.items() if name not in (*totals, "wall_seconds")}
         for part, found in (("state", _state(run.folder)), ("counts", totals), ("metrics", metrics)):
             outcome[part] |= {label + name: value for name, value in found.items()}
+        rows = run.metrics.drop(columns="wall_seconds").to_csv(float_format=repr)
+        outcome["tables"][label + "all rows"] = hashlib.sha256(rows.encode()).hexdigest()
     return outcome
 
 

@@ -16,6 +16,15 @@ KINDS = [*sorted(ALGORITHMS), *["fedavg", "diloco", "scaffold", "decentralized_s
 
 def explore(number, shrinks=True, figures_every=20):
     """Check the scenario of this number. Return it with its digest and its table, or None if it has not finished."""
+    return _with_draft(number, lambda draft: check_all(draft, figures_every), shrinks)
+
+
+def draft_of(number):
+    """Return the draft of the scenario of this number, or None in the rare case that it has none."""
+    return _with_draft(number, lambda draft: draft, shrinks=False)
+
+
+def _with_draft(number, check, shrinks):
     outcomes = []
     phases = [Phase.generate, *[Phase.shrink] * shrinks]
 
@@ -27,7 +36,7 @@ def explore(number, shrinks=True, figures_every=20):
     )  # fmt: skip
     @given(drafts(KINDS[number % len(KINDS)], is_accepted))
     def holds(draft):
-        outcomes.append(draft and check_all(draft, figures_every))
+        outcomes.append(draft and check(draft))
 
     try:
         holds()
