@@ -7,6 +7,7 @@ row in `KINDS`. Each function imports its engine, so that a run loads only its o
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -87,7 +88,8 @@ def _pooled_start(p: Prepared, x0: torch.Tensor) -> torch.Tensor:
 def matrices_of(setting: RunSetting) -> dict[str, Any]:
     """Return the matrices with which a synchronous method can mix, by name.
 
-    The graph's Laplacian is only offered if the graph is undirected and the mixing is the same in every round.
+    The graph's Laplacian is only offered if the graph is undirected and the mixing is the same in every round. Few
+    methods need it, so it is a function that computes it once.
     """
     from fedsim.topology.spectral import laplacian
 
@@ -95,7 +97,7 @@ def matrices_of(setting: RunSetting) -> dict[str, Any]:
         return {}
     if setting.topology.one_way or setting.mixing_changes:
         return {"W": setting.mixing}
-    return {"W": setting.mixing, "laplacian": laplacian(setting.topology)}
+    return {"W": setting.mixing, "laplacian": cache(partial(laplacian, setting.topology))}
 
 
 def _block_size(p: Prepared) -> Any:

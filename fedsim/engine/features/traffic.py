@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import numpy as np
 
@@ -16,14 +16,6 @@ if TYPE_CHECKING:
 
 # Number of different patterns of messages whose edges are remembered.
 MAX_CACHED_PATTERNS = 16
-
-
-class _Repeated(NamedTuple):
-    """An exchange: the senders and receivers of its messages, their bytes, and how often it has occurred."""
-
-    ends: Ends
-    sizes: Ints
-    repetitions: int
 
 
 class _KnownEdges(NamedTuple):
@@ -52,8 +44,8 @@ class Traffic(Feature):
         self._sorted_keys = keys[self._edge_of_sorted_key]
         # An exchange is `(ends, sizes)`: the senders and receivers of its messages, and their bytes.
         self._exchanges_of_round: list[tuple[Ends, Ints]] = []
-        # Exchanges of finished rounds wait here, by `(id(ends), id(sizes))`, until they are added to `_bytes_by_edge`.
-        self._pending: dict[tuple[int, int], _Repeated] = {}
+        # Exchanges of finished rounds wait here as `[ends, sizes, repetitions]`, by `(id(ends), id(sizes))`.
+        self._pending: dict[tuple[int, int], list[Any]] = {}
         self._edge_cache: dict[int, _KnownEdges] = {}  # the edge of each message, by `id(ends)`
 
     def exchanged(self, ends: Ends, sizes: Ints) -> None:
@@ -63,19 +55,11 @@ class Traffic(Feature):
         self._exchanges_of_round.clear()
 
     def end_round(self) -> None:
-        """Move the exchanges of the finished round to the pending ones, whose bytes are added up later.
-
-        Most rounds repeat the very same arrays of senders and receivers (`ends`) and of sizes. So `id` recognises a
-        repeated exchange, and only its repetitions are counted.
-        """
+        """Count the exchanges of the finished round. Their `id` recognises those that repeat earlier ones."""
         for ends, sizes in self._exchanges_of_round:
-            key = (id(ends), id(sizes))
-            earlier = self._pending.get(key)
-            repetitions = 1 if earlier is None else earlier.repetitions + 1
-            self._pending[key] = _Repeated(ends, sizes, repetitions)
+            self._pending.setdefault((id(ends), id(sizes)), [ends, sizes, 0])[2] += 1
         self._exchanges_of_round.clear()
-        has_too_many_distinct_exchanges = len(self._pending) > MAX_CACHED_PATTERNS
-        if has_too_many_distinct_exchanges:
+        if len(self._pending) > MAX_CACHED_PATTERNS:
             self._add_pending_bytes()
 
     def total(self) -> NDArray[np.float64]:
@@ -92,13 +76,8 @@ class Traffic(Feature):
             sent_bytes = np.full(len(edges), repetitions * sizes, float)
             # Messages between nodes without an edge have the index `n_edges`. Their extra bin is dropped.
             self._bytes_by_edge += np.bincount(edges, weights=sent_bytes, minlength=n_edges + 1)[:n_edges]
-        self._shrink_edge_cache()
+        self._edge_cache = {key: self._edge_cache[key] for key, _ in self._pending}
         self._pending.clear()
-
-    def _shrink_edge_cache(self) -> None:
-        """Keep only the cached edges of the pending exchanges, to limit the cache's memory."""
-        used_keys = [id(exchange.ends) for exchange in self._pending.values()]
-        self._edge_cache = {key: self._edge_cache[key] for key in used_keys}
 
     def _cached_edges_of(self, ends: Ends) -> Ints:
         """Return the edge between each sender and receiver in `ends`. The search is slow, so its result is cached."""

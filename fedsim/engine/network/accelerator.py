@@ -25,7 +25,7 @@ from fedsim.api.requests import Gathered
 from fedsim.engine.network.answers import LocalNetwork
 from fedsim.engine.network.device_sums import Fused, Passes, can_fuse
 from fedsim.engine.network.exchange_plans import Plan
-from fedsim.engine.network.halo import Ints, Underway
+from fedsim.engine.network.halo import Ints
 from fedsim.engine.network.request_rows import rows_for_receivers
 from fedsim.engine.network.routes import Groups, Routes, merged, rows_at
 from fedsim.engine.sums import finish, intervals
@@ -138,18 +138,9 @@ class DeviceNetwork(LocalNetwork):
     def _decoded_ghosts(self, requests: list[Any], values: list[torch.Tensor], plan: Plan) -> torch.Tensor:
         """Exchange compressed rows through the CPU. Return those of other ranks (ghosts), decoded and on the device."""
         on_cpu = [value.cpu() for value in values]
-        incoming = self._start_cpu_exchange(requests, on_cpu, plan)
-        incoming.finish()  # This waits for the packets, and decodes them.
-        # `incoming.addresses` says where each ghost is in memory. `rows_at` copies them into one tensor.
+        incoming = self._start_exchange(requests, on_cpu, *self._base_and_row_offsets(on_cpu), plan)
+        incoming.finish()
         return rows_at(incoming.addresses, like=on_cpu[0]).to(self._device)
-
-    def _start_cpu_exchange(self, requests: list[Any], on_cpu: list[torch.Tensor], plan: Plan) -> Underway:
-        """Start to exchange the blocks' rows `on_cpu` with other ranks, and return a handle to wait for theirs."""
-        # The exchange finds row i of this rank at the memory address `base_address + row_offsets[i]`.
-        base_address, row_offsets = self._base_and_row_offsets(on_cpu)
-        incoming = self._start_exchange(requests, on_cpu, base_address, row_offsets, plan)
-        assert incoming is not None  # It is only None with a single rank, which has no ghosts to exchange.
-        return incoming
 
     def _start_device_exchange(self, local: torch.Tensor, plan: Plan) -> tuple[torch.Tensor, Callable[[], None]]:
         """Start to send rows between devices. Return `local` with room for the ghosts, and a function that waits.

@@ -109,7 +109,7 @@ class Plans:
 
     Args:
         given: matrices by name. `W` is a sparse matrix `[n, n]` over node numbers or a `WeightSequence`, which also
-            gives `row` and `column`.
+            gives `row` and `column`. Any other may be a function that returns the matrix.
     """
 
     def __init__(self, layout: Layout, given: Mapping[str, Any]) -> None:
@@ -118,6 +118,8 @@ class Plans:
         if "W" in given and not isinstance(given["W"], WeightSequence):
             # A fixed mixing matrix becomes a sequence that repeats this one matrix in every round.
             self._matrices_by_name["W"] = WeightSequence.in_turn([Weights.of(given["W"])])
+        # The mixing matrix repeats after so many rounds: 1 means that it is fixed, and None that it has no period.
+        self._period = self._matrices_by_name["W"].period if "W" in given else 1
         self._round = 0
         # A key is the name of a matrix, with the round within its period, or with the mask of participants as bytes.
         self._plans_of_run: dict[tuple[str, int | bytes], Plan] = {}
@@ -138,8 +140,7 @@ class Plans:
         Raises:
             Unsupported: the scenario has no such matrix.
         """
-        # The matrix repeats every `period` rounds: 1 means that it is fixed, and None that it has no period.
-        period = self._matrices_by_name["W"].period if self._is_mixing_matrix(name) else 1
+        period = self._period if name in NAMES else 1
         if participants is not None:  # Other nodes may participate in the next round.
             cache, key = self._plans_of_round, (name, participants.tobytes())
         elif period is None:
@@ -150,10 +151,6 @@ class Plans:
             matrix_over_positions = by_position(self._matrix(name, participants), self._layout.topology)
             cache[key] = Plan(self._layout, matrix_over_positions)
         return cache[key]
-
-    def _is_mixing_matrix(self, name: str) -> bool:
-        """Return whether the sequence of weights `W` provides the matrix of this name."""
-        return name in NAMES and "W" in self._matrices_by_name
 
     @property
     def has_changing_matrix(self) -> bool:
@@ -167,15 +164,16 @@ class Plans:
 
     def _matrix(self, name: str, participants: NDArray[np.bool_] | None) -> Any:
         """Return this round's matrix of a name, without the edges of nodes outside the mask `participants`."""
-        if self._is_mixing_matrix(name):
+        if name in NAMES and "W" in self._matrices_by_name:
             return self._mixing_matrix(name, participants)
         if name not in self._matrices_by_name:
             available = ", ".join(self._matrices_by_name) or "none: without edges there are Sum, Mean and Collect"
             raise Unsupported(f"this scenario has no matrix {name!r} for Mix or Gather (it has {available})")
+        given = self._matrices_by_name[name]
+        matrix: Any = given() if callable(given) else given
         if participants is None:
-            return self._matrices_by_name[name]
-        is_edge_kept = _both_ends_participate(participants)
-        return without_edges(self._matrices_by_name[name], is_edge_kept, weight_goes_to="receiver")
+            return matrix
+        return without_edges(matrix, _both_ends_participate(participants), weight_goes_to="receiver")
 
     def _mixing_matrix(self, normalisation: str, participants: NDArray[np.bool_] | None) -> Any:
         """Return this round's mixing matrix, without the edges of nodes outside the mask `participants`.

@@ -168,15 +168,13 @@ class Ghosts:
         for peer, message in peer_headers.items():
             refuse_other_request(self._layout.transport, peer, message, own_header)
 
-    def send(self, row_addresses: Ints, like: NDArray) -> Underway | None:
-        """Start to exchange rows with other ranks. Return a handle to wait for theirs, or None for a single rank.
+    def send(self, row_addresses: Ints, like: NDArray) -> Underway:
+        """Start to exchange rows with other ranks. Return a handle to wait for theirs.
 
         Args:
             row_addresses: the memory address of each own row. Rows must not change until the exchange has finished.
             like: this rank's first row, as an array.
         """
-        if self._layout.size == 1:
-            return None
         row_bytes = like.nbytes  # All rows have the same size.
         has_one_node_per_rank = self._layout.size == self._layout.n
         if row_bytes >= LONG_ROW_BYTES and has_one_node_per_rank:
@@ -251,8 +249,8 @@ class Ghosts:
         blocks: Sequence[slice],
         previous_copies: NDArray | None = None,
         copies_name: str = "",
-    ) -> Underway | None:
-        """Start to exchange compressed rows with other ranks. Return a handle to wait for theirs, or None for one rank.
+    ) -> Underway:
+        """Start to exchange compressed rows with other ranks. Return a handle to wait for theirs.
 
         Args:
             packets, blocks: the compressed rows of each block, and the block's range among this rank's rows.
@@ -262,8 +260,6 @@ class Ghosts:
         Raises:
             RunError: as `Underway.finish`.
         """
-        if self._layout.size == 1:
-            return None
         encoded_rows_by_peer = self._encoded_rows_by_peer(packets, blocks)
         # Encoded rows may differ in length, so the ranks first tell each other how many bytes to expect.
         incoming_lengths = self._exchange_lengths(encoded_rows_by_peer)
@@ -323,7 +319,7 @@ class Ghosts:
 
     def send_copies(
         self, name: str, own_row_addresses: Ints, like: NDArray, packets: Sequence[Packet], blocks: Sequence[slice]
-    ) -> Underway | None:
+    ) -> Underway:
         """Start to send this rank's models to other ranks, and to receive theirs into `self.copies[name]`.
 
         Normally, only the compressed changes (`packets`) are sent, and receivers add them to their stored copies. When
@@ -336,7 +332,7 @@ class Ghosts:
             packets, blocks: the compressed changes of each block, and the block's range among this rank's rows.
 
         Returns:
-            A handle to wait for the other ranks' models, or None for a single rank.
+            A handle to wait for the other ranks' models.
 
         Raises:
             RunError: as `Underway.finish`.
@@ -346,8 +342,8 @@ class Ghosts:
             return self._send_whole_models(name, own_row_addresses, like)
         return self.send_packed(packets, blocks, previous_copies=old_copies, copies_name=name)
 
-    def _send_whole_models(self, name: str, own_row_addresses: Ints, like: NDArray) -> Underway | None:
-        """Start to exchange uncompressed models with other ranks. Return a handle to wait, or None for a single rank.
+    def _send_whole_models(self, name: str, own_row_addresses: Ints, like: NDArray) -> Underway:
+        """Start to exchange uncompressed models with other ranks. Return a handle to wait for theirs.
 
         Args:
             name: the received models are stored as `self.copies[name]`.
@@ -355,8 +351,6 @@ class Ghosts:
             like: the first of these models. It shows the shape and type of all.
         """
         transfer = self.send(own_row_addresses, like)
-        if transfer is None:
-            return None
         n_remote_models = len(self.positions)
         # The caller needs the addresses of the received models now, so they are allocated before `finish` fills them.
         remote_models = np.empty((n_remote_models, *like.shape), like.dtype)

@@ -29,72 +29,47 @@ def refuse_misfit(request: Any, n_block_rows: int, n: int) -> None:
     Raises:
         RunError: the request does not fit. The message contains the actual and the expected shape or type.
     """
-    name = type(request).__name__
     if not isinstance(request, WithValues):
-        return  # There is no message to check. An object that is no valid request is rejected later.
+        return  # An object that is no valid request is rejected later.
+    name = type(request).__name__
     is_tuple = isinstance(request.v, tuple)
     parts: Any = request.v if is_tuple else (request.v,)
-    # The option `models` has a truth value for each part, which says whether that part is a model.
-    has_wrong_number_of_flags = request.models is not None and len(request.models) != len(parts)
-    if len(parts) == 0 or has_wrong_number_of_flags:  # An empty tuple gets the same error, which says "0 parts".
+    if not parts or (request.models is not None and len(request.models) != len(parts)):
         raise RunError(f"{name} got {len(parts)} parts, and models={request.models}. Give one truth value for each")
     for part in parts:
         values = part if isinstance(part, torch.Tensor) else getattr(part, "dense", None)
         if values is None:
             raise RunError(f"{name} got {type(part).__name__}. Give it a torch tensor, a packet, or a tuple of them")
-        # `Route` sends any number of items, instead of one row for each node.
-        if not isinstance(request, Route):
-            _refuse_misfit_rows(name, values, is_tuple, n_block_rows)
-            _refuse_misfit_options(request, values, n)
+        if isinstance(request, Route):  # It sends any number of items, instead of one row for each node.
+            continue
+        # Only a tensor in a tuple may have other axes than a matrix, because tuples are flattened and joined.
+        shape = values.shape
+        if not shape or shape[0] != n_block_rows or not (is_tuple or len(shape) == 2):
+            raise RunError(
+                f"{name} got the shape {tuple(shape)}. Give it [rows, dim], with the {n_block_rows} rows of this block"
+            )
+        if name == "Mix" and values.dtype not in NUMPY_DTYPES:
+            raise RunError(
+                f"Mix got {values.dtype}. Give it float64 or float32; Sum and Gather accept other types, too"
+            )
 
-
-def _refuse_misfit_rows(name: str, values: torch.Tensor, is_in_tuple: bool, n_block_rows: int) -> None:
-    """Raise RunError unless `values` has a row for each node of the block, and a type that the request `name` accepts.
-
-    `values` must be a matrix. Only a tensor in a tuple may have other axes, because tuples are flattened and joined.
-    """
-    has_allowed_axes = is_in_tuple or values.ndim == 2
-    if values.shape[:1] != (n_block_rows,) or not has_allowed_axes:
-        raise RunError(
-            f"{name} got the shape {tuple(values.shape)}. Give it [rows, dim], with the {n_block_rows} rows of this"
-            " block"
-        )
-    if name == "Mix" and values.dtype not in NUMPY_DTYPES:
-        raise RunError(f"Mix got {values.dtype}. Give it float64 or float32; Sum and Gather accept other types, too")
-
-
-def _refuse_misfit_options(request: Any, values: torch.Tensor, n: int) -> None:
-    """Raise RunError if an option of a request does not fit its `values`, or a run of n nodes.
-
-    The options are the rows' weights, the number of gradients to compute while waiting (`behind`), and the mask of
-    participating nodes (`rows`).
-    """
-    name = type(request).__name__
-    if request.weight is not None:
-        _refuse_misfit_weights(name, request.weight, values)
-    if request.behind < 0:
-        raise RunError(f"{name} got behind={request.behind}. Give it a number of gradients, 0 or more")
-    if request.rows is not None:
-        _refuse_misfit_mask(name, request.rows, n)
-
-
-def _refuse_misfit_weights(name: str, weight: torch.Tensor, values: torch.Tensor) -> None:
-    """Raise an error unless there is one weight for each row, and integer values have integer weights."""
-    rows = len(values)
-    if tuple(weight.shape) != (rows,):
-        raise RunError(f"{name} got weights of shape {tuple(weight.shape)}. Give it one weight for each row, ({rows},)")
-    if not values.is_floating_point() and bool((weight != weight.to(values.dtype)).any()):
-        raise RunError(
-            f"{name} of {values.dtype} got weights that are not integers. Convert the values with v.double()"
-        )
-
-
-def _refuse_misfit_mask(name: str, mask: NDArray, n: int) -> None:
-    """Raise an error unless the mask of a request has one truth value for each of n nodes."""
-    if mask.dtype != np.bool_ or mask.shape != (n,):
-        raise RunError(
-            f"{name} got rows of type {mask.dtype} and shape {mask.shape}. Give it a boolean mask of all nodes, ({n},)"
-        )
+        weight = request.weight
+        if weight is not None and tuple(weight.shape) != (n_block_rows,):
+            raise RunError(
+                f"{name} got weights of shape {tuple(weight.shape)}. Give it one weight for each row, ({n_block_rows},)"
+            )
+        if weight is not None and not values.is_floating_point() and bool((weight != weight.to(values.dtype)).any()):
+            raise RunError(
+                f"{name} of {values.dtype} got weights that are not integers. Convert the values with v.double()"
+            )
+        if request.behind < 0:
+            raise RunError(f"{name} got behind={request.behind}. Give it a number of gradients, 0 or more")
+        mask = request.rows
+        if mask is not None and (mask.dtype != np.bool_ or mask.shape != (n,)):
+            raise RunError(
+                f"{name} got rows of type {mask.dtype} and shape {mask.shape}. Give it a boolean mask of all nodes,"
+                f" ({n},)"
+            )
 
 
 def served(
