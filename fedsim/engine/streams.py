@@ -176,6 +176,7 @@ class RoundDraws:
         scope: distinguishes the calls without a name from those of other objects for the same round.
 
     Attributes:
+        n_requests: the algorithm's requests to the network so far in this round. The engine counts them.
         on_repeat: is called with every name that is used a second time.
     """
 
@@ -198,7 +199,7 @@ class RoundDraws:
 
         # Each random stream has a name. A call such as `normal(3)` gives none, so a name is generated from these three.
         self._scope = scope  # the prefix of the name
-        self._n_requests = 0  # the algorithm's requests to the network so far in this round
+        self.n_requests = 0
         self._n_generated_names: dict[tuple[str, int, str], int] = {}  # running numbers; see `_next_numbered_name`
 
         # An algorithm can also choose a name, and call the method `fresh` to append a running number to it.
@@ -262,15 +263,11 @@ class RoundDraws:
         finally:
             self._scope = outer
 
-    def after_request(self) -> None:
-        """Restart the numbering of unnamed draws. The engine calls this when the block gets an answer."""
-        self._n_requests += 1
-
     def _next_numbered_name(self, kind: str) -> str:
         """Return the next name, such as "round, request 2, rows 1". `kind` is "rows", "shared" or "section"."""
-        key = self._scope, self._n_requests, kind
+        key = self._scope, self.n_requests, kind
         self._n_generated_names[key] = self._n_generated_names.get(key, 0) + 1
-        return f"{self._scope}, request {self._n_requests}, {kind} {self._n_generated_names[key]}"
+        return f"{self._scope}, request {self.n_requests}, {kind} {self._n_generated_names[key]}"
 
     def _stream_name_and_arguments(self, name_or_number: Any, *numbers: Any) -> tuple[Any, ...]:
         """Return the name of the random stream for a call such as `normal`, followed by its numeric arguments.
@@ -292,4 +289,7 @@ class RoundDraws:
 
     def _to_device(self, drawn: NDArray, dtype: torch.dtype) -> torch.Tensor:
         """Move numbers to the device of the rows. They come from the CPU, so they are the same for every device."""
-        return torch.from_numpy(drawn).to(dtype).to(self._device)
+        numbers = torch.from_numpy(drawn)
+        if numbers.dtype is not dtype:
+            numbers = numbers.to(dtype)
+        return numbers if self._device is None or self._device.type == "cpu" else numbers.to(self._device)

@@ -1,13 +1,30 @@
-"""Decides when a run saves its state: after a number of rounds or units of time, or after some minutes."""
+"""The checkpoints of a run: when they are due, what they contain, and how a run continues from one."""
 
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from time import monotonic
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
+from fedsim.errors import RunError
+from fedsim.parallel.collectives import broadcast_scalar, gather_state, reduce_counts, scatter_state
+from fedsim.runtime.observing.framing import TRAFFIC
+from fedsim.system.memory import memory
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from numpy.typing import NDArray
+
+    from fedsim.engine.runner import Runner
+    from fedsim.results.journal import Journal
+    from fedsim.runtime.observing.framing import Framer
+    from fedsim.runtime.prepared import Prepared
+
+ATTRIBUTES = "model attributes"  # name in a checkpoint of the Python attributes that nodes have changed
 MINUTES = 10.0
 # Largest share of the running time that checkpoints take if the scenario does not say how often to save.
 MAX_SHARE_OF_TIME = 0.01
@@ -84,3 +101,73 @@ def _next_multiple(every: float, now: float) -> float:
         return count * every
     # `now / every` was rounded to just below a whole number, which made `count` one too small.
     return (count + 1) * every
+
+
+def save_state(
+    p: Prepared, runner: Runner, framer: Framer, journal: Journal | None, seconds: float, is_optional: bool
+) -> None:
+    """Write a checkpoint, and the frames so far. All ranks call this.
+
+    The checkpoint has the runner's state, the bytes that each edge has carried, and the Python attributes that nodes
+    have changed in their models. If it `is_optional`, and is too large or cannot be written, there is only a warning.
+    """
+    layout = p.layout
+    state = runner.save()
+    if is_optional and layout.size > 1:
+        # The ranks may run on many hosts, and rank 0 must hold the states of all.
+        n_bytes = reduce_counts({"bytes": sum(array.nbytes for array in state.values())}, layout)["bytes"]
+        if n_bytes > broadcast_scalar(memory() / 4, layout):
+            if journal:
+                _warn(f"the state of {n_bytes / 1e9:.1f} GB is large for the memory of rank 0")
+            return
+
+    gathered = gather_state(state, runner.row_names, layout)
+    traffic = framer.write_and_get_state()
+    node_states = p.problem.node_states
+    if node_states:
+        node_states.share(layout)
+    if gathered is None or journal is None:
+        return
+    try:
+        attributes = node_states.saved() if node_states else None
+        if attributes is not None:
+            gathered[ATTRIBUTES] = attributes
+        journal.checkpoint(gathered | traffic, seconds)
+    except RunError as error:
+        if not is_optional:
+            raise
+        _warn(str(error))
+
+
+def _warn(reason: str) -> None:
+    print(f"fedsim: no checkpoint was saved, and the run continues: {reason}", file=sys.stderr)
+
+
+class Start(NamedTuple):
+    """The number of a run's observations so far, their seconds, and the saved traffic of its frames."""
+
+    n_observed: int
+    seconds: float
+    traffic: NDArray[Any] | None
+
+
+def open_runner(p: Prepared, runner: Runner, journal: Journal | None, folder: Path, is_resumed: bool) -> Start:
+    """Open the runner's files, and return where the run starts: at its last checkpoint, or at the beginning."""
+    layout = p.layout
+    saved = {}
+    if is_resumed:
+        saved = scatter_state(journal.read_checkpoint() if journal else None, runner.row_names, layout) or {}
+    start = None
+    # A run that was interrupted before its first checkpoint has no saved state either.
+    if saved:
+        n_observed = int(saved.pop("journal.rows"))
+        start = Start(n_observed, float(saved.pop("journal.wall_seconds")), saved.pop(TRAFFIC, None))
+        if ATTRIBUTES in saved and p.problem.node_states:
+            p.problem.node_states.load(saved.pop(ATTRIBUTES))
+        runner.load(saved)
+
+    def largest_before_interruption(column: str) -> float:
+        return broadcast_scalar(journal.largest(column) if journal and is_resumed else 0.0, layout)
+
+    runner.open(folder, is_resumed, saved, largest_before_interruption)
+    return start or Start(n_observed=0, seconds=runner.start_seconds, traffic=None)

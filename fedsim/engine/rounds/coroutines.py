@@ -40,6 +40,8 @@ class Player:
     def __init__(self, run: Run, streams: Streams) -> None:
         self._run = run
         self._streams = streams
+        self._device = run.start.device
+        self._dtype = run.problem.dtype
         self._draws_by_block: Sequence[RoundDraws] = ()
 
     def play(self, step: int, start_or_round: Begin, inputs: list[Any], oracles: Sequence[BlockOracle]) -> list[Any]:
@@ -50,38 +52,31 @@ class Player:
             start_or_round: the algorithm's start or round. It gets a block's input, its oracle and its random draws.
             inputs: each block's input: its state or initial models. The list is emptied, to free the old states.
         """
-        self._draws_by_block = [self._draws(oracle.nodes, step) for oracle in oracles]
-        for oracle, draws in zip(oracles, self._draws_by_block, strict=True):
-            oracle.rng = draws
-            oracle.trained = ()  # Forget the models that local training has returned in the previous round.
-        coroutines = list(map(start_or_round, inputs, oracles, self._draws_by_block))
+        return drive(self._coroutines(step, start_or_round, inputs, oracles), self, _free_shared_copies)
+
+    def _coroutines(
+        self, step: int, start_or_round: Begin, inputs: list[Any], oracles: Sequence[BlockOracle]
+    ) -> list[Block]:
+        """Return the coroutine of each block, with the random numbers of this step. See `play` for the arguments."""
+        draws_by_block = []
+        for oracle in oracles:
+            oracle.rng = self._draws(oracle.nodes, step)
+            oracle.trained = ()
+            draws_by_block.append(oracle.rng)
+        self._draws_by_block = draws_by_block
+        coroutines = list(map(start_or_round, inputs, oracles, draws_by_block))
         inputs.clear()
-        return drive(coroutines, self, self._free_shared_copies)
-
-    def _free_shared_copies(self, finished_states: Sequence[Any]) -> None:
-        """Let the latest finished block use the shared fields of the first one, which frees its own copies.
-
-        `drive` calls this whenever a block finishes, with the states of all blocks that have finished so far.
-
-        Every block computes the same shared values. With one node in each block, all copies of a server's model would
-        take as much memory as a variable of all nodes.
-        """
-        first_state, latest_state = finished_states[0], finished_states[-1]
-        deduplicate_shared_fields([first_state, latest_state])
+        return coroutines
 
     def answer(self, requests: list[Any]) -> list[Any]:
-        """Return the network's answer to each block, and tell the blocks' random draws that a request has passed.
-
-        A draw without a name selects its random stream by its place in the round, such as "request 2, rows 1". So the
-        draws must count the requests.
-        """
+        """Return the network's answer to each block."""
         answers = self._run.network.answer(requests)
         for draws in self._draws_by_block:
-            draws.after_request()
+            draws.n_requests += 1
         return answers
 
     def _draws(self, nodes: NDArray[np.int64], step: int) -> RoundDraws:
-        return RoundDraws(self._streams, nodes, step, self._run.start.device, self._run.problem.dtype)
+        return RoundDraws(self._streams, nodes, step, self._device, self._dtype)
 
     def cloned_if_custom(self, tensor: torch.Tensor) -> torch.Tensor:
         """Protect a tensor that the engine needs again from changes in place by the algorithm.
@@ -115,6 +110,14 @@ class Player:
         """Continue from a checkpoint."""
 
 
+def _free_shared_copies(finished_states: Sequence[Any]) -> None:
+    """Let the latest finished block use the shared fields of the first one.
+
+    With one node in each block, all copies of a server's model would take as much memory as a variable of all nodes.
+    """
+    deduplicate_shared_fields([finished_states[0], finished_states[-1]])
+
+
 def drive(blocks: Sequence[Block], network: LocalNetwork | Player, on_result: OnResult | None = None) -> list[Any]:
     """Run the coroutine of each block to its end, let `network` answer their requests, and return their results.
 
@@ -128,12 +131,33 @@ def drive(blocks: Sequence[Block], network: LocalNetwork | Player, on_result: On
     """
     if blocks and not isinstance(blocks[0], COROUTINE_TYPES):
         raise InputError(f"{type(blocks[0]).__name__} returned by start or round. Define them by `async def`")
-    if len(blocks) == 1:
-        return [drive_one(blocks[0], network)]
     answers: list[Any] = [None] * len(blocks)
     while True:
-        requests, results = _resume_all(blocks, answers, on_result)
-        if not requests:  # All blocks have finished.
+        requests = []
+        results = []
+        budget_ends = []
+        for index, block in enumerate(blocks):
+            try:
+                requests.append(block.send(answers[index]))
+            except StopIteration as end:
+                results.append(end.value)
+                if on_result and len(blocks) > 1:
+                    on_result(results)
+            except Spent as end:
+                budget_ends.append(end)
+            except BaseException:
+                # Python would warn that the coroutines which have not started were never awaited.
+                for other in blocks:
+                    other.close()
+                raise
+
+        if budget_ends:
+            if len(budget_ends) == len(blocks):
+                raise budget_ends[0]
+            raise RunError(
+                f"blocks disagree: the budget ended for only {len(budget_ends)} of {len(blocks)}. {SAME_FLOW}"
+            )
+        if not requests:
             return results
         if results:
             raise RunError(
@@ -141,47 +165,8 @@ def drive(blocks: Sequence[Block], network: LocalNetwork | Player, on_result: On
                 f" {SAME_FLOW}"
             )
         answers = network.answer(requests)
-        del requests  # Their values can be freed while the blocks compute.
-
-
-def _resume_all(blocks: Sequence[Block], answers: list[Any], on_result: OnResult | None) -> tuple[list[Any], list[Any]]:
-    """Send each block's coroutine its answer, and run it until its next request or its end.
-
-    Return the requests of the coroutines that wait, and the results of those that have finished.
-
-    Raises:
-        Spent: a budget has ended for all blocks.
-        RunError: it has ended for only some of them.
-    """
-    requests = []
-    results = []
-    budget_ends = []
-    for block, answer in zip(blocks, answers, strict=True):
-        try:
-            requests.append(block.send(answer))
-        except StopIteration as end:
-            results.append(end.value)
-            if on_result is not None:
-                on_result(results)
-        except Spent as end:
-            budget_ends.append(end)
-        except BaseException:
-            # Close all coroutines, or Python would warn that those which have not started were never awaited.
-            for other in blocks:
-                other.close()
-            raise
-    if not budget_ends:
-        return requests, results
-    if len(budget_ends) < len(blocks):
-        raise RunError(f"blocks disagree: the budget ended for only {len(budget_ends)} of {len(blocks)}. {SAME_FLOW}")
-    raise budget_ends[0]
 
 
 def drive_one(block: Block, network: LocalNetwork | Player) -> Any:
-    """Run one coroutine to its end, let `network` answer its requests, and return its result."""
-    answer = None
-    try:
-        while True:
-            answer = network.answer([block.send(answer)])[0]
-    except StopIteration as end:
-        return end.value
+    """Run a single coroutine as `drive` does, and return its result."""
+    return drive([block], network)[0]

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -22,12 +22,13 @@ import torch
 from fedsim.api.problem import Minibatch, Problem
 from fedsim.api.requests import Mix
 from fedsim.columns import Counts
+from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine import states
 from fedsim.engine.feature_calls import FeatureCalls
 from fedsim.engine.network.answers import LocalNetwork, same_size
 from fedsim.engine.oracle import BlockOracle
 from fedsim.engine.rounds.coroutines import drive_one
-from fedsim.engine.rounds.per_cell import PerCell, merged
+from fedsim.engine.rounds.per_cell import PerCell, is_built_in, merged
 from fedsim.engine.sampling import draw
 from fedsim.engine.streams import START, RoundDraws, Streams
 from fedsim.parallel.machine import free_cores
@@ -35,8 +36,11 @@ from fedsim.system.memory import memory
 
 if TYPE_CHECKING:
     from fedsim.api.algorithm import Draws, Sampling, SyncAlgorithm
+    from fedsim.engine.feature import Run
     from fedsim.parallel.layout import Layout
 
+# Features that need nothing of a round but its counts and exchanges, which a stack keeps.
+STACKABLE_FEATURES = {"traffic", "budget"}
 N_TRIAL_ROUNDS = 3  # rounds that every cell computes itself
 SMALL = 1 << 12  # parameters of all nodes of a cell, above which further rows save too little
 MOST_BYTES = 256 << 20  # of the stored rounds
@@ -318,3 +322,60 @@ class Siblings:
     algorithms: Callable[[], Sequence[SyncAlgorithm]]
     cell: int = 0
     stack: Stack | None = None
+
+
+def is_stackable(run: Run, features: Collection[str]) -> bool:
+    """Return whether a run with these features is small and plain enough for a stack, and has no code of a user."""
+    if run.layout.size > 1 or run.algorithm.plays_in_cohorts or run.start.numel() > SMALL:
+        return False
+    has_built_in_problem = comes_with_fedsim(run.problem) and run.problem.is_compiled
+    return has_built_in_problem and STACKABLE_FEATURES.issuperset(features) and is_built_in(run.algorithm)
+
+
+class Copied(NamedTuple):
+    """A cell's state after a round of the stack, and its share of the round's time minus the time that it has used."""
+
+    state: Any
+    is_finite: bool
+    seconds: float
+
+
+class StackedCell:
+    """Lets one run take its rounds from the stack of its siblings. The first such run creates the stack.
+
+    Attributes:
+        n_cells: the number of cells in the stack, or 0 if this run has not taken a round from it.
+    """
+
+    def __init__(self, siblings: Siblings, run: Run, matrices: dict[str, Any], seed: int) -> None:
+        if not siblings.stack:
+            rounds = play_together(siblings.algorithms, run.problem, run.layout, matrices, run.start.clone(), seed)
+            siblings.stack = Stack(rounds)
+        self._stack: Stack | None = siblings.stack
+        self._cell = siblings.cell
+        self._run = run
+        self.n_cells = 0
+
+    def copy_round(self, k: int, state: Any) -> Copied | None:
+        """Count round k for the run, whose `state` is that before it. Return None if the run must compute it itself."""
+        if self._stack is None or k < N_TRIAL_ROUNDS:
+            return None
+        run = self._run
+        begun = time.perf_counter()
+        played = self._stack.after(k)
+        if played is None or not (self.n_cells or self._agrees_with(self._stack.after(k - 1), state)):
+            self._stack = None
+            return None
+        self.n_cells = len(played.states)
+        run.oracles[0].draws = played.draws
+        run.costs.charge(**played.costs)
+        for exchanged in run.network.hooks.exchanged:
+            for ends, sizes in played.exchanges:
+                exchanged(ends, sizes)
+        return Copied(played.states[self._cell], played.is_finite, played.seconds - (time.perf_counter() - begun))
+
+    def _agrees_with(self, played: Played | None, state: Any) -> bool:
+        """Return whether a round of the stack has ended with the run's own costs, minibatches and state."""
+        if played is None or played.counts != vars(self._run.counts) or played.draws != self._run.oracles[0].draws:
+            return False
+        return states.are_identical(played.states[self._cell], state)

@@ -1,4 +1,4 @@
-"""Explains why a run diverges: when its growth began, in which node and layer, and which step size to try.
+"""Notices that the metrics of a run diverge, and explains when the growth began, where, and which step size to try.
 
 At the end, all numbers of such a run are huge. The place is therefore taken from the first observation that is clearly
 worse than the start.
@@ -14,15 +14,38 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedsim.columns import ENORMOUS, column_of
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine.row_blocks import Models, in_blocks
-from fedsim.errors import InputError
+from fedsim.errors import Diverged, InputError
 from fedsim.parallel.transport import as_bytes
 
 if TYPE_CHECKING:
+    from fedsim.api.problem import Problem
+    from fedsim.runtime.observing.observations import Observation
     from fedsim.runtime.prepared import Prepared
 
 GROWTH_FACTOR = 10  # A metric has grown if it is this many times its lowest value, and above its first one.
+
+
+def refuse_diverged_row(row: Mapping[str, Any], problem: Problem) -> None:
+    """Raise `Diverged` if a value in a row of metrics is nan or enormous."""
+    # One sum settles the usual case quickly. A nan makes the sum nan, which is not below any bound.
+    if sum(map(abs, filter(None, row.values()))) < ENORMOUS:
+        return
+    for name, value in row.items():
+        if not isinstance(value, float) or abs(value) < ENORMOUS:
+            continue
+        # The privacy loss may be arbitrarily large, and an infinite objective may only mean a violated constraint.
+        is_objective = name.rpartition(".")[2] in ("loss", "suboptimality")
+        if column_of(name).kind == "budget" or (problem.has_composite and is_objective and value == math.inf):
+            continue
+        when = f"after round {row['round']}" if "round" in row else f"at time {row['time']:g}"
+        gradients = row["gradients"] + row["dual_gradients"]
+        raise Diverged(
+            f"{name} is {value:.3g} {when} ({gradients:,} gradients, {row['communications']:,} communications): the"
+            " run diverges"
+        )
 
 
 class DivergenceTracker:
@@ -46,28 +69,21 @@ class DivergenceTracker:
         self._last_clock = 0.0
         self._growth_sentence = ""
 
-    def update(self, x: Models, row: Mapping[str, Any]) -> None:
-        """Note what `explanation` will need from an observation with the models `x` and the metrics `row`.
-
-        This is the lowest value of the watched metric, and a sentence on the models when it first grew clearly. The
-        sentence is dropped if the metric falls back to its first value.
-        """
-        value = row.get(self._metric)
+    def update(self, observation: Observation) -> None:
+        """Keep the lowest value of the watched metric, and a sentence on the models when it first grew clearly."""
+        value = observation.row.get(self._metric)
         if value is None:
             return
-        is_first_observation = math.isnan(self._first_value)
-        if is_first_observation:
+        if math.isnan(self._first_value):
             self._first_value = value
-        time_column = self._prepared.kind.time_column
-        self._last_clock = row[time_column]
-        has_recovered = value <= self._first_value
-        if has_recovered:
+        self._last_clock = observation.now
+        if value <= self._first_value:
             self._growth_sentence = ""
         if value < self._lowest_value:
             self._lowest_value = value
             self._clock_of_lowest = self._last_clock
-        elif self._has_clearly_grown(value) and not self._growth_sentence:
-            self._growth_sentence = self._describe_growth(x, value)
+        elif not self._growth_sentence and self._has_clearly_grown(value):
+            self._growth_sentence = self._describe_growth(observation.models, value)
 
     def _has_clearly_grown(self, value: float) -> bool:
         """Return whether a value is NaN, or exceeds both the first value and `GROWTH_FACTOR` times the lowest one."""

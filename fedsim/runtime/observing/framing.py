@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from fedsim.engine.row_blocks import Models
     from fedsim.engine.runner import Runner
     from fedsim.runtime.observing.metrics import Observer
+    from fedsim.runtime.observing.observations import Observation
     from fedsim.runtime.prepared import Prepared
 
 MOST_FRAMES = 64  # frames of a run
@@ -141,31 +142,33 @@ class Framer:
         if self._prepared.layout.rank == 0:  # Only this rank stores frames.
             self._frame_by_observation = _read_earlier_frames(self._folder, n_observed)
 
-    def take(self, x: Models, clock: float) -> Frame | None:
-        """Count an observation, and return a snapshot (frame) of the models x if one is due. Only rank 0 gets it.
+    @property
+    def is_active(self) -> bool:
+        """Whether the run has frames."""
+        return self._max_frames > 0
 
-        Every `stride`-th observation has a frame.
-        """
+    def take(self, observation: Observation) -> None:
+        """Count an observation, and give every `stride`-th one a frame. Only rank 0 gets it."""
         # A run may be observed twice at the same round or time, if a limit allows no further step. This counts once.
-        if clock == self._last_clock:
-            return None
-        observation = self._n_observed
-        self._n_observed += 1
-        self._last_clock = clock
-        if self._max_frames == 0:
-            return None
-        # Double the stride until all frames fit: those up to now, or up to the horizon if the run has planned for it.
-        last_observation = max(observation, self._n_planned_observations)
-        # Besides one frame per full stride, there is one for the start, and a spare one for the end of the run.
-        n_extra_frames = 2
-        while last_observation // self._stride + n_extra_frames > self._max_frames:
-            self._stride *= 2
-        return self._frame_of(x) if observation % self._stride == 0 else None
-
-    def keep(self, frame: Frame | None) -> None:
-        """Store the snapshot (frame) of a recorded observation, and rewrite the file from time to time."""
-        if frame is None:
+        if observation.now == self._last_clock:
             return
+        number = self._n_observed
+        self._n_observed += 1
+        self._last_clock = observation.now
+        # Double the stride until all frames fit: those up to now, or up to the horizon if the run has planned for it.
+        # Besides one frame per full stride, there is one for the start, and a spare one for the end of the run.
+        while max(number, self._n_planned_observations) // self._stride + 2 > self._max_frames:
+            self._stride *= 2
+        if number % self._stride == 0:
+            observation.frame = self._frame_of(observation.models)
+
+    def keep(self, observation: Observation) -> None:
+        """Store the frame of a recorded observation, if it has one."""
+        if observation.frame:
+            self._store(observation.frame)
+
+    def _store(self, frame: Frame) -> None:
+        """Store a frame, and rewrite the file from time to time."""
         # A frame may be stored some time after it was taken, so its own stride counts, and not the current one.
         if frame.stride != self._last_stored_stride:
             # The stride has grown, so drop the earlier frames that lie between its multiples.
@@ -183,8 +186,8 @@ class Framer:
         """Add the frame of the last observation, if it is missing."""
         last_observation = self._n_observed - 1
         has_frame_already = last_observation % self._stride == 0
-        if self._max_frames > 0 and not has_frame_already:
-            self.keep(self._frame_of(self._runner.models()))
+        if self.is_active and not has_frame_already and (frame := self._frame_of(self._runner.models())):
+            self._store(frame)
 
     def write_and_get_state(self) -> dict[str, NDArray[Any]]:
         """Write the frames, and return what a checkpoint needs to continue them."""

@@ -58,6 +58,7 @@ class MetricTimes:
             if interval < every:
                 raise InputError(f"record.intervals: got {interval:g} for {key}. Use at least record.every, {every:g}")
         self._intervals = {metric: intervals[key] for metric, key in key_by_metric.items()}
+        self.has_intervals = bool(self._intervals)
         self._every = every
         self._is_first_observation = True
         self.seconds = dict.fromkeys(names, 0.0)  # the real time that each metric has taken so far

@@ -24,6 +24,7 @@ from fedsim.runtime.run_json import has_personal_models
 if TYPE_CHECKING:
     from fedsim.engine.runner import Runner
     from fedsim.runtime.observing.metrics import Observer
+    from fedsim.runtime.observing.observations import Observation
     from fedsim.runtime.prepared import Prepared
 
 MOST_NODE_MODEL_BYTES = 1 << 30  # largest total size in bytes for which the models of all nodes are saved
@@ -66,9 +67,14 @@ class ModelSaver:
         values = read_metrics(self._folder)[self._metric].to_pylist()[:n_observed]
         return max((self._sign * value for value in values if value is not None), default=math.nan)
 
-    def save_if_best(self, x: Models, row: dict[str, Any]) -> None:
-        """Save the mean of the models x if they are the best so far. `row` has their metrics by name."""
-        value = None if self._metric is None else row.get(self._metric)
+    @property
+    def keeps_best(self) -> bool:
+        """Whether the scenario asks for the best model."""
+        return self._metric is not None
+
+    def save_if_best(self, observation: Observation) -> None:
+        """Save the mean of the observed models if they are the best so far."""
+        value = observation.row.get(str(self._metric))
         if value is None:
             return
         score = self._sign * value  # The sign makes higher scores better.
@@ -76,7 +82,7 @@ class ModelSaver:
         if has_earlier_model and score <= self._best_score:
             return
         self._best_score = score
-        mean = self._observer.server_or_mean_model(x)
+        mean = self._observer.server_or_mean_model(observation.models)
         if self._prepared.layout.rank == 0:
             write_rows(self._folder / BEST_FILE, self._without_private_variables(mean[0].numpy()))
 

@@ -1,0 +1,225 @@
+"""Observes a run: when observations are due, the row of each, and whether it ends the run."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from fedsim.columns import CLOCKS, COUNTS, column_of, recorded_as
+from fedsim.engine.rounds.run import Rounds
+from fedsim.errors import InputError
+from fedsim.parallel.collectives import reduce_counts
+from fedsim.runtime.observing.divergence import refuse_diverged_row
+from fedsim.runtime.observing.metric_times import MetricTimes
+from fedsim.runtime.observing.metrics import Evaluation, Observer
+from fedsim.runtime.observing.scores import Scores
+
+if TYPE_CHECKING:
+    from fedsim.engine.features.guard import Guard
+    from fedsim.engine.row_blocks import Models
+    from fedsim.engine.runner import Runner
+    from fedsim.runtime.observing.framing import Frame
+    from fedsim.runtime.prepared import Prepared
+
+TIME_TOLERANCE = 1e-9  # allows for rounding errors in simulated times
+# With more observations, only the last one has the exact epsilon, because the accountant would take most of the time.
+MOST_EXACT_EPSILONS = 1000
+
+
+@dataclass(slots=True)
+class Observation:
+    """One observation of a run.
+
+    Attributes:
+        target: the round or time for which it was planned.
+        now: the round or time of the run. It is before `target` if a budget has stopped the run.
+        row: the metrics and counts, by the names of their columns.
+        models: the models of this rank's nodes, `[rows, dim + buffers]`.
+        missing: the metrics that are due, but postponed.
+        reason_to_stop: why the run ends here, before its horizon; None: it does not.
+        is_last: whether the run ends here.
+        frame: the snapshot of the graph, if this observation has one.
+        ends_group: False if the next observation is recorded right after this one.
+    """
+
+    target: float
+    now: float
+    row: dict[str, Any]
+    models: Models
+    missing: Sequence[str]
+    reason_to_stop: str | None
+    is_last: bool
+    frame: Frame | None = None
+    ends_group: bool = True
+
+
+class Gauge:
+    """Makes the observations of a runner. All ranks call it together.
+
+    Attributes:
+        horizon: the round or time at which the run ends at the latest.
+    """
+
+    def __init__(self, p: Prepared, runner: Runner, observer: Observer) -> None:
+        stop = p.scenario.stop or {}
+        self.observer = observer
+        observer.model_by_name = runner.models
+        self.horizon = min(float(p.scenario.schedule["horizon"]), *(stop.get(clock, math.inf) for clock in CLOCKS))
+        self._every = float(p.scenario.record.get("every", 1.0))
+        self._scenario = p.scenario
+        self._runner = runner
+        self._layout = p.layout
+        self._time_column = p.kind.time_column
+        self._as_recorded = round if p.kind.in_rounds else float
+        self._stop = stop
+        self._guard: Guard | None = None  # the privacy guard, if it only computes bounds before the last row
+        self._taken_names = {self._time_column, *observer.names, *COUNTS, "wall_seconds"}
+        self._clashing_names: Sequence[str] = ()
+
+        # Each condition is (its name, its column, whether the run stops above the bound, the bound). The privacy budget
+        # is checked earlier, each time before a noisy value is published.
+        self._conditions = []
+        for name, bound in stop.items():
+            column = recorded_as(name)
+            if name != "epsilon":
+                stops_above = column_of(column).kind != "metric" or p.scenario.higher_is_better(column)
+                self._conditions.append((name, column, stops_above, bound))
+
+    def defer_exact_epsilon(self) -> None:
+        """If a private run has many observations, give all but the last one an upper bound of epsilon."""
+        if self.horizon > MOST_EXACT_EPSILONS * self._every and isinstance(self._runner, Rounds):
+            self._guard = self._runner.feature("guard")
+        if self._guard:
+            self._guard.upper_bound_until = self.horizon
+
+    def times(self, n_skipped: int = 0) -> Iterator[float]:
+        """Yield 0, every, 2 every, ... up to and including the horizon, without the first `n_skipped`."""
+        # Without the tolerance, a quotient that is rounded to just above a whole number would add an observation.
+        n_intervals = math.ceil(self.horizon / self._every - TIME_TOLERANCE)
+        for k in range(n_skipped, n_intervals + 1):
+            yield min(k * self._every, self.horizon)
+
+    def observe(self, target: float, seconds: float, postponed: Sequence[str] = ()) -> Observation:
+        """Observe the runner, which has taken `seconds` so far. The `postponed` metrics are left for the caller."""
+        runner = self._runner
+        observer = self.observer
+        now = min(target, runner.now)
+        is_at_horizon = now >= self.horizon
+        # A metric with a longer interval (`record.intervals`) stays empty if it is not due.
+        skipped = observer.times.skipped_at(now) if observer.times.has_intervals and not is_at_horizon else ()
+
+        models = runner.models()
+        row = {self._time_column: self._as_recorded(now), **observer(models, (*skipped, *postponed))}
+        if quantities := runner.state_metrics():
+            row |= self._as_columns(quantities)
+        row |= reduce_counts(vars(runner.counts), self._layout)
+        row["wall_seconds"] = seconds
+
+        reason = self._reason_to_stop(row) if self._conditions or runner.reason or runner.reached_limit else None
+        is_last = is_at_horizon or bool(reason)
+        if is_last and skipped:
+            row |= observer(models)
+        if is_last and self._guard and self._guard.upper_bound_until:
+            self._guard.upper_bound_until = None
+            row |= self._guard.columns()
+        missing = [name for name in postponed if name not in skipped] if skipped else postponed
+        return Observation(target, now, row, models, missing, reason, is_last)
+
+    def _as_columns(self, quantities: Mapping[str, float | None]) -> dict[str, float | None]:
+        """Return the runner's own quantities, with a prefix for those that are named like another column."""
+        self._clashing_names = [name for name in quantities if name in self._taken_names]
+        return {f"reported_{name}" if name in self._taken_names else name: value for name, value in quantities.items()}
+
+    def _reason_to_stop(self, row: dict[str, Any]) -> str | None:
+        """Return why the run must end at this row, such as "loss <= 0.1", or None."""
+        for name, column, stops_above, bound in self._conditions:
+            value = row[column]
+            if value is not None and (value >= bound if stops_above else value <= bound):
+                return f"{name} {'>=' if stops_above else '<='} {bound:g}"
+        budget = self._runner.reached_limit
+        if self._runner.reason or budget is None:
+            return self._runner.reason
+        # The engine may enforce a budget that is not among the scenario's conditions.
+        limit = f"{self._stop[budget]:g}" if budget in self._stop else "its limit"
+        return f"{budget}: the next step would exceed {limit}"
+
+    def notes(self) -> list[str]:
+        """Return the notes on the metrics, for readers of the results."""
+        renamed = [
+            f"the method's own {name} is recorded as reported_{name}, because fedsim has a column {name}"
+            for name in self._clashing_names
+        ]
+        return [*self.observer.notes, *renamed]
+
+
+def observations(p: Prepared, runner: Runner) -> Iterator[dict[str, Any]]:
+    """Start a runner, and yield the rows that `play` would record. The runner waits at each of them.
+
+    Raises:
+        Diverged: a value is not finite any more.
+    """
+    gauge = Gauge(p, runner, observer_of(p))
+    seconds = 0.0
+    previous = None
+    runner.start()
+    for target in gauge.times():
+        started = time.perf_counter()
+        runner.advance(target)
+        seconds += time.perf_counter() - started
+        observation = gauge.observe(target, seconds)
+        refuse_diverged_row(observation.row, p.problem)
+        # If a budget allowed no further step, only the wall time differs from the previous row.
+        untimed_row = {**observation.row, "wall_seconds": None}
+        if untimed_row != previous:
+            yield observation.row
+        previous = untimed_row
+        if observation.is_last:
+            break
+    runner.finish()
+
+
+def observer_of(p: Prepared) -> Observer:
+    """Return the observer of a run.
+
+    Raises:
+        InputError: a metric cannot be computed, or `stop` or `keep` names one that is not recorded.
+    """
+    scenario = p.scenario
+    record = scenario.record
+    best = (scenario.keep or {}).get("best")
+    algorithm_metrics = p.algorithm_metrics()
+    with scenario.origin.with_source_location("record"):
+        custom_scores = record.get("scores") or {}
+        scores = Scores(p.problem, p.layout, custom_scores, scenario.base, scenario.score_functions, p.device.name)
+        # The user must know if a decision depends on a custom score whose direction fedsim guesses.
+        scores.note_guesses([scenario.tuned_on, best or "", *(scenario.stop or {})])
+        prediction = getattr(p.algorithm, "prediction", None)
+        prediction = prediction if callable(prediction) else None
+        evaluation = Evaluation(tuple(p.algorithm.models()), scores, scenario.tuned_on, prediction)
+        observer = Observer(
+            p.problem,
+            p.layout,
+            names=record.get("metrics"),
+            step=record.get("step"),
+            own=algorithm_metrics,
+            attack=p.setting.adversary,
+            evaluation=evaluation,
+        )
+        observer.times = MetricTimes(observer.names, record.get("intervals") or {}, float(record.get("every", 1.0)))
+
+    recorded = [*observer.names, *COUNTS, "seconds", p.kind.time_column]
+    if p.setting.privacy:
+        recorded.append("epsilon")
+    if p.platform:
+        recorded.append("cluster_seconds")
+    for name in scenario.stop or {}:
+        if name not in recorded:
+            with scenario.origin.with_source_location("stop"):
+                raise InputError(f"stop.{name}: this run does not record it. Use one of {', '.join(recorded)}")
+    if best is not None and best not in observer.names:
+        with scenario.origin.with_source_location("keep"):
+            raise InputError(f"keep.best: {best!r} is not recorded. Use one of {', '.join(observer.names)}")
+    return observer
