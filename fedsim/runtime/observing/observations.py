@@ -15,6 +15,7 @@ from fedsim.parallel.collectives import reduce_counts
 from fedsim.runtime.observing.divergence import refuse_diverged_row
 from fedsim.runtime.observing.metric_times import MetricTimes
 from fedsim.runtime.observing.metrics import Evaluation, Observer
+from fedsim.runtime.observing.quantities import Quantities
 from fedsim.runtime.observing.scores import Scores
 
 if TYPE_CHECKING:
@@ -87,6 +88,11 @@ class Gauge:
             if name != "epsilon":
                 stops_above = column_of(column).kind != "metric" or p.scenario.higher_is_better(column)
                 self._conditions.append((name, column, stops_above, bound))
+
+    def confirm_quantities(self) -> None:
+        """Check the metrics that only the algorithm's `state_metrics` can provide. The runner must have started."""
+        if self.observer.quantities.exist:
+            self.observer.quantities.confirm(self._as_columns(self._runner.state_metrics()), self._scenario)
 
     def defer_exact_epsilon(self) -> None:
         """If a private run has many observations, give all but the last one an upper bound of epsilon."""
@@ -165,6 +171,7 @@ def observations(p: Prepared, runner: Runner) -> Iterator[dict[str, Any]]:
     seconds = 0.0
     previous = None
     runner.start()
+    gauge.confirm_quantities()
     for target in gauge.times():
         started = time.perf_counter()
         runner.advance(target)
@@ -198,7 +205,9 @@ def observer_of(p: Prepared) -> Observer:
         scores.note_guesses([scenario.tuned_on, best or "", *(scenario.stop or {})])
         prediction = getattr(p.algorithm, "prediction", None)
         prediction = prediction if callable(prediction) else None
-        evaluation = Evaluation(tuple(p.algorithm.models()), scores, scenario.tuned_on, prediction)
+        evaluation = Evaluation(
+            tuple(p.algorithm.models()), scores, scenario.tuned_on, prediction, Quantities(p.algorithm)
+        )
         observer = Observer(
             p.problem,
             p.layout,
@@ -220,6 +229,6 @@ def observer_of(p: Prepared) -> Observer:
             with scenario.origin.with_source_location("stop"):
                 raise InputError(f"stop.{name}: this run does not record it. Use one of {', '.join(recorded)}")
     if best is not None and best not in observer.names:
-        with scenario.origin.with_source_location("keep"):
+        with observer.quantities.may_provide(best), scenario.origin.with_source_location("keep"):
             raise InputError(f"keep.best: {best!r} is not recorded. Use one of {', '.join(observer.names)}")
     return observer
