@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, nullcontext
 from functools import partial
+from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -43,6 +44,7 @@ from fedsim.engine.row_blocks import Models, RowBlocks, as_tensor
 from fedsim.engine.runner import Runner
 from fedsim.engine.sampling import check
 from fedsim.engine.streams import START, Streams
+from fedsim.errors import Diverged
 from fedsim.parallel.collectives import reduce_counts
 from fedsim.parallel.layout import Layout
 
@@ -167,13 +169,35 @@ class Rounds(Runner):
         """Run rounds up to number `until`, or until a limit of the run is used up (`self.reached_limit`).
 
         Raises:
-            Diverged: a row is no longer finite.
+            Diverged: a row is no longer finite. The counts are those of the first round with such a row.
         """
+        if self._open_contexts and self._layout.size > 1:
+            self._advance_in_job(until)
+            return
         with _NO_CONTEXT if self._open_contexts else self._features.advancing():
             while self._round + 1 <= until and not self.reached_limit:
                 self._next_round()
+                self._check_states()
         if not self._is_checked:
             self._check_states()
+
+    def _advance_in_job(self, until: float) -> None:
+        """Run rounds as `advance` does. The ranks only agree on a divergence at the end, to avoid waiting for all."""
+        counts_by_round = {}
+        divergence = None
+        while self._round + 1 <= until and not self.reached_limit:
+            self._next_round()
+            counts_by_round.setdefault(self._round, self.counts.as_dict())
+            try:
+                self._check_states()
+            except Diverged as error:
+                divergence = divergence or (self._round, str(error))
+        if self._run.total(np.array([int(divergence is not None)]))[0]:
+            k, message = min(filter(None, self._layout.transport.gather_objects(divergence)), key=itemgetter(0))
+            self.counts.restore(counts_by_round[k])
+            error = Diverged(message)
+            error.on_all_ranks = True
+            raise error
 
     def _next_round(self) -> None:
         """Try the next round, and count it as completed unless it exceeds a limit of the run.
