@@ -17,7 +17,6 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -29,7 +28,7 @@ from fedsim.parallel.machine import prepare
 from fedsim.parallel.signals import stopped_on_sigterm
 from fedsim.results.folder import RUN, RunFolder
 from fedsim.runtime.user_hooks import HOOKS_ENV_VARIABLE
-from fedsim.study.pending import PAUSE_SECONDS, State, Until, claim, is_settled, simulate_folder
+from fedsim.study.pending import PAUSE_SECONDS, State, Until, claim, is_settled, simulate_claimed
 from fedsim.study.shipment import Shipment, shipped
 from fedsim.study.worker_pool import MOST_CACHED_OBJECTS
 from fedsim.system.locks import can_lock, is_abandoned
@@ -42,6 +41,9 @@ DEFAULT_JOBS = 100
 MOST_AT_ONCE = 100_000  # jobs that submitit may run at the same time, which is no limit in practice
 # Attempts in a row that neither end a run nor save a checkpoint, after which a sweep gives up.
 _MOST_FRUITLESS_ATTEMPTS = 2
+_POLL_SECONDS = 0.02  # between two questions whether a task is done
+# This file in a run's folder has the token of the task that simulates the run. It stays if the task ends meanwhile.
+TASK_FILE = ".task"
 # These tell a worker the user's hooks, and which code a copied folder may run.
 FORWARDED_VARIABLES = (HOOKS_ENV_VARIABLE, RESTRICTIONS_VARIABLE)
 # Runs share global random generators, so the threads of one worker take turns.
@@ -67,7 +69,7 @@ class Task:
         environment: the variables with the hooks that the command has named, and the code that a copied folder may run.
         version: the version of fedsim that has submitted the task.
         sweep: distinguishes sweeps, between which files may have changed.
-        token: distinguishes repeated tasks, which Dask would otherwise answer from its cache.
+        token: identifies the task. Without it, Dask would answer a repeated task from its cache.
     """
 
     folders: tuple[str, ...]
@@ -113,67 +115,207 @@ class Workers:
         objects = {str(folder.resolve()): _objects_of(run) for folder, run in runs.items()}
         message = "stopped by a signal; the tasks on the executor were cancelled"
         with stopped_on_sigterm(message), shipped(waiting[0].parent, objects) as shipment:
-            self._submit_until_ended(waiting, until, shipment, ended)
+            _Batches(self, waiting, until, shipment, ended).submit_until_ended()
 
-    def _submit_until_ended(
-        self, waiting: list[Path], until: Until | None, shipment: Shipment, on_ended: Callable[[Path], None]
-    ) -> None:
-        """Submit the waiting runs that no other command has locked, wait for them, and repeat until none is left.
 
-        A run leaves `waiting` when it has ended, or has reached the budget `until`. The `shipment` carries the user's
-        code and Python objects to the workers.
-        """
-        remove_ended_from_waiting = partial(_remove_and_report_ended, waiting, until, on_ended)
-        fruitless_attempts = 0
-        while waiting:
-            free = _recover_free_runs(waiting)
+class _Submitted:
+    """A task on the executor.
+
+    Attributes:
+        folders: its runs, in the order in which it tries them.
+        token: that of its `Task`.
+        checkpoints: for the replacement of another task, the `_checkpointed_seconds` at its submission.
+        error: why the task was lost, or why its worker was unsuitable.
+    """
+
+    def __init__(self, future: Any, folders: Sequence[Path], token: str) -> None:
+        self.folders = folders
+        self.token = token
+        self.checkpoints: Mapping[Path, float] | None = None
+        self.error = ""
+        self._future = future
+        # `result()` blocks if a future has no `done()`, and with submitit even for some seconds after a lost job.
+        self._reader = threading.Thread(target=self._read_result, daemon=True)
+
+    def _read_result(self) -> None:
+        try:
+            self.error = self._future.result()
+        except BaseException as error:  # Every executor has its own errors for lost workers.
+            self.error = f"{type(error).__name__}: {str(error).strip()}"
+
+    def wait(self, deadline: float) -> bool:
+        """Wait for the task until `time.monotonic()` reaches the deadline. Return whether the task has returned."""
+        if self._reader.ident is None:
+            while hasattr(self._future, "done") and not self._future.done():
+                if time.monotonic() >= deadline:
+                    return False
+                time.sleep(_POLL_SECONDS)
+            self._reader.start()
+        self._reader.join(max(deadline - time.monotonic(), 0))
+        return not self._reader.is_alive()
+
+    def cancel(self) -> None:
+        with suppress(Exception):
+            self._future.cancel()
+
+
+@dataclass
+class _Batches:
+    """Submits runs in batches of tasks. While a batch lasts, a task that returns without all results is replaced.
+
+    Attributes:
+        workers: the executor.
+        waiting: the runs that have neither ended nor reached the budget `until`.
+        until: the budget at which runs pause, if any.
+        shipment: the user's code and Python objects.
+        on_ended: called with the folder of each run that leaves `waiting`.
+        tasks: all tasks so far, by their tokens.
+    """
+
+    workers: Workers
+    waiting: list[Path]
+    until: Until | None
+    shipment: Shipment
+    on_ended: Callable[[Path], None]
+    tasks: dict[str, _Submitted] = field(default_factory=dict)
+
+    def submit_until_ended(self) -> None:
+        """Submit the waiting runs that no other command has locked, wait for them, and repeat until none is left."""
+        n_fruitless_batches = 0
+        while self.waiting:
+            free = _recover_free_runs(self.waiting)
             if not free:
                 # Other processes hold the remaining runs, or have just ended them.
                 time.sleep(PAUSE_SECONDS)
-                remove_ended_from_waiting()
+                self._report_ended_runs()
                 continue
-            seconds_by_run_before = _checkpointed_seconds(waiting)
-            futures = self._submit_attempt(free, until, shipment)
-            task_errors = _wait_for(futures, remove_ended_from_waiting)
+            before = _checkpointed_seconds(self.waiting)
+            default_jobs = DEFAULT_JOBS if _is_of_submitit(self.workers.executor) else len(free)
+            self._wait_for(self._submit(free, self.workers.jobs or default_jobs))
             # An ended run removes a key from this dictionary, and a new checkpoint changes a value. Both are progress.
-            has_progressed = _checkpointed_seconds(waiting) != seconds_by_run_before
-            fruitless_attempts = 0 if has_progressed else fruitless_attempts + 1
-            if fruitless_attempts == _MOST_FRUITLESS_ATTEMPTS:
-                raise _mark_killed_and_describe(waiting, task_errors)
+            n_fruitless_batches = n_fruitless_batches + 1 if _checkpointed_seconds(self.waiting) == before else 0
+            if n_fruitless_batches == _MOST_FRUITLESS_ATTEMPTS:
+                raise self._give_up()
 
-    def _submit_attempt(self, folders: Sequence[Path], until: Until | None, shipment: Shipment) -> list[Any]:
-        """Clear the earlier errors of these runs, and submit them, the untried ones first. Return the futures."""
-        ordered = _untried_first(folders)
-        _clear_earlier_errors(ordered)
-        return self._submit(ordered, until, shipment)
+    def _submit(self, folders: Sequence[Path], jobs: int) -> list[_Submitted]:
+        """Clear the earlier errors of these runs, and submit them in at most `jobs` tasks."""
+        # A run that was already tried may kill its worker again, and hold up the rest.
+        folders = sorted(folders, key=_was_tried)
+        for folder in folders:
+            _update_if_unlocked(folder, if_status_in=("interrupted", "failed"), error=None)
 
-    def _submit(self, folders: Sequence[Path], until: Until | None, shipment: Shipment) -> list[Any]:
-        """Submit the runs of these folders as tasks, one for each job of the executor, and return their futures.
-
-        The `shipment` has the user's code and Python objects.
-        """
-        executor: Any = self.executor
-        is_submitit = _is_of_submitit(executor)
-        default_jobs = DEFAULT_JOBS if is_submitit else len(folders)
-        jobs = min(self.jobs or default_jobs, len(folders))
-        tasks = self._tasks(folders, jobs, until, shipment)
+        shares = _shares_of_tasks(folders, min(jobs, len(folders)))
+        paths = {folder: str(folder.resolve()) for folder in folders}
+        environment = {name: os.environ[name] for name in FORWARDED_VARIABLES if name in os.environ}
+        executor: Any = self.workers.executor
+        submitted = []
         try:
             # In `batch()`, submitit collects the tasks, and submits them as one job array.
-            with executor.batch() if is_submitit else nullcontext():
-                return [executor.submit(advance, task) for task in tasks]
+            with executor.batch() if _is_of_submitit(executor) else nullcontext():
+                for share in shares:
+                    names = tuple(paths[folder] for folder in share)
+                    token = uuid.uuid4().hex
+                    task = Task(names, self.until, self.shipment, environment, __version__, self.workers._sweep, token)
+                    submitted.append(_Submitted(executor.submit(advance, task), share, token))
         except Exception as error:
             raise RunError(
-                f"executor: it accepts no tasks ({type(error).__name__}: {str(error).strip()}). Correct this, or"
-                f" use fewer than {jobs} jobs (--jobs). Then repeat the sweep, which keeps all results and checkpoints"
+                f"executor: it accepts no tasks ({type(error).__name__}: {str(error).strip()}). Correct this, or use"
+                f" fewer than {len(shares)} jobs (--jobs). Then repeat the sweep, which keeps all results and"
+                " checkpoints"
             ) from error
+        self.tasks |= {task.token: task for task in submitted}
+        return submitted
 
-    def _tasks(self, folders: Sequence[Path], jobs: int, until: Until | None, shipment: Shipment) -> list[Task]:
-        """Return one task for each job. A unique token keeps Dask from answering a repeated task from its cache."""
-        environment = {name: os.environ[name] for name in FORWARDED_VARIABLES if name in os.environ}
-        return [
-            Task(share, until, shipment, environment, version=__version__, sweep=self._sweep, token=uuid.uuid4().hex)
-            for share in _shares_of_tasks(folders, jobs)
-        ]
+    def _wait_for(self, active: list[_Submitted]) -> None:
+        """Wait until all tasks of a batch have returned or all runs have ended. Cancel the tasks that remain."""
+        returned: list[_Submitted] = []
+        pause = PAUSE_SECONDS
+        try:
+            while active and self.waiting:
+                deadline = time.monotonic() + pause
+                newly_returned = {task: None for task in active if task.wait(deadline)}
+                active = [task for task in active if task not in newly_returned]
+                returned += newly_returned
+
+                start = time.monotonic()
+                self._report_ended_runs()
+                if active:
+                    active += self._replace(returned)
+                # The disk may be shared with a whole cluster, so at most about a tenth of the time is spent on it.
+                pause = max(PAUSE_SECONDS, 10 * (time.monotonic() - start))
+        finally:
+            # Tasks that have just finished their last run need a moment to return.
+            deadline = time.monotonic() + PAUSE_SECONDS
+            for task in active:
+                if not task.wait(deadline):
+                    task.cancel()
+
+    def _replace(self, returned: list[_Submitted]) -> list[_Submitted]:
+        """Submit the unfinished runs of the `returned` tasks again, and return the new tasks.
+
+        A task only stays in `returned` while other processes, such as its dying worker, lock its unfinished runs. A
+        replacement that has made no progress is not replaced in turn: its runs wait for the next batch.
+        """
+        waiting = set(self.waiting)
+        unfinished = list(dict.fromkeys(folder for task in returned for folder in task.folders if folder in waiting))
+        seconds = _checkpointed_seconds(unfinished)
+
+        def deserves_replacement(task: _Submitted) -> bool:
+            if waiting.isdisjoint(task.folders):
+                return False
+            before = task.checkpoints
+            return before is None or any(seconds.get(folder) != before[folder] for folder in task.folders)
+
+        returned[:] = filter(deserves_replacement, returned)
+        replacements = []
+        # An error, as from a full queue, must not end the active tasks. The next batch raises it if it persists.
+        with suppress(RunError):
+            listed = {folder for task in returned for folder in task.folders}
+            free = _recover_free_runs([folder for folder in unfinished if folder in listed])
+            free_set = set(free)
+            n_returned = len(returned)
+            returned[:] = [task for task in returned if free_set.isdisjoint(task.folders)]
+            if free:
+                replacements = self._submit(free, jobs=n_returned - len(returned))
+        for task in replacements:
+            task.checkpoints = seconds
+        return replacements
+
+    def _report_ended_runs(self) -> None:
+        for folder in [folder for folder in self.waiting if _is_settled_and_unlocked(folder, self.until)]:
+            self.waiting.remove(folder)
+            self.on_ended(folder)
+
+    def _give_up(self) -> RunError:
+        """Mark the waiting runs whose tasks were lost as killed, each with its own reason. Return the error to raise.
+
+        A task may list many runs. Its end only concerns the run that it was simulating, or else its first one.
+        """
+        token_by_run = {folder: _token_in(folder) for folder in self.waiting}
+        task_by_first_run = {task.folders[0]: task for task in self.tasks.values()}
+        reasons = {}
+        for folder in self.waiting:
+            facts = RunFolder(folder).read_run()
+            ended_in_run = self.tasks.get(token_by_run[folder])
+            first_task = task_by_first_run.get(folder)
+            if facts["status"] in ("interrupted", "failed") and facts.get("error"):
+                reasons[folder] = facts["error"]
+                continue
+            if ended_in_run:
+                reasons[folder] = ended_in_run.error or "its time ended before the first checkpoint"
+            elif first_task and first_task.error and first_task.token not in token_by_run.values():
+                reasons[folder] = first_task.error
+            else:
+                continue
+            # A run that no task has started stays waiting.
+            statuses = ("running", "interrupted", "killed", *(["waiting"] if ended_in_run else []))
+            _update_if_unlocked(folder, statuses, status="killed", error=f"its task was lost ({reasons[folder]})")
+
+        example, reason = next(iter(reasons.items()), (self.waiting[0], "no task has reached it"))
+        return RunError(
+            f"{len(self.waiting)} runs made no progress in two attempts, such as {example.name}: {reason}\nThe others"
+            " have ended. Repeat the sweep to try these again"
+        )
 
 
 def _is_of_submitit(executor: Executor) -> bool:
@@ -182,96 +324,32 @@ def _is_of_submitit(executor: Executor) -> bool:
     return submitit is not None and isinstance(executor, submitit.Executor)
 
 
-def _shares_of_tasks(folders: Sequence[Path], jobs: int) -> list[tuple[str, ...]]:
+def _shares_of_tasks(folders: list[Path], jobs: int) -> list[list[Path]]:
     """Return the runs of each task, where `jobs` is the number of tasks.
 
     With fewer tasks than runs, every task lists all runs, from a different starting point, and locks prevent duplicate
     work. With one task per run, or on a disk without locks, the runs are dealt out in turn.
     """
-    names = tuple(str(folder.resolve()) for folder in folders)
-    if jobs == len(names) or not can_lock(folders[0]):
-        return [names[k::jobs] for k in range(jobs)]
+    if jobs == len(folders) or not can_lock(folders[0]):
+        return [folders[k::jobs] for k in range(jobs)]
     # With 4 runs and 2 tasks, the orders are 0, 1, 2, 3 and 2, 3, 0, 1.
-    starts = [k * len(names) // jobs for k in range(jobs)]
-    return [names[start:] + names[:start] for start in starts]
+    starts = [k * len(folders) // jobs for k in range(jobs)]
+    return [folders[start:] + folders[:start] for start in starts]
 
 
-def _remove_and_report_ended(waiting: list[Path], until: Until | None, on_ended: Callable[[Path], None]) -> bool:
-    """Remove the runs that have ended from `waiting`, and report them. Return whether none is left."""
-    settled = [folder for folder in waiting if _is_settled_and_unlocked(folder, until)]
-    for folder in settled:
-        waiting.remove(folder)
-        on_ended(folder)
-    return not waiting
+def _was_tried(folder: Path) -> bool:
+    return RunFolder(folder).read_run()["status"] != "waiting" or (folder / TASK_FILE).exists()
 
 
-def _untried_first(folders: Sequence[Path]) -> list[Path]:
-    """Return the untried runs first. A run that was already tried may kill its worker again, and hold up the rest."""
-
-    def was_tried(folder: Path) -> bool:
-        return RunFolder(folder).read_run()["status"] != "waiting"
-
-    return sorted(folders, key=was_tried)
-
-
-def _clear_earlier_errors(folders: Sequence[Path]) -> None:
-    for folder in folders:
-        _update_if_unlocked(folder, if_status_in=("interrupted", "failed"), error=None)
+def _token_in(folder: Path) -> str:
+    """Return the token of the task that was simulating a run when it ended, or an empty text."""
+    with suppress(FileNotFoundError):
+        return (folder / TASK_FILE).read_text(encoding="utf-8")
+    return ""
 
 
 def _objects_of(run: Scenario) -> dict[str, Any]:
     return {name: vars(run.provided)[name] for name in run.objects}
-
-
-def _wait_for(futures: Sequence[Any], report_ended_runs: Callable[[], bool]) -> list[str]:
-    """Wait until all tasks have returned or all runs have ended, and return the errors of the tasks.
-
-    `report_ended_runs` is called from time to time, and returns whether all runs have ended. Tasks that still run after
-    the wait are cancelled.
-    """
-    errors: list[str] = []
-    # `future.result()` blocks, so a thread waits for it, while this one watches the folders.
-    waiter = threading.Thread(target=_gather_errors, args=(futures, errors), daemon=True)
-    waiter.start()
-    try:
-        _report_while_alive(waiter, report_ended_runs)
-    finally:
-        # Tasks that have just finished their last run need a moment to return.
-        waiter.join(PAUSE_SECONDS)
-        if waiter.is_alive():
-            _cancel_all(futures)
-    report_ended_runs()
-    return list(errors)  # This is a copy, since the thread may still append errors.
-
-
-def _cancel_all(futures: Sequence[Any]) -> None:
-    for future in futures:
-        with suppress(Exception):
-            future.cancel()
-
-
-def _gather_errors(futures: Sequence[Any], errors: list[str]) -> None:
-    """Wait for each task, and append the reason to `errors` if it was lost or its worker was unsuitable."""
-    for future in futures:
-        try:
-            if reason := future.result():
-                errors.append(reason)
-        except BaseException as error:  # Every executor has its own errors for lost workers.
-            errors.append(f"{type(error).__name__}: {str(error).strip()}")
-
-
-def _report_while_alive(waiter: threading.Thread, report_ended_runs: Callable[[], bool]) -> None:
-    """Call `report_ended_runs` from time to time, until all runs have ended, or the thread `waiter` has."""
-    reading_seconds = 0.0
-    while waiter.is_alive():
-        # The disk may be shared with a whole cluster, so at most about a tenth of the time is spent on reading it.
-        pause_seconds = max(PAUSE_SECONDS, 10 * reading_seconds)
-        waiter.join(pause_seconds)
-        start_time = time.perf_counter()
-        have_all_ended = report_ended_runs()
-        if have_all_ended:
-            return
-        reading_seconds = time.perf_counter() - start_time
 
 
 def _is_settled_and_unlocked(folder: Path, until: Until | None) -> bool:
@@ -322,41 +400,6 @@ def _checkpointed_seconds(folders: Sequence[Path]) -> dict[Path, float]:
     }
 
 
-def _mark_killed_and_describe(folders: Sequence[Path], task_errors: Sequence[str]) -> RunError:
-    """Give up on runs that made no progress in two attempts, and return the error to raise.
-
-    The first run serves as the example in the message. `task_errors` are the errors that the executor has reported.
-    """
-    example = folders[0]
-    reason = _reason_for_no_progress(example, task_errors)
-    # A run that has recorded no error was ended from outside, together with its task. It gets the example's reason.
-    killed_runs = [folder for folder in folders if not _recorded_error(folder)]
-    for folder in killed_runs:
-        _mark_killed(folder, reason)
-    return RunError(
-        f"{len(folders)} runs made no progress in two attempts, such as {example.name}: {reason}\nThe others have"
-        " ended. Repeat the sweep to try these again"
-    )
-
-
-def _reason_for_no_progress(folder: Path, task_errors: Sequence[str]) -> str:
-    """Return the error that a run has recorded, or else the first one that the executor has reported, or a guess."""
-    if error := _recorded_error(folder):
-        return error
-    return task_errors[0] if task_errors else "its time ended before the first checkpoint"
-
-
-def _recorded_error(folder: Path) -> str | None:
-    return RunFolder(folder).read_run().get("error")
-
-
-def _mark_killed(folder: Path, reason: str) -> None:
-    """Record that the task of a running or interrupted run was lost, unless another process has taken the run."""
-    _update_if_unlocked(
-        folder, if_status_in=("running", "interrupted"), status="killed", error=f"its task was lost ({reason})"
-    )
-
-
 def _object_cache_of(sweep: str) -> dict[str, Any]:
     """Return the problems and topologies that this worker has built for a sweep. Those of other sweeps are dropped."""
     if sweep not in _cache_by_sweep:
@@ -376,23 +419,25 @@ def advance(task: Task) -> str:
         object_cache = _object_cache_of(task.sweep)
         with task.shipment.opened() as objects_by_folder:
             for folder in task.folders:
-                _simulate_in_worker(Path(folder), objects_by_folder.get(folder, {}), object_cache, task.until)
+                _simulate_in_worker(Path(folder), objects_by_folder.get(folder, {}), object_cache, task)
     return ""
 
 
-def _simulate_in_worker(
-    folder: Path, objects: Mapping[str, Any], object_cache: dict[str, Any], until: Until | None
-) -> None:
+def _simulate_in_worker(folder: Path, objects: Mapping[str, Any], object_cache: dict[str, Any], task: Task) -> None:
     """Simulate the run in `folder` with the script's Python `objects`, unless it has already recorded an error."""
     if len(object_cache) > MOST_CACHED_OBJECTS:
         object_cache.clear()
     facts = RunFolder(folder).read_run()
-    has_recorded_error = facts["status"] in ("failed", "interrupted") and facts.get("error")
-    if has_recorded_error:
+    if facts["status"] in ("failed", "interrupted") and facts.get("error"):
         # Other tasks may list this run, too, and would all repeat it. The submitting process decides on a retry.
         return
-    # The cache identifies objects by address, which a later task may reuse. So runs with objects bypass it.
-    simulate_folder(folder, shared={} if objects else object_cache, until=until, objects=objects)
+    with claim(folder, task.until) as state:
+        if state is State.ACQUIRED:
+            with suppress(OSError):  # The run itself reports a full disk.
+                (folder / TASK_FILE).write_text(task.token, encoding="utf-8")
+            # The cache identifies objects by address, which a later task may reuse. So runs with objects bypass it.
+            simulate_claimed(folder, shared={} if objects else object_cache, until=task.until, objects=objects)
+            (folder / TASK_FILE).unlink(missing_ok=True)
 
 
 def _set_up_worker(task: Task) -> None:

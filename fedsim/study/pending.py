@@ -381,6 +381,23 @@ def simulate_folder(
     Returns:
         The outcome of locking the run. Only with `ACQUIRED` has this call simulated it.
     """
+    with claim(folder, until) as state:
+        if state is State.ACQUIRED:
+            simulate_claimed(folder, scenario, shared, progress, errors, until, objects, siblings)
+    return state
+
+
+def simulate_claimed(
+    folder: Path,
+    scenario: Scenario | None = None,
+    shared: dict[str, Any] | None = None,
+    progress: Progress | None = None,
+    errors: list[Exception] | None = None,
+    until: Until | None = None,
+    objects: Mapping[str, Any] | None = None,
+    siblings: Siblings | None = None,
+) -> None:
+    """Do the work of `simulate_folder` in a folder that `claim` has acquired."""
     from fedsim.study.single_run import run_one
 
     def attempt() -> Exception | None:
@@ -394,15 +411,11 @@ def simulate_folder(
             return error
         return None
 
-    with claim(folder, until) as state:
-        if state is not State.ACQUIRED:
-            return state
+    error = attempt()
+    if error and _deserves_second_attempt(error):
         error = attempt()
-        if error and _deserves_second_attempt(error):
-            error = attempt()
-        if error:
-            _report_failure(error, folder, scenario, errors)
-    return state
+    if error:
+        _report_failure(error, folder, scenario, errors)
 
 
 def _deserves_second_attempt(error: Exception) -> bool:

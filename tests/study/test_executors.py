@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,6 +17,8 @@ import torch
 import fedsim
 from fedsim.algorithms.sgd import DecentralizedSGD
 from fedsim.errors import InputError, RunError
+from fedsim.results.folder import RunFolder
+from fedsim.runtime.play import play
 from fedsim.scenario.fingerprint import fingerprint
 
 BASE = {
@@ -57,6 +60,101 @@ def test_lost_tasks_are_submitted_again_but_not_for_ever(tmp_path):
     study = fedsim.sweep(GRID, folder=tmp_path, executor=executor, jobs=2)
     assert executor.tasks == 4
     assert study.runs[2].digest == fedsim.run(BASE, overrides=["algorithm.eta=0.05"], folder=tmp_path / "one").digest
+
+
+class Death(BaseException):
+    """Ends a task as a kill does: the run cannot record it."""
+
+
+class Mortal:
+    """An executor that calls each task at once, and reports how it has died."""
+
+    def submit(self, function, *arguments):
+        future = Future()
+        try:
+            future.set_result(function(*arguments))
+        except Death as death:
+            future.set_exception(OSError(*death.args))
+        return future
+
+
+@pytest.mark.parametrize("jobs", [None, 1, 2])
+def test_a_killed_run_shows_its_own_reason(tmp_path, monkeypatch, jobs):
+    """Two runs kill their tasks in different ways. Neither gets the other's reason, nor that of an earlier call."""
+    deaths = {}
+
+    def play_or_die(prepared, folder, *arguments, **options):
+        if reason := deaths.get(prepared.scenario.cell["algorithm.eta"]):
+            files = RunFolder(folder)
+            files.write_run(files.read_run() | {"status": "running"})
+            raise Death(reason)
+        return play(prepared, folder, *arguments, **options)
+
+    monkeypatch.setattr("fedsim.study.single_run.play", play_or_die)
+    for deaths in ({0.02: "no memory", 0.05: "host down"}, {0.02: "preempted", 0.05: "segfault"}):
+        with pytest.raises(RunError, match=f"2 runs made no progress.*such as eta-0.02.*: OSError: {deaths[0.02]}"):
+            fedsim.sweep(GRID, folder=tmp_path, executor=Mortal(), jobs=jobs)
+        runs = fedsim.load(tmp_path).runs
+        assert runs[1].facts["error"] == f"its task was lost (OSError: {deaths[0.02]})"
+        if jobs == 1 and deaths[0.05] == "segfault":  # The only task never gets past the other run.
+            assert "preempted" not in str(runs[2].facts.get("error"))
+        else:
+            assert runs[2].facts["error"] == f"its task was lost (OSError: {deaths[0.05]})"
+        assert runs[0].status == "finished"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("jobs", [None, 2])
+def test_a_lost_task_is_replaced_while_its_batch_is_active(tmp_path, jobs):
+    """The first task stays in the queue until the lost second one has been submitted again."""
+    futures, events = [], []
+
+    def end_first_task(event):
+        events.append(event)
+        if not futures[0].done():
+            futures[0].set_result("")
+
+    class Executor:
+        def submit(self, function, task):
+            futures.append(future := Future())
+            if len(futures) == 2:
+                future.set_exception(OSError("the host is down"))
+            elif len(futures) > 2:
+                future.set_result(function(task))
+                if len(futures) == (jobs or 3) + 1:
+                    end_first_task("replaced")
+            return future
+
+    timer = threading.Timer(20, end_first_task, ["gave up"])
+    timer.start()
+    study = fedsim.sweep(GRID, folder=tmp_path, executor=Executor(), jobs=jobs)
+    timer.cancel()
+    assert events == ["replaced"]
+    assert study.status == "finished"
+    assert not list(tmp_path.glob("*/.task"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_queue_full", [False, True])
+def test_a_failing_replacement_waits_for_the_next_batch(tmp_path, is_queue_full):
+    """It is not submitted over and over, and the active task is not cancelled."""
+    active, n_tasks = Future(), []
+
+    class Executor:
+        def submit(self, function, task):
+            if active.done():
+                return Inline().submit(function, task)
+            n_tasks.append(1)
+            if len(n_tasks) == 1:
+                threading.Timer(2, active.set_result, [""]).start()
+                return active
+            if is_queue_full and len(n_tasks) > 2:
+                raise OSError("too many jobs")
+            return Inline(lost=1).submit(function, task)
+
+    assert fedsim.sweep(GRID, folder=tmp_path, executor=Executor(), jobs=2).status == "finished"
+    assert len(n_tasks) == 3
+    assert not active.cancelled()
 
 
 def test_threads_are_no_executor(tmp_path):
