@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.errors import InputError, printable, quoted
-from fedsim.scenario.grid import RANGES, axes_of, value_as_text
+from fedsim.scenario.grid import RANGES, axes_of, distinguishing_titles
 from fedsim.scenario.learning_rate import LR, resolve_lr_key
 from fedsim.scenario.overrides import apply_in_place
 from fedsim.scenario.provided_objects import Provided
@@ -286,40 +286,14 @@ def _distinguishing_titles(key: str, values: Sequence[Any]) -> list[str]:
     For example, `{kind: ring, n: 8}` and `{kind: ring, n: 16}` get the titles `n = 8` and `n = 16`.
     """
     flat_values = [dict(_leaves(key, value)) for value in values]  # Each is a dictionary without nesting.
-    shown_keys = _differing_keys(flat_values)
     titles: list[str] = []
-    for flat_value in flat_values:
-        title = printable(_title_of(flat_value, shown_keys, fallback=key))
+    for flat_value, title in zip(flat_values, distinguishing_titles(flat_values), strict=True):
+        first_text = next((leaf for leaf in flat_value.values() if isinstance(leaf, str)), key)
+        title = printable(title or first_text)
         if title in titles:
             title = f"{title} ({len(titles) + 1})"
         titles.append(title)
     return titles
-
-
-def _differing_keys(sections: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Return the keys in which some of the sections differ, or all keys if the sections are equal."""
-    keys = list(dict.fromkeys(key for section in sections for key in section))
-    differing = [key for key in keys if len({repr(section.get(key)) for section in sections}) > 1]
-    return differing or keys
-
-
-def _title_of(leaves: Mapping[str, Any], shown: Sequence[str], fallback: str) -> str:
-    """Return a title such as `ring, n = 8` from the `shown` keys of `leaves`, a section's innermost values.
-
-    Texts appear alone, and other values with their keys. If no shown key has a value, the title is the first text in
-    `leaves`, or else `fallback`.
-    """
-    phrases = []
-    for key in shown:
-        leaf = leaves.get(key)
-        if isinstance(leaf, str):
-            phrases.append(leaf)
-        elif leaf is not None:
-            phrases.append(f"{key} = {value_as_text(leaf)}")
-    if title := ", ".join(phrases):
-        return title
-    texts = [leaf for leaf in leaves.values() if isinstance(leaf, str)]
-    return texts[0] if texts else fallback
 
 
 def _leaves(name: str, value: Any) -> Iterator[tuple[str, Any]]:

@@ -48,5 +48,7 @@ def _slug(text: str) -> str:
     """Turn a variant's name into a part of a folder's name: "FedAvg, lr=0.1" becomes "fedavg-lr-0.1"."""
     # Otherwise, 1e+06 would become 1e-06.
     without_plus_in_exponents = text.replace("e+", "e")
-    hyphenated = re.sub(r"[^A-Za-z0-9.]+", "-", without_plus_in_exponents)
+    # Otherwise, x=-1 would become the same as x=1.
+    with_signs = re.sub(r"(?<=[= ])-(?=\d)", "minus-", without_plus_in_exponents)
+    hyphenated = re.sub(r"[^A-Za-z0-9.]+", "-", with_signs)
     return hyphenated.strip("-.").lower()[:_MOST_SLUG_CHARACTERS] or "variant"

@@ -319,7 +319,9 @@ def _seed_word(count: int) -> str:
 def _axis_as_text(axis: Axis) -> str:
     """Return the values of a swept key in words, such as "around 0.1", "from 1 to 8" or "in [1, 2, 4]"."""
     if isinstance(axis, Around):
-        return f"around {axis.start:.3g}"
+        # The search rounds its values to three digits, but keeps those of a momentum such as 0.9999.
+        start = value_as_text(axis.start) if axis.momentum and axis.start > 0.999 else f"{axis.start:.3g}"
+        return f"around {start}"
     if isinstance(axis, Range):
         return f"from {value_as_text(axis.low)} to {value_as_text(axis.high)}"
     return f"in [{few(map(value_as_text, axis), _MOST_LISTED_VALUES)}]"

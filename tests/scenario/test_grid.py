@@ -7,8 +7,12 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+import fedsim
 from fedsim.errors import InputError
+from fedsim.results.comparison.grouping import grouped
 from fedsim.scenario.grid import axes_of, cells_of, edge_descriptions, from_command_line
+from fedsim.scenario.load import Study, load_study
+from fedsim.study.plan import plan_lines
 
 VALUES = st.one_of(st.integers(-100, 100), st.floats(-1e9, 1e9), st.text("abc", min_size=1, max_size=3))
 AXES = st.dictionaries(
@@ -42,6 +46,46 @@ def test_labels_tell_cells_apart(etas, counts):
     labels = [title for _, title in cells_of("DADAO", axes)]
     assert len(set(labels)) == len(labels)
     assert labels == ["DADAO"] or all(str(name).startswith("DADAO, ") for name in labels)
+
+
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [
+        (0.99999, "0.99999"),
+        (0.99985, "0.99985"),
+        (1 - 2**-20, "0.999999046326"),
+        (0.99999999999999, "0.99999999999999"),
+        (0.1 + 0.2, "0.3"),
+        (10**-1.5, "0.03162"),
+    ],
+)
+def test_a_label_does_not_pass_for_another_value(value, text):
+    """This also holds if the other value is not on the same axis. Only long, computed values are shortened."""
+    assert next(cells_of(None, axes_of({"algorithm.beta": [value, 0.5]})))[1] == f"beta={text}"
+
+
+def test_near_values_differ_in_folders_tables_and_panels(tmp_path):
+    """Folders keep the digits and the sign of a value, and values that differ in their last bit are two columns."""
+    values = [0.99999, 0.3, 0.1 + 0.2]
+    scenario = {
+        "topology": {"kind": "ring", "n": 3},
+        "problem": {"kind": "quadratic", "dim": 2},
+        "algorithm": {"kind": "decentralized_sgd", "eta": 0.1},
+        "schedule": {"horizon": 1},
+        "start": {"kind": "normal"},
+    }
+    runs = load_study(scenario | {"variants": {"x=1": {"sweep.start.scale": values[:2]}, "x=-1": {}}}).runs
+    assert [run.folder.partition("-seed")[0] for run in runs] == ["x-1-scale-0.99999", "x-1-scale-0.3", "x-minus-1"]
+    titles = [f"scale = {value}" for value in values]
+    study = fedsim.run(scenario | {"report": {"start.scale": values}}, folder=tmp_path)
+    assert list(grouped("table", [study], by="start.scale")) == titles
+    assert list(grouped("table", [study], by="start")) == titles
+
+
+def test_the_plan_shows_all_digits_of_a_momentum():
+    """The search starts at 0.99999, and not at 1."""
+    axes = axes_of({"algorithm.beta": {"around": 0.99999, "momentum": True}})
+    assert ("", "A: beta around 0.99999") in plan_lines(Study("s", (), axes={"A": axes}))
 
 
 def test_keys_that_end_alike_are_written_whole():

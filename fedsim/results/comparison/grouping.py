@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.errors import InputError, did_you_mean
 from fedsim.results.comparison.curves import EDGE_MARK, grid_edges_by_variant, variants
-from fedsim.scenario.grid import value_as_text
+from fedsim.scenario.grid import distinguishing_titles, value_as_text
 
 if TYPE_CHECKING:
     from fedsim.results.result import Result, StudyResult
@@ -245,31 +245,12 @@ def _titles(grouping_key: str, settings_by_folder: Mapping[Path, FlatSettings]) 
     A title shows the settings that differ between the runs, or all settings if none differs. If this leaves a title
     empty, it is "no topology" for the `grouping_key` "topology".
     """
-    all_settings = settings_by_folder.values()
-    keys = list(dict.fromkeys(key for settings in all_settings for key in settings))
-    differing = [key for key in keys if len({repr(settings.get(key)) for settings in all_settings}) > 1]
-    shown = differing or keys
-    return {folder: _title(settings, shown) or f"no {grouping_key}" for folder, settings in settings_by_folder.items()}
-
-
-def _title(settings: FlatSettings, shown_keys: Sequence[str]) -> str:
-    """Return a title such as `ring, n = 8` from some of the settings, which have dotted keys such as `topology.n`.
-
-    A string stands alone. Any other value follows the last part of its key.
-    """
-    parts = []
-    for key in shown_keys:
-        value = settings.get(key)
-        if isinstance(value, str):
-            parts.append(value)
-        elif value is not None:
-            short_key = key.rpartition(".")[2]
-            parts.append(f"{short_key} = {exact_text(value)}")
-    return ", ".join(parts)
+    titles = distinguishing_titles(list(settings_by_folder.values()), exact_text)
+    return {folder: title or f"no {grouping_key}" for folder, title in zip(settings_by_folder, titles, strict=True)}
 
 
 def exact_text(value: Any) -> str:
-    """Return a setting as text. A float has up to twelve digits, or a short form such as `1e+06` if that is exact."""
+    """Return a setting as text. A float has a short form such as `1e+06` if that is exact."""
     if isinstance(value, float):
         six_digit_text = f"{value:g}"
         loses_nothing = float(six_digit_text) == value
