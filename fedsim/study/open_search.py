@@ -46,7 +46,7 @@ def open_search(
     study: Study,
     folder: Path,
     create_folders: Callable[[Study], None],
-    simulate_runs: Callable[[Sequence[Scenario]], None],
+    simulate_runs: Callable[[Sequence[Scenario]], object],
     on_unused_trials: Callable[[int], None],
 ) -> tuple[Study, list[Choice]]:
     """Tune every variant with fedsim's own search, which is called open because it needs no fixed ranges.

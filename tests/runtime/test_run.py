@@ -467,19 +467,19 @@ def test_an_interrupted_study_is_read_and_resumed_to_its_own_digest(tmp_path):
 
 def test_a_study_killed_before_its_first_run_is_no_study_yet(tmp_path, monkeypatch):
     """Killed while the folders of its runs are made, it leaves no study of which half cannot be read: run it again."""
-    from fedsim.study import driver
+    from fedsim.study import study_files
 
-    write = driver.write_pending_run
+    write = study_files.write_pending_run
 
     def kill(scenario, folder):
         if scenario.seed == 1:
             raise KeyboardInterrupt
         write(scenario, folder)
 
-    monkeypatch.setattr(driver, "write_pending_run", kill)
+    monkeypatch.setattr(study_files, "write_pending_run", kill)
     with pytest.raises(KeyboardInterrupt):
         fedsim.run({**EVENTS, "seeds": 3}, folder=tmp_path / "out")
-    monkeypatch.setattr(driver, "write_pending_run", write)
+    monkeypatch.setattr(study_files, "write_pending_run", write)
     assert fedsim.run({**EVENTS, "seeds": 3}, folder=tmp_path / "out").status == "finished"
 
 

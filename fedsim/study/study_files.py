@@ -1,0 +1,110 @@
+"""Writes the files of a study: the folders of its runs, and `study.json` with the selected cells and the digests.
+
+Only rank 0 calls these functions. Each of them locks the study's folder, because other commands may work in it, too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from importlib.metadata import version
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from fedsim.results.comparison.tuning import Choice, as_facts
+from fedsim.results.folder import RUN, SCENARIO, from_json, to_json, write_facts
+from fedsim.results.result import STUDY, TUNING, StudyResult
+from fedsim.scenario.grid import as_written
+from fedsim.study.folder import refuse_results, write_study_digest
+from fedsim.study.outdated import reset_outdated_runs
+from fedsim.study.pending import write_pending_run
+from fedsim.study.plan import study_notes
+from fedsim.system.locks import alone
+
+if TYPE_CHECKING:
+    from fedsim.scenario.load import Study
+    from fedsim.scenario.scenario import Scenario
+
+
+def create_folders(study: Study, root: Path) -> None:
+    """Create the folder of every run, and then the study's file, so that the file only names existing folders.
+
+    With `select`, these are the tuning runs, which form a study of their own in a subfolder.
+    """
+    root.mkdir(parents=True, exist_ok=True)
+    with alone(root):
+        if not study.is_sweep:
+            # Another command may have started in this folder since it was chosen.
+            refuse_results(root)
+        if not study.select:
+            _write_pending_runs(study.runs, root, keep=study.is_sweep)
+            _write_study(study, root, study.runs, choices=[])
+            return
+
+        (root / TUNING).mkdir(exist_ok=True)
+        _write_pending_runs(study.tuning, root / TUNING)
+        facts = {"name": f"{study.name}, tuning", "claim": "", "runs": [run.folder for run in study.tuning]}
+        if study.reported:
+            facts["reported"] = study.reported
+        write_facts(root / TUNING / STUDY, {**facts, "sweep": {"axes": _axes_as_written(study)}})
+        # An existing file of the same scenario and overrides stays, and keeps its selection.
+        if not (root / STUDY).exists() or StudyResult(root).facts.get("source") != from_json(to_json(study.source)):
+            _write_study(study, root, runs=[], choices=[])
+
+
+def write_selection(study: Study, root: Path, runs: Sequence[Scenario], choices: Sequence[Choice]) -> None:
+    """Create the folders of the selected `runs`, and record the choices of the tuning."""
+    with alone(root):
+        _write_pending_runs(runs, root)
+        _write_study(study, root, runs, choices)
+
+
+def write_digests(root: Path, tuning: Sequence[Scenario] = ()) -> None:
+    """Write the hash of a study's results, and first that of its tuning runs, if any."""
+    with alone(root):
+        if tuning:
+            write_study_digest(StudyResult(root / TUNING))
+        write_study_digest(StudyResult(root), [root / TUNING / run.folder for run in tuning])
+
+
+def _write_pending_runs(runs: Sequence[Scenario], root: Path, keep: bool = True) -> None:
+    """Create the folders of runs. If `keep` is true, folders that exist already keep their results.
+
+    Sweeps can keep results, because the name of each folder has a hash of the run's settings.
+    """
+    if keep:
+        # The hash misses further files that custom code loads while it runs. Reset the runs in which these changed.
+        reset_outdated_runs(runs, root)
+    for run in runs:
+        folder = root / run.folder
+        is_reused = keep and (folder / RUN).exists() and (folder / SCENARIO).exists()
+        if not is_reused:
+            write_pending_run(run, folder)
+
+
+def _write_study(study: Study, root: Path, runs: Sequence[Scenario], choices: Sequence[Choice]) -> None:
+    """Write `study.json`, which lists these runs and the choices of the tuning."""
+    facts: dict[str, Any] = {"name": study.name, "claim": study.claim, "runs": [run.folder for run in runs]}
+    if study.reported:
+        facts["reported"] = study.reported
+    if study.is_sweep:
+        facts |= {
+            "sweep": {"axes": _axes_as_written(study), "open": study.uses_builtin_search},
+            "source": dict(study.source),
+        }
+    if notes := study_notes(study):
+        facts["notes"] = notes
+    if study.baselines:
+        facts["baselines"] = {key: study.baselines[key] for key in ("own", "left_out")}
+
+    if study.select:
+        facts["select"] = as_facts(study.select, sorted({run.seed for run in study.tuning}), choices)
+        if study.select.trials and choices:
+            searcher = "scipy" if study.uses_builtin_search else "optuna"
+            facts["versions"] = {searcher: version(searcher)}
+    elif study.question:  # A study that tunes nothing may still state what it compares.
+        facts["question"] = dict(study.question)
+    write_facts(root / STUDY, facts)
+
+
+def _axes_as_written(study: Study) -> dict[str, Any]:
+    return {variant or study.name: as_written(axes) for variant, axes in study.axes.items()}

@@ -1,0 +1,96 @@
+"""Reports the progress of a sweep: how many runs have ended and failed, and the best cell of each variant so far."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from fedsim.errors import InputError
+from fedsim.parallel.collectives import connected
+from fedsim.results.comparison.choices import default_metric
+from fedsim.results.comparison.curves import is_maximised
+from fedsim.results.comparison.question import Question
+from fedsim.results.comparison.tuning import score_of, shown_value
+from fedsim.results.result import TUNING, Result
+
+if TYPE_CHECKING:
+    from fedsim.runtime.play import Progress
+    from fedsim.scenario.load import Study
+
+DISPLAY = "cells"  # the name under which a progress hook sees a sweep
+
+
+class SweepProgress:
+    """Is called with the folder of each run that has ended, and informs the hook `progress` on rank 0."""
+
+    def __init__(self, progress: Progress | None, study: Study, root: Path) -> None:
+        self._progress = progress if connected().rank == 0 else None
+        self._study = study
+        # In a sweep, `run.variant` is the title of the cell, such as `fedavg, lr=0.1`.
+        titles_with_seeds = {(run.variant, run.seed) for run in study.tuning or study.runs}
+        self._n_seeds_by_title = Counter(title for title, _ in titles_with_seeds)
+        # The cells of a search are not known in advance, but all have the same seeds.
+        self._n_seeds_of_search = max(self._n_seeds_by_title.values(), default=0)
+
+        self._total = len(study.runs)
+        if study.select:
+            n_cells = sum(map(study.select.n_cells_tried, study.axes.values()))
+            self._total = n_cells * len({run.seed for run in study.tuning}) + count_final_runs(study)
+
+        # Without `select`, the first run with results supplies a default metric.
+        self._question = Question.of(study.select) if study.select else None
+        self._status_by_folder: dict[Path, str] = {}
+        self._runs_by_title: dict[str, list[Result]] = {}  # of the cells whose seeds have not all ended
+        self._best_by_variant: dict[str, tuple[list[float], dict[str, Any]]] = {}  # score and cell
+        if start := getattr(self._progress, "start", None):
+            start(DISPLAY, {"runs": self._total, "folder": root})
+
+    def reduce_total(self, n_unused_cells: int) -> None:
+        """Lower the expected number of runs, because a search has converged without trying all its cells."""
+        self._total -= n_unused_cells * self._n_seeds_of_search
+
+    def __call__(self, folder: Path) -> None:
+        run = Result(folder)
+        if not self._progress or folder in self._status_by_folder or run.status in ("waiting", "interrupted"):
+            return
+        self._status_by_folder[folder] = run.status
+        # With `select`, only the tuning runs compete. The others repeat the selected cells on new seeds.
+        if run.status != "pruned" and (not self._study.select or run.folder.parent.name == TUNING):
+            self._compare_with_best(run)
+
+        statuses = list(self._status_by_folder.values())
+        details: dict[str, Any] = {"failed": statuses.count("failed")}
+        if question := self._question:
+            best = {name: (cell, shown_value(question, score)) for name, (score, cell) in self._best_by_variant.items()}
+            details |= {"metric": question.column, "best": best}
+        self._progress(DISPLAY, len(statuses), self._total, details)
+
+    def _compare_with_best(self, run: Result) -> None:
+        """Collect a run. Once its cell has all seeds, keep the cell if it is the best of its variant."""
+        if self._question is None and run.observations:
+            metric = default_metric([run])
+            self._question = Question(metric, is_maximised([run], metric))
+        runs_of_cell = self._runs_by_title.setdefault(run.variant, [])
+        runs_of_cell.append(run)
+        n_seeds = self._n_seeds_by_title[run.facts["variant"]] or self._n_seeds_of_search
+        if not self._question or len(runs_of_cell) != n_seeds:
+            return
+        del self._runs_by_title[run.variant]
+
+        # The entry "of" names the variant of a cell. If the study has no variants, the cells compete under its name.
+        cell = run.facts.get("cell", {})
+        variant = run.facts.get("of") or (self._study.name if cell else run.variant)
+        with suppress(InputError):  # A variant may lack the metric.
+            # A score is `[metric]`, or with a target `[seeds that miss it, cost, metric]`. Lower is better.
+            score = score_of(self._question, runs_of_cell)
+            best = self._best_by_variant.get(variant)
+            if math.isfinite(score[-1]) and (best is None or score < best[0]):
+                self._best_by_variant[variant] = score, cell
+
+
+def count_final_runs(study: Study) -> int:
+    """Return the number of runs after a tuning: one for each variant and seed, since only its best values are run."""
+    return len({(run.parent_variant, run.seed) for run in study.runs})
