@@ -19,7 +19,7 @@ from fedsim.errors import InputError, few, with_user_traceback
 from fedsim.parallel.collectives import connected
 from fedsim.parallel.machine import prepare as prepare_machine
 from fedsim.runtime.build import prepare
-from fedsim.runtime.observing.observations import observations
+from fedsim.runtime.observing.gauge import observations
 from fedsim.study.loading import Source, study_of
 
 if TYPE_CHECKING:

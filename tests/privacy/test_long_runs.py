@@ -19,7 +19,7 @@ def test_rows_bound_epsilon_and_the_last_one_is_exact(tmp_path, monkeypatch):
         if now == 45:
             raise KeyboardInterrupt
 
-    monkeypatch.setattr("fedsim.runtime.observing.observations.MOST_EXACT_EPSILONS", 10)
+    monkeypatch.setattr("fedsim.runtime.observing.gauge.MOST_EXACT_EPSILONS", 10)
     rough = fedsim.run(sections, folder=tmp_path / "rough").column("epsilon")
     with pytest.raises(KeyboardInterrupt):
         fedsim.run(sections, folder=tmp_path / "resumed", progress=interrupt)

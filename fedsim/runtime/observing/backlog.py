@@ -15,7 +15,7 @@ from fedsim.engine.row_blocks import as_tensor
 
 if TYPE_CHECKING:
     from fedsim.runtime.observing.metrics import Observer
-    from fedsim.runtime.observing.observations import Observation
+    from fedsim.runtime.observing.observation import Observation
     from fedsim.runtime.prepared import Prepared
     from fedsim.runtime.user_hooks import RunHooks
 

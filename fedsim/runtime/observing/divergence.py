@@ -22,7 +22,7 @@ from fedsim.parallel.transport import as_bytes
 
 if TYPE_CHECKING:
     from fedsim.api.problem import Problem
-    from fedsim.runtime.observing.observations import Observation
+    from fedsim.runtime.observing.observation import Observation
     from fedsim.runtime.prepared import Prepared
 
 GROWTH_FACTOR = 10  # A metric has grown if it is this many times its lowest value, and above its first one.

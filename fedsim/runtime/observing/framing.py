@@ -6,7 +6,7 @@ import math
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -14,6 +14,7 @@ from fedsim.errors import RunError
 from fedsim.parallel.collectives import gather_rows
 from fedsim.parallel.transport import as_bytes
 from fedsim.results.frames import Frames, read_frames
+from fedsim.runtime.observing.observation import Frame
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
     from fedsim.engine.row_blocks import Models
     from fedsim.engine.runner import Runner
     from fedsim.runtime.observing.metrics import Observer
-    from fedsim.runtime.observing.observations import Observation
+    from fedsim.runtime.observing.observation import Observation
     from fedsim.runtime.prepared import Prepared
 
 MOST_FRAMES = 64  # frames of a run
@@ -63,16 +64,6 @@ def _planned_observations(p: Prepared, every: float) -> float:
     if p.scenario.stop:  # The run may end early, so the number is unknown.
         return 0
     return float(p.scenario.schedule["horizon"]) // every
-
-
-class Frame(NamedTuple):
-    """The errors of the nodes and the traffic of the edges at an observation, with the stride at that time."""
-
-    observation: int
-    stride: int
-    clock: float
-    log_error: NDArray[np.float16]
-    traffic: NDArray[np.float32]
 
 
 # The round or time of a frame, the logarithms of the nodes' errors, and the traffic of the edges.

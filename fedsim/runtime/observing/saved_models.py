@@ -24,7 +24,7 @@ from fedsim.runtime.run_json import has_personal_models
 if TYPE_CHECKING:
     from fedsim.engine.runner import Runner
     from fedsim.runtime.observing.metrics import Observer
-    from fedsim.runtime.observing.observations import Observation
+    from fedsim.runtime.observing.observation import Observation
     from fedsim.runtime.prepared import Prepared
 
 MOST_NODE_MODEL_BYTES = 1 << 30  # largest total size in bytes for which the models of all nodes are saved

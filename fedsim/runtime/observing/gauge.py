@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from fedsim.columns import CLOCKS, COUNTS, column_of, recorded_as
@@ -15,46 +14,18 @@ from fedsim.parallel.collectives import reduce_counts
 from fedsim.runtime.observing.divergence import refuse_diverged_row
 from fedsim.runtime.observing.metric_times import MetricTimes
 from fedsim.runtime.observing.metrics import Evaluation, Observer
+from fedsim.runtime.observing.observation import Observation
 from fedsim.runtime.observing.quantities import Quantities
 from fedsim.runtime.observing.scores import Scores
 
 if TYPE_CHECKING:
     from fedsim.engine.features.guard import Guard
-    from fedsim.engine.row_blocks import Models
     from fedsim.engine.runner import Runner
-    from fedsim.runtime.observing.framing import Frame
     from fedsim.runtime.prepared import Prepared
 
 TIME_TOLERANCE = 1e-9  # allows for rounding errors in simulated times
 # With more observations, only the last one has the exact epsilon, because the accountant would take most of the time.
 MOST_EXACT_EPSILONS = 1000
-
-
-@dataclass(slots=True)
-class Observation:
-    """One observation of a run.
-
-    Attributes:
-        target: the round or time for which it was planned.
-        now: the round or time of the run. It is before `target` if a budget has stopped the run.
-        row: the metrics and counts, by the names of their columns.
-        models: the models of this rank's nodes, `[rows, dim + buffers]`.
-        missing: the metrics that are due, but postponed.
-        reason_to_stop: why the run ends here, before its horizon; None: it does not.
-        is_last: whether the run ends here.
-        frame: the snapshot of the graph, if this observation has one.
-        ends_group: False if the next observation is recorded right after this one.
-    """
-
-    target: float
-    now: float
-    row: dict[str, Any]
-    models: Models
-    missing: Sequence[str]
-    reason_to_stop: str | None
-    is_last: bool
-    frame: Frame | None = None
-    ends_group: bool = True
 
 
 class Gauge:
