@@ -95,7 +95,8 @@ def unused_server_notes(scenario: Scenario) -> list[str]:
     notes = []
     for section, key in SERVER_KEYS:
         value = (cluster.get(section) or {}).get(key)
-        if value is not None:
+        is_default = value is None or (key, value) == ("sum", "server")
+        if not is_default:
             notes.append(f"cluster.{section}.{key} {NO_SERVER}")
     return notes
 
