@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from pathlib import PurePath
 from typing import Any
 from xml.etree import ElementTree
@@ -251,9 +252,9 @@ def _sndlib(file: str, root: Element) -> ListedGraph:
     edges: list[Edge] = [
         (_end_of_link(file, link, "source"), _end_of_link(file, link, "target"), {}) for link in root.iter("link")
     ]
-    # Each link is listed as directed, from its source to its target. Like any directed file, the graph is
-    # still read as undirected, unless the user sets `directed: true`.
-    return listed_graph(file, nodes, edges, two_way=[False] * len(edges), form="SNDlib")
+    # Whether links are directed is not part of a network in SNDlib, but of a separate model file. As in the native
+    # format, the key `directed` decides: with it, a link leads from its source to its target.
+    return replace(listed_graph(file, nodes, edges, two_way=[False] * len(edges), form="SNDlib"), directed=None)
 
 
 def _x_and_y(node: Element) -> Node:

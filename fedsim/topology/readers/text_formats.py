@@ -601,11 +601,12 @@ def sndlib(file: str, text: str) -> ListedGraph:
 
 def _sndlib_nodes_and_links(text: str) -> tuple[list[tuple[str, str, str]], list[tuple[str, str, str]]]:
     """Return the nodes as (name, x, y), and the links as (name, source, target)."""
-    section_pattern = r"^(NODES|LINKS) \(\n(.*?)^\)"  # from a line `NODES (` or `LINKS (` to a line `)`
+    section_pattern = r"^\s*(NODES|LINKS)\s*\(\s*\n(.*?)^\s*\)"  # from a line `NODES (` or `LINKS (` to a line `)`
     number_pattern = r"\s*([-+.\deE]+)\s*"
     node_pattern = rf"^\s*(\S+)\s*\({number_pattern}{number_pattern}\)"  # such as `Berlin ( 13.4 52.5 )`
     link_pattern = r"^\s*(\S+)\s*\(\s*(\S+)\s+(\S+)\s*\)"  # such as `L1 ( Berlin Hamburg ) ...`
-    text_by_section = dict(re.findall(section_pattern, text, re.MULTILINE | re.DOTALL))
+    without_comments = re.sub(r"#.*", "", text)
+    text_by_section = dict(re.findall(section_pattern, without_comments, re.MULTILINE | re.DOTALL))
     nodes = re.findall(node_pattern, text_by_section.get("NODES", ""), re.MULTILINE)
     links = re.findall(link_pattern, text_by_section.get("LINKS", ""), re.MULTILINE)
     return nodes, links

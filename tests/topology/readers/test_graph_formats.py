@@ -195,6 +195,19 @@ def test_every_format_gives_its_own_graph(tmp_path, file: str):
     assert "was read as" in topology.summary
 
 
+@pytest.mark.parametrize("file", ["ring.xml", "ring.txt"])
+def test_links_of_sndlib_are_only_directed_on_request(tmp_path, file):
+    """A network of SNDlib does not say whether its links are directed, in either format. Comments are no links."""
+    nodes = "".join(f'<node id="{name}"/>' for name in "abc")
+    links = "".join(f"<link><source>{u}</source><target>{v}</target></link>" for u, v in ("ab", "bc", "ca"))
+    (tmp_path / "ring.xml").write_text(f"<network><nodes>{nodes}</nodes><links>{links}</links></network>")
+    lines = ["LINKS ( # links", "L1 ( a b ) 0", "L2 ( b c ) 0", "L3 ( c a ) 0", "#L4 ( a c ) 0", " )"]
+    (tmp_path / "ring.txt").write_bytes(text(["?SNDlib native format; type: network; version: 1.0", *lines]))
+    undirected = build({"file": file}, tmp_path)
+    assert (undirected.m, undirected.arcs, undirected.notes) == (3, None, ())
+    assert build({"file": file, "directed": True}, tmp_path).arcs.tolist() == [[0, 1], [1, 2], [2, 0]]
+
+
 def archive() -> bytes:
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w:gz") as folder:
