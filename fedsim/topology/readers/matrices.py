@@ -182,7 +182,7 @@ def _named_on_both_sides(file: str, cells: Cells, header: bool | None) -> TextMa
     Raises:
         InputError: the table is meant as such a matrix, but it is faulty or ambiguous.
     """
-    names = _names_of_both_sides(cells)
+    names = _names_of_both_sides(cells, are_declared=header is True)
     if names is None:
         return None
     row_names, column_names = names
@@ -237,7 +237,7 @@ def _refuse_names_like_weights(file: str, corner: str, names: list[str], values:
         )
 
 
-def _names_of_both_sides(cells: Cells) -> tuple[list[str], list[str]] | None:
+def _names_of_both_sides(cells: Cells, are_declared: bool) -> tuple[list[str], list[str]] | None:
     """Return the node names in the first column and in the first row of a table, or None if there are none.
 
     The two sides must share at least two names, and at least half of the row names. If they differ only in upper and
@@ -250,7 +250,7 @@ def _names_of_both_sides(cells: Cells) -> tuple[list[str], list[str]] | None:
     if column_names == row_names and _has_one_empty_name(row_names):
         row_names = [name or "(no name)" for name in row_names]
         column_names = row_names
-    if not (_are_names(column_names) and _are_names(row_names)):
+    if not (_are_names(column_names, are_declared) and _are_names(row_names, are_declared)):
         return None
     column_names = _spelt_like_rows(column_names, row_names)
     n_common = len({*column_names} & {*row_names})
@@ -327,14 +327,15 @@ def _refuse_totals(file: str, matrix: TextMatrix) -> None:
         raise InputError(f"{file}: the row {names[-1]!r} holds sums, and is no node. Delete this row and its column")
 
 
-def _are_names(cells: Sequence[str]) -> bool:
+def _are_names(cells: Sequence[str], are_declared: bool = False) -> bool:
     """Return whether cells can be node names.
 
-    They must differ and not be empty. If all of them are numbers, these must be whole and ascending.
+    They must differ and not be empty. If all of them are numbers, these must be whole and ascending, unless the user
+    has declared them as names.
     """
     if len({*cells}) < len(cells) or not all(cells):
         return False
-    if not _are_numbers(cells):
+    if are_declared or not _are_numbers(cells):
         return True
 
     numbers = [float(cell) for cell in cells]

@@ -15,7 +15,7 @@ import numpy as np
 from fedsim.api.frozen import field_values
 from fedsim.errors import InputError, few
 from fedsim.formats.compressed import decompressed
-from fedsim.formats.text import ERRORS, decoded, rows
+from fedsim.formats.text import ERRORS, decoded, rows, whole_names
 from fedsim.topology.network import Network
 from fedsim.topology.readers import files, formats, matrices
 from fedsim.topology.readers.listed import LATENCIES, SPEEDS, ListedGraph, column_name, node_names, similar_names
@@ -341,6 +341,10 @@ def _find_or_refuse(name: str, base: Path) -> Path:
 def _read_named_matrix(path: Path) -> matrices.TextMatrix:
     """Read a table with the senders in the first column and the receivers in the first row."""
     file, cells = _read_cells(path)
+    if cells:
+        # pandas and NumPy may write the site 7 as 7.0, also on one side only.
+        spelling = whole_names(name for name in (*cells[0][1:], *(row[0] for row in cells[1:])) if name)
+        cells = [[spelling.get(cell, cell) for cell in row] for row in cells]
     # With `accepts_2x2`, even a tiny table is never taken for a list of edges.
     matrix = matrices.find(file, cells, header=True, accepts_2x2=True)
     if matrix is not None and matrix.names is not None:

@@ -60,6 +60,14 @@ def test_matrices_with_names(tmp_path):
     assert links_of(network) == EXPECTED | {"ba": (5, 10)}
 
 
+@pytest.mark.parametrize(("corner", "ending"), [("", ""), ("site", ""), ("", ".0")])
+def test_sites_of_a_matrix_may_have_numbers_as_names(tmp_path, corner, ending):
+    """They may have any order, and pandas may write them with a decimal point."""
+    text = f"{corner},7,3,5\n7{ending},,80,\n3{ending},80,,12.5\n5{ending},,12.5,\n"
+    network = network_of(tmp_path, {"speeds.csv": text}, mbit="speeds.csv", latency_ms=1)
+    assert links_of(network) == {"73": (80, 1), "37": (80, 1), "35": (12.5, 1), "53": (12.5, 1)}
+
+
 def test_a_graph_with_coordinates(tmp_path):
     """Parallel links add their speeds, and a latency in the file has priority over the distance."""
     graph = nx.MultiGraph()
