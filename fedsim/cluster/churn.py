@@ -203,11 +203,12 @@ def read_spells(file: Path, topology: Topology) -> Spells:
     """
     where = f"cluster.churn.trace: {file}"
     spells = _periods_by_node(file, where)
-    missing = [name for name in topology.names if name not in spells]
+    names = topology.names_in(spells)
+    missing = [name for name in names if name not in spells]
     if missing:
         raise InputError(f"{where}: no line for node {missing[0]!r} ({len(missing)} are missing)")
-    times_by_node = [_alternating_starts_and_ends(spells[name]) for name in topology.names]
-    for name, times in zip(topology.names, times_by_node, strict=True):
+    times_by_node = [_alternating_starts_and_ends(spells[name]) for name in names]
+    for name, times in zip(names, times_by_node, strict=True):
         has_overlap = (np.diff(times) < 0).any()  # A spell starts before the previous one has ended.
         if has_overlap:
             raise InputError(f"{where}: the periods of node {name!r} overlap. Merge them")

@@ -23,8 +23,8 @@ COLUMNS = ("sample_ms", "upload_kbps", "download_kbps", "latency_ms")
 def devices(file: Path, topology: Topology, streams: Streams) -> dict[str, NDArray[np.float64] | None]:
     """Return the columns of a table of devices, with one number per node, or None for a missing column.
 
-    With a column `node` (numbers, or the topology's names), every node has its own line. Without it, fedsim samples a
-    line for each node.
+    With a column `node` (numbers, or the names of nodes or clients), every node has its own line. Without it, fedsim
+    samples a line for each node.
 
     Raises:
         InputError: the file cannot be read, or a node is missing.
@@ -65,10 +65,11 @@ def _rows_of_nodes(file: Path, rows: list[tuple[int, dict[str, str]]], topology:
         if name in row_of:
             raise InputError(f"cluster.devices: {file}:{line}: node {name!r} is listed twice. Keep one line")
         row_of[name] = index
-    missing = [name for name in topology.names if name not in row_of]
+    names = topology.names_in(row_of)
+    missing = [name for name in names if name not in row_of]
     if missing:
         raise InputError(f"cluster.devices: {file}: no line for node {missing[0]!r} ({len(missing)} are missing)")
-    return [row_of[name] for name in topology.names]
+    return [row_of[name] for name in names]
 
 
 def _column(file: Path, name: str, rows: list[tuple[int, dict[str, str]]], chosen: list[int]) -> NDArray[np.float64]:

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.cluster.sections import Cluster, Links, SiteNetwork
-from fedsim.errors import InputError
+from fedsim.errors import InputError, few
 from fedsim.topology.network import MOST_SITES, Network
-
-if TYPE_CHECKING:
-    from fedsim.topology.topology import Topology
+from fedsim.topology.topology import Topology, unmatched_names
 
 Reals = NDArray[np.float64]
 Ints = NDArray[np.int64]
@@ -43,7 +40,9 @@ class Sites:
     routes_sums: bool = True
 
 
-def sites_of(cluster: Cluster, topology: Topology, base: Path, model_bytes: int) -> Sites | None:
+def sites_of(
+    cluster: Cluster, topology: Topology, base: Path, model_bytes: int, pairs_by_name: bool = True
+) -> Sites | None:
     """Return the physical network of a cluster with the site of each node, or None if it has no network.
 
     Without the section `cluster.network`, speeds in `links.edges` make the topology itself the network.
@@ -59,24 +58,17 @@ def sites_of(cluster: Cluster, topology: Topology, base: Path, model_bytes: int)
 
     _refuse_other_keys(cluster, section, links)
     network = read(section, base, "cluster.network")
-    site_of_node = _sites_of_nodes(section, network, topology)
+    site_of_node, notes = _sites_of_nodes(section, network, topology, pairs_by_name)
     has_unlimited_uploads = links.upload is None and cluster.devices is None
-    if has_unlimited_uploads:
-        network = _with_note_on_shared_sites(network, site_of_node)
+    if has_unlimited_uploads and len(np.unique(site_of_node)) < topology.n:
+        note = "cluster.network: messages between nodes at one site take no time. Limit them with cluster.links.upload"
+        notes.append(note)
+    network = replace(network, notes=(*network.notes, *notes))
     server = None
     if section.server is not None:
         server = int(network.numbers([section.server], "cluster.network.server")[0])
     # `sum` says how sums are computed: by a server, on a ring or on a tree.
     return Sites(network, site_of_node, model_bytes, sum=section.sum, server=server)
-
-
-def _with_note_on_shared_sites(network: Network, site_of_node: Ints) -> Network:
-    """Return the network with a note for the user if nodes share a site, where only their own links limit messages."""
-    nodes_share_a_site = len(np.unique(site_of_node)) < len(site_of_node)
-    if not nodes_share_a_site:
-        return network
-    note = "cluster.network: messages between nodes at one site take no time. Limit them with cluster.links.upload"
-    return replace(network, notes=(*network.notes, note))
 
 
 def _refuse_other_keys(cluster: Cluster, section: SiteNetwork, links: Links) -> None:
@@ -98,37 +90,52 @@ def _refuse_other_keys(cluster: Cluster, section: SiteNetwork, links: Links) -> 
         )
 
 
-def _sites_of_nodes(section: SiteNetwork, network: Network, topology: Topology) -> Ints:
-    """Return the number of each node's site.
+def _sites_of_nodes(
+    section: SiteNetwork, network: Network, topology: Topology, pairs_by_name: bool
+) -> tuple[Ints, list[str]]:
+    """Return the number of each node's site, and a note if named clients are placed by position.
 
     The first of these rules that applies decides:
 
     1. The scenario or the topology lists the site of each node. If both do, they must agree.
-    2. If the nodes have names, each one is at the site of the same name.
+    2. If the nodes or their clients have names of sites, each one is at the site of its name.
     3. Node i is at site i.
     """
     key = "cluster.network.sites"
     listed = tuple(str(site) for site in section.sites or ())
+    if topology.original is not None and listed == (topology.original.sites or tuple(topology.original.names)):
+        listed = ()  # This list only repeats what the graph says, in the order that it had before it was renumbered.
     if listed and topology.sites and listed != topology.sites:
         raise InputError(f"{key}: the topology was designed for other sites. Give topology.network the same sites")
     site_names = listed or topology.sites
     if site_names:
         if len(site_names) != topology.n:
             raise InputError(f"{key}: got {len(site_names)} sites for {topology.n} nodes. List the site of each node")
-        return network.numbers(site_names, key)
-    if topology.labels is not None:
-        unplaced = [name for name in topology.names if name not in network.names]
-        if unplaced:
-            raise InputError(
-                f"{key}: missing, and no site has the name of node {unplaced[0]!r}. List the site of each node"
-            )
-        return network.numbers(topology.names, key)
-    if len(network.names) != topology.n:
+        return network.numbers(site_names, key), []
+
+    sites = set(network.names)
+    has_named_nodes = topology.labels is not None
+    if has_named_nodes and sites.issuperset(topology.names):
+        return network.numbers(topology.names, key), []
+    if topology.clients and sites.issuperset(topology.clients):
+        return network.numbers(topology.clients, key), []
+    # Mere numbers of nodes only count as names if they leave no site out.
+    if pairs_by_name and sites == set(topology.names):
+        return network.numbers(topology.names, key), []
+    if (topology.original or topology).labels is not None and not topology.is_server:
+        unplaced = next(name for name in topology.names if name not in sites)
+        raise InputError(f"{key}: missing, and no site has the name of node {unplaced!r}. List the site of each node")
+
+    if len(sites) != topology.n:
         raise InputError(
-            f"{key}: missing, but the network has {len(network.names)} sites for {topology.n} nodes. List the site of"
-            " each node"
+            f"{key}: missing, but the network has {len(sites)} sites for {topology.n} nodes. List the site of each node"
         )
-    return np.arange(topology.n)
+    if not topology.clients:
+        return np.arange(topology.n), []
+    examples = few((f"{client} is at {site}" for client, site in zip(topology.clients, network.names, strict=True)), 5)
+    unmatched = unmatched_names(topology.clients, network.names, "sites")
+    note = f"cluster.network: clients and sites have different names, so they are paired by position: {examples}"
+    return np.arange(topology.n), [f"{note}{unmatched}, or set {key}"]
 
 
 def _sites_from_edges(links: Links, topology: Topology, model_bytes: int) -> Sites | None:

@@ -161,6 +161,7 @@ def _draw_topology_or_explain(run: Result, rates: dict[str, Any] | None) -> Pict
     from fedsim.topology.build import build
 
     graph = build(run.settings["topology"], run.base, seed=run.settings.get("data_seed", 0))
+    graph = graph.with_clients(run.facts.get("topology", {}).get("clients", ()))
     if graph.is_server:
         return f"All {graph.n} nodes communicate only with a server, so there is no graph to draw."
     caption = f"{graph.name}: {graph.n} nodes, {graph.m} edges; {_degrees_in_words(graph.edges, graph.n)}"

@@ -8,7 +8,7 @@ import json
 import os
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -72,6 +72,7 @@ class Scenario:
         warnings: sentences about settings that the run has lost, or that other variants have changed.
         reported_as: if the study has a reported axis, the method and the title of its value.
         original_digest: the digest with which an earlier version started this run. Later versions may add defaults.
+        pairs_by_name: False for a run that a version before 0.5.0 started, which paired clients and nodes by position.
     """
 
     name: str
@@ -98,6 +99,7 @@ class Scenario:
     tuned_on: str = ""
     score_functions: Mapping[str, Any] = field(default_factory=dict)
     original_digest: str | None = None
+    pairs_by_name: bool = True
 
     def __getattr__(self, name: str) -> Any:
         if name in SECTIONS:
@@ -108,6 +110,11 @@ class Scenario:
     def objects(self) -> tuple[str, ...]:
         """The sections that were given as objects."""
         return self.provided.names
+
+    def with_pairs_of(self, facts: Mapping[str, Any]) -> Scenario:
+        """Return the scenario with the rule by which the run with these facts has paired its clients and nodes."""
+        has_started = "topology" in facts
+        return replace(self, pairs_by_name=not has_started or facts["topology"].get("pairs_by_name", False))
 
     def higher_is_better(self, column: str) -> bool:
         """Return the direction of a column, which `record.scores` may declare."""

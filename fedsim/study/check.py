@@ -13,6 +13,7 @@ from fedsim.certify.answer import try_quick_proof
 from fedsim.errors import InputError, few
 from fedsim.parallel.machine import prepare as prepare_machine
 from fedsim.privacy.joint_spending import refuse_mixtures
+from fedsim.runtime.pairs import pairs
 from fedsim.runtime.previews.cluster_forecast import cluster_lines, forecast_on_cluster
 from fedsim.runtime.previews.rank_costs import costs_by_rank, rank_cost_lines
 from fedsim.runtime.previews.rehearsal import rehearse
@@ -102,6 +103,7 @@ def _basic_facts(p: Prepared) -> dict[str, Any]:
     return {
         "variant": p.scenario.variant,
         "topology": {"name": p.topology.name, "n": p.topology.n, "edges": p.topology.m, "summary": p.topology.summary},
+        **({"pairs": pairs(p.topology)} if p.topology.labels or p.topology.clients else {}),
         "problem": {"kind": p.problem.kind, "dim": p.problem.dim, "L": p.setting.L, "mu": p.setting.mu},
         **_data_facts(p),
         **provenance(p.algorithm),
@@ -279,9 +281,11 @@ def _heading_lines(facts: dict[str, Any]) -> list[str]:
     topology = facts["topology"]
     problem = facts["problem"]
     name = f"variant {facts['variant']}" if facts["variant"] else "scenario"
+    placements = [f"{pair['client']} on node {pair['node']}" for pair in facts.get("pairs", ())]
     return [
         f"{name}: {facts['algorithm']} ({_sources_text(facts)})",
         f"  topology   {topology['name']}: {topology['summary']}",
+        *([f"  clients    {few(placements)}"] if placements else []),
         f"  problem    {problem['kind']}, {_model_as_text(problem)}",
     ]
 

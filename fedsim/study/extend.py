@@ -73,6 +73,7 @@ def _with_fields_of_study(new: Scenario, old: Scenario) -> Scenario:
         reported_as=old.reported_as,
         weights=old.weights,
         tuned_on=old.tuned_on,
+        pairs_by_name=old.pairs_by_name,
     )
 
 

@@ -162,7 +162,7 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
 
     facts = RunFolder(folder).read_run()
     study = load_study(folder / SCENARIO, overrides=objects or {}, base=Result(folder).base)
-    scenario = _with_facts_of_study(study.runs[0], facts)
+    scenario = _with_facts_of_study(study.runs[0], facts).with_pairs_of(facts)
     files_loaded_by_custom_code = facts.get("loaded", {})
     if changed := user_code.changed(files_loaded_by_custom_code, scenario.base):
         raise _error_on_change(folder, ", ".join(changed))

@@ -15,6 +15,7 @@ from fedsim.errors import InputError, few
 from fedsim.invariants.own_classes import block_dependence_warning
 from fedsim.results.comparison.question import Question
 from fedsim.runtime.build import prepare
+from fedsim.runtime.pairs import notes_on_pairs
 from fedsim.runtime.play import observer_of
 from fedsim.runtime.unused_keys import unused_keys
 from fedsim.scenario.selection import overlap_note
@@ -172,7 +173,7 @@ def notes(prepared: Prepared) -> list[str]:
         *prepared.topology.notes,
         *prepared.problem.notes,
         *_tuning_on_test_records(prepared),
-        *_note_on_node_numbers(prepared),
+        *notes_on_pairs(prepared),
         *prepared.algorithm.notes(prepared.setting),
         *_warning_on_restart_phase(prepared),
         *_warning_on_changing_graph(prepared),
@@ -237,39 +238,6 @@ def _warnings_on_private_scaling(p: Prepared) -> list[str]:
         " not depend on the data, or normalise: rows for features"
         for option in used_options
     ]
-
-
-def _note_on_node_numbers(p: Prepared) -> list[str]:
-    """Return a note that says which number each named node has, if the scenario sets values by node number."""
-    names = p.topology.labels
-    if names is None or not _sets_values_by_node(p.scenario, n_nodes=len(names)):
-        return []
-    most_shown = 4
-    examples = ", ".join(f"{number} is {name}" for number, name in enumerate(names[:most_shown]))
-    if len(names) > most_shown:
-        examples += ", ..."
-    return [f"values per node are assigned by number: {examples} (run.json names all)"]
-
-
-def _sets_values_by_node(scenario: Scenario, n_nodes: int) -> bool:
-    """Return whether a scenario has settings that refer to nodes by their numbers."""
-    sections = (
-        scenario.problem,
-        scenario.start,
-        scenario.mixing,
-        scenario.schedule,
-        scenario.cluster,
-        scenario.adversary,
-    )
-    has_mixing_file = bool((scenario.mixing or {}).get("file"))  # The rows of its matrix follow the node numbers.
-    return has_mixing_file or any(_is_by_node(section, n_nodes) for section in sections)
-
-
-def _is_by_node(value: Any, n: int) -> bool:
-    """Return whether a value or a section contains settings for single nodes: a key `nodes`, or a list of n values."""
-    if isinstance(value, Mapping):
-        return "nodes" in value or any(_is_by_node(part, n) for part in value.values())
-    return isinstance(value, list) and len(value) == n
 
 
 def _warning_on_restart_phase(p: Prepared) -> list[str]:

@@ -64,6 +64,9 @@ def build_mixing(
     Raises:
         InputError: a key or kind is unknown, or a matrix does not fit the graph.
     """
+    if topology.original is not None and topology.original_numbers is not None:
+        # The weights belong to the graph. A user's matrix and the patterns of one_peer rely on its own numbers.
+        return build_mixing(spec, topology.original, base, draws, agree).renumbered(topology.original_numbers)
     if isinstance(spec, Mixing):
         section = spec
     else:

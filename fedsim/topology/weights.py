@@ -108,6 +108,15 @@ class Weights:
         row = mean_with_identity(self.row)
         return Weights(row=row, column=row if self.is_doubly_stochastic else mean_with_identity(self.column))
 
+    def renumbered(self, old_numbers: Ints) -> Weights:
+        """Return the same weights for a graph whose node k is the present node `old_numbers[k]`."""
+
+        def permuted(matrix: Any) -> Any:
+            return None if matrix is None else matrix[old_numbers][:, old_numbers].sorted_indices()
+
+        row = permuted(self.row)
+        return Weights(row=row, column=row if self.is_doubly_stochastic else permuted(self.column))
+
 
 def _not_stochastic_error(matrix: Any, worst_row: int) -> InputError:
     total = float(np.asarray(matrix.sum(axis=1)).ravel()[worst_row])
@@ -212,6 +221,12 @@ class WeightSequence:
     def lazy(self) -> WeightSequence:
         """Return the sequence with the lazy weights `(I + W) / 2` in every round."""
         return WeightSequence(lambda k: self.at(k).lazy(), self.period)
+
+    def renumbered(self, old_numbers: Ints) -> WeightSequence:
+        """Return the same sequence for a graph whose node k is the present node `old_numbers[k]`."""
+        if self.period is None:
+            return WeightSequence(lambda k: self.at(k).renumbered(old_numbers), period=None)
+        return WeightSequence.in_turn([self.at(k).renumbered(old_numbers) for k in range(self.period)])
 
     @cached_property
     def contraction(self) -> float:

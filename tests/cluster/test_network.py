@@ -231,6 +231,18 @@ def test_keys_of_a_server_get_a_note_if_a_run_uses_none(algorithm, notes):
     assert sum("server has no effect" in note for note in result.facts["notes"]) == notes
 
 
+def test_a_run_on_a_graph_has_no_note_on_the_default_of_sum():
+    """It computes no sum, and the user has not asked for one."""
+    assert fedsim.run(scenario(RING, GOSSIP, FULL), folder="run").facts["notes"] == []
+
+
+def test_numbered_nodes_are_at_the_sites_of_their_numbers(tmp_path):
+    """The matrix lists the sites in another order."""
+    (tmp_path / "numbers.csv").write_text(",2,0,3,1\n2,,8,16,80\n0,8,,,40\n3,16,,,\n1,80,40,,\n")
+    sites = prepared(PATH, GOSSIP, {"mbit": "numbers.csv", "latency_ms": 0, "server": 3}).platform.sites
+    assert [sites.network.names[site] for site in (*sites.of_nodes, sites.server)] == list("01233")
+
+
 def test_new_times_have_the_notes_on_their_own_keys_of_a_server():
     """The note on the old key is dropped."""
     links = {"server": {"upload": 5, "download": 5}}

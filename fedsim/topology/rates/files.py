@@ -97,12 +97,16 @@ def _listed_rates(path: Path, topology: Topology) -> Vector:
     labels, pairs = files.listed_edges(path, content)
     if len(listed_rates) != len(pairs):
         raise InputError(count_mismatch)
+    number_of = {topology.label(node): node for node in range(topology.n)}
+    other_edges = InputError(f"{path.name}: its edges are not those of {topology.name!r}")
+    if len(labels) != topology.n or set(labels) != number_of.keys():
+        raise other_edges
     # Sort the file's edges like those of a topology: the lower node comes first, and the rows are in ascending order.
-    ends = np.sort(np.array(pairs).reshape(-1, 2), axis=1)
+    node_numbers = np.array([number_of[label] for label in labels])
+    ends = np.sort(node_numbers[np.array(pairs, np.int64).reshape(-1, 2)], axis=1)
     edge_order = np.lexsort((ends[:, 1], ends[:, 0]))
-    has_same_nodes = labels == [topology.label(i) for i in range(topology.n)]
-    if not has_same_nodes or not np.array_equal(ends[edge_order], topology.edges):
-        raise InputError(f"{path.name}: its edges are not those of {topology.name!r}")
+    if not np.array_equal(ends[edge_order], topology.edges):
+        raise other_edges
     rates_in_file_order = np.array([_checked_rate(path, line=None, text=str(rate)) for rate in listed_rates])
     rates = rates_in_file_order[edge_order]
     check_rates(topology, rates)
