@@ -15,9 +15,12 @@ COSTS = ("gradients", "communications", "messages", "bytes", "queries", "dual_gr
 def run(folder, variant, seed, losses, bytes_each=10, status="finished", metric="loss", others=(), **facts):
     """Leave a run of `len(losses)` observations, `bytes_each` bytes between two. `others` are constant metrics."""
     files, recorder = RunFolder(folder), Recorder(folder)
+    rounds_each = facts.pop("rounds_each", 1)
     for k, loss in enumerate(losses):
-        costs = dict.fromkeys(COSTS, 0) | {"bytes": k * bytes_each, "gradients": k}
-        recorder.append({"round": k, metric: float(loss), **dict(others), **costs, "wall_seconds": 0.5 * k})
+        costs = dict.fromkeys(COSTS, 0) | {"bytes": k * bytes_each, "gradients": k * rounds_each}
+        recorder.append(
+            {"round": k * rounds_each, metric: float(loss), **dict(others), **costs, "wall_seconds": 0.5 * k}
+        )
     recorder.close()
     files.write_scenario("name: made\n")
     files.write_run({"name": "made", "variant": variant, "seed": seed, "status": status, "base": ".", **facts})

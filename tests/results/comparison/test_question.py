@@ -138,6 +138,31 @@ def test_a_lead_that_rare_observations_explain_names_no_winner(question, tmp_pat
         assert ("Lower record.every" in str(answer)) == (winner is None)
 
 
+@pytest.mark.parametrize(("n_seeds", "n_hidden"), [(3, 3), (3, 1), (1, 1)])
+def test_a_budget_before_the_first_observation_names_no_winner(tmp_path, n_seeds, n_hidden):
+    """The note names `record.every`, and does not blame the tuning. One such seed is enough."""
+    rare = {"bytes_each": 50, "rounds_each": 10}
+    runs = [("a", seed, [9, 4, 3]) for seed in range(n_seeds)]
+    runs += [("b", seed, [9, 4, 3], rare if seed < n_hidden else {}) for seed in range(n_seeds)]
+    choices = [{"variant": name, "cell": {}, "value": 3.0, "edges": []} for name in "ab"]
+    answer = fedsim.answer(study(tmp_path, runs, select=AT_20 | {"choices": choices}))
+    assert answer.views[0].winner is None
+    assert answer.sentences == ["loss at bytes = 20: no winner, because b had no observation within the budget."]
+    assert answer.caveats == [
+        "The observations of b are too rare near the budget. Lower record.every for a fair comparison."
+    ]
+
+
+@pytest.mark.parametrize("rival", [{"bytes_each": 50}, {"bytes_each": 50, "rounds_each": 10, "status": "failed"}])
+def test_more_observations_would_not_help_a_variant_whose_first_round_is_too_costly_or_diverges(tmp_path, rival):
+    """It is beaten, without advice on `record.every`."""
+    losses, facts = ([9, np.inf], {"diverged": True}) if "status" in rival else ([9, 1], {})
+    runs = [one for s in range(3) for one in (("a", s, [9, 4, 3]), ("b", s, losses, rival | facts))]
+    answer = fedsim.answer(study(tmp_path, runs, question=AT_20))
+    assert answer.views[0].winner == "a"
+    assert "record.every" not in str(answer)
+
+
 def test_a_harder_target_than_that_of_the_study_gets_a_note(tmp_path):
     """The runs have stopped, so "not reached" says nothing about the methods."""
     result = study(tmp_path, [(name, 0, [9, 1], {"stopped_by": "loss <= 1"}) for name in "ab"], question=TO_1)
