@@ -9,7 +9,7 @@ from typing import Any
 
 from fedsim.cli.job import is_rank_zero
 from fedsim.columns import column_of, with_guarantee_kept, without_unused_costs
-from fedsim.errors import InputError, few, shell_word
+from fedsim.errors import InputError, few, printable, shell_word
 from fedsim.files import writing
 from fedsim.results.folder import RUN, to_json
 from fedsim.system.wrapping import labelled, wrapped
@@ -18,7 +18,10 @@ LABEL_BY_SUFFIX = {".tex": "table", ".html": "page"}
 
 
 def print_result(result: Any, as_json: bool, with_figures: bool) -> None:
-    """Print a result, and optionally draw its figures. In a job, only rank 0 does this."""
+    """Print a result, and optionally draw its figures. In a job, only rank 0 does this.
+
+    The answer of a study, or the last values of a single run, come first. The notes and the files follow.
+    """
     if not is_rank_zero():
         return
     if as_json:
@@ -26,50 +29,55 @@ def print_result(result: Any, as_json: bool, with_figures: bool) -> None:
         return
     from fedsim.parallel.collectives import connected
 
-    files = _write_files(result) if with_figures else []
+    files, notes_on_files = _write_files(result) if with_figures else ([], [])
+    is_sweep = "sweep" in result.facts
+    lines_below = _note_lines(result, notes_on_files)
+    if is_sweep:
+        from fedsim.study.sweep import counts
+
+        lines_below.append(labelled("runs", counts(result), sys.stdout))
+    lines_below += _file_lines(result.folder, files)
+
     n_processes = connected().size
     if n_processes > 1 and "algorithm" in result.facts:
         print(f"{result.facts['algorithm']} on {n_processes} processes, digest {result.digest}")
+    if is_sweep or len(result.runs) > 1:
+        _print_answer(result, n_lines_below=sum(line.count("\n") + 1 for line in lines_below))
+    elif sys.stdout.isatty():
+        from fedsim.cli.terminal import print_last
+
+        print_last(result)
+    if len(result.runs) == 1 and not sys.stdout.isatty():
+        last = without_unused_costs(result.runs[0].summary()["last"])
+        print("  ".join(f"{name}={_piped_text(name, value)}" for name, value in last.items()))
+    print("\n".join(lines_below))
+
+
+def _print_answer(result: Any, n_lines_below: int) -> None:
+    """Print the answer of a study. A terminal gets what fits on its screen, and a log all variants."""
+    from fedsim.results.answer import answer  # This imports pandas, which a single run does not need.
+
+    study_answer = answer(result)
     if sys.stdout.isatty():
-        _print_for_terminal(result, files)
-    else:
-        _print_for_pipe(result, files)
+        from fedsim.cli.terminal import print_answer
+
+        print_answer(study_answer, n_lines_below)
+        return
+    lines = [*study_answer.plain_lines(study_answer.n_variants), *study_answer.seed_notes, *study_answer.caveats, ""]
+    print("\n".join(map(printable, lines)))
 
 
-def _print_for_terminal(result: Any, files: list[Path]) -> None:
-    """Print a result for a terminal.
-
-    A single run gets its last values, notes and files. A study, which has several runs, gets notes, files and its
-    answer. A sweep is a study that also gets the numbers of its runs.
-    """
-    from fedsim.cli import terminal
-    from fedsim.results.comparison.curves import tie_note
-    from fedsim.study.sweep import counts
-
-    is_sweep = "sweep" in result.facts
-    is_study = is_sweep or len(result.runs) > 1
-    if not is_study:
-        terminal.print_last(result)
-    choices = result.facts.get("select", {}).get("choices", ())
-    tie_notes = (note for choice in choices if (note := tie_note(choice)))
-    _print_notes(result, further=tie_notes)
-    if is_sweep:
-        print(counts(result))
-    _print_main_files(result.folder, files)
-    if is_study:
-        terminal.print_answer(result)
-
-
-def _print_main_files(folder: Path, files: list[Path]) -> None:
-    """Print the folder, one file of each kind, and the command for a report if none was written."""
-    print(f"results  {folder}")
+def _file_lines(folder: Path, files: list[Path]) -> list[str]:
+    """Return lines with the folder and its files, and the command for a report if none was written."""
+    lines = [f"results  {folder}"]
     for label in ("table", "page", "figure"):
         files_with_label = [file for file in files if _label_of(file) == label]
-        if files_with_label:
-            # There may be several figures, in several formats. Only the first is shown.
-            print(f"{label:<8} {files_with_label[0]}")
+        # There may be several figures, in several formats. A screen only has room for the first.
+        shown = files_with_label[:1] if sys.stdout.isatty() else files_with_label
+        lines += [f"{label:<8} {file}" for file in shown]
     if not any(file.suffix == ".html" for file in files):
-        print(f"report   fedsim report {shell_word(folder)}")
+        lines.append(f"report   fedsim report {shell_word(folder)}")
+    return lines
 
 
 def _label_of(file: Path) -> str:
@@ -77,8 +85,8 @@ def _label_of(file: Path) -> str:
     return LABEL_BY_SUFFIX.get(file.suffix, "figure")
 
 
-def _write_files(result: Any) -> list[Path]:
-    """Write the figures, page and table of a result, as far as it has them, and return the files.
+def _write_files(result: Any) -> tuple[list[Path], list[str]]:
+    """Write the figures, page and table of a result, as far as it has them. Return the files, and notes on them.
 
     Only a study with baselines gets a page. The table compares several runs. It is left out if there is no figure or
     page, which happens when no run has recorded an observation.
@@ -90,37 +98,39 @@ def _write_files(result: Any) -> list[Path]:
         from fedsim.report.page import write
 
         files.append(write(result.folder))
-    if files and len(result.runs) > 1:
-        files += _write_table(result)
-    return files
+    if not files or len(result.runs) == 1:
+        return files, []
 
-
-def _write_table(result: Any) -> list[Path]:
-    """Write the LaTeX table of a study and return its file, or print why there is none and return no file."""
     # These import pandas.
     from fedsim.results.compare import compare
+    from fedsim.results.comparison.choices import question_of_stop
     from fedsim.results.comparison.tables import written
 
+    of_stop = question_of_stop(result)
+    target = (of_stop.metric, of_stop.target) if of_stop and of_stop.target is not None else None
     try:
-        text = written(compare(result), "latex")
+        text = written(compare(result, to=target), "latex")
     except InputError as error:
-        print(labelled("note", f"there is no table: {error}", sys.stdout))
-        return []
-    file = result.folder / "plots" / "costs.tex"
-    with writing(file):
-        file.write_text(f"{text}\n", encoding="utf-8")
-    return [file]
+        return files, [f"there is no table: {error}"]
+    table = result.folder / "plots" / "costs.tex"
+    with writing(table):
+        table.write_text(f"{text}\n", encoding="utf-8")
+    return [*files, table], []
 
 
-def _print_notes(result: Any, further: Iterable[str] = ()) -> None:
-    """Print the notes of a result, each only once, and then its privacy guarantee."""
+def _note_lines(result: Any, further: Iterable[str]) -> list[str]:
+    """Return the notes of a result that this command has not printed yet, and then its privacy guarantee."""
     from fedsim.privacy.statement import statement
+    from fedsim.results.compare import identical_seed_notes
     from fedsim.results.comparison.choices import notes_of, overlap_notes
+    from fedsim.results.comparison.curves import variants
+    from fedsim.results.versions import notes_on_versions
+    from fedsim.study.plan import ANNOUNCED
 
-    for note in dict.fromkeys([*notes_of(result), *overlap_notes(result), *_stale_notes(result), *further]):
-        print(labelled("note", note, sys.stdout))
-    for line in statement(result.facts):
-        print(wrapped(line, sys.stdout))
+    notes = [*notes_of(result), *overlap_notes(result), *identical_seed_notes(variants(result))]
+    notes += [*notes_on_versions(result.runs), *_stale_notes(result), *further]
+    lines = [labelled("note", note, sys.stdout) for note in dict.fromkeys(notes) if note not in ANNOUNCED]
+    return lines + [wrapped(line, sys.stdout) for line in statement(result.facts)]
 
 
 def _stale_notes(result: Any) -> list[str]:
@@ -133,24 +143,6 @@ def _stale_notes(result: Any) -> list[str]:
     return [f"these runs are from earlier commands, and no part of the results: {few(stale)}"] if stale else []
 
 
-def _print_for_pipe(result: Any, files: list[Path]) -> None:
-    """Print a result as plain text: a sweep's selected parameters, the values, notes, files and conclusion."""
-    conclusion = ""
-    if "sweep" in result.facts:
-        _print_sweep_selection(result)
-    if len(result.runs) > 1:
-        conclusion = _print_table_and_get_conclusion(result)
-    else:
-        last = without_unused_costs(result.runs[0].summary()["last"])
-        print("  ".join(f"{name}={_piped_text(name, value)}" for name, value in last.items()))
-    _print_notes(result)
-    print(f"results  {result.folder}")
-    for file in files:
-        print(f"{_label_of(file):<8} {file}")
-    if conclusion:
-        print(f"\n{conclusion}")
-
-
 def _piped_text(name: str, value: float) -> str:
     """Return a value of the column `name`: a count with all its digits, and any other with six significant ones."""
     is_count = column_of(name).kind != "metric" and float(value).is_integer()
@@ -158,58 +150,3 @@ def _piped_text(name: str, value: float) -> str:
         return str(int(value))
     shown_value = with_guarantee_kept(name, value, digits=6)  # This rounds a privacy loss up, and leaves other values.
     return f"{shown_value:.6g}"
-
-
-def _print_table_and_get_conclusion(result: Any) -> str:
-    """Print the table of a study, and return its conclusion. If that fails, print why and return an empty text."""
-    # These import pandas, which a single run does not need.
-    from fedsim.results.compare import compare
-    from fedsim.results.comparison.choices import question_of
-    from fedsim.results.comparison.conclusion import conclusion
-    from fedsim.results.comparison.tables import markdown
-
-    try:
-        print(f"{markdown(compare(result))}\n")
-        return conclusion(result, question_of(result))
-    except InputError as error:
-        print(error)
-        return ""
-
-
-def _print_sweep_selection(result: Any) -> None:
-    """Print the numbers of the runs of a sweep, and the selected cell of each variant."""
-    from fedsim.results.comparison.curves import tie_note
-    from fedsim.study.sweep import counts
-
-    print(counts(result))
-    select = result.facts.get("select", {})
-    for choice in select.get("choices", ()):
-        print(_choice_line(choice, select["metric"]))
-        if note := tie_note(choice):
-            print(note)
-    print()
-
-
-def _choice_line(choice: dict[str, Any], metric: str) -> str:
-    """Return a line with the parameters that a sweep has selected for a variant, their value, and caveats.
-
-    `choice` has the key "judged" if another metric than `metric` has decided. It has the key "tuned" if the step size
-    was reduced after the selection.
-    """
-    from fedsim.scenario.grid import UNSETTLED_CAVEAT, value_as_text
-
-    parameters = ", ".join(f"{key}={value_as_text(value)}" for key, value in choice["cell"].items())
-    deciding_metric = choice.get("judged", metric)
-    was_step_size_reduced_later = "tuned" in choice
-    # Besides keys, "edges" may contain the fixed text for a search that had not settled.
-    keys_at_edge = [entry for entry in choice["edges"] if entry != UNSETTLED_CAVEAT]
-    is_search_unsettled = UNSETTLED_CAVEAT in choice["edges"]
-
-    remarks = f"{deciding_metric}: {choice['value']:.6g}"
-    if was_step_size_reduced_later:
-        remarks += ", before the step size was reduced"
-    if keys_at_edge:
-        remarks += f"; at the edge of its grid: {', '.join(keys_at_edge)}"
-    if is_search_unsettled:
-        remarks += f"; {UNSETTLED_CAVEAT}"
-    return f"picked for {choice['variant']}: {parameters or 'no keys'} ({remarks})"

@@ -139,13 +139,15 @@ class _SweepDisplay:
         """Return a blank line and a table of each variant's best parameters, or nothing if there are none yet."""
         from rich.text import Text
 
-        from fedsim.cli.terminal import swept_values_text, table
+        from fedsim.cli.terminal import table
 
         most_variants = 12  # to fit on the screen
         best = [*status.get("best", {}).items()][:most_variants]
-        lines = [[variant, swept_values_text(parameters), f"{value:.3g}"] for variant, (parameters, value) in best]
-        if not lines:
+        if not best:
             return []
+        from fedsim.results.comparison.tables import swept_values_text  # This imports pandas.
+
+        lines = [[variant, swept_values_text(parameters), f"{value:.3g}"] for variant, (parameters, value) in best]
         return [Text(), table(["variant", "best so far", status["metric"]], lines, n_text_columns=2)]
 
 

@@ -1,9 +1,9 @@
-"""Aligned tables for a terminal. Pipes get Markdown instead. Names are passed as `Text`, so they are never markup."""
+"""Tables that fit a terminal. Names are passed as `Text`, so they are never markup."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
 
 from rich import box
 from rich.console import Console, Group
@@ -18,13 +18,13 @@ if TYPE_CHECKING:
 
     from fedsim.results.answer import Answer
     from fedsim.results.comparison.curves import Spread
-    from fedsim.results.result import Result, StudyResult
+    from fedsim.results.result import Result
 
     Rows = Sequence[tuple[str, Sequence[Spread]]]
 
 COLUMN_GAP = 3  # characters between two columns
 NAME_WIDTH = 24  # width to which the first column is wrapped if a table is too wide
-RESERVED_LINES = 6  # lines of the screen for the number of runs and the files, and for the next prompt
+PROMPT_LINES = 1  # lines of the screen for the next prompt
 MIN_VARIANTS = 3  # variants that the end of a study shows on any screen
 
 Cell = str | tuple[str, str]  # a text, or a median with its quartiles
@@ -63,78 +63,45 @@ def _print_lines(console: Console, lines: Iterable[str], style: str = "") -> Non
         console.print(Text(printable(line), style))
 
 
-def swept_values_text(cell: Mapping[str, Any]) -> str:
-    """Return a point of a sweep's grid as `name=value, ...`, with short names for its dotted keys."""
-    from fedsim.scenario.grid import value_as_text
-
-    return ", ".join(f"{_short_name(key, cell)}={value_as_text(value)}" for key, value in cell.items())
-
-
-def _short_name(key: str, all_keys: Iterable[str]) -> str:
-    """Return a name for a dotted key that distinguishes it from the others in `all_keys`.
-
-    `algorithm.optimiser.step` becomes `step`, or else `optimiser.step`. If both are ambiguous, it stays as it is.
-    """
-    other_keys = [other for other in all_keys if other != key]
-    if _last_part(key) not in map(_last_part, other_keys):
-        return _last_part(key)
-    # Another key may be shown in full, or also without its first part.
-    taken_names = [*other_keys, *map(_without_first_part, other_keys)]
-    shortened = _without_first_part(key)
-    if shortened and shortened not in taken_names:
-        return shortened
-    return key
-
-
-def _last_part(key: str) -> str:
-    """Return `c` for the dotted key `a.b.c`."""
-    return key.rpartition(".")[2]
-
-
-def _without_first_part(key: str) -> str:
-    """Return `b.c` for the dotted key `a.b.c`, and an empty text for a key without a dot."""
-    return key.partition(".")[2]
-
-
-def print_answer(result: Result | StudyResult) -> None:
-    """Print one table, its notes, and last the conclusion. The table has as many variants as fit on the screen."""
-    from fedsim.results.answer import MAX_TABLE_ROWS, answer
+def print_answer(study_answer: Answer, n_lines_below: int) -> None:
+    """Print the conclusion, one table and its notes. The table has as many variants as keep the conclusion visible."""
+    from fedsim.results.answer import MAX_TABLE_ROWS
 
     console = Console(highlight=False)
-    study_answer = answer(result)
     for n_variants in range(MAX_TABLE_ROWS, MIN_VARIANTS - 1, -1):
         rendered = _rendered_answer(study_answer, n_variants, console.width)
-        fits_screen = len(console.render_lines(rendered)) <= console.height - RESERVED_LINES
+        fits_screen = len(console.render_lines(rendered)) <= console.height - n_lines_below - PROMPT_LINES
         if fits_screen or n_variants == MIN_VARIANTS:
             console.print(rendered)
             return
 
 
 def _rendered_answer(study_answer: Answer, count: int, width: int) -> Group:
-    """Return the answer of a study for the terminal: a table of the `count` best variants, notes and conclusion.
+    """Return the answer of a study for the terminal: the conclusion, a table of the `count` best variants, and notes.
 
     Each of the answer's `views` compares the variants at one value of a swept key, such as the number of nodes.
     """
     sentences = study_answer.sentences
+    conclusion = []
     if len(study_answer.views) > 1:
-        # The question is then the title of the table, so the sentences need not begin with it.
+        # The question is then a title, so the sentences need not begin with it.
+        conclusion.append(Text(str(study_answer.question)))
         sentences = [sentence.replace(f"{study_answer.question}: ", "", 1) for sentence in sentences]
+    conclusion += [Text(printable(sentence), "bold") for sentence in sentences]
     tables, n_shown = _tables_of_answer(study_answer, count, width)
     notes = [Text(printable(note), "dim") for note in _notes_below_table(study_answer, n_shown)]
-    conclusion = [Text(printable(sentence), "bold") for sentence in sentences]
-    return Group(Text(), *tables, *notes, Text(), *conclusion)  # An empty text is a blank line.
+    return Group(*conclusion, Text(), *tables, *notes, Text())  # An empty text is a blank line.
 
 
-def _tables_of_answer(study_answer: Answer, count: int, width: int) -> tuple[list[Text | Table], int]:
-    """Return the tables of the `count` best variants, with their title if any, and the number of variants shown."""
+def _tables_of_answer(study_answer: Answer, count: int, width: int) -> tuple[list[Table], int]:
+    """Return the tables of the `count` best variants, and the number of variants shown."""
     if not study_answer.views:
         return [], 0
     if len(study_answer.views) == 1:  # A single comparison gets a full table.
         heads, rows = study_answer.table(study_answer.views[0], count)
-        return [_table_with_selected_parameters(study_answer, heads, rows, width)], len(rows)
+        return _tables_with_selected_values(study_answer, heads, rows, width), len(rows)
     heads, rows = study_answer.overview(count)  # Each comparison gets one column.
-    title = Text(str(study_answer.question))
-    return [title, *_side_by_side(heads, rows, width)], len(rows)
+    return _side_by_side(heads, rows, width), len(rows)
 
 
 def _notes_below_table(study_answer: Answer, n_shown: int) -> list[str]:
@@ -174,25 +141,27 @@ def _table_of_columns(heads: Sequence[str], rows: Sequence[Sequence[Cell]], colu
     return table([heads[k] for k in columns], [[row[k] for k in columns] for row in rows])
 
 
-def _table_with_selected_parameters(study_answer: Answer, heads: list[str], rows: Rows, width: int) -> Table:
+def _tables_with_selected_values(study_answer: Answer, heads: list[str], rows: Rows, width: int) -> list[Table]:
     """Return a table with a row for each variant, for a study with a single comparison (view).
 
-    If the study has tuned its variants, the second column shows the parameters that it has selected.
+    If the study has tuned its variants, the second column shows the values that it has selected. Columns that do not
+    fit continue in a further table.
     """
+    selected = study_answer.selected_values(study_answer.views[0])
     padding = 2 * COLUMN_GAP * len(heads)
-    room_for_numbers = width - NAME_WIDTH - padding
-    table_rows = _fitting_cells(rows, room=room_for_numbers)
-    choices = study_answer.result.facts.get("select", {}).get("choices", ())
-    if not choices:
-        return table(heads, table_rows)
-    selected_by_variant = {choice["variant"]: swept_values_text(choice["cell"]) for choice in choices}
-    runs_by_row_name = study_answer.views[0].lines
-    rows_with_selection: list[list[Cell]] = []
-    for row_name, *number_cells in table_rows:
-        variant = runs_by_row_name[str(row_name)][0].variant  # A row's name can differ from that of its variant.
-        rows_with_selection.append([row_name, selected_by_variant[variant], *number_cells])
-    name_head, *number_heads = heads
-    return table([name_head, "selected", *number_heads], rows_with_selection, n_text_columns=2)
+    cells = _fitting_cells(rows, room=width - NAME_WIDTH - padding)
+    # Names and selected values may be wrapped, but a number may not.
+    text_width = NAME_WIDTH * (1.5 if selected else 1)
+    widths = [int(text_width)]
+    for k in range(1, len(heads)):
+        widths.append(COLUMN_GAP + _width_of_numbers(heads[k], [_styled_cell(row[k]) for row in cells]))
+    first_part, *further_parts = split_columns(widths, width)
+    further_tables = [_table_of_columns(heads, cells, columns) for columns in further_parts]
+    if not selected:
+        return [_table_of_columns(heads, cells, first_part), *further_tables]
+    first_heads = [heads[0], "selected", *heads[1 : len(first_part)]]
+    first_rows = [[row[0], selected[str(row[0])], *row[1 : len(first_part)]] for row in cells]
+    return [table(first_heads, first_rows, n_text_columns=2), *further_tables]
 
 
 def _fitting_cells(rows: Rows, room: int) -> list[list[Cell]]:

@@ -165,7 +165,7 @@ def _middle_sections(study_answer: Answer, notes: list[str], has_sweep: bool) ->
     stopped_runs = [run for run in result.runs if run.status not in ("waiting", "running")]
     failures_table = runs.not_finished(stopped_runs)
     overview = _overview_section(study_answer)
-    notes_section = macros.notes([*notes, *notes_of(result), *overlap_notes(result)])
+    notes_section = macros.notes([*dict.fromkeys([*notes, *notes_of(result), *overlap_notes(result)])])
     privacy_lines, privacy_tables = sources.privacy(result)
     return {
         "overview": overview,

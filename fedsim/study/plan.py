@@ -35,6 +35,7 @@ STEP_SAFETY_FACTOR = 0.9
 COMPUTATION_COSTS = ("gradients", "samples", "dual_gradients", "hessian_products", "queries")
 TRAFFIC = ("communications", "messages", "bytes", "bytes_up", "bytes_down", "exchanges")
 MOST_LISTED_VARIANTS = 40  # variants that the plan shows
+ANNOUNCED: set[str] = set()  # the notes that were printed before the latest study, which its result need not repeat
 _MOST_LISTED_VALUES = 6  # values of an axis that the plan shows
 _ASSUMED_CONDITION_NUMBER = 10_000  # L / mu for the search spaces of a problem without a positive mu
 
@@ -199,6 +200,8 @@ def announce(study: Study, prints_plan: bool, notes: Sequence[str] = ()) -> None
         for label, line in plan_lines(study):
             say(label, line)
     warnings = study_notes(study)
+    ANNOUNCED.clear()
+    ANNOUNCED.update(warnings, notes if prints_plan else ())
     if prints_plan:
         for note in dict.fromkeys(notes):
             if note not in warnings:

@@ -7,11 +7,12 @@ import written_results
 
 import fedsim
 from fedsim.cli.printing import print_result
-from fedsim.cli.terminal import print_last, swept_values_text
+from fedsim.cli.terminal import print_last
 from fedsim.report import runs, sources, sweeps
 from fedsim.report.page import _headlines
 from fedsim.results import clients
 from fedsim.results.comparison.choices import privacy_notes
+from fedsim.results.comparison.tables import swept_values_text
 from fedsim.study.check import _guarantee_lines
 
 
@@ -24,7 +25,7 @@ def test_epsilon_is_rounded_up(tmp_path, capsys):
     assert "(10.01, 1e-05)-DP" in sources._total_privacy_lines(total)[0]
     assert [row[1] for row in sources._privacy_table({"A": study.runs[0]}).rows] == ["10.01", "0.1"]
     assert "| 10.1 |" in repr(study.compare(columns="epsilon"))
-    assert "| 10.1 |" in str(fedsim.answer(study))
+    assert "10.1" in str(fedsim.answer(study)).split()
     print_last(study.runs[0])
     assert "10.01" in capsys.readouterr().out
     study.facts["select"] = {}

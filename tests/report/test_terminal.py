@@ -29,10 +29,13 @@ def study(tmp_path_factory):
     return fedsim.run(STUDY, folder=tmp_path_factory.mktemp("terminal"))
 
 
-def test_a_terminal_gets_aligned_tables_and_a_pipe_markdown(study, capsys, monkeypatch):
+def test_a_terminal_and_a_log_get_the_answer_first_and_aligned_tables(study, capsys, monkeypatch):
     """All numbers of `compare` fit 80 columns without a break. Names are no markup."""
     print_result(study, as_json=False, with_figures=False)
-    assert "| variant | runs |" in capsys.readouterr().out
+    sentence, blank, *table = capsys.readouterr().out.splitlines()[:6]
+    assert [sentence, blank] == [*fedsim.answer(study).sentences, ""]
+    assert table[0].startswith("variant   ")
+    assert len(set(map(len, table))) == 1
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.setenv("TERM", "dumb")
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
@@ -41,7 +44,7 @@ def test_a_terminal_gets_aligned_tables_and_a_pipe_markdown(study, capsys, monke
     assert f"report   fedsim report {study.folder}\n" in text
     assert "[bold]uniform" in text
     assert "|" not in text
-    assert text.split()[-len(ending := fedsim.answer(study).sentences[0].split()) :] == ending
+    assert " ".join(text.split()).startswith(sentence)
     question = {"at": "time=2", "columns": "distance,consensus,loss,communications,gradients,bytes,messages"}
     compare([study.folder], **question)
     text = capsys.readouterr().out
@@ -50,7 +53,7 @@ def test_a_terminal_gets_aligned_tables_and_a_pipe_markdown(study, capsys, monke
 
 
 def test_the_end_of_a_large_study_fits_on_one_screen(tmp_path, capsys, monkeypatch):
-    """The answer is last, notes break between words, and runs of earlier commands are named."""
+    """The answer is first, notes break between words, and runs of earlier commands are named."""
     note = "several words that are longer than a line of the terminal " * 2
     runs = [(f"method {k}", seed, [99, 1 + k + seed / 9]) for k in range(30) for seed in range(3)]
     result = written_results.study(tmp_path, runs, notes=[note.strip()])
@@ -62,9 +65,38 @@ def test_the_end_of_a_large_study_fits_on_one_screen(tmp_path, capsys, monkeypat
     lines = capsys.readouterr().out.splitlines()
     assert len(lines) <= 24
     assert max(len(line) for line in lines if str(tmp_path) not in line) <= 80
-    assert " ".join(lines[:2]).split() == ["note", *note.split()]
-    assert lines[2].endswith("no part of the results: old")
-    assert "method 0 is best" in " ".join(lines[-2:])
+    assert "method 0 is best" in lines[0]
+    assert " ".join(lines[-5:-3]).split() == ["note", *note.split()]
+    assert lines[-3].endswith("no part of the results: old")
+
+
+def test_a_warning_before_the_runs_is_not_repeated_as_a_note(tmp_path, capsys):
+    """A result that is read later still has it."""
+    variants = {"a": {"algorithm.eta": 0.01}, "b": {"algorithm.eta": 0.02}}
+    scenario = STUDY | {
+        "algorithm": {"kind": "extra"},
+        "seeds": 1,
+        "variants": variants,
+        "sweep": {"algorithm.eta": [0.03]},
+    }
+    result = fedsim.sweep(scenario, topology=nx.cycle_graph(5), folder=tmp_path)
+    print_result(result, as_json=False, with_figures=False)
+    printed = "".join(capsys.readouterr())
+    warning = result.facts["notes"][0]
+    assert printed.count(warning) == 1
+    assert warning in str(fedsim.answer(result))
+
+
+def test_a_log_has_all_variants_with_their_selected_values(tmp_path, capsys):
+    """It needs no screen. How a tuning broke a tie is left to the page."""
+    runs = [(f"m{k}", 0, [99, 1 + k]) for k in range(14)]
+    tie = {"ties": [{"algorithm.eta": 99}], "decided": "loss", "edges": [], "value": 50.0}
+    choices = [{"variant": f"m{k}", "cell": {"algorithm.eta": k}, **tie} for k in range(14)]
+    select = {"metric": "loss", "best": "lowest", "at": "end", "choices": choices}
+    print_result(written_results.study(tmp_path, runs, select=select), as_json=False, with_figures=False)
+    text = capsys.readouterr().out
+    assert ["m13", "eta=13", "14", "1"] in [line.split() for line in text.splitlines()]
+    assert "eta=99" not in text
 
 
 def test_a_sweep_shows_its_best_cell_so_far(tmp_path, capsys):

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.columns import column_of
+from fedsim.columns import column_of, recorded_as
 from fedsim.errors import InputError, did_you_mean
 from fedsim.scenario.grid import UNSETTLED_CAVEAT
 from fedsim.scenario.selection import higher_is_better
@@ -171,6 +171,14 @@ def _common_end(runs: Sequence[Result], metric: str, last_costs: Sequence[float]
 def _stopped_at_goal_of(metric: str, run: Result) -> bool:
     """Return whether a run has ended because this metric reached the value in the scenario's section `stop`."""
     return str(run.facts.get("stopped_by")).startswith((f"{metric} <= ", f"{metric} >= "))
+
+
+def reached_condition(run: Result) -> tuple[str, str, str] | None:
+    """Return the condition on a metric at which `stop` has ended a run, such as `("loss", "<=", "0.1")`, or None."""
+    match str(run.facts.get("stopped_by")).split():
+        case [name, "<=" | ">=" as sign, bound] if column_of(recorded_as(name)).kind == "metric":
+            return name, sign, bound
+    return None
 
 
 def reaching_row(run: Result, metric: str, goal: float, highest: bool) -> int | None:

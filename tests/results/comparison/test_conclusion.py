@@ -52,7 +52,7 @@ def test_variants_that_end_alike_are_compared_by_cost(tmp_path):
     runs += [("B", s, curve(0.8, noise=0.01, seed=s + 9), ACCURACY) for s in range(5)]
     text = conclusion(study(tmp_path, runs), "test_accuracy", "bytes")
     assert "no clear difference between A (0.802) and B (0.8)" in text
-    assert text.endswith("In bytes to test_accuracy >= 0.77: B is best (130), followed by A (600)")
+    assert text.endswith("In bytes to test_accuracy >= 0.77: B is best (130), followed by A (600), a saving of 78 %")
 
 
 def test_rounding_errors_make_no_difference(tmp_path):

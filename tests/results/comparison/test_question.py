@@ -64,8 +64,9 @@ def test_the_winner_is_that_of_a_paired_t_test_on_logarithms(tmp_path):
     ("costs", "winner", "words"),
     [
         ({"A": [100, 100], "B": [109, 109]}, None, "no clear difference between A (100) and B (109)"),
-        ({"A": [100, 100], "B": [112, 112]}, "A", "A is best (100), followed by B (112)"),
-        ({"A": [100], "B": [300]}, None, "A (100), then B (300); this ranking rests on one seed"),
+        ({"A": [100, 100], "B": [112, 112]}, "A", "A is best (100), followed by B (112), a saving of 11 %."),
+        ({"A": [100, 100], "B": [25_000, 25_000]}, "A", "followed by B (25,000), which needs 250 times as much."),
+        ({"A": [100], "B": [300]}, None, "A (100), then B (300), a saving of 67 %; this ranking rests on one seed"),
         ({"A": [100, 100], "B": [0, 0]}, "A", "A is best (100); B did not reach it"),
         ({"A": [100] * 3, "B": [50, 50, 0]}, None, "between A (100) and B (not reached (1 of 3))"),
         ({"A": [100, 0], "B": [0, 0]}, None, "no variant reaches it on every seed"),
@@ -76,6 +77,40 @@ def test_a_winner_needs_a_margin_several_seeds_and_no_failure(tmp_path, costs, w
     answer = fedsim.answer(needing(tmp_path, **costs))
     assert answer.views[0].winner == winner
     assert words in answer.sentences[0]
+
+
+def stopping(folder, rival_stop="loss <= 1", **facts):
+    """Return a study in which A reaches the loss 1 with fewer bytes, and B with fewer gradients and a lower loss."""
+    of_a = {"bytes_each": 10, "stopped_by": "loss <= 1"}
+    of_b = {"bytes_each": 50, "stopped_by": rival_stop}
+    runs = [one for s in range(3) for one in (("A", s, [9, 4, 2, 0.9], of_a), ("B", s, [9, 3, 0.5], of_b))]
+    return study(folder, runs, **facts)
+
+
+@pytest.mark.parametrize("facts", [{}, {"question": AT_END}])
+def test_runs_that_stop_at_a_target_are_compared_by_their_costs(tmp_path, facts):
+    """No output compares the final values. The table adds the one cost that ranks the variants differently."""
+    result = stopping(tmp_path, **facts)
+    answer = fedsim.answer(result)
+    assert answer.sentences == ["gradients to loss <= 1: B is best (2), followed by A (3), a saving of 33 %."]
+    assert str(answer).startswith(answer.sentences[0])
+    assert answer.table(answer.views[0]).headings == ["variant", "gradients to 1", "bytes to 1"]
+    assert "<h1>gradients to loss ≤ 1: B is best" in live_data(answer, "")["html"]["top"]
+    assert fedsim.plot(result, against="bytes", out=tmp_path / "figure.svg").notes[0] == (
+        "bytes to loss <= 1: A is best (30), followed by B (100), a saving of 70 %"
+    )
+
+
+def test_a_budget_or_different_targets_take_precedence_over_the_target_of_stop(tmp_path):
+    """The user has then asked for something else."""
+    assert fedsim.answer(stopping(tmp_path / "budget", question=AT_20)).question.budget == 20
+    assert fedsim.answer(stopping(tmp_path / "targets", rival_stop="loss <= 0.6")).question.is_final
+
+
+def test_the_final_value_is_shown_if_a_variant_misses_the_target(tmp_path):
+    """It says how near this variant has come."""
+    answer = fedsim.answer(needing(tmp_path, A=[100, 100], B=[0, 0]))
+    assert answer.table(answer.views[0]).headings == ["variant", "bytes to 1", "final loss"]
 
 
 def test_a_horizon_before_the_budget_is_noted_and_marked(tmp_path):

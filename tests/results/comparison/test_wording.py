@@ -82,13 +82,14 @@ def test_a_study_of_final_values_compares_costs_only_between_exact_variants(tmp_
     (asked,) = verdicts(study(tmp_path / "asked", runs, **ASKS_FOR_FINAL), FINAL).values()
     assert (asked.costs, asked.is_tie) == ("", False)
     (unasked,) = verdicts(study(tmp_path / "open", runs), FINAL).values()
-    assert (unasked.costs, unasked.is_tie) == ("In bytes to loss <= 10: A is best (10), followed by B (20)", True)
+    assert unasked.costs == "In bytes to loss <= 10: A is best (10), followed by B (20), a saving of 50 %"
+    assert unasked.is_tie
     runs = [*seeds("A", [1, 1e-31, 1e-31], metric="distance"), *seeds("B", [1, 0.1, 1e-31], metric="distance")]
     question = {"metric": "distance", "best": "lowest", "at": "end"}
     (exact,) = verdicts(
         study(tmp_path / "exact", runs, question=question), Question("distance", False, "bytes")
     ).values()
-    assert exact.costs.endswith("A is best (10), followed by B (20)")
+    assert exact.costs.endswith("A is best (10), followed by B (20), a saving of 50 %")
     assert not exact.is_tie
 
 
