@@ -71,9 +71,11 @@ class Diverged(RunError):
 
     Attributes:
         result: the run or study with its observations so far, as `fedsim.load` returns it. It can be plotted.
+        facts: the totals and the other entries of `run.json` at the divergence, if the run has continued beyond it.
     """
 
     result: Any = None
+    facts: dict[str, Any] | None = None
 
 
 def folder_of(error: BaseException) -> Path | None:

@@ -55,8 +55,8 @@ class Runner(Protocol):
         """Whether the run may continue before the metrics of an observation have been computed.
 
         These metrics may then show that the run had already diverged. The steps since that observation must then be
-        removed from the result. fedsim can remove their costs from `counts`, but nothing else. So return False if steps
-        leave any other trace in the result, such as entries in `logs` or `facts`.
+        removed from the result. fedsim keeps the counts and the `local_facts` of each observation, but nothing else. So
+        return False if steps leave any other trace in the result, such as entries in `logs`.
         """
         return False
 

@@ -44,6 +44,11 @@ CASES = {
     "best model": {"keep": {"best": "loss"}, "checkpoint": {"every": 25}},
     "huge metrics": {"problem": QUADRATIC, "algorithm": {"kind": "extra", "eta": 30}},
     "infinite state": {"problem": QUADRATIC, "algorithm": {"kind": "extra", "eta": 1e20}},
+    # The length of these packets depends on the values, and so the ratio of a run depends on where it ends.
+    "compressed": {
+        "problem": QUADRATIC | {"dim": 600},
+        "algorithm": {"kind": "choco_sgd", "eta": 1e3, "gamma": 0.1, "compress": {"kind": "top_k", "k": 3}},
+    },
 }
 
 
@@ -51,7 +56,9 @@ def everything(scenario, folder, **options):
     with contextlib.suppress(Diverged):
         fedsim.run(scenario, folder=folder, **options)
     run = fedsim.load(folder)
-    facts = {name: run.facts.get(name) for name in ("status", "error", "digest", "stopped_by", "totals")}
+    facts = {
+        name: run.facts.get(name) for name in ("status", "error", "digest", "stopped_by", "totals", "compression_ratio")
+    }
     saved = read_frames(folder)
     frames = saved and {name: np.asarray(value).tobytes() for name, value in vars(saved).items()}
     models = [run.model(which).tolist() for which in ("mean", "best") if "keep" in scenario]
@@ -72,4 +79,4 @@ def test_groups_of_observations_change_no_result(tmp_path, monkeypatch, case):
     assert not sizes
     assert everything(BASE | CASES[case], tmp_path / "grouped") == at_once
     assert max(sizes) > 1
-    assert (at_once[0]["status"] == "failed") == (case in ("huge metrics", "infinite state"))
+    assert (at_once[0]["status"] == "failed") == (case in ("huge metrics", "infinite state", "compressed"))

@@ -317,8 +317,8 @@ class Rounds(Runner):
 
     @property
     def may_run_ahead(self) -> bool:
-        """Whether no feature records facts or logs, which would include the rounds after a divergence."""
-        return not (self._hooks.facts or self._hooks.logs)
+        """Whether no feature keeps files or logs, which would include the rounds after a divergence."""
+        return not (self._hooks.open or self._hooks.logs)
 
     def finish(self) -> None:
         self.player.refuse_ignored_options()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -25,6 +25,7 @@ class Observation:
         missing: the metrics that are due, but postponed.
         reason_to_stop: why the run ends here, before its horizon; None: it does not.
         is_last: whether the run ends here.
+        facts: the runner's entries for `run.json` at this point, if the observation is postponed.
         frame: the snapshot of the graph, if this observation has one.
         ends_group: False if the next observation is recorded right after this one.
     """
@@ -36,6 +37,7 @@ class Observation:
     missing: Sequence[str]
     reason_to_stop: str | None
     is_last: bool
+    facts: Mapping[str, Any] | None = None
     frame: Frame | None = None
     ends_group: bool = True
 
