@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 import torch
 from numba import uint32, uint64
+from numpy.random.bit_generator import ISeedSequence
 from numpy.typing import NDArray
 
 from fedsim.api.algorithm import name_and_numbers
@@ -29,6 +30,7 @@ _W1 = np.uint32(0xBB67AE85)
 _LOW = np.uint64(0xFFFFFFFF)
 _32 = np.uint64(32)
 _TO_UNIT = 2.0**-53
+_FIRST_COUNTER = np.zeros(4, np.uint64)
 START = 0xFFFFFFFF  # the step of random draws before round 0
 
 
@@ -161,9 +163,19 @@ class Streams:
     def shared(self, what: str, step: int) -> np.random.Generator:
         """Return a NumPy generator that is the same on every node."""
         # The purpose fills the high 32 bits of this word, and the step the low ones.
-        purpose_and_step = (np.uint64(purpose(what)) << _32) | np.uint64(step & 0xFFFFFFFF)
-        key = np.array([self.seed, purpose_and_step], dtype=np.uint64)
-        return np.random.Generator(np.random.Philox(key=key))
+        purpose_and_step = purpose(what) << 32 | int(step) & 0xFFFFFFFF
+        key: Any = _Key(np.array([int(self.seed), purpose_and_step], dtype=np.uint64))
+        return np.random.Generator(np.random.Philox(key, counter=_FIRST_COUNTER))
+
+
+class _Key(ISeedSequence):
+    """Gives Philox its key as it is. With the argument `key`, NumPy would first collect entropy, which is slow."""
+
+    def __init__(self, words: NDArray[np.uint64]) -> None:
+        self._words = words
+
+    def generate_state(self, n_words: int, dtype: Any = np.uint32) -> NDArray[Any]:
+        return self._words
 
 
 class RoundDraws:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass
 from typing import Any, ClassVar
 
 import numpy as np
@@ -55,7 +55,7 @@ class PacketStatistics(Feature):
         self.stats.add(sent, dense)
 
     def begin_round(self, k: int) -> None:
-        self._stats_before_round = replace(self.stats)
+        self._stats_before_round = CompressionStats(**vars(self.stats))
 
     def undo_round(self) -> None:
         self.stats = self._stats_before_round
@@ -93,10 +93,10 @@ class PacketStatistics(Feature):
 
     def _stats_of_all_ranks(self) -> CompressionStats:
         """Return the statistics of all ranks, which all call this."""
-        return CompressionStats(**reduce_counts(asdict(self.stats), self._layout))
+        return CompressionStats(**reduce_counts(vars(self.stats), self._layout))
 
     def save(self) -> Mapping[str, NDArray]:
-        return {f"{self.saved_as}{name}": np.array(value) for name, value in asdict(self._stats_of_all_ranks()).items()}
+        return {f"{self.saved_as}{name}": np.array(value) for name, value in vars(self._stats_of_all_ranks()).items()}
 
     def load(self, saved: Mapping[str, NDArray]) -> None:
         self.stats = CompressionStats()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 
@@ -14,39 +14,29 @@ if TYPE_CHECKING:
     Ints = NDArray[np.int64]
     Ends = tuple[Ints, Ints]
 
-# Number of different patterns of messages whose edges are remembered.
-MAX_CACHED_PATTERNS = 16
-
-
-class _KnownEdges(NamedTuple):
-    """The edge of each message, cached by `id(ends)`. Holding `ends` keeps Python from reusing that id."""
-
-    ends: Ends
-    edges: Ints
+MOST_PENDING = 16  # patterns of senders and receivers whose bytes may wait to be assigned to edges
 
 
 class Traffic(Feature):
     """The bytes that this rank's nodes have sent over each edge. Messages to other nodes than neighbours are left out.
 
-    Most rounds repeat the senders and receivers of earlier ones, as the same arrays. They are only counted.
+    Most rounds repeat the senders and receivers (`ends`) of earlier ones, as the same arrays. So bytes are first added
+    up by `id(ends)`, and the edges are only looked up when the total is needed.
     """
 
     name: ClassVar[str] = "traffic"
 
     def join(self, run: Run) -> None:
-        """Attach this feature to a run, and prepare to count the bytes that each edge of the graph carries."""
         topology = run.layout.topology
         self._n = topology.n
         self._bytes_by_edge = np.zeros(topology.m)
-        # A binary search in the sorted keys finds the edge of a pair of nodes.
         keys = self._pair_keys(*topology.edges.T)
         self._edge_of_sorted_key = np.argsort(keys, kind="stable")
         self._sorted_keys = keys[self._edge_of_sorted_key]
-        # An exchange is `(ends, sizes)`: the senders and receivers of its messages, and their bytes.
         self._exchanges_of_round: list[tuple[Ends, Ints]] = []
-        # Exchanges of finished rounds wait here as `[ends, sizes, repetitions]`, by `(id(ends), id(sizes))`.
-        self._pending: dict[tuple[int, int], list[Any]] = {}
-        self._edge_cache: dict[int, _KnownEdges] = {}  # the edge of each message, by `id(ends)`
+        # Holding `ends` keeps Python from reusing its id.
+        self._pending: dict[int, tuple[Ends, Ints | int]] = {}
+        self._known_edges: dict[int, tuple[Ends, Ints]] = {}
 
     def exchanged(self, ends: Ends, sizes: Ints) -> None:
         self._exchanges_of_round.append((ends, sizes))
@@ -55,44 +45,30 @@ class Traffic(Feature):
         self._exchanges_of_round.clear()
 
     def end_round(self) -> None:
-        """Count the exchanges of the finished round. Their `id` recognises those that repeat earlier ones."""
         for ends, sizes in self._exchanges_of_round:
-            self._pending.setdefault((id(ends), id(sizes)), [ends, sizes, 0])[2] += 1
+            _, earlier = self._pending.get(id(ends), (ends, 0))
+            self._pending[id(ends)] = (ends, earlier + (sizes.item() if sizes.size == 1 else sizes))
         self._exchanges_of_round.clear()
-        if len(self._pending) > MAX_CACHED_PATTERNS:
-            self._add_pending_bytes()
+        if len(self._pending) > MOST_PENDING:
+            self.total()
 
     def total(self) -> NDArray[np.float64]:
         """Return the bytes of all finished rounds, `[m]` in the order of the topology's edges."""
-        self._add_pending_bytes()
-        return self._bytes_by_edge
-
-    def _add_pending_bytes(self) -> None:
-        """Add the bytes of the pending exchanges to their edges, and clear these exchanges."""
-        n_edges = len(self._bytes_by_edge)
-        for ends, sizes, repetitions in self._pending.values():
-            edges = self._cached_edges_of(ends)
-            # `sizes` has the bytes of each message, or a single number for all of them.
-            sent_bytes = np.full(len(edges), repetitions * sizes, float)
-            # Messages between nodes without an edge have the index `n_edges`. Their extra bin is dropped.
-            self._bytes_by_edge += np.bincount(edges, weights=sent_bytes, minlength=n_edges + 1)[:n_edges]
-        self._edge_cache = {key: self._edge_cache[key] for key, _ in self._pending}
+        m = len(self._bytes_by_edge)
+        known_before = self._known_edges
+        self._known_edges = {}
+        for key, (ends, sizes) in self._pending.items():
+            _, edges = self._known_edges[key] = known_before.get(key) or (ends, self._edges_of(ends))
+            self._bytes_by_edge += np.bincount(edges, np.full(len(edges), sizes, float), minlength=m + 1)[:m]
         self._pending.clear()
-
-    def _cached_edges_of(self, ends: Ends) -> Ints:
-        """Return the edge between each sender and receiver in `ends`. The search is slow, so its result is cached."""
-        if id(ends) not in self._edge_cache:
-            self._edge_cache[id(ends)] = _KnownEdges(ends, self._edges_of(ends))
-        return self._edge_cache[id(ends)].edges
+        return self._bytes_by_edge
 
     def _edges_of(self, ends: Ends) -> Ints:
         """Return the edge between each sender and receiver. Pairs without an edge get the index after the last edge."""
-        no_edge_index = len(self._bytes_by_edge)
-        pair_keys = self._pair_keys(*ends)
-        # Search for each pair among the sorted keys of the edges. A key beyond the last one must still give an index.
-        candidates = np.minimum(np.searchsorted(self._sorted_keys, pair_keys), len(self._sorted_keys) - 1)
-        is_edge = self._sorted_keys[candidates] == pair_keys
-        return np.where(is_edge, self._edge_of_sorted_key[candidates], no_edge_index)
+        keys = self._pair_keys(*ends)
+        candidates = np.minimum(np.searchsorted(self._sorted_keys, keys), len(self._sorted_keys) - 1)
+        is_edge = self._sorted_keys[candidates] == keys
+        return np.where(is_edge, self._edge_of_sorted_key[candidates], len(self._bytes_by_edge))
 
     def _pair_keys(self, first: Ints, second: Ints) -> Ints:
         """Return one integer for each pair of nodes, which does not depend on their order."""

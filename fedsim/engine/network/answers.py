@@ -56,10 +56,7 @@ _WITH_SERVER_FUNCTION = (Serve, Collect)
 
 @lru_cache(16)
 def same_size(width: int) -> NDArray[np.int64]:
-    """Return the array `[width]`, for messages that all have `width` bytes.
-
-    The cache returns the same object for the same width. Features recognise a repeated exchange by its `id`.
-    """
+    """Return the array `[width]`, for messages that all have `width` bytes. It is read-only."""
     return np.array([width])
 
 

@@ -114,7 +114,8 @@ def rows_for_receivers(request: Any) -> torch.Tensor:
 
 def lengths(requests: list[Any]) -> NDArray[np.int64]:
     """Return the bytes that each row takes in a message, int64 `[rows]`."""
-    return np.concatenate([lengths_of(request.v) for request in requests]).astype(np.int64)
+    by_block = [lengths_of(request.v) for request in requests]
+    return np.asarray(by_block[0] if len(by_block) == 1 else np.concatenate(by_block), np.int64)
 
 
 def lengths_of(v: torch.Tensor | Packet | tuple[Any, ...]) -> NDArray[np.int64]:

@@ -56,6 +56,9 @@ class Outputs:
         self._has_custom_algorithm = not comes_with_fedsim(run.algorithm)
         self._has_custom_problem = not comes_with_fedsim(run.problem)
         self._has_custom_code = self._has_custom_algorithm or self._has_custom_problem
+        # Further functions of a custom algorithm could change the models in place while they are observed.
+        has_functions = self.has_metrics or run.algorithm.models() or hasattr(run.algorithm, "prediction")
+        self._needs_copy = self._has_custom_algorithm and bool(has_functions)
         self._row_bytes = run.problem.dim * run.start.element_size()
         self._are_large = are_large(run.layout.rows, self._row_bytes)
         self._oracles = [self._uncounted_oracle(oracle.nodes) for oracle in run.oracles]
@@ -64,7 +67,7 @@ class Outputs:
         """Return every node's model with its buffers, `[rows, dim + buffers]`.
 
         If all nodes have the server's model, the result is one row, expanded to all of them. Large models, and those on
-        a device, stay in their blocks.
+        a device, stay in their blocks. The result may share memory with the state, so read it before the next round.
 
         Args:
             blocks: the state of each block of nodes.
@@ -101,10 +104,12 @@ class Outputs:
             for metrics, oracle in zip(by_block, self._oracles, strict=True):
                 if (value := metrics[name]) is not None:
                     column = np.empty((len(oracle.nodes), 1))
-                    column[:, 0] = value.cpu().double().numpy(force=True).reshape(-1)  # A shared number is repeated.
+                    numbers = value if value.dtype is torch.float64 else value.cpu().double()
+                    column[:, 0] = numbers.numpy(force=True).reshape(-1)  # A shared number is repeated.
                     columns.append(column)
             if columns:
-                means[name] = float(total_of_array(np.concatenate(columns), layout)[0]) / layout.n
+                column = columns[0] if len(columns) == 1 else np.concatenate(columns)
+                means[name] = total_of_array(column, layout).item() / layout.n
         return means
 
     def _undo_changes_to_modules(self) -> None:
@@ -128,7 +133,8 @@ class Outputs:
         """Return the models of an `async` function. Its messages are not counted, and take no simulated time."""
         with self._run.costs.only(()):
             parts = drive(list(map(compute, self._readable(blocks), self._oracles)), self._run.network)
-        self._features.call("discard_steps")
+        for discard_steps in self._features.hooks.discard_steps:
+            discard_steps()
         return self._completed(parts)
 
     def _computed_models(self, blocks: Sequence[Any], compute: Model) -> Models:
@@ -260,6 +266,5 @@ class Outputs:
         if self._has_custom_problem:  # Its metrics could change the models.
             return torch.cat(parts).cpu()
         if self._are_large or not parts[0].is_cpu:
-            return RowBlocks(parts)  # These are only read until the next round.
-        # The next round of a custom algorithm could change the parts in place. `joined` may return a view.
-        return torch.cat(parts) if self._has_custom_algorithm else joined(parts)
+            return RowBlocks(parts)
+        return torch.cat(parts) if self._needs_copy else joined(parts)
