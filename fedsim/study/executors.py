@@ -1,14 +1,12 @@
 """Simulates the runs of a sweep on an executor in the style of `concurrent.futures`, such as Dask's or submitit's.
 
 A task only names folders. Results are read from these, and their locks prevent duplicate work. A task can therefore be
-lost or repeated at any time: the next one continues from the last checkpoint.
+lost or repeated at any time: the next one continues from the last checkpoint. The worker's side is in `task.py`.
 """
 
 from __future__ import annotations
 
 import os
-import platform
-import signal
 import sys
 import threading
 import time
@@ -21,16 +19,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from fedsim import __version__
-from fedsim.components.trust import RESTRICTIONS_VARIABLE
-from fedsim.errors import InputError, RunError, Stopped
+from fedsim.errors import InputError, RunError
 from fedsim.parallel.collectives import connected
-from fedsim.parallel.machine import prepare
 from fedsim.parallel.signals import stopped_on_sigterm
-from fedsim.results.folder import RUN, RunFolder
-from fedsim.runtime.user_hooks import HOOKS_ENV_VARIABLE
-from fedsim.study.pending import PAUSE_SECONDS, State, Until, claim, is_settled, simulate_claimed
+from fedsim.results.folder import RunFolder
+from fedsim.study.pending import PAUSE_SECONDS, State, Until, claim, is_settled
 from fedsim.study.shipment import Shipment, shipped
-from fedsim.study.worker_pool import MOST_CACHED_OBJECTS
+from fedsim.study.task import FORWARDED_VARIABLES, TASK_FILE, Task, advance, token_in
 from fedsim.system.locks import can_lock, is_abandoned
 
 if TYPE_CHECKING:
@@ -42,43 +37,12 @@ MOST_AT_ONCE = 100_000  # jobs that submitit may run at the same time, which is 
 # Attempts in a row that neither end a run nor save a checkpoint, after which a sweep gives up.
 _MOST_FRUITLESS_ATTEMPTS = 2
 _POLL_SECONDS = 0.02  # between two questions whether a task is done
-# This file in a run's folder has the token of the task that simulates the run. It stays if the task ends meanwhile.
-TASK_FILE = ".task"
-# These tell a worker the user's hooks, and which code a copied folder may run.
-FORWARDED_VARIABLES = (HOOKS_ENV_VARIABLE, RESTRICTIONS_VARIABLE)
-# Runs share global random generators, so the threads of one worker take turns.
-_ONE_AT_A_TIME = threading.Lock()
-# The problems, topologies and rates that a worker keeps for the next tasks of a sweep, by the sweep's token.
-_cache_by_sweep: dict[str, dict[str, Any]] = {}
 
 
 class Executor(Protocol):
     """Anything that calls a function in another process. `submit` returns an object with the method `result()`."""
 
     def submit(self, function: Callable[..., Any], /, *arguments: Any) -> Any: ...
-
-
-@dataclass(frozen=True)
-class Task:
-    """The runs that a worker tries one after another. It skips those that other workers have taken.
-
-    Attributes:
-        folders: absolute paths of the runs.
-        until: the budget at which runs pause, if any.
-        shipment: the user's code, and the Python objects of the runs.
-        environment: the variables with the hooks that the command has named, and the code that a copied folder may run.
-        version: the version of fedsim that has submitted the task.
-        sweep: distinguishes sweeps, between which files may have changed.
-        token: identifies the task. Without it, Dask would answer a repeated task from its cache.
-    """
-
-    folders: tuple[str, ...]
-    until: Until | None
-    shipment: Shipment
-    environment: Mapping[str, str]
-    version: str
-    sweep: str
-    token: str
 
 
 @dataclass(frozen=True)
@@ -112,51 +76,45 @@ class Workers:
         # Failed runs are tried again, since the cause of their error may have been corrected.
         for folder in waiting:
             _update_if_unlocked(folder, if_status_in=("failed",), status="waiting")
-        objects = {str(folder.resolve()): _objects_of(run) for folder, run in runs.items()}
+        objects = {
+            str(folder.resolve()): {name: vars(run.provided)[name] for name in run.objects}
+            for folder, run in runs.items()
+        }
         message = "stopped by a signal; the tasks on the executor were cancelled"
         with stopped_on_sigterm(message), shipped(waiting[0].parent, objects) as shipment:
             _Batches(self, waiting, until, shipment, ended).submit_until_ended()
 
 
-class _Submitted:
-    """A task on the executor.
+def slurm_executor(settings: Sequence[str], logs: Path) -> Executor:
+    """Return an executor that submits Slurm jobs with these options of `sbatch`, each as `KEY=VALUE` or `KEY`.
 
-    Attributes:
-        folders: its runs, in the order in which it tries them.
-        token: that of its `Task`.
-        checkpoints: for the replacement of another task, the `_checkpointed_seconds` at its submission.
-        error: why the task was lost, or why its worker was unsuitable.
+    Raises:
+        InputError: submitit or Slurm is not installed.
     """
+    try:
+        import submitit
+    except ImportError:
+        raise InputError("--on slurm: this needs submitit. Install fedsim with the extra `slurm`") from None
+    try:
+        executor = submitit.SlurmExecutor(logs)
+    except RuntimeError:
+        raise InputError("--on slurm: srun was not found. Start the command on a login node of the cluster") from None
 
-    def __init__(self, future: Any, folders: Sequence[Path], token: str) -> None:
-        self.folders = folders
-        self.token = token
-        self.checkpoints: Mapping[Path, float] | None = None
-        self.error = ""
-        self._future = future
-        # `result()` blocks if a future has no `done()`, and with submitit even for some seconds after a lost job.
-        self._reader = threading.Thread(target=self._read_result, daemon=True)
-
-    def _read_result(self) -> None:
-        try:
-            self.error = self._future.result()
-        except BaseException as error:  # Every executor has its own errors for lost workers.
-            self.error = f"{type(error).__name__}: {str(error).strip()}"
-
-    def wait(self, deadline: float) -> bool:
-        """Wait for the task until `time.monotonic()` reaches the deadline. Return whether the task has returned."""
-        if self._reader.ident is None:
-            while hasattr(self._future, "done") and not self._future.done():
-                if time.monotonic() >= deadline:
-                    return False
-                time.sleep(_POLL_SECONDS)
-            self._reader.start()
-        self._reader.join(max(deadline - time.monotonic(), 0))
-        return not self._reader.is_alive()
-
-    def cancel(self) -> None:
-        with suppress(Exception):
-            self._future.cancel()
+    # `["cpus_per_task=2", "exclusive"]` becomes `{"cpus-per-task": "2", "exclusive": True}`.
+    options: dict[str, Any] = {}
+    for setting in settings:
+        key, equals, value = setting.partition("=")
+        options[key.replace("_", "-")] = value if equals else True
+    # submitit has its own parameters for three options. It passes the remaining ones to sbatch.
+    executor.update_parameters(
+        job_name=options.pop("job-name", "fedsim"),
+        time=options.pop("time", 60),
+        signal_delay_s=options.pop("signal-delay-s", 90),
+        # fedsim limits the number of jobs itself. By default, submitit would run at most 256 of them at once.
+        array_parallelism=MOST_AT_ONCE,
+        additional_parameters=options,
+    )
+    return executor
 
 
 @dataclass
@@ -291,7 +249,7 @@ class _Batches:
 
         A task may list many runs. Its end only concerns the run that it was simulating, or else its first one.
         """
-        token_by_run = {folder: _token_in(folder) for folder in self.waiting}
+        token_by_run = {folder: token_in(folder) for folder in self.waiting}
         task_by_first_run = {task.folders[0]: task for task in self.tasks.values()}
         reasons = {}
         for folder in self.waiting:
@@ -318,6 +276,47 @@ class _Batches:
         )
 
 
+class _Submitted:
+    """A task on the executor.
+
+    Attributes:
+        folders: its runs, in the order in which it tries them.
+        token: that of its `Task`.
+        checkpoints: for the replacement of another task, the `_checkpointed_seconds` at its submission.
+        error: why the task was lost, or why its worker was unsuitable.
+    """
+
+    def __init__(self, future: Any, folders: Sequence[Path], token: str) -> None:
+        self.folders = folders
+        self.token = token
+        self.checkpoints: Mapping[Path, float] | None = None
+        self.error = ""
+        self._future = future
+        # `result()` blocks if a future has no `done()`, and with submitit even for some seconds after a lost job.
+        self._reader = threading.Thread(target=self._read_result, daemon=True)
+
+    def _read_result(self) -> None:
+        try:
+            self.error = self._future.result()
+        except BaseException as error:  # Every executor has its own errors for lost workers.
+            self.error = f"{type(error).__name__}: {str(error).strip()}"
+
+    def wait(self, deadline: float) -> bool:
+        """Wait for the task until `time.monotonic()` reaches the deadline. Return whether the task has returned."""
+        if self._reader.ident is None:
+            while hasattr(self._future, "done") and not self._future.done():
+                if time.monotonic() >= deadline:
+                    return False
+                time.sleep(_POLL_SECONDS)
+            self._reader.start()
+        self._reader.join(max(deadline - time.monotonic(), 0))
+        return not self._reader.is_alive()
+
+    def cancel(self) -> None:
+        with suppress(Exception):
+            self._future.cancel()
+
+
 def _is_of_submitit(executor: Executor) -> bool:
     """Return whether an executor is one of submitit's, without importing this optional package."""
     submitit = sys.modules.get("submitit")
@@ -341,25 +340,9 @@ def _was_tried(folder: Path) -> bool:
     return RunFolder(folder).read_run()["status"] != "waiting" or (folder / TASK_FILE).exists()
 
 
-def _token_in(folder: Path) -> str:
-    """Return the token of the task that was simulating a run when it ended, or an empty text."""
-    with suppress(FileNotFoundError):
-        return (folder / TASK_FILE).read_text(encoding="utf-8")
-    return ""
-
-
-def _objects_of(run: Scenario) -> dict[str, Any]:
-    return {name: vars(run.provided)[name] for name in run.objects}
-
-
 def _is_settled_and_unlocked(folder: Path, until: Until | None) -> bool:
-    """Return whether a run has its result, and its worker has written all files."""
-    status = RunFolder(folder).read_run()["status"]
-    has_result = status != "running" and is_settled(folder, until)
-    if not has_result:
-        return False
-    is_unlocked = is_abandoned(folder)  # A worker holds the lock until it has written its last file.
-    return is_unlocked
+    """Return whether a run has its result, and its worker has written its last file and released the lock."""
+    return RunFolder(folder).read_run()["status"] != "running" and is_settled(folder, until) and is_abandoned(folder)
 
 
 def _recover_free_runs(folders: Sequence[Path]) -> list[Path]:
@@ -367,12 +350,7 @@ def _recover_free_runs(folders: Sequence[Path]) -> list[Path]:
 
     If such a run is still marked as running, it has lost its worker, and is marked as interrupted.
     """
-    free = []
-    for folder in folders:
-        is_free = _update_if_unlocked(folder, if_status_in=("running",), status="interrupted")
-        if is_free:
-            free.append(folder)
-    return free
+    return [folder for folder in folders if _update_if_unlocked(folder, ("running",), status="interrupted")]
 
 
 def _update_if_unlocked(folder: Path, if_status_in: Sequence[str], **facts: Any) -> bool:
@@ -382,10 +360,9 @@ def _update_if_unlocked(folder: Path, if_status_in: Sequence[str], **facts: Any)
     status is another one and nothing was written.
     """
     with claim(folder) as state:
-        files = RunFolder(folder)
-        is_free = state is State.ACQUIRED
-        if not is_free:
+        if state is not State.ACQUIRED:
             return False
+        files = RunFolder(folder)
         old_facts = files.read_run()
         if old_facts["status"] in if_status_in:
             files.write_run({**old_facts, **facts})
@@ -398,93 +375,3 @@ def _checkpointed_seconds(folders: Sequence[Path]) -> dict[Path, float]:
         folder: max((checkpoint["wall_seconds"] for checkpoint in RunFolder(folder).checkpoints()), default=0.0)
         for folder in folders
     }
-
-
-def _object_cache_of(sweep: str) -> dict[str, Any]:
-    """Return the problems and topologies that this worker has built for a sweep. Those of other sweeps are dropped."""
-    if sweep not in _cache_by_sweep:
-        _cache_by_sweep.clear()
-    return _cache_by_sweep.setdefault(sweep, {})
-
-
-def advance(task: Task) -> str:
-    """Simulate the runs of a task in this worker. Return the reason if this worker is unsuitable, or an empty text."""
-    if task.version != __version__:
-        return f"a worker on {platform.node()} has fedsim {__version__}. Install {task.version} there"
-    if not Path(task.folders[0], RUN).exists():
-        return f"a worker on {platform.node()} cannot read {task.folders[0]}. Choose a folder on a shared disk"
-    with _ONE_AT_A_TIME, suppress(Stopped), stopped_on_sigterm("stopped"):
-        _set_up_worker(task)
-        prepare()
-        object_cache = _object_cache_of(task.sweep)
-        with task.shipment.opened() as objects_by_folder:
-            for folder in task.folders:
-                _simulate_in_worker(Path(folder), objects_by_folder.get(folder, {}), object_cache, task)
-    return ""
-
-
-def _simulate_in_worker(folder: Path, objects: Mapping[str, Any], object_cache: dict[str, Any], task: Task) -> None:
-    """Simulate the run in `folder` with the script's Python `objects`, unless it has already recorded an error."""
-    if len(object_cache) > MOST_CACHED_OBJECTS:
-        object_cache.clear()
-    facts = RunFolder(folder).read_run()
-    if facts["status"] in ("failed", "interrupted") and facts.get("error"):
-        # Other tasks may list this run, too, and would all repeat it. The submitting process decides on a retry.
-        return
-    with claim(folder, task.until) as state:
-        if state is State.ACQUIRED:
-            with suppress(OSError):  # The run itself reports a full disk.
-                (folder / TASK_FILE).write_text(task.token, encoding="utf-8")
-            # The cache identifies objects by address, which a later task may reuse. So runs with objects bypass it.
-            simulate_claimed(folder, shared={} if objects else object_cache, until=task.until, objects=objects)
-            (folder / TASK_FILE).unlink(missing_ok=True)
-
-
-def _set_up_worker(task: Task) -> None:
-    """Prepare this worker for a task: set its environment variables, and handle the time limit of submitit."""
-    if "SUBMITIT_EXECUTOR" in os.environ and threading.current_thread() is threading.main_thread():
-        # submitit announces the time limit with SIGUSR2. As SIGTERM, it makes the run save a checkpoint and stop.
-        signal.signal(signal.SIGUSR2, lambda *_: signal.raise_signal(signal.SIGTERM))
-    # The values of an earlier task must not stay.
-    for name in FORWARDED_VARIABLES:
-        os.environ.pop(name, None)
-    os.environ.update(task.environment)
-
-
-def slurm_executor(settings: Sequence[str], logs: Path) -> Executor:
-    """Return an executor that submits Slurm jobs with these options of `sbatch`, each as `KEY=VALUE` or `KEY`.
-
-    Raises:
-        InputError: submitit or Slurm is not installed.
-    """
-    try:
-        import submitit
-    except ImportError:
-        raise InputError("--on slurm: this needs submitit. Install fedsim with the extra `slurm`") from None
-    try:
-        executor = submitit.SlurmExecutor(logs)
-    except RuntimeError:
-        raise InputError("--on slurm: srun was not found. Start the command on a login node of the cluster") from None
-    sbatch_options = _parse_sbatch_options(settings)
-    # submitit has its own parameters for three options. It passes the remaining ones to sbatch.
-    job_name = sbatch_options.pop("job-name", "fedsim")
-    time_limit = sbatch_options.pop("time", 60)
-    signal_delay = sbatch_options.pop("signal-delay-s", 90)
-    executor.update_parameters(
-        job_name=job_name,
-        time=time_limit,
-        signal_delay_s=signal_delay,
-        # fedsim limits the number of jobs itself. By default, submitit would run at most 256 of them at once.
-        array_parallelism=MOST_AT_ONCE,
-        additional_parameters=sbatch_options,
-    )
-    return executor
-
-
-def _parse_sbatch_options(settings: Sequence[str]) -> dict[str, Any]:
-    """Turn `["cpus_per_task=2", "exclusive"]` into `{"cpus-per-task": "2", "exclusive": True}`."""
-    options: dict[str, Any] = {}
-    for setting in settings:
-        key, equals, value = setting.partition("=")
-        options[key.replace("_", "-")] = value if equals else True
-    return options
