@@ -50,309 +50,6 @@ class State(IntEnum):
     HELD_BY_OTHER = 2
 
 
-class Waiting(Generic[T]):
-    """Runs that have not ended. If another command has locked a run, it is tried again after all others."""
-
-    def __init__(self, runs: Iterable[T]) -> None:
-        self._runs = OrderedDict.fromkeys(runs)  # an ordered set
-        self._n_locked_in_a_row = 0
-
-    def __len__(self) -> int:
-        return len(self._runs)
-
-    def __iter__(self) -> Iterator[T]:
-        return iter(self._runs)
-
-    def __contains__(self, run: T) -> bool:
-        return run in self._runs
-
-    def take(self, preferred: Iterable[T] = (), avoided: Container[T] = ()) -> T:
-        """Remove and return the next run. Afterwards, tell `requeue_if_held` whether another command has locked it.
-
-        If all runs were locked, this call first sleeps briefly.
-        """
-        self._pause_if_all_are_locked()
-        last_run_was_locked = self._n_locked_in_a_row > 0
-        # After a locked run, the queue is taken in strict order, so that every run is tried before the next pause.
-        run = next(iter(self._runs)) if last_run_was_locked else self._first_by_preference(preferred, avoided)
-        del self._runs[run]
-        return run
-
-    def _first_by_preference(self, preferred: Iterable[T], avoided: Container[T]) -> T:
-        """Return a waiting run: a `preferred` one if possible, or else one that is not `avoided`, or else any."""
-        not_avoided = (run for run in self._runs if run not in avoided)
-        return next(run for run in chain(preferred, not_avoided, self._runs) if run in self._runs)
-
-    def _pause_if_all_are_locked(self) -> None:
-        """Sleep briefly if every waiting run has just been tried, and was locked by another command."""
-        if self._n_locked_in_a_row >= len(self._runs):
-            time.sleep(PAUSE_SECONDS)
-            self._n_locked_in_a_row = 0
-
-    def requeue_if_held(self, run: T, state: State) -> None:
-        """Put a run from `take` back at the end of the queue if another command has locked it."""
-        if state is State.HELD_BY_OTHER:
-            self._runs[run] = None
-            self._n_locked_in_a_row += 1
-        else:
-            self._n_locked_in_a_row = 0
-
-
-def write_pending_run(scenario: Scenario, folder: Path) -> None:
-    """Create the folder of a run before it is simulated, so that an interrupted study can be read and resumed."""
-    RunFolder(folder).write_pending(scenario)
-
-
-def read_run_of_study(folder: Path, objects: Mapping[str, Any] | None = None) -> Scenario:
-    """Read the scenario of a study's waiting run from its folder, possibly on another machine.
-
-    The scenario's field `folder` gets the folder's name, which identifies the run in its study.
-
-    Raises:
-        Unavailable: this process cannot read the scenario, although it was valid when the folder was written.
-    """
-    try:
-        return replace(read_pending_run(folder, objects), folder=folder.name)
-    except InputError as error:
-        raise Unavailable(str(error)) from error
-
-
-def reset_run(scenario: Scenario, folder: Path) -> None:
-    """Remove the results of a run of a sweep, unless another command simulates it."""
-    with holding(folder) as got_lock:
-        if not got_lock:
-            return
-        # `run.json` is replaced last. If this process is killed before, the next command still finds the run outdated.
-        for file in folder.iterdir():
-            if file.is_dir():
-                shutil.rmtree(file)
-            elif file.name not in (RUN, SCENARIO, LOCK, MARKER):
-                file.unlink()
-        write_pending_run(scenario, folder)
-
-
-def _changed_part(fact_key: str, before: Any, now: Any) -> str:
-    """Return a short text that names what has changed since a run started, for an error message.
-
-    The entry `fact_key` of `run.json` had the value `before`, and would have the value `now`. The text lists the
-    changed files, such as "a.csv, model.py", or else names a part of `scenario.yaml`.
-    """
-    has_hashes_by_name = fact_key in ("files", "modules")
-    if has_hashes_by_name:
-        changed_names = [name for name in {**before, **now} if before.get(name) != now.get(name)]
-        if changed_names:
-            return ", ".join(changed_names)
-    part = "record section" if fact_key == "record" else "content"
-    return f"{SCENARIO} (its {part})"
-
-
-def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> Scenario:
-    """Return the scenario that is stored in a run's folder, after checking that the run can continue with it.
-
-    Its settings, recorded metrics, data files and custom code must be as they were when the folder was written.
-
-    Args:
-        folder: folder of the run.
-        objects: the Python objects that were passed to the run instead of sections.
-
-    Raises:
-        InputError: something that the run depends on has changed since.
-    """
-    from fedsim.scenario.load import load_study
-
-    facts = RunFolder(folder).read_run()
-    study = load_study(folder / SCENARIO, overrides=objects or {}, base=Result(folder).base)
-    scenario = _with_facts_of_study(study.runs[0], facts).with_pairs_of(facts)
-    files_loaded_by_custom_code = facts.get("loaded", {})
-    if changed := user_code.changed(files_loaded_by_custom_code, scenario.base):
-        raise _error_on_change(folder, ", ".join(changed))
-    if _matches_recorded_facts(scenario, facts):
-        return replace(scenario, original_digest=facts["scenario_digest"])
-    # The difference may be harmless, if an earlier version of fedsim has started the run.
-    return _accept_earlier_version_or_raise(scenario, folder, facts)
-
-
-def _matches_recorded_facts(scenario: Scenario, facts: Mapping[str, Any]) -> bool:
-    """Return whether a scenario has the digest, the file hashes and the metrics that `run.json` has recorded."""
-    current_facts = _fingerprints_as_stored(scenario)
-    return all(facts.get(name) == value for name, value in current_facts.items())
-
-
-def _fingerprints_as_stored(scenario: Scenario) -> dict[str, Any]:
-    """Return a scenario's fingerprints with the types that they have when they are read from `run.json`."""
-    return from_json(to_json(scenario.resume_fingerprints()))
-
-
-def _with_facts_of_study(scenario: Scenario, facts: Mapping[str, Any]) -> Scenario:
-    """Return a run's scenario with the fields that its study has set, which are only stored in `run.json` (`facts`)."""
-    return replace(
-        scenario,
-        variant=facts["variant"],
-        parent_variant=facts.get("of"),
-        cell=facts.get("cell", {}),  # this run's values of the swept keys
-        warnings=tuple(facts.get("warnings", ())),
-        reported_as=facts.get("reported_as", {}),  # its titles in tables, such as {"method": ..., "value": "n = 8"}
-        is_tuning=facts.get("is_tuning", False),
-        tuned_on=facts.get("tuned_on", ""),
-        # The default weights of the nodes depend on all variants. They are usually saved in the section `problem`, but
-        # a Python object may have replaced that section.
-        weights=facts.get("weights", scenario.weights),
-    )
-
-
-def _accept_earlier_version_or_raise(scenario: Scenario, folder: Path, facts: Mapping[str, Any]) -> Scenario:
-    """Handle a scenario that differs from its `run.json` (`facts`). Return the scenario with which the run continues.
-
-    Two differences are harmless, since an update of fedsim causes them without changing the results:
-
-    - The new version adds defaults to the sections, which changes their digest. The run keeps its old digest.
-    - The old version has recorded fewer files, or fewer entries in `run.json`.
-
-    Raises:
-        Unavailable: there is another difference.
-    """
-    without_new_defaults = _with_sections_as_written(scenario, folder)
-    digest_without_new_defaults = without_new_defaults.digest()
-    compared_files = _files_to_compare(scenario, facts)
-    if digest_without_new_defaults == facts.get("scenario_digest"):
-        # The sections only differ by new defaults. The check ignores these, but the run continues with them.
-        _check_unchanged_since_start(without_new_defaults, compared_files, folder, facts)
-        return replace(scenario, original_digest=digest_without_new_defaults)
-    # This check passes if the only difference is that the old version has recorded less.
-    _check_unchanged_since_start(scenario, compared_files, folder, facts)
-    return scenario
-
-
-def _with_sections_as_written(scenario: Scenario, folder: Path) -> Scenario:
-    """Return a scenario with the sections of the folder's `scenario.yaml`, without the defaults that loading adds."""
-    written, _ = read_yaml(folder / SCENARIO)
-    sections = {name: written.get(name, section) for name, section in scenario.sections.items()}
-    return replace(scenario, sections=sections)
-
-
-def _check_unchanged_since_start(
-    scenario: Scenario, compared_files: set[str], folder: Path, facts: Mapping[str, Any]
-) -> None:
-    """Raise an error if the scenario's digest, file hashes or metrics differ from those in `run.json` (`facts`).
-
-    An earlier version of fedsim may have recorded less. So this only compares the entries that `run.json` has, and
-    among the scenario's files only those whose names are in `compared_files`.
-    """
-    current_facts = _fingerprints_as_stored(scenario)
-    hash_by_file = current_facts["files"]
-    current_facts["files"] = {file: hashed for file, hashed in hash_by_file.items() if file in compared_files}
-    for entry, current_value in current_facts.items():
-        if entry in facts and facts[entry] != current_value:
-            raise _error_on_change(folder, _changed_part(entry, facts[entry], current_value))
-
-
-def _files_to_compare(scenario: Scenario, facts: Mapping[str, Any]) -> set[str]:
-    """Return the files that must be unchanged for a run to continue.
-
-    These are the recorded files, and any file with the folder and the suffix of one: `data/b.csv` counts if
-    `data/a.csv` was recorded. Other files are ignored, since an earlier version may have used them without recording
-    them.
-    """
-    from fedsim.scenario.scenario import named_files
-
-    def folder_and_suffix(name: str) -> tuple[Path, str]:
-        return Path(name).parent, Path(name).suffix
-
-    recorded = set(facts.get("files", ()))
-    recorded_places = {folder_and_suffix(name) for name in recorded}
-    used_now = named_files(scenario.sections, scenario.base)
-    return recorded | {name for name in used_now if folder_and_suffix(name) in recorded_places}
-
-
-def _error_on_change(folder: Path, what: str) -> Unavailable:
-    return Unavailable(
-        f"{folder}: {what} changed since the run started, so the result would differ from an uninterrupted run."
-        " Restore the old version, or start a new run"
-    )
-
-
-def has_ended(folder: Path, until: Until | None = None) -> bool:
-    """Return whether a run has a final result or has reached `until`, so that simulating it would be useless.
-
-    A killed process has no final result.
-    """
-    facts = RunFolder(folder).read_run()
-    is_final = facts["status"] in ("finished", "pruned") or bool(facts.get("diverged") or facts.get("refused"))
-    return is_final or _was_observed_at(folder, until)
-
-
-def is_settled(folder: Path, until: Until | None = None) -> bool:
-    """Return whether the current command is done with a run.
-
-    This holds if the run has ended (`has_ended`), or has failed for a reason other than the machine. Unlike an ended
-    run, a failed one is tried again by a later command.
-    """
-    return has_ended(folder, until) or has_failed_by_own_fault(folder)
-
-
-def _was_observed_at(folder: Path, until: Until | None) -> bool:
-    """Return whether the last observation of a run has reached the budget `until`."""
-    run = Result(folder)
-    if until is None or not _has_started(run):
-        return False
-    last_observation = run.summary()["last"]
-    n_nodes = run.facts["topology"]["n"]
-    return has_reached(last_observation, n_nodes, until)
-
-
-def _has_started(run: Result) -> bool:
-    """Return whether a run has recorded its graph, which it does when it starts."""
-    return "topology" in run.facts
-
-
-def prune(folder: Path, until: Until) -> None:
-    """Mark a run as stopped early by a search at the budget `until`, and remove its checkpoints.
-
-    A run that has already ended or failed is left as it is.
-    """
-    with alone(folder):
-        files = RunFolder(folder)
-        if not is_settled(folder):
-            facts = files.read_run()
-            cost, amount = until
-            files.write_run({**facts, "status": "pruned", "pruned_at": {cost: amount}})
-            files.remove_checkpoints()
-
-
-def reopen(folder: Path, until: Until | None) -> None:
-    """Set a pruned run back to waiting if it has not reached the budget `until` (None stands for its end).
-
-    This happens if a search is repeated with other settings, and now needs more of a run that it had stopped early.
-    """
-    files = RunFolder(folder)
-    facts = files.read_run()
-    if facts["status"] == "pruned" and not _was_observed_at(folder, until):
-        without_pruning = {key: value for key, value in facts.items() if key != "pruned_at"}
-        files.write_run(without_pruning | {"status": "waiting"})
-
-
-@contextmanager
-def claim(folder: Path, until: Until | None = None) -> Iterator[State]:
-    """Lock the folder of a run for this job, if it is free, and yield its state on all ranks."""
-    transport = connected()
-    # Only rank 0 takes the lock. The other ranks have a placeholder, which the broadcast replaces.
-    lock = _locked(folder, until) if transport.rank == 0 else nullcontext(State.HELD_BY_OTHER)
-    with lock as state:
-        state_on_root = transport.broadcast(np.array([state], np.uint8))[0]
-        yield State(int(state_on_root))
-
-
-@contextmanager
-def _locked(folder: Path, until: Until | None = None) -> Iterator[State]:
-    """Lock the folder of a run in this context if possible, and yield the state of the run."""
-    # The `Journal` of a run locks the folder, too. With `lends`, it uses this lock instead of failing to get one.
-    with holding(folder, lends=True) as got_lock:
-        if got_lock:
-            yield State.ENDED if has_ended(folder, until) else State.ACQUIRED
-        else:
-            yield State.HELD_BY_OTHER
-
-
 def simulate_folder(
     folder: Path,
     scenario: Scenario | None = None,
@@ -412,23 +109,13 @@ def simulate_claimed(
         return None
 
     error = attempt()
-    if error and _deserves_second_attempt(error):
+    # Other errors may be temporary. Divergence and invalid input would recur, and an error of the machine, such as a
+    # lack of memory, leaves the run to a later command.
+    if error and not isinstance(error, Diverged | InputError) and not is_machine_fault(error):
         error = attempt()
-    if error:
-        _report_failure(error, folder, scenario, errors)
+    if not error:
+        return
 
-
-def _deserves_second_attempt(error: Exception) -> bool:
-    """Return whether an error may be temporary, so that the run should be tried again at once.
-
-    Divergence and invalid input would recur. An error of the machine, such as a lack of memory, leaves the run to a
-    later command.
-    """
-    return not isinstance(error, Diverged | InputError) and not is_machine_fault(error)
-
-
-def _report_failure(error: Exception, folder: Path, scenario: Scenario | None, errors: list[Exception] | None) -> None:
-    """Write the error of a run into its folder, and append it to `errors` unless the run has diverged."""
     # If files have changed since the folder was written, the scenario may not be at fault. `Unavailable` is recorded
     # as an interruption instead of a failure, so that a later command tries the run again.
     if isinstance(error, InputError) and scenario and not _has_unchanged_files(scenario, folder):
@@ -449,3 +136,249 @@ def _has_unchanged_files(scenario: Scenario, folder: Path) -> bool:
         return current_hashes == RunFolder(folder).read_run()["files"]
     except Unavailable:
         return False
+
+
+@contextmanager
+def claim(folder: Path, until: Until | None = None) -> Iterator[State]:
+    """Lock the folder of a run for this job, if it is free, and yield its state on all ranks."""
+    transport = connected()
+    # Only rank 0 takes the lock. The `Journal` of a run locks the folder, too, and with `lends` uses this lock.
+    with holding(folder, lends=True) if transport.rank == 0 else nullcontext(False) as got_lock:
+        state = State.HELD_BY_OTHER
+        if got_lock:
+            state = State.ENDED if has_ended(folder, until) else State.ACQUIRED
+        yield State(int(transport.broadcast(np.array([state], np.uint8))[0]))
+
+
+class Waiting(Generic[T]):
+    """Runs that have not ended. If another command has locked a run, it is tried again after all others."""
+
+    def __init__(self, runs: Iterable[T]) -> None:
+        self._runs = OrderedDict.fromkeys(runs)  # an ordered set
+        self._n_locked_in_a_row = 0
+
+    def __len__(self) -> int:
+        return len(self._runs)
+
+    def __iter__(self) -> Iterator[T]:
+        return iter(self._runs)
+
+    def __contains__(self, run: T) -> bool:
+        return run in self._runs
+
+    def take(self, preferred: Iterable[T] = (), avoided: Container[T] = ()) -> T:
+        """Remove and return the next run. Afterwards, tell `requeue_if_held` whether another command has locked it.
+
+        It is a `preferred` run if possible, or else one that is not `avoided`. If all runs were locked, this call first
+        sleeps briefly.
+        """
+        if self._n_locked_in_a_row >= len(self._runs):
+            time.sleep(PAUSE_SECONDS)
+            self._n_locked_in_a_row = 0
+        if self._n_locked_in_a_row:
+            # After a locked run, the queue is taken in strict order, so that every run is tried before the next pause.
+            run = next(iter(self._runs))
+        else:
+            not_avoided = (run for run in self._runs if run not in avoided)
+            run = next(run for run in chain(preferred, not_avoided, self._runs) if run in self._runs)
+        del self._runs[run]
+        return run
+
+    def requeue_if_held(self, run: T, state: State) -> None:
+        """Put a run from `take` back at the end of the queue if another command has locked it."""
+        if state is State.HELD_BY_OTHER:
+            self._runs[run] = None
+            self._n_locked_in_a_row += 1
+        else:
+            self._n_locked_in_a_row = 0
+
+
+# The status of a run
+
+
+def write_pending_run(scenario: Scenario, folder: Path) -> None:
+    """Create the folder of a run before it is simulated, so that an interrupted study can be read and resumed."""
+    RunFolder(folder).write_pending(scenario)
+
+
+def has_ended(folder: Path, until: Until | None = None) -> bool:
+    """Return whether a run has a final result or has reached `until`, so that simulating it would be useless.
+
+    A killed process has no final result.
+    """
+    facts = RunFolder(folder).read_run()
+    is_final = facts["status"] in ("finished", "pruned") or bool(facts.get("diverged") or facts.get("refused"))
+    return is_final or _was_observed_at(folder, until)
+
+
+def is_settled(folder: Path, until: Until | None = None) -> bool:
+    """Return whether the current command is done with a run.
+
+    This holds if the run has ended (`has_ended`), or has failed for a reason other than the machine. Unlike an ended
+    run, a failed one is tried again by a later command.
+    """
+    return has_ended(folder, until) or has_failed_by_own_fault(folder)
+
+
+def _was_observed_at(folder: Path, until: Until | None) -> bool:
+    """Return whether the last observation of a run has reached the budget `until`."""
+    run = Result(folder)
+    if until is None or "topology" not in run.facts:  # A run records its graph when it starts.
+        return False
+    return has_reached(run.summary()["last"], run.facts["topology"]["n"], until)
+
+
+def prune(folder: Path, until: Until) -> None:
+    """Mark a run as stopped early by a search at the budget `until`, and remove its checkpoints.
+
+    A run that has already ended or failed is left as it is.
+    """
+    with alone(folder):
+        files = RunFolder(folder)
+        if not is_settled(folder):
+            facts = files.read_run()
+            cost, amount = until
+            files.write_run({**facts, "status": "pruned", "pruned_at": {cost: amount}})
+            files.remove_checkpoints()
+
+
+def reopen(folder: Path, until: Until | None) -> None:
+    """Set a pruned run back to waiting if it has not reached the budget `until` (None stands for its end).
+
+    This happens if a search is repeated with other settings, and now needs more of a run that it had stopped early.
+    """
+    files = RunFolder(folder)
+    facts = files.read_run()
+    if facts["status"] == "pruned" and not _was_observed_at(folder, until):
+        without_pruning = {key: value for key, value in facts.items() if key != "pruned_at"}
+        files.write_run(without_pruning | {"status": "waiting"})
+
+
+def reset_run(scenario: Scenario, folder: Path) -> None:
+    """Remove the results of a run of a sweep, unless another command simulates it."""
+    with holding(folder) as got_lock:
+        if not got_lock:
+            return
+        # `run.json` is replaced last. If this process is killed before, the next command still finds the run outdated.
+        for file in folder.iterdir():
+            if file.is_dir():
+                shutil.rmtree(file)
+            elif file.name not in (RUN, SCENARIO, LOCK, MARKER):
+                file.unlink()
+        write_pending_run(scenario, folder)
+
+
+# The scenario of a run
+
+
+def read_run_of_study(folder: Path, objects: Mapping[str, Any] | None = None) -> Scenario:
+    """Read the scenario of a study's waiting run from its folder, possibly on another machine.
+
+    The scenario's field `folder` gets the folder's name, which identifies the run in its study.
+
+    Raises:
+        Unavailable: this process cannot read the scenario, although it was valid when the folder was written.
+    """
+    try:
+        return replace(read_pending_run(folder, objects), folder=folder.name)
+    except InputError as error:
+        raise Unavailable(str(error)) from error
+
+
+def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> Scenario:
+    """Return the scenario that is stored in a run's folder, after checking that the run can continue with it.
+
+    Its settings, recorded metrics, data files and custom code must be as they were when the folder was written.
+
+    Args:
+        folder: folder of the run.
+        objects: the Python objects that were passed to the run instead of sections.
+
+    Raises:
+        InputError: something that the run depends on has changed since.
+    """
+    from fedsim.scenario.load import load_study
+
+    facts = RunFolder(folder).read_run()
+    study = load_study(folder / SCENARIO, overrides=objects or {}, base=Result(folder).base)
+    # The study has set these fields, which are only stored in `run.json`.
+    scenario = replace(
+        study.runs[0],
+        variant=facts["variant"],
+        parent_variant=facts.get("of"),
+        cell=facts.get("cell", {}),
+        warnings=tuple(facts.get("warnings", ())),
+        reported_as=facts.get("reported_as", {}),
+        is_tuning=facts.get("is_tuning", False),
+        tuned_on=facts.get("tuned_on", ""),
+        # The default weights of the nodes depend on all variants. They are usually saved in the section `problem`, but
+        # a Python object may have replaced that section.
+        weights=facts.get("weights", study.runs[0].weights),
+    ).with_pairs_of(facts)
+    if changed := user_code.changed(facts.get("loaded", {}), scenario.base):
+        raise _error_on_change(folder, ", ".join(changed))
+    if all(facts.get(name) == value for name, value in _fingerprints_as_stored(scenario).items()):
+        return replace(scenario, original_digest=facts["scenario_digest"])
+
+    # An earlier version of fedsim may have started the run. If this version only adds defaults to the sections, the
+    # check ignores them, and the run continues with them under its old digest.
+    written, _ = read_yaml(folder / SCENARIO)
+    sections = {name: written.get(name, section) for name, section in scenario.sections.items()}
+    as_written = replace(scenario, sections=sections)
+    compared_files = _files_to_compare(scenario, facts)
+    if as_written.digest() == facts.get("scenario_digest"):
+        _check_unchanged_since_start(as_written, compared_files, folder, facts)
+        return replace(scenario, original_digest=facts["scenario_digest"])
+    _check_unchanged_since_start(scenario, compared_files, folder, facts)
+    return scenario
+
+
+def _fingerprints_as_stored(scenario: Scenario) -> dict[str, Any]:
+    """Return a scenario's fingerprints with the types that they have when they are read from `run.json`."""
+    return from_json(to_json(scenario.resume_fingerprints()))
+
+
+def _check_unchanged_since_start(
+    scenario: Scenario, compared_files: set[str], folder: Path, facts: Mapping[str, Any]
+) -> None:
+    """Raise an error if the scenario's digest, file hashes or metrics differ from those in `run.json` (`facts`).
+
+    An earlier version of fedsim may have recorded less. So this only compares the entries that `run.json` has, and
+    among the scenario's files only those whose names are in `compared_files`.
+    """
+    current = _fingerprints_as_stored(scenario)
+    current["files"] = {file: hashed for file, hashed in current["files"].items() if file in compared_files}
+    for entry, now in current.items():
+        before = facts.get(entry, now)
+        if before == now:
+            continue
+        changed_names = []
+        if entry in ("files", "modules"):
+            changed_names = [name for name in {**before, **now} if before.get(name) != now.get(name)]
+        part = "record section" if entry == "record" else "content"
+        raise _error_on_change(folder, ", ".join(changed_names) or f"{SCENARIO} (its {part})")
+
+
+def _files_to_compare(scenario: Scenario, facts: Mapping[str, Any]) -> set[str]:
+    """Return the files that must be unchanged for a run to continue.
+
+    These are the recorded files, and any file with the folder and the suffix of one: `data/b.csv` counts if
+    `data/a.csv` was recorded. Other files are ignored, since an earlier version may have used them without recording
+    them.
+    """
+    from fedsim.scenario.scenario import named_files
+
+    def folder_and_suffix(name: str) -> tuple[Path, str]:
+        return Path(name).parent, Path(name).suffix
+
+    recorded = set(facts.get("files", ()))
+    recorded_places = {folder_and_suffix(name) for name in recorded}
+    used_now = named_files(scenario.sections, scenario.base)
+    return recorded | {name for name in used_now if folder_and_suffix(name) in recorded_places}
+
+
+def _error_on_change(folder: Path, what: str) -> Unavailable:
+    return Unavailable(
+        f"{folder}: {what} changed since the run started, so the result would differ from an uninterrupted run."
+        " Restore the old version, or start a new run"
+    )
