@@ -29,7 +29,6 @@ from fedsim.topology.weights import WeightSequence
 
 if TYPE_CHECKING:
     from fedsim.runtime.prepared import Prepared
-    from fedsim.topology.rates.build import Rates
 
 
 ENDLESS_ROUNDS = 1e12  # rounds that take days even at a microsecond each
@@ -64,115 +63,73 @@ def check(
     study = fitted_to_problem(study)
     if study.uses_builtin_search:
         announce(study, prints_plan=True)
-    # The privacy settings of the runs must be comparable.
     refuse_mixtures((run.variant or run.folder, run.privacy) for run in (*study.tuning, *study.runs))
     return map_variants(study, lambda p: describe(p, precision, ranks), shared={})
 
 
 def describe(p: Prepared, precision: float, ranks: int | None = None) -> dict[str, Any]:
     """Return the facts of one prepared run as plain data."""
-    # This rehearses a round. It is not the user's run, so prints and breakpoints in custom classes are suppressed.
+    # The rehearsal of a round is not the user's run, so prints and breakpoints in custom classes are suppressed.
     with unseen() if p.has_custom_classes else nullcontext():
-        return _rehearse_and_describe(p, precision, ranks)
+        rehearse(p)
+        bound = guarantee_of(p)
+        facts = _description(p)
+
+        # A Flower app hides its models, which the two forecasts need.
+        if ranks is not None and p.kind.has_models:
+            facts["spread"] = costs_by_rank(p, ranks)
+        if p.platform is not None and p.kind.has_models:
+            facts["cluster"] = forecast_on_cluster(p)
+
+        # fedsim tries to prove a rate itself, and the method may state a bound `prefactor * exp(-rate * t)`.
+        if (certificate := try_quick_proof(p)) is not None:
+            facts["certified"] = {**certificate.as_dict(), "about": certificate.scope_text(which="every")}
+        if bound is not None:
+            facts["guarantee"] = asdict(bound)
+        if bound is not None and not bound.broken:
+            time = max(0.0, math.log(bound.prefactor / precision) / bound.rate)
+            costs = {"rounds": time} if p.kind.in_rounds else {"time": time, **_expected_costs(p, time)}
+            facts["expected"] = {"precision": precision, **costs}
+        return facts
 
 
-def _rehearse_and_describe(prepared: Prepared, precision: float, ranks: int | None) -> dict[str, Any]:
-    """Return the facts of a variant, after a rehearsal of its first round."""
-    rehearse(prepared)
-    declared_bound = guarantee_of(prepared)  # the convergence bound that the method states, if any
-    facts = _basic_facts(prepared) | _communication_facts(prepared)
-    is_flower_app = not prepared.kind.has_models  # It hides its models, which the two forecasts need.
-    if ranks is not None and not is_flower_app:
-        facts["spread"] = costs_by_rank(prepared, ranks)  # memory and traffic of each process
-    if prepared.platform is not None and not is_flower_app:
-        facts["cluster"] = forecast_on_cluster(prepared)
-    quick_certificate = try_quick_proof(prepared)  # fedsim's own attempt to prove a rate, if that takes little time
-    if quick_certificate is not None:
-        scope = quick_certificate.scope_text(which="every")
-        facts["certified"] = {**quick_certificate.as_dict(), "about": scope}
-    if declared_bound is not None:
-        facts["guarantee"] = asdict(declared_bound)
-        assumptions_hold = not declared_bound.broken
-        if assumptions_hold:
-            facts["expected"] = _costs_to_precision(prepared, declared_bound.rate, declared_bound.prefactor, precision)
-    return facts
-
-
-def _basic_facts(p: Prepared) -> dict[str, Any]:
-    """Return the facts that every variant has: its graph, problem, method, constants and warnings."""
-    return {
-        "variant": p.scenario.variant,
-        "topology": {"name": p.topology.name, "n": p.topology.n, "edges": p.topology.m, "summary": p.topology.summary},
-        **({"pairs": pairs(p.topology)} if p.topology.labels or p.topology.clients else {}),
-        "problem": {"kind": p.problem.kind, "dim": p.problem.dim, "L": p.setting.L, "mu": p.setting.mu},
-        **_data_facts(p),
-        **provenance(p.algorithm),
-        "constants": [asdict(constant) for constant in p.algorithm.constants(p.setting)],
-        "warnings": _warnings(p),
-    }
-
-
-def _communication_facts(p: Prepared) -> dict[str, Any]:
-    """Return the facts on how the nodes communicate.
-
-    A run with gossip rates gets the entries "rates" and "schedule", which has the expected costs up to the horizon. A
-    run with a mixing matrix gets "mixing". Other runs get an empty dictionary.
-    """
-    if p.rates is not None:
-        return {"rates": _rate_facts(p, p.rates), "schedule": _schedule_facts(p)}
-    if p.setting.mixing is not None:
-        return {"mixing": _mixing_facts(p)}
-    return {}
-
-
-def _rate_facts(p: Prepared, gossip: Rates) -> dict[str, Any]:
-    """Return the kind, the total and the constants of a run's gossip rates."""
-    return {
-        "kind": gossip.kind,
-        "communications": float(gossip.rates.sum()),
-        "chi1": p.setting.chi1,
-        "chi2": p.setting.chi2,
-        "exact": p.setting.chi.exact,
-        "gap": gossip.gap,
-    }
-
-
-def _schedule_facts(p: Prepared) -> dict[str, float]:
-    """Return the horizon of an asynchronous run, and the expected costs up to it."""
-    horizon = float(p.scenario.schedule["horizon"])
-    return {"horizon": horizon, **_expected_costs(p, horizon)}
-
-
-def _mixing_facts(p: Prepared) -> dict[str, Any]:
-    """Return how fast the mixing matrices of a run average the models."""
-    setting = p.setting
-    sequence = setting.mixing if isinstance(setting.mixing, WeightSequence) else None  # time-varying matrices
-    return {
-        "spectral_gap": setting.mixing_gap,
-        # Without a period, the gap is estimated from the first rounds.
-        "is_estimate": sequence is not None and sequence.period is None,
-        "changes": setting.mixing_changes,
-        "exact_after": None if sequence is None else sequence.exact_after,  # rounds that give the exact average
-    }
-
-
-def _data_facts(p: Prepared) -> dict[str, Any]:
-    """Describe the table of the records, if there is one."""
+def _description(p: Prepared) -> dict[str, Any]:
+    """Return the facts on a run's graph, problem, method and communication, with its warnings."""
     from fedsim.data.table import summary
 
-    description = summary(getattr(p.problem, "data", None))
-    return {"data": description} if description else {}
+    topology, setting = p.topology, p.setting
+    facts: dict[str, Any] = {"variant": p.scenario.variant}
+    facts["topology"] = {"name": topology.name, "n": topology.n, "edges": topology.m, "summary": topology.summary}
+    if topology.labels or topology.clients:
+        facts["pairs"] = pairs(topology)
+    facts["problem"] = {"kind": p.problem.kind, "dim": p.problem.dim, "L": setting.L, "mu": setting.mu}
+    if table := summary(getattr(p.problem, "data", None)):
+        facts["data"] = table
+    facts |= provenance(p.algorithm)
+    facts["constants"] = [asdict(constant) for constant in p.algorithm.constants(setting)]
+    facts["warnings"] = _warnings(p)
 
-
-def _costs_to_precision(p: Prepared, rate: float, prefactor: float, precision: float) -> dict[str, float]:
-    """Return the time t at which the bound `prefactor * exp(-rate * t)` reaches `precision`, and the costs until then.
-
-    For a synchronous method, t is a number of rounds, and no further costs are returned.
-    """
-    time = max(0.0, math.log(prefactor / precision) / rate)
-    if p.kind.in_rounds:
-        return {"precision": precision, "rounds": time}
-    return {"precision": precision, "time": time, **_expected_costs(p, time)}
+    if p.rates is not None:
+        facts["rates"] = {
+            "kind": p.rates.kind,
+            "communications": float(p.rates.rates.sum()),
+            "chi1": setting.chi1,
+            "chi2": setting.chi2,
+            "exact": setting.chi.exact,
+            "gap": p.rates.gap,
+        }
+        horizon = float(p.scenario.schedule["horizon"])
+        facts["schedule"] = {"horizon": horizon, **_expected_costs(p, horizon)}
+    elif setting.mixing is not None:
+        sequence = setting.mixing if isinstance(setting.mixing, WeightSequence) else None  # time-varying matrices
+        facts["mixing"] = {
+            "spectral_gap": setting.mixing_gap,
+            # Without a period, the gap is estimated from the first rounds.
+            "is_estimate": sequence is not None and sequence.period is None,
+            "changes": setting.mixing_changes,
+            "exact_after": None if sequence is None else sequence.exact_after,  # rounds that give the exact average
+        }
+    return facts
 
 
 def _expected_costs(p: Prepared, time: float) -> dict[str, float]:
@@ -196,7 +153,22 @@ def _warnings(p: Prepared) -> list[str]:
     horizon = p.scenario.schedule["horizon"]
     if horizon > ENDLESS_ROUNDS and not p.scenario.stop:
         warnings.append(f"schedule.horizon: a run of {horizon:g} does not end in days. Set a lower horizon, or stop")
-    warnings += _warnings_on_problem(p)
+
+    if p.setting.mu == 0:
+        warnings.append("mu = 0: the theory guarantees no linear convergence for this problem")
+    if p.problem.intercept:  # a sentence about the penalty on the model's intercept
+        warnings.append(p.problem.intercept)
+    if rho := p.problem.weak_convexity:
+        warnings.append(
+            f"problem.composite is weakly convex, rho = {rho:g}: its prox needs steps below 1/rho = {1 / rho:g}"
+        )
+    if p.problem.module is not None and p.problem.rows_alone:
+        warnings.append(f"nodes' models are computed {p.problem.facts()['rows']}")  # "one after another: REASON"
+    if not p.kind.has_models:
+        warnings.append("the costs and the simulated time of an app are only known after its run")
+    elif p.setting.L is None:
+        warnings.append("L is unknown, so fedsim cannot check the step sizes")
+
     if p.scenario.start.get("kind", "zeros") == "zeros" and p.problem.kind == "module":
         warnings.append("start: hidden layers cannot be trained from zeros. Use start: {kind: problem}")
     if p.rates is not None and not p.setting.chi.exact:
@@ -204,42 +176,62 @@ def _warnings(p: Prepared) -> list[str]:
     return warnings
 
 
-def _warnings_on_problem(p: Prepared) -> list[str]:
-    """Return sentences on properties of the problem that limit the theory, the speed, or what can be checked."""
-    warnings = []
-    if p.setting.mu == 0:
-        warnings.append("mu = 0: the theory guarantees no linear convergence for this problem")
-    warning_on_intercept = p.problem.intercept  # a sentence about the penalty on the model's intercept, or empty
-    if warning_on_intercept:
-        warnings.append(warning_on_intercept)
-    if rho := p.problem.weak_convexity:
-        warnings.append(
-            f"problem.composite is weakly convex, rho = {rho:g}: its prox needs steps below 1/rho = {1 / rho:g}"
-        )
-    warnings += _warning_on_unbatched_network(p)
-    is_flower_app = not p.kind.has_models
-    if is_flower_app:
-        warnings.append("the costs and the simulated time of an app are only known after its run")
-    elif p.setting.L is None:
-        warnings.append("L is unknown, so fedsim cannot check the step sizes")
-    return warnings
+def as_text(facts: dict[str, Any]) -> str:
+    """Return the facts of one variant as lines for a terminal."""
+    name = f"variant {facts['variant']}" if facts["variant"] else "scenario"
+    # The provenance is the word "paper", or another source that the implementation follows, such as the authors' code.
+    sources = [source for source in dict.fromkeys((facts["paper"], facts["provenance"])) if source != "paper"]
+    lines = [
+        f"{name}: {facts['algorithm']} ({'; '.join(sources)})",
+        f"  topology   {facts['topology']['name']}: {facts['topology']['summary']}",
+    ]
+    if placements := [f"{pair['client']} on node {pair['node']}" for pair in facts.get("pairs", ())]:
+        lines.append(f"  clients    {few(placements)}")
+    lines.append(f"  problem    {facts['problem']['kind']}, {_model_text(facts['problem'])}")
+    if "data" in facts:
+        lines.append(f"  data       {_table_text(facts['data'])}")
+    if "rates" in facts:
+        lines += _rate_lines(facts["rates"], facts["schedule"])
+    if "mixing" in facts:
+        lines.append(f"  mixing     {_mixing_text(facts['mixing'])}")
+
+    width = max((len(constant["name"]) for constant in facts["constants"]), default=0)
+    for constant in facts["constants"]:
+        lines.append(f"  {constant['name']:<{width}} = {constant['value']:<14.8g} {constant['formula']}")
+
+    if certificate := facts.get("certified"):
+        if certificate["proved"] is None:
+            lines += [f"  certified  no rate {certificate['about']};", "             `fedsim certify` explains why"]
+        else:
+            lines += [f"  certified  {certificate['proved']},", f"             {certificate['about']}"]
+    if "guarantee" in facts:
+        lines += _guarantee_lines(facts["guarantee"], facts.get("expected"))
+    if "spread" in facts:
+        lines += rank_cost_lines(facts["spread"])
+    if "cluster" in facts:
+        lines += cluster_lines(facts["cluster"])
+    lines += [f"  note: {text}" for text in facts["warnings"]]
+    return "\n".join(lines)
 
 
-def _warning_on_unbatched_network(p: Prepared) -> list[str]:
-    """Return a warning if the problem is a neural network that cannot compute several nodes in one batch."""
-    is_network = p.problem.module is not None
-    computes_nodes_one_by_one = p.problem.rows_alone
-    if is_network and computes_nodes_one_by_one:
-        how_and_why = p.problem.facts()["rows"]  # a text such as "one after another: REASON"
-        return [f"nodes' models are computed {how_and_why}"]
-    return []
+def _model_text(problem: dict[str, Any]) -> str:
+    if problem["dim"] == 0:
+        return "with a model that only the app knows"
+    L, mu = ("unknown" if problem[name] is None else f"{problem[name]:.6g}" for name in ("L", "mu"))
+    condition = f", L/mu = {problem['L'] / problem['mu']:.4g}" if problem["L"] and problem["mu"] else ""
+    return f"dim {problem['dim']}, L = {L}, mu = {mu}{condition}"
 
 
-def _averaging_speed_text(gap: float, rounds_to_exact_average: int | None) -> str:
-    """Return a sentence with the convergence rate of averaging with time-varying weights."""
-    if rounds_to_exact_average is not None:
-        return f"{rounds_to_exact_average} rounds give all nodes the exact average"
-    return f"each round multiplies the distance to the average by {1 - gap:.6g}, on average"
+def _table_text(table: dict[str, Any]) -> str:
+    numbers = table["numbers"]
+    one_hot = [f"{name} ({count} values)" for name, count in table["one_hot"].items()]
+    parts = [
+        f"{table['name']}: {table['records']} records",
+        f"label {table['label']} ({table['task']})",
+        f"{len(numbers)} numeric: {few(numbers)}" if numbers else "no numeric columns",
+        f"one-hot: {few(one_hot) or 'none'}",
+    ]
+    return "; ".join(parts)
 
 
 def _rate_lines(rates: dict[str, Any], schedule: dict[str, float]) -> list[str]:
@@ -254,86 +246,15 @@ def _rate_lines(rates: dict[str, Any], schedule: dict[str, float]) -> list[str]:
     ]
 
 
-def as_text(facts: dict[str, Any]) -> str:
-    """Return the facts of one variant as lines for a terminal."""
-    lines = _heading_lines(facts)
-    if "data" in facts:
-        lines.append(f"  data       {_table_line(facts['data'])}")
-    if "rates" in facts:
-        lines += _rate_lines(facts["rates"], facts["schedule"])
-    if "mixing" in facts:
-        lines.append(f"  mixing     {_mixing_text(facts['mixing'])}")
-    lines += _constant_lines(facts["constants"])
-    if "certified" in facts:
-        lines += _certified_lines(facts["certified"])
-    if "guarantee" in facts:
-        lines += _guarantee_lines(facts["guarantee"], facts.get("expected"))
-    if "spread" in facts:
-        lines += rank_cost_lines(facts["spread"])
-    if "cluster" in facts:
-        lines += cluster_lines(facts["cluster"])
-    lines += [f"  note: {text}" for text in facts["warnings"]]
-    return "\n".join(lines)
-
-
-def _heading_lines(facts: dict[str, Any]) -> list[str]:
-    """Return the lines that name a variant with its method, its topology and its problem."""
-    topology = facts["topology"]
-    problem = facts["problem"]
-    name = f"variant {facts['variant']}" if facts["variant"] else "scenario"
-    placements = [f"{pair['client']} on node {pair['node']}" for pair in facts.get("pairs", ())]
-    return [
-        f"{name}: {facts['algorithm']} ({_sources_text(facts)})",
-        f"  topology   {topology['name']}: {topology['summary']}",
-        *([f"  clients    {few(placements)}"] if placements else []),
-        f"  problem    {problem['kind']}, {_model_as_text(problem)}",
-    ]
-
-
-def _sources_text(facts: dict[str, Any]) -> str:
-    """Return the citation of a method, and the source that its implementation follows if that is not the paper."""
-    citation = facts["paper"]
-    followed_source = facts["provenance"]  # the word "paper", or another source, such as the authors' code
-    distinct_sources = dict.fromkeys((citation, followed_source))
-    return "; ".join(source for source in distinct_sources if source != "paper")
-
-
 def _mixing_text(mixing: dict[str, Any]) -> str:
-    """Return the words on how fast a mixing matrix averages."""
-    gap = mixing["spectral_gap"]
-    if mixing["changes"]:
-        caveat = " (estimated from the first rounds)" if mixing["is_estimate"] else ""
-        return f"time-varying; {_averaging_speed_text(gap, mixing['exact_after'])}{caveat}"
-    return f"spectral gap {gap:.6g}"
-
-
-def _constant_lines(constants: list[dict[str, Any]]) -> list[str]:
-    """Return an aligned line with the name, the value and the formula of each constant."""
-    width = max((len(constant["name"]) for constant in constants), default=0)
-    return [
-        f"  {constant['name']:<{width}} = {constant['value']:<14.8g} {constant['formula']}" for constant in constants
-    ]
-
-
-def _table_line(table: dict[str, Any]) -> str:
-    """Describe a data table in one line: its size, its label, and its numeric and one-hot columns."""
-    numbers = table["numbers"]
-    one_hot = [f"{name} ({count} values)" for name, count in table["one_hot"].items()]
-    if numbers:
-        numeric = f"{len(numbers)} numeric: {few(numbers)}"
+    if not mixing["changes"]:
+        return f"spectral gap {mixing['spectral_gap']:.6g}"
+    if mixing["exact_after"] is not None:
+        speed = f"{mixing['exact_after']} rounds give all nodes the exact average"
     else:
-        numeric = "no numeric columns"
-    label = f"label {table['label']} ({table['task']})"
-    return "; ".join(
-        [f"{table['name']}: {table['records']} records", label, numeric, f"one-hot: {few(one_hot) or 'none'}"]
-    )
-
-
-def _certified_lines(certificate: dict[str, Any]) -> list[str]:
-    """Return two lines with the rate that fedsim has proved, if any. "about" says which cases the proof is for."""
-    if certificate["proved"] is None:
-        return [f"  certified  no rate {certificate['about']};", "             `fedsim certify` explains why"]
-    return [f"  certified  {certificate['proved']},", f"             {certificate['about']}"]
+        speed = f"each round multiplies the distance to the average by {1 - mixing['spectral_gap']:.6g}, on average"
+    caveat = " (estimated from the first rounds)" if mixing["is_estimate"] else ""
+    return f"time-varying; {speed}{caveat}"
 
 
 def _guarantee_lines(bound: dict[str, Any], expected: dict[str, float] | None) -> list[str]:
@@ -367,18 +288,3 @@ def _costs_as_text(costs: dict[str, float]) -> str:
         elif name != "precision":
             parts.append(f"{amount:.4g} {name.replace('_', ' ')}")
     return ", ".join(parts)
-
-
-def _constant_text(value: float | None) -> str:
-    return "unknown" if value is None else f"{value:.6g}"
-
-
-def _model_as_text(problem: dict[str, Any]) -> str:
-    """Describe the model and the constants of a problem."""
-    if problem["dim"] == 0:
-        return "with a model that only the app knows"
-    if problem["L"] and problem["mu"]:
-        condition = f", L/mu = {problem['L'] / problem['mu']:.4g}"
-    else:
-        condition = ""
-    return f"dim {problem['dim']}, L = {_constant_text(problem['L'])}, mu = {_constant_text(problem['mu'])}{condition}"
