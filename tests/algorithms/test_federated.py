@@ -429,7 +429,7 @@ def test_the_costs_that_check_prints_are_those_of_the_run(kind, more):
 
 def test_a_server_that_diverges_is_noticed_whatever_is_recorded():
     """The server's point is no row of any node; it ends the run when it is no longer finite."""
-    with pytest.raises(Diverged, match="x is no longer finite after round 9"):
+    with pytest.raises(Diverged, match="x is no longer finite after round 3"):
         play("fedavg", quadratic(6, 4), 9, torch.ones(6, 4).double(), optimiser=SGD("sgd", 1e30), local_steps=4)
 
 
