@@ -15,8 +15,10 @@ from pydantic import AllowInfNan
 from fedsim.api.ranges import Positive
 from fedsim.data import catalogue
 from fedsim.data.catalogue import Origin
+from fedsim.data.encoding import encode
+from fedsim.data.records import Task
 from fedsim.data.source import LoadContext, Source
-from fedsim.data.table import Constant, Data, Task, checked, encode
+from fedsim.data.table import Constant, Data, checked
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -12,11 +12,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fedsim.data.encoding import class_name, notes_on_filling
 from fedsim.data.in_memory import as_data
 from fedsim.data.missing import Missing, complete_records, missing_cells, refuse_missing
 from fedsim.data.readers.categories import declared_categories, levels_of, places_among
 from fedsim.data.records import Data, Gap
-from fedsim.data.table import class_name, notes_on_filling, usable_extremes
+from fedsim.data.table import usable_extremes
 from fedsim.errors import InputError, did_you_mean, few
 
 

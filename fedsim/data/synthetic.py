@@ -17,9 +17,9 @@ from numpy.typing import NDArray
 
 from fedsim.api.ranges import Count, Fraction, NonNegativeFloat, NonNegativeInt, Positive, Seed
 from fedsim.data.draws import fill_with_normals, generator, generators
-from fedsim.data.records import features_with_room
+from fedsim.data.records import Task, features_with_room
 from fedsim.data.source import LoadContext, Source
-from fedsim.data.table import Data, Task, checked
+from fedsim.data.table import Data, checked
 from fedsim.errors import InputError
 
 Features = NDArray[np.float64]

@@ -10,9 +10,10 @@ import pytest
 import sklearn.datasets
 from cases import records as load
 
+from fedsim.data.encoding import encode_labels
 from fedsim.data.known import read_idx
 from fedsim.data.source import LoadContext, Source
-from fedsim.data.table import Data, encode_labels, normalised
+from fedsim.data.table import Data, normalised
 from fedsim.errors import InputError
 
 HERE = Path(".")

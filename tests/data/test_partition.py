@@ -13,8 +13,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedsim.data.apportionment import apportion, log_dirichlet, with_min_row_sums
+from fedsim.data.encoding import encode
 from fedsim.data.partition import partition, report, shared_out
-from fedsim.data.table import Data, encode, split_off
+from fedsim.data.table import Data, split_off
 from fedsim.errors import InputError
 
 CANCER = load({"kind": "breast_cancer"}, Path("."))

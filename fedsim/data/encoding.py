@@ -1,0 +1,267 @@
+"""Conversion of the columns of a table to numeric features and labels."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
+from typing import Any, Literal
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedsim.data.missing import Missing, complete_records, filled, missing_cells, places_of, refuse_missing
+from fedsim.data.readers.categories import (
+    MAX_LEVELS,
+    as_numbers_if_distinct,
+    categories,
+    declared_categories,
+    levels_of,
+    remarks,
+    remarks_on_numbers,
+    total_row,
+)
+from fedsim.data.readers.columns import Matrix
+from fedsim.data.records import Data, Gap, Task
+from fedsim.data.table import Constant, checked
+from fedsim.errors import InputError, did_you_mean, few
+
+LABEL_SAMPLE_SIZE = 10_000  # number of first labels that are inspected before all labels are sorted
+RECORDS_PER_BLOCK = 4096  # The features of so many records fit into the processor's cache.
+
+
+def encode(
+    columns: Mapping[str, NDArray[Any]],
+    label: str,
+    name: str,
+    *,
+    drop: Collection[str] = (),
+    task: Literal["auto", "regression", "classification"] = "auto",
+    missing_text: Literal["refuse", "zeros"] = "refuse",
+    constant: Constant = "refuse",
+    missing: Missing | None = None,
+    categorical: Collection[str] | None = None,
+    add_common_sets: Callable[[Data], Data] | None = None,
+) -> Data:
+    """Return the table as numbers. Numeric columns stay unchanged, and text columns are one-hot encoded.
+
+    Every value of a text column becomes a separate feature, in sorted order. No value is omitted as a reference.
+
+    Args:
+        columns: the columns by name, `[N]` each. They contain numbers (NaN if missing) or objects (text, or None if
+            missing).
+        label: name of the column to predict.
+        name: name of the data set in messages.
+        drop: columns that are not used as features. They stay in `Data.columns`.
+        task: "regression", "classification" or "auto". With "auto", labels are classes if they are text or have two
+            values, and other numbers are regression targets. If whole numbers could be either, an error asks the user.
+        missing_text: "zeros" encodes a missing text value as zeros in all features of its column. It has no effect if
+            `missing` is "drop" or "mean".
+        constant: treatment of columns in which all records have the same value: "refuse", "drop" or "keep".
+        missing: treatment of records with missing cells: "refuse", "drop" or "mean". A source without this key passes
+            None. It acts like "refuse", but the error does not recommend the key.
+        categorical: columns of codes, which are one-hot encoded whatever they look like. A source without this key
+            passes None, so that messages do not recommend it.
+        add_common_sets: function that adds test or validation records, before cells are filled and columns dropped.
+
+    Raises:
+        InputError: there are no records or features, a column is unknown, values are missing or infinite, a column is
+            constant, or all records belong to one class.
+    """
+    codes = categorical or ()
+    for option, keys in (("label", [label]), ("drop", drop), ("categorical", codes)):
+        _check_names(columns, keys, option, name)
+    if codes:
+        columns = {key: as_numbers_if_distinct(cells) if key in codes else cells for key, cells in columns.items()}
+    # For a large table, the CSV reader has already built one array of the numeric features.
+    matrix: Matrix | None = getattr(columns, "matrix", None)
+    notes = total_row(columns)
+
+    # Missing cells are refused, or their records are dropped, or they are left to be filled at the end.
+    text_gets_zeros = missing_text == "zeros" and missing in (None, "refuse")
+    feature_keys = [key for key in columns if key != label and key not in drop]
+    must_be_complete = {
+        key: values
+        for key, values in columns.items()
+        if key == label or (key not in drop and not (text_gets_zeros and values.dtype.kind == "O"))
+    }
+    places = None
+    if missing in (None, "refuse"):
+        unchecked = {
+            key: values for key, values in must_be_complete.items() if not matrix or key not in matrix.complete
+        }
+        refuse_missing(unchecked, name, label, remedy=missing is not None)
+    else:
+        kept, notes_on_dropping = complete_records(must_be_complete, label, missing, name)
+        notes += notes_on_dropping
+        if len(kept) < len(columns[label]):
+            places = places_of(kept, len(columns[label]))
+            columns = {key: values[kept] for key, values in columns.items()}
+            matrix = None
+
+    if not feature_keys:
+        raise InputError(
+            f"data {name!r}: there are no columns except for the label {label!r}. Give at least one feature"
+        )
+    labels, found_task, classes = encode_labels(columns[label], name, label, task, categorical)
+    data = Data(np.empty((0, 0)), labels, dict(columns), name, found_task, classes, label=label, places=places)
+    data = _with_features(data, feature_keys, matrix, categorical)
+
+    gaps = tuple(gap for gap in data.gaps if not (gap.text and text_gets_zeros))
+    notes += [*notes_on_filling(gaps), *data.notes]
+    if columns[label].dtype.kind == "O" and label not in codes:
+        notes += remarks_on_numbers(label, classes, _advice_on_codes(label, categorical))
+    data = replace(data, gaps=gaps, notes=tuple(notes))
+    if add_common_sets is not None:
+        data = add_common_sets(data)
+    return checked(filled(data), constant=constant)
+
+
+def _check_names(columns: Mapping[str, Any], keys: Collection[str], option: str, data_name: str) -> None:
+    """Raise an InputError if an option names a column that the table lacks."""
+    for key in keys:
+        if key in columns:
+            continue
+        advice = ""
+        if list(columns) == list(map(str, range(len(columns)))):
+            advice = f". The columns have no names; give their number, such as {option}: {len(columns) - 1}"
+        raise InputError(
+            f"data {data_name!r}: {option}: no column {key!r}{did_you_mean(key, columns)}; it has "
+            f"{few(map(repr, columns))}{advice}"
+        )
+
+
+def _with_features(data: Data, keys: list[str], matrix: Matrix | None, categorical: Collection[str] | None) -> Data:
+    """Return `data` with the features of its columns `keys`, and with their names, gaps and notes."""
+    # A numeric column becomes one feature, and any other one a feature for each category.
+    names: list[str] = []
+    first_feature: dict[str, int] = {}
+    category_of_cell: dict[str, NDArray[np.int64]] = {}  # -1 for a missing cell
+    one_hot, gaps, notes = [], [], []
+    for key in keys:
+        values = data.columns[key]
+        first_feature[key] = len(names)
+        is_text = values.dtype.kind not in "fiub" or key in (categorical or ())
+        if is_text:
+            levels, category_of_cell[key], notes_on_column = _categories(key, values, data.name, categorical)
+            names += [f"{key}={level}" for level in levels]
+            one_hot.append((key, len(levels)))
+            notes += notes_on_column
+        else:
+            names.append(key)
+        if matrix is None or key not in matrix.complete:
+            missing_records = np.flatnonzero(missing_cells(values))
+            if len(missing_records):
+                gaps.append(Gap(key, is_text, np.arange(first_feature[key], len(names)), missing_records))
+
+    if matrix is not None and matrix.names == tuple(keys):
+        features = matrix.values
+    else:
+        features = np.zeros((len(data), len(names)))
+        for begin in range(0, len(data), RECORDS_PER_BLOCK):
+            rows = slice(begin, begin + RECORDS_PER_BLOCK)
+            block = features[rows]
+            for key, first in first_feature.items():
+                if key in category_of_cell:
+                    codes = category_of_cell[key][rows]
+                    rows_with_text = np.flatnonzero(codes >= 0)
+                    block[:, first:][rows_with_text, codes[rows_with_text]] = 1.0
+                else:
+                    block[:, first] = data.columns[key][rows]
+    return replace(
+        data,
+        features=features,
+        feature_names=tuple(names),
+        one_hot=tuple(one_hot),
+        gaps=tuple(gaps),
+        notes=tuple(notes),
+    )
+
+
+def _categories(
+    key: str, values: NDArray[Any], name: str, categorical: Collection[str] | None
+) -> tuple[list[str], NDArray[np.int64], list[str]]:
+    """Return the categories of a column, that of each cell, and notes if the user may have meant something else."""
+    if key in (categorical or ()):
+        levels, codes = declared_categories(key, values, name)
+        notes = []
+    else:
+        advice = _advice_on_codes(key, categorical)
+        levels, codes = categories(
+            key, values, name, f"Leave it out with drop: [{key}], or convert it to numbers", advice
+        )
+        notes = remarks(key, levels, codes) + remarks_on_numbers(key, levels, advice)
+    if len(levels) > MAX_LEVELS:
+        raise InputError(
+            f"data {name!r}: text column {key!r} has {len(levels)} different values, too many for"
+            f" one-hot encoding. Leave it out with drop: [{key}]"
+        )
+    return levels, codes, notes
+
+
+def _advice_on_codes(key: str, categorical: Collection[str] | None) -> str:
+    """Return a last sentence for a message on a column, if the source has the key `categorical`."""
+    return "" if categorical is None else f". If it has codes, set data.categorical: [{', '.join([*categorical, key])}]"
+
+
+def notes_on_filling(gaps: tuple[Gap, ...]) -> list[str]:
+    """Return a note with the number of filled cells in each column, if there are any."""
+    if not gaps:
+        return []
+    return [f"data: missing cells are filled: {few(f'{gap.name} {len(gap.records)}' for gap in gaps)}"]
+
+
+def encode_labels(
+    values: NDArray[Any], name: str, label: str, task: str = "auto", categorical: Collection[str] | None = None
+) -> tuple[NDArray[Any], Task, tuple[str, ...]]:
+    """Return the labels `[N]`, the task and the class names of a label column.
+
+    With `task="auto"`, text and two distinct numbers are classes. More distinct numbers are regression targets, but 3
+    to 100 whole numbers could be either, and raise an InputError. A label in `categorical` always has classes.
+    """
+    if not len(values):
+        raise InputError(f"data {name!r} has no records")
+    refuse_missing({label: values}, name, label)
+    where = f"data {name!r}: label column {label!r}"
+
+    if label in (categorical or ()):
+        if task == "regression":
+            raise InputError(
+                f"data.categorical: got the label {label!r}, but task: regression needs numbers. Remove it"
+            )
+        classes, codes = declared_categories(label, values, name)
+    elif values.dtype.kind not in "fiub":
+        remedy = "Convert the labels to numbers or text"
+        classes, codes = categories(label, values, name, remedy, _advice_on_codes(label, categorical))
+        if task == "regression":
+            raise InputError(f"{where} contains text, and task: regression needs numbers")
+    else:
+        # The first labels often show a regression already, which saves sorting all of them.
+        first_levels = np.unique(values[:LABEL_SAMPLE_SIZE])
+        are_amounts = len(first_levels) > 2 and not may_be_classes_or_amounts(first_levels)
+        if task == "regression" or (task == "auto" and are_amounts):
+            return values.astype(np.float64), "regression", ()
+        levels, codes = levels_of(values)
+        if task == "auto" and len(levels) > 2:
+            if may_be_classes_or_amounts(np.asarray(levels)):
+                raise InputError(
+                    f"{where} has {len(levels)} different whole numbers, "
+                    "which can be classes or amounts. Set task: classification or task: regression"
+                )
+            return values.astype(np.float64), "regression", ()
+        classes = [class_name(level) for level in levels]
+        if len(set(classes)) < len(classes):
+            raise InputError(
+                f"{where} has {len(classes)} different numbers, which are too close to be classes. Set task: regression"
+            )
+    return codes, "binary" if len(classes) == 2 else "multiclass", tuple(classes)
+
+
+def class_name(label: float) -> str:
+    """Return a numeric label as text. Whole numbers of up to 64 bits keep all their digits."""
+    is_whole = float(label).is_integer() and abs(float(label)) <= 2**64
+    return str(int(label)) if is_whole else f"{label:g}"
+
+
+def may_be_classes_or_amounts(levels: NDArray[Any]) -> bool:
+    """Return whether labels with these values could be classes or quantities: between 3 and 100 whole numbers."""
+    return 2 < len(levels) <= 100 and bool(np.all(levels == np.round(levels)))
