@@ -20,7 +20,7 @@ from sklearn.preprocessing import OneHotEncoder, StandardScaler
 
 import fedsim
 from fedsim.components.factory import as_data, build
-from fedsim.data import sparse_features
+from fedsim.data import in_memory, sparse_features
 from fedsim.data.files import Arrays
 from fedsim.data.known import Iris
 from fedsim.data.source import LoadContext
@@ -289,3 +289,20 @@ def test_arrays_and_frames_have_columns_of_codes(tmp_path: Path) -> None:
     for given, key in ((X, 1), (pd.DataFrame(X, columns=["a", "b"]), "b")):
         data = Arrays(given=(given, [0, 1, 0, 1]), categorical=(key,), missing="mean").load(LoadContext(tmp_path))
         assert data.features.tolist() == [[0.5, 0, 1], [1.5, 1, 0], [2.5, 1, 0], [3.5, 1, 0]]
+
+
+def test_test_rows_without_a_label_move_no_validation_record_into_the_test_set() -> None:
+    train = pd.DataFrame({"a": [1.0, 2.0, 3.0], "y": [0.5, 1.5, 2.5]})
+    test = pd.DataFrame({"a": [4.0, 5.0], "y": [np.nan, 3.5]})
+    data = in_memory.as_data(train, test, label="y", missing="mean", validation=train + 10)
+    assert (data.held_out.labels.tolist(), data.validation.labels.tolist()) == ([3.5], [10.5, 11.5, 12.5])
+
+
+def test_the_error_on_numbers_shows_a_cell_that_cannot_be_read(tmp_path: Path) -> None:
+    with pytest.raises(InputError, match=r"'1,200\.25' in record 1"):
+        read(tmp_path, 'a,y\n-0.75,0\n"1,200.25",1\n')
+
+
+def test_long_codes_between_blanks_stay_different(tmp_path: Path) -> None:
+    data = read(tmp_path, f"a y\n{2**70} 0\n{2**70 + 1} 1\n")
+    assert data.feature_names == (f"a={2**70}", f"a={2**70 + 1}")

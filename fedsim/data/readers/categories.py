@@ -225,8 +225,9 @@ def _refuse_misread_numbers(key: str, levels: Sequence[str], codes: NDArray[np.i
     if len(word_records):
         record = int(word_records[0])
     else:
-        has_that_number = codes == levels.index(most_formatted)
-        record = int(np.argmax(has_that_number))
+        marks = [re.sub(r"[-+\d]", "", number) for number in numbers]  # A sign is never the cause.
+        code = max(range(len(marks)), key=lambda code: (len(marks[code].replace(".", "")), len(marks[code])))
+        record = int(np.argmax(codes == code))
     raise InputError(
         f"data {name!r}: column {key!r} holds numbers, but {levels[codes[record]]!r} in record {record} is not a"
         " number. Correct it, or drop the column"

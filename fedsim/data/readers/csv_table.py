@@ -129,6 +129,9 @@ def _read_by_pandas(file: BinaryIO, form: Layout) -> dict[str, NDArray[Any]]:
         keep_default_na=False,
         **precision,
     )
+    for place in frame.columns[frame.dtypes == np.dtype(object)]:
+        if pd.api.types.infer_dtype(frame[place]) == "integer":  # Arrow has no type for more than 64 bits.
+            frame[place] = frame[place].map(str, na_action="ignore")
     columns = pyarrow.Table.from_pandas(frame.rename(columns=str), preserve_index=False).columns
     return _cleaned_columns(columns, matrix=None, form=form)
 
