@@ -26,9 +26,6 @@ NO_PEER, REMOTE = -1, -2
 LEAST_WINDOW = 65_536
 """Smallest number of events to sample at a time. With fewer events, the loop over all clocks would take too long."""
 
-FEW = 4096
-"""Up to this number of ticks, NumPy sorts them. The faster compiled function would first have to be compiled."""
-
 
 class Batch(NamedTuple):
     """Events in the order of their times. All arrays have one entry for each event.
@@ -128,7 +125,7 @@ class Clocks:
     def until(self, end: float) -> Batch:
         """Return the events since the last call, up to the time `end`."""
         time, clock = self._all_ticks_until(end)
-        time, clock = _sorted(time, clock, self.now, end)
+        time, clock = _sorted(time, clock)
         self.now = max(self.now, end)
         return self._as_events(time, clock)
 
@@ -280,52 +277,11 @@ def _ticks(
     return n_ticks
 
 
-def _sorted(time: Reals, clock: Ints, start: float, end: float) -> tuple[Reals, Ints]:
-    """Return all ticks sorted by (time, clock). The given arrays may be sorted in place, so use only the result.
-
-    All times must lie between `start` and `end`. For many ticks, that range is divided into the buckets of a faster
-    sort.
-    """
-    if len(time) <= FEW:
+def _sorted(time: Reals, clock: Ints) -> tuple[Reals, Ints]:
+    """Return all ticks sorted by (time, clock)."""
+    order = np.argsort(time)
+    sorted_time = time[order]
+    # Equal times almost never occur, and sorting by both keys takes several times as long.
+    if (sorted_time[1:] == sorted_time[:-1]).any():
         order = np.lexsort((clock, time))
-        return time[order], clock[order]
-    _bucket_sort(time, clock, float(start), float(end))
-    return time, clock
-
-
-@njit(cache=True)
-def _bucket_sort(time, clock, start, end) -> None:  # pragma: no cover - compiled
-    """Sort ticks by (time, clock) in place. All times must lie between `start` and `end`.
-
-    The n ticks are first distributed over n buckets, which are equal intervals of time. Insertion sort does the rest.
-    """
-    n = len(time)
-    if n < 2:
-        return
-    buckets_per_time = n / (end - start) if end > start else 0.0
-    # 1. Count the ticks of bucket b in `next_place[b + 1]`. The cumulative sums are the buckets' first places.
-    next_place = np.zeros(n + 1, np.int64)
-    for i in range(n):
-        next_place[min(int((time[i] - start) * buckets_per_time), n - 1) + 1] += 1
-    for i in range(n):
-        next_place[i + 1] += next_place[i]
-    # 2. Move each tick to the next free place of its bucket.
-    unsorted_time = time.copy()
-    unsorted_clock = clock.copy()
-    for i in range(n):
-        bucket = min(int((unsorted_time[i] - start) * buckets_per_time), n - 1)
-        place = next_place[bucket]
-        next_place[bucket] += 1
-        time[place] = unsorted_time[i]
-        clock[place] = unsorted_clock[i]
-    # 3. Insertion sort takes few steps, because only the ticks within a bucket can still be out of order.
-    for i in range(1, n):
-        moved_time = time[i]
-        moved_clock = clock[i]
-        j = i - 1
-        while j >= 0 and (time[j] > moved_time or (time[j] == moved_time and clock[j] > moved_clock)):
-            time[j + 1] = time[j]
-            clock[j + 1] = clock[j]
-            j -= 1
-        time[j + 1] = moved_time
-        clock[j + 1] = moved_clock
+    return sorted_time, clock[order]

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from scipy.stats import chi2, kstest
 
-from fedsim.engine.events.clocks import Batch, Clocks
+from fedsim.engine.events.clocks import Batch, Clocks, _sorted
 from fedsim.topology.topology import Topology
 
 TORUS = Topology.from_edges(
@@ -100,3 +100,10 @@ def test_crowded_windows_are_drawn_again_with_more_room(monkeypatch):
     whole = columns(clocks().until(50.0))
     monkeypatch.setattr(module.math, "sqrt", lambda x: -x / 10)  # room for two fifths of what will come
     assert np.array_equal(columns(clocks().until(50.0)), whole)
+
+
+def test_ticks_at_the_same_time_are_ordered_by_their_clocks():
+    """The order of simultaneous events does not depend on the sorting algorithm."""
+    ticks = np.random.default_rng(0).integers(5, size=200).astype(float)
+    time, clock = _sorted(ticks, np.arange(200))
+    assert list(zip(time, clock, strict=True)) == sorted(zip(ticks, range(200), strict=True))
