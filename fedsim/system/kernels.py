@@ -164,8 +164,11 @@ class _Cache(caching.FunctionCache):
                 print(f"fedsim: cannot save compiled kernels ({reason}). {advice}", file=sys.stderr)
 
 
-def is_saved(function: Any) -> bool:
-    """Return whether the cache has current machine code of a compiled function, for at least one signature."""
+def is_saved(function: Any, first_argument: Any = None) -> bool:
+    """Return whether the cache has current machine code of a compiled function, for at least one signature.
+
+    If `first_argument` is a numba type, only signatures that start with it count.
+    """
     if not _cache_is_known():
         return False  # fedsim does not know the cache of this version of numba, and saves nothing in it.
     # The first part of a key is the signature. The others identify the machine and the code.
@@ -173,7 +176,8 @@ def is_saved(function: Any) -> bool:
     key_without_signature = function._cache._index_key(dummy_signature, function.targetctx.codegen())[1:]
     with suppress(OSError):
         saved_keys = function._cache._cache_file._load_index()
-        return any(key[1:] == key_without_signature for key in saved_keys)
+        signatures = [key[0] for key in saved_keys if key[1:] == key_without_signature]
+        return any(first_argument is None or signature[0] == first_argument for signature in signatures)
     return False
 
 

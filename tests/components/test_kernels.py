@@ -8,6 +8,7 @@ import time
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 
+import numba
 from numba.core.caching import Cache, IndexDataCacheFile
 
 from fedsim.system import kernels
@@ -42,6 +43,8 @@ def test_functions_are_compiled_again_if_code_of_other_files_has_changed(tmp_pat
     for added, limit, saved, result in ((1, 9, False, 2), (1, 9, True, 2), (2, 9, False, 3), (2, 0, False, 0)):
         function = loaded(added, limit)
         assert kernels.is_saved(function) == saved
+        assert kernels.is_saved(function, first_argument=numba.int64) == saved
+        assert not kernels.is_saved(function, first_argument=numba.float64)
         assert function(1) == result
         assert sum(function.stats.cache_hits.values()) == saved
 

@@ -901,29 +901,6 @@ def _sample_records(data, node, draw_index):  # pragma: no cover - compiled
     return max(n_sampled, 1), n_sampled
 
 
-def play(gradient, state, table, buffers, data, batch):  # pragma: no cover - compiled
-    """Run a batch of events in order. Return the first one that is not finite (or -1), and the records used so far.
-
-    Args:
-        gradient, data: the compiled gradient of the problem, and its data.
-        state, table, buffers: the nodes' variables, the algorithm's coefficients, and working memory.
-        batch: each event is a gradient of its first row, or an exchange between its two rows.
-    """
-    n_records = 0
-    for event in range(len(batch.time)):
-        i = batch.first_row[event]
-        j = batch.second_row[event]
-        t = batch.time[event]
-        if j < 0:  # The event has no second row, so it is a gradient.
-            is_finite, n_event_records = gradient_event(gradient, state, table, data, buffers, i, t)
-            n_records += n_event_records
-        else:
-            is_finite = gossip(state, table, buffers, i, j, batch.edge[event], t)
-        if not is_finite:
-            return event, n_records
-    return -1, n_records
-
-
 @njit(cache=True, error_model="numpy")
 def _outputs(v, last, now, compiled_flow, weights, out):  # pragma: no cover - compiled
     """Write a weighted sum of each node's k variables at the time `now` to `out`, without changing the state.

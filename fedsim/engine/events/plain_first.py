@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.engine.events.clocks import Batch
+from fedsim.engine.events.kernel import GRADIENT
 from fedsim.parallel.machine import COMPILATION
 from fedsim.system.kernels import is_saved
 
@@ -110,7 +111,7 @@ def plain_first(kernel: Any, plain: Callable[[], Play], compiled: Callable[[], P
     marker_file = Path(kernel.stats.cache_path) / f"{code.co_name}-{code.co_firstlineno}.wanted"
     is_requested = _has_run_requested_compilation(marker_file, source_file=Path(code.co_filename))
     is_compiled_in_this_process = bool(kernel.signatures)
-    if is_compiled_in_this_process or is_requested or is_saved(kernel):
+    if is_compiled_in_this_process or is_requested or is_saved(kernel, first_argument=GRADIENT):
         return compiled()
     return PlainFirst(plain(), make_compiled=compiled, marker_file=marker_file)
 

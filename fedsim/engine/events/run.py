@@ -22,7 +22,7 @@ from fedsim.engine.events.cross_rank import CrossRankExchanges, NonFiniteEvent, 
 from fedsim.engine.events.flow import Flow
 from fedsim.engine.events.gradients import RowGradients
 from fedsim.engine.events.plain_first import plain_first
-from fedsim.engine.events.waves import Compiled, Waves
+from fedsim.engine.events.waves import PASS_WITH_GRADIENT, Compiled, Waves
 from fedsim.engine.features.budget import BUDGET_NAMES, Budget
 from fedsim.engine.features.buffers import BUFFERS_FIELD
 from fedsim.engine.runner import Runner
@@ -287,12 +287,8 @@ class Events(Runner):
         if self._layout.size > 1:
             return self._cross_rank_player()
         if self.player == "kernel" and self._may_start_uncompiled:
-            # numba compiles this function at its first call. A short run may finish sooner in simple Python.
-            numba_event_loop = kernel.compiled(kernel.play)
-            return plain_first(numba_event_loop, plain=self._make_plain_player, compiled=self._make_kernel_player)
-        if self.player == "kernel":
-            return self._make_kernel_player()
-        if self.player == "waves":
+            return plain_first(PASS_WITH_GRADIENT, plain=self._make_plain_player, compiled=lambda: self._waves().play)
+        if self.player in ("kernel", "waves"):
             return self._waves().play
         return self._make_plain_player()
 
@@ -302,7 +298,6 @@ class Events(Runner):
         It returns the index of the first event with a non-finite value, or -1.
         """
         if self.player in ("kernel", "waves"):
-            # The kernel's own loop cannot wait for messages. Waves can, and with "kernel" they use compiled gradients.
             executor = self._waves()
         else:
             rules, gradients, state = self._plain_arguments()
@@ -361,24 +356,6 @@ class Events(Runner):
         assert self._compiled is not None
         data = kernel.data(self._compiled, self._problem.records, self._layout.nodes, self._sampling, self._seed)
         return Compiled(self._compiled.gradient, data)
-
-    def _make_kernel_player(self) -> Callable[[Batch], int]:
-        """Return a function that runs a batch of events in compiled code, and counts their gradients and samples."""
-        state, table, scratch = self._kernel_arguments()
-        gradient, data = self._compiled_gradient()
-
-        def play(batch: Batch) -> int:
-            """Run events up to the first one with a non-finite value. Return its index, or -1 if there is none."""
-            # This calls the compiled version of `kernel.play(gradient, ...)`.
-            first_non_finite, samples = kernel.with_gradient(kernel.play, gradient, state, table, scratch, data, batch)
-            peers = batch.second_row
-            peers_of_played_events = peers if first_non_finite < 0 else peers[: first_non_finite + 1]
-            # An event without a peer is a gradient.
-            self.counts.gradients += int(np.count_nonzero(peers_of_played_events == NO_PEER))
-            self.counts.samples += samples
-            return first_non_finite
-
-        return play
 
     def advance(self, until: float) -> None:
         """Run all events up to the time `until`.

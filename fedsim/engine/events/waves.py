@@ -10,8 +10,9 @@ and runs every event whose nodes are free. This is what happens to gradients g a
     batch                       the gradient of node 2
 
 Events wait in this way for gradients that torch computes in batches, and for messages of other ranks, which
-`cross_rank.py` sends and receives. The results equal those of the plain loop, bit for bit, because the order of
-the events of each node is the same.
+`cross_rank.py` sends and receives. With compiled gradients in a single process, nothing waits, and one pass runs all
+events. The results equal those of the plain loop, bit for bit, because the order of the events of each node is the
+same.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from fedsim.engine.events.kernel import (
     Data,
     Nodes,
     apply,
+    compiled,
     finish_dual_exchange,
     finish_remote_exchange,
     gossip,
@@ -350,10 +352,14 @@ def _pass(gradient, nodes, compiled_data, batch, remaining, wave, is_dual):  # p
             wave.is_blocked[second_row] = True
         if not is_finite:
             first_non_finite = min(first_non_finite, event)
+            # If nothing ever waits, all earlier events have run, and no other rank needs the messages of later ones.
+            if compiled_data is not None and len(wave.message) == 0:
+                break
     return n_postponed, n_requested_gradients, n_remote_exchanges, n_computed_gradients, n_samples, first_non_finite
 
 
-# This version is for runs without a compiled gradient. Others call `_pass` through `with_gradient`.
+# Runs with a compiled gradient call the first version, through `with_gradient`.
+PASS_WITH_GRADIENT = compiled(_pass)
 _compiled_pass = njit(cache=True, error_model="numpy", _nrt=False)(_pass)
 
 

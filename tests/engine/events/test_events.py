@@ -198,6 +198,16 @@ def test_divergence_names_event_node_and_time():
             run.advance(10)
 
 
+def test_compiled_events_count_no_costs_after_a_divergence():
+    """The kernel stops at the event that overflows, so that its costs are those of the plain loop."""
+    table = three_variables(gradient_jump=np.array([1e200, 0, 0]))
+    plain, kernel = (events(table, random_squares(7, 5), ring(7), player=player) for player in ("plain", "kernel"))
+    for run in (plain, kernel):
+        with pytest.raises(Diverged):
+            run.advance(10)
+    assert kernel.counts == plain.counts
+
+
 def test_players_that_cannot_play_are_refused():
     """The kernel without compiled gradients is rejected, and so are batches larger than a node's records."""
     with pytest.raises(InputError, match=r"problem 'squares', which has no compiled gradient\. Use waves"):

@@ -9,8 +9,9 @@ import pytest
 from event_cases import events, random_squares, ring, three_variables
 
 from fedsim.api.algorithm import Sampling
-from fedsim.engine.events import kernel, plain_first
+from fedsim.engine.events import plain_first
 from fedsim.engine.events.plain_first import EVENTS, PlainFirst
+from fedsim.engine.events.waves import PASS_WITH_GRADIENT
 
 
 @pytest.mark.parametrize("sampling", [None, Sampling(2, "epoch")])
@@ -48,17 +49,17 @@ def test_simple_code_is_for_kernels_that_are_not_in_the_cache(monkeypatch, tmp_p
         """A function that numba has not compiled in this process."""
 
         signatures: tuple[()] = ()
-        py_func = staticmethod(kernel.play)
+        py_func = staticmethod(PASS_WITH_GRADIENT.py_func)
         stats = type("Stats", (), {"cache_path": str(tmp_path)})
 
     def is_simple() -> bool:
         return isinstance(plain_first.plain_first(Kernel, lambda: None, lambda: None), PlainFirst)
 
-    monkeypatch.setattr(plain_first, "is_saved", lambda _kernel: True)
+    monkeypatch.setattr(plain_first, "is_saved", lambda _kernel, first_argument: True)
     assert not is_simple()
-    monkeypatch.setattr(plain_first, "is_saved", lambda _kernel: False)
+    monkeypatch.setattr(plain_first, "is_saved", lambda _kernel, first_argument: False)
     assert is_simple()
-    note = tmp_path / f"play-{kernel.play.__code__.co_firstlineno}.wanted"
+    note = tmp_path / f"_pass-{Kernel.py_func.__code__.co_firstlineno}.wanted"
     note.touch()
     assert not is_simple()
     # The source has changed since then.

@@ -7,7 +7,6 @@ import pytest
 from event_cases import SinglePrecision, events, random_squares, ring, three_variables
 
 from fedsim.api.algorithm import Sampling
-from fedsim.engine.events.run import Events
 from fedsim.topology.topology import Topology
 
 DUAL = {"dual": True, "message": np.zeros(3)}
@@ -72,15 +71,3 @@ def test_single_precision_keeps_its_width():
     assert all(np.array_equal(plain[name], waves[name]) for name in plain)
     assert all(np.array_equal(auto[name], waves[name]) for name in plain)
     assert runs[0].counts.bytes == runs[0].counts.messages * 5 * 4
-
-
-def test_passes_call_compiled_gradients(monkeypatch):
-    """Runs on several ranks call compiled gradients within passes. The results equal those of the kernel."""
-    problem, table = random_squares(5, 3), three_variables()
-    whole = events(table, problem, ring(5), player="kernel")
-    monkeypatch.setattr(Events, "_make_player", lambda run: run._waves().play)
-    in_passes = events(table, problem, ring(5), player="kernel")
-    for run in (whole, in_passes):
-        run.advance(9)
-    assert whole.counts == in_passes.counts
-    assert all(np.array_equal(a, b) for a, b in zip(whole.state, in_passes.state, strict=True))
