@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from functools import cached_property, lru_cache, partial
+from functools import lru_cache, partial
 from itertools import pairwise, permutations
 from typing import Any, NamedTuple
 
@@ -31,8 +31,8 @@ from fedsim.api.pointers import address_of, function_at
 from fedsim.system.kernels import addressable_kernel, inner_kernel
 
 Matrix = NDArray[np.float64]
-# A basis, its dual basis, and a matrix in that basis. All three are arrays of `np.clongdouble`.
-Space = tuple[Any, Any, Any]
+Complex = NDArray[np.complex128]
+Precise = Any  # an array of `np.clongdouble`
 
 SQUARING_ACCURACY = 1e-9
 """Modes that differ by more from the squared exponential are not used."""
@@ -45,52 +45,37 @@ _NEGLIGIBLE_POWER = 1e-13
 _unsigned = np.uint64
 
 
-class FlowTable(NamedTuple):
-    """The numbers from which `exp(A t)` is computed.
+@dataclass(frozen=True, eq=False)
+class Flow:
+    """`exp(A t)` of one generator A `[k, k]`.
 
     Attributes:
-        eigenvalue_parts: float64 `[groups, 2]`, real and imaginary part of an eigenvalue (imaginary part >= 0).
-        n_powers: int64 `[groups]`, how many powers of t multiply its exponential.
-        modes: float64 `[modes * k * k]`, per group and power one matrix, or two (cosine, sine) where the
-            imaginary part is positive; empty: `exp(A t)` is found by squaring.
-        balanced: float64 `[k, k]`, `D^-1 A D`; zero where nothing flows.
-        scale: float64 `[k]`, the diagonal of D (powers of two).
+        is_still: whether A = 0, so that nothing flows.
+        pattern: bool `[k, k]`, where `exp(A t)` can differ from 0: which variable depends on which.
+        compiled: the numbers from which `write_flow` evaluates `exp(A t)`.
     """
 
-    eigenvalue_parts: Matrix
-    n_powers: NDArray[np.int64]
-    modes: NDArray[np.float64]
-    balanced: Matrix
-    scale: NDArray[np.float64]
+    is_still: bool
+    pattern: NDArray[np.bool_]
+    compiled: CompiledFlow
 
-    def pack(self) -> CompiledFlow:
-        """Flatten this table for `exp(A t)` into an array of integers and one of floats, for compiled code.
+    @staticmethod
+    def of(generator: Matrix) -> Flow:
+        """Return the flow of a generator."""
+        return _flow_of(np.ascontiguousarray(generator, dtype=np.float64).tobytes(), len(generator))
 
-        The floats depend on how `exp(A t)` is computed. If the table lists eigenvalues, it is a sum over them. If the
-        table lists none, repeated squaring is used.
-        """
-        k = len(self.scale)  # A is `[k, k]`.
-        n_powers_by_eigenvalue = self.n_powers
-        n_eigenvalues = len(n_powers_by_eigenvalue)
-        uses_modes = n_eigenvalues > 0
-        if uses_modes:
-            # A sum of constant matrices (modes), each times `exp(eigenvalue t) t^j`. Floats: `[eigenvalues | modes]`.
-            floats = self.eigenvalue_parts.ravel(), self.modes
-        else:
-            # Repeated squaring of A, rescaled by a diagonal D. Floats: `[D^-1 A D | diagonal of D | working memory]`.
-            working_memory = np.zeros(3 * k * k)
-            floats = self.balanced.ravel(), self.scale, working_memory
-        integers = np.array([k, n_eigenvalues, *n_powers_by_eigenvalue], np.int64)
-        return CompiledFlow(address_of(_write_flow, _SIGNATURE), integers, np.concatenate(floats))
+    def at(self, t: float) -> Matrix:
+        """Return `exp(A t)`, `[k, k]`, identical bit for bit to the matrix that compiled events use."""
+        return _evaluate(self.compiled, t)
 
 
 class CompiledFlow(NamedTuple):
-    """A `FlowTable` for `write_flow`.
+    """A flow as flat arrays. `_write_flow` describes their contents.
 
     Attributes:
-        address: address of the compiled function, which is the same for all tables.
-        sizes: int64 `[2 + groups]`, k, the number of groups, and `n_powers`.
-        numbers: float64, all other numbers.
+        address: address of `_write_flow`, by which other kernels call it.
+        sizes: int64, k, the number of eigenvalues (0 for squaring), and the number of powers of t for each.
+        numbers: float64, the eigenvalues and their modes, or the inputs and the working memory of squaring.
     """
 
     address: int
@@ -98,283 +83,162 @@ class CompiledFlow(NamedTuple):
     numbers: NDArray[np.float64]
 
 
-@dataclass(frozen=True, eq=False)
-class Flow:
-    """`exp(A t)` of one generator A `[k, k]`.
+@lru_cache(maxsize=32)
+def _flow_of(entries: bytes, k: int) -> Flow:
+    """Choose how to compute `exp(A t)`: by modes if they are accurate, or else by squaring. A's bytes are the key."""
+    from scipy.linalg import matrix_balance
 
-    Attributes:
-        generator: A.
-        is_still: whether A = 0, so that nothing flows.
-        table: the numbers from which compiled code evaluates `exp(A t)`.
-        pattern: bool `[k, k]`, where `exp(A t)` can differ from 0: which variable depends on which.
-    """
+    generator = np.frombuffer(entries).reshape(k, k)
+    # An entry (i, j) can only differ from 0 if it is on the diagonal, or if nonzero entries of A lead from i to j.
+    pattern = np.eye(k, dtype=bool) | (generator != 0.0)
+    for _ in range(k):
+        pattern = pattern @ pattern
 
-    generator: Matrix
-    is_still: bool
-    pattern: NDArray[np.bool_]
-    table: FlowTable
+    # `balanced = D^-1 A D` has rows and columns of similar sizes. The diagonal of D, `scale`, has powers of two.
+    balanced, (scale, _) = matrix_balance(generator, permute=False, separate=True)
+    balanced = np.ascontiguousarray(balanced)
+    squaring = _packed([k, 0], [balanced, scale, np.zeros(3 * k * k)])
+    if not generator.any():
+        return Flow(is_still=True, pattern=pattern, compiled=squaring)
 
-    @classmethod
-    def of(cls, generator: Matrix) -> Flow:
-        """Return the flow of a generator. The docstring of the module explains how its modes are found."""
-        return cls._of_bytes(np.ascontiguousarray(generator, dtype=np.float64).tobytes(), len(generator))
-
-    @classmethod
-    @lru_cache(maxsize=32)
-    def _of_bytes(cls, entries: bytes, k: int) -> Flow:
-        """Prepare the fast evaluation of `exp(A t)` for the matrix A `[k, k]`, the generator of the flow.
-
-        A is given as bytes, to be a cache key.
-        """
-        from scipy.linalg import matrix_balance
-
-        matrix = np.frombuffer(entries).reshape(k, k)
-        balanced, (scale, _) = matrix_balance(matrix, permute=False, separate=True)
-        pattern = _nonzero_pattern(matrix)
-        # Repeated squaring always works. A sum over the eigenvalues is faster, and is chosen if it is accurate.
-        squaring_table = _table_for_squaring(np.ascontiguousarray(balanced), np.ascontiguousarray(scale))
-        is_still = not matrix.any()
-        # If A is 0, nothing changes between events, so a faster method is not needed.
-        table = squaring_table if is_still else _best_table(squaring_table, pattern)
-        return cls(matrix, is_still, pattern, table)
-
-    def at(self, t: float) -> Matrix:
-        """Return `exp(A t)`, `[k, k]`, identical bit for bit to the matrix that compiled events use."""
-        return _evaluate(self.compiled, t)
-
-    @cached_property
-    def compiled(self) -> CompiledFlow:
-        """The table for compiled code."""
-        return self.table.pack()
-
-
-def _best_table(squaring_table: FlowTable, pattern: NDArray[np.bool_]) -> FlowTable:
-    """Choose how to compute `exp(A t)`: as a fast sum over A's eigenvalues if that is accurate, or else by squaring.
-
-    Sums are tried for several tolerances of merging close eigenvalues. Each is compared with `squaring_table`, which
-    uses repeated squaring. `pattern` marks the entries of `exp(A t)` that can differ from 0.
-    """
-    candidates = [_table_of_modes(squaring_table, pattern, tolerance) for tolerance in _CLUSTER_TOLERANCES]
-    errors = [math.inf if table is None else _largest_error(table, squaring_table) for table in candidates]
+    # Try several tolerances for merging close eigenvalues.
+    candidates = [_modes(balanced, scale, pattern, tolerance) for tolerance in _CLUSTER_TOLERANCES]
+    errors = [math.inf if modes is None else _largest_error(modes, squaring, scale) for modes in candidates]
     best = candidates[int(np.argmin(errors))]
     if best is None or min(errors) > SQUARING_ACCURACY:
-        return squaring_table
-    return best
+        best = squaring
+    return Flow(is_still=False, pattern=pattern, compiled=best)
+
+
+def _packed(sizes: list[int], arrays: list[Any]) -> CompiledFlow:
+    numbers = np.concatenate([np.ravel(array) for array in arrays], dtype=np.float64)
+    return CompiledFlow(address_of(_write_flow, _SIGNATURE), np.array(sizes, np.int64), numbers)
 
 
 def _evaluate(flow: CompiledFlow, t: float) -> Matrix:
-    """Return the matrix `exp(A t)`, `[k, k]`, from the packed integers (`sizes`) and floats (`numbers`) of A."""
     k = int(flow.sizes[0])
     out = np.empty(k * k)
-    offset_in_out = 0
-    _write_flow(flow.sizes, flow.numbers, t, out, offset_in_out)
+    _write_flow(flow.sizes, flow.numbers, t, out, 0)
     return out.reshape(k, k)
 
 
-def _largest_error(table: FlowTable, reference: FlowTable) -> float:
-    """Return the largest error of `exp(A t)` from `table`, compared with `reference`, over some test times t.
-
-    The error is relative if entries exceed 1. Both matrices are first balanced: rescaled as `D^-1 exp(A t) D`, with the
-    diagonal D = `reference.scale` that gives the rows and columns of A similar sizes.
-    """
+def _largest_error(flow: CompiledFlow, reference: CompiledFlow, scale: NDArray[np.float64]) -> float:
+    """Return the largest error of the balanced `D^-1 exp(A t) D` at some times, relative if entries exceed 1."""
+    balancing_factors = scale[None, :] / scale[:, None]
     worst = 0.0
-    balancing_factors = reference.scale[None, :] / reference.scale[:, None]  # scale[j] / scale[i] for entry (i, j)
-    packed_table = table.pack()
-    packed_reference = reference.pack()
     for t in _CHECKED_TIMES:
-        exact = _evaluate(packed_reference, t) * balancing_factors
-        approximate = _evaluate(packed_table, t) * balancing_factors
+        exact = _evaluate(reference, t) * balancing_factors
+        approximate = _evaluate(flow, t) * balancing_factors
         error = float(np.abs(approximate - exact).max() / max(1.0, np.abs(exact).max()))
         # `max` would ignore an error that is nan.
         worst = max(worst, error) if math.isfinite(error) else math.inf
     return worst
 
 
-def _table_for_squaring(balanced: Matrix, scale: NDArray[np.float64]) -> FlowTable:
-    """Return a table without modes, for which `exp(A t)` is computed by repeated squaring."""
-    return FlowTable(
-        eigenvalue_parts=np.zeros((0, 2)),
-        n_powers=np.zeros(0, np.int64),
-        modes=np.zeros(0),
-        balanced=balanced,
-        scale=scale,
-    )
+# Finding the modes
 
 
-def _nonzero_pattern(generator: Matrix) -> NDArray[np.bool_]:
-    """Return a mask `[k, k]` of the entries at which some power of A, and hence `exp(A t)`, can differ from 0.
+def _modes(
+    balanced: Matrix, scale: NDArray[np.float64], pattern: NDArray[np.bool_], tolerance: float
+) -> CompiledFlow | None:
+    """Return `exp(A t)` as a sum of terms `exp(eigenvalue t) t^j M`, or None if the clusters cannot be separated.
 
-    These are the diagonal, and each (i, j) for which nonzero entries of A form a path from i to j.
+    Eigenvalues within the relative `tolerance` form a cluster, and count as one, at its centre.
     """
-    reached = np.eye(len(generator), dtype=bool) | (generator != 0.0)
-    for _ in range(len(generator)):
-        reached_by_two_paths = (reached.astype(int) @ reached.astype(int)) > 0  # from i to some l, and from l to j
-        reached = reached | reached_by_two_paths
-    return reached
-
-
-def _table_of_modes(table: FlowTable, pattern: NDArray[np.bool_], tolerance: float) -> FlowTable | None:
-    """Return a copy of `table` that computes `exp(A t)` as a sum of terms `exp(eigenvalue t) t^j M`.
-
-    Close eigenvalues form a cluster, and count as one. The result is None if the clusters cannot be separated.
-
-    The constant matrices M (modes) are listed by eigenvalue, and then by the power j. A real eigenvalue has one mode
-    for each power. A pair of conjugate eigenvalues is listed once, and has two: one for the cosine, one for the sine.
-
-    Args:
-        table: supplies the rescaled matrix `D^-1 A D` (`balanced`) and the diagonal of D (`scale`).
-        pattern: marks the entries of `exp(A t)` that can differ from 0.
-        tolerance: the distance within a cluster, relative to the largest eigenvalue.
-    """
-    eigenvalues = np.linalg.eigvals(table.balanced).astype(np.complex128)
-    terms_by_eigenvalue = _terms_by_eigenvalue(table.balanced, eigenvalues, tolerance)
-    if terms_by_eigenvalue is None:
-        return None
-
-    eigenvalue_parts = []
-    n_powers = []
-    modes = []
-    for eigenvalue, term_by_power in terms_by_eigenvalue:
-        eigenvalue_parts.append((eigenvalue.real, eigenvalue.imag))
-        n_powers.append(len(term_by_power))
-        modes += [_undo_rescaling(mode, table.scale, pattern) for mode in _real_modes(term_by_power, eigenvalue)]
-    return table._replace(
-        eigenvalue_parts=np.array(eigenvalue_parts, dtype=np.float64).reshape(-1, 2),
-        n_powers=np.array(n_powers, dtype=np.int64),
-        modes=np.array(modes, dtype=np.float64).ravel(),
-    )
-
-
-def _undo_rescaling(matrix: Any, scale: NDArray[np.float64], pattern: NDArray[np.bool_]) -> Any:
-    """Return `D @ matrix @ D^-1` for `D = diag(scale)`, with zeros outside the mask `pattern`."""
-    factors = scale[:, None] / scale[None, :]  # Entry (i, j) is multiplied by scale[i] / scale[j].
-    return matrix * np.where(pattern, factors, 0.0)
-
-
-def _terms_by_eigenvalue(
-    matrix: Matrix, eigenvalues: NDArray[np.complex128], tolerance: float
-) -> list[tuple[complex, list[Any]]] | None:
-    """Return pairs `(e, terms)` of an eigenvalue and its matrices in the sum for `exp(matrix t)`.
-
-    `terms[j]` multiplies `exp(e t) t^j`. Of two conjugate eigenvalues, only the one above the real axis is listed.
-
-    Eigenvalues within the relative `tolerance` form a cluster, and count as one, at its centre. The result is None if
-    the invariant subspaces of the clusters cannot be separated.
-    """
-    clusters = _clusters(eigenvalues, tolerance)
-    estimated_centres = [centre for centre, _ in clusters]
-    indices_by_cluster = [indices for _, indices in clusters]
+    eigenvalues = np.linalg.eigvals(balanced).astype(np.complex128)
+    spectral_radius = float(np.abs(eigenvalues).max())
+    reach = tolerance * spectral_radius
+    clusters = _clusters(eigenvalues, reach)
     try:
-        spaces = _invariant_spaces(matrix, eigenvalues, indices_by_cluster)
+        spaces = _invariant_spaces(balanced, eigenvalues, clusters)
     except np.linalg.LinAlgError:
         return None
 
-    result = []
-    # `basis` spans a cluster's subspace, `dual_basis` is its left inverse, and `block` is `matrix` on that subspace.
-    for estimate, (basis, dual_basis, block) in zip(estimated_centres, spaces, strict=True):
-        if estimate.imag < 0.0:  # The conjugate eigenvalue stands for both.
+    centres, n_powers, modes = [], [], []
+    for members, (basis, dual_basis, block) in zip(clusters, spaces, strict=True):
+        centre = _without_rounding_errors(complex(np.mean(eigenvalues[members])), reach, spectral_radius)
+        if centre.imag < 0.0:  # Its conjugate stands for both.
             continue
-        centre = _refined_centre(estimate, block)
-        terms = _terms(basis, dual_basis, block, centre, spectral_radius=float(np.abs(eigenvalues).max()))
-        result.append((centre, terms))
-    return result
+        if centre != 0j:
+            # The block has just these eigenvalues, so its trace gives their mean with more digits. It stays real.
+            mean = complex(np.trace(block) / len(block))
+            centre = complex(mean.real, mean.imag if centre.imag else 0.0)
+        terms = _terms(basis, dual_basis, block, centre, spectral_radius)
+        centres.append((centre.real, centre.imag))
+        n_powers.append(len(terms))
+        for term in terms:
+            # A complex term T and its conjugate add up to `2 Re(T) cos - 2 Im(T) sin`.
+            modes += [term.real] if centre.imag == 0.0 else [2 * term.real, -2 * term.imag]
+
+    # Undo the balancing, `D M D^-1`, and remove the rounding errors outside the pattern.
+    factors = np.where(pattern, scale[:, None] / scale[None, :], 0.0)
+    return _packed([len(balanced), len(centres), *n_powers], [centres, *(mode * factors for mode in modes)])
 
 
-def _refined_centre(estimate: complex, block: Any) -> complex:
-    """Return the mean of a group of close eigenvalues, more accurately than the rough mean `estimate`.
-
-    `block` is a small square matrix with just these eigenvalues, so its trace is their sum. If `estimate` is exactly 0
-    or exactly real, so is the result.
-    """
-    if estimate == 0j:
-        return 0j  # without a negative zero
-    mean = complex(np.trace(block) / len(block))
-    return complex(mean.real, mean.imag if estimate.imag else 0.0)
-
-
-def _real_modes(terms: list[Any], eigenvalue: complex) -> list[Any]:
-    """Return real matrices that replace the complex `terms` of an eigenvalue.
-
-    A real eigenvalue gets one matrix per term. A complex one also stands for its conjugate, and gets two per term: the
-    coefficients of the cosine and of the sine of `eigenvalue.imag * t`.
-    """
-    if eigenvalue.imag == 0.0:
-        return [term.real for term in terms]
-    modes = []
-    for term in terms:
-        # A term T and its conjugate add up to 2 Re(T) cos - 2 Im(T) sin.
-        modes += [2 * term.real, -2 * term.imag]
-    return modes
-
-
-def _clusters(eigenvalues: NDArray[np.complex128], tolerance: float) -> list[tuple[complex, list[int]]]:
-    """Group the eigenvalues that are closer than a relative tolerance. Return each group's centre and indices."""
-    largest = float(np.abs(eigenvalues).max())
-    reach = tolerance * largest
+def _clusters(eigenvalues: Complex, reach: float) -> list[list[int]]:
+    """Return the indices of each cluster. Every eigenvalue within the distance `reach` of a member belongs to it."""
     unassigned = set(range(len(eigenvalues)))
     clusters = []
     while unassigned:
-        members = _pop_cluster(unassigned, eigenvalues, reach)
-        mean = complex(np.mean(eigenvalues[members]))
-        clusters.append((_without_rounding_errors(mean, reach, largest), members))
+        members = [unassigned.pop()]
+        # The list grows during this loop, so neighbours of neighbours join, too.
+        for member in members:
+            near = [j for j in unassigned if abs(eigenvalues[j] - eigenvalues[member]) <= reach]
+            members += near
+            unassigned -= set(near)
+        clusters.append(members)
     return clusters
 
 
-def _pop_cluster(unassigned: set[int], eigenvalues: NDArray[np.complex128], reach: float) -> list[int]:
-    """Remove one cluster from the set `unassigned` of indices into `eigenvalues`, and return its indices.
-
-    The cluster starts with any one eigenvalue. Every eigenvalue within the distance `reach` of a member joins it.
-    """
-    members = [unassigned.pop()]
-    # The list grows during this loop, so neighbours of neighbours join, too.
-    for member in members:
-        near = [j for j in unassigned if abs(eigenvalues[j] - eigenvalues[member]) <= reach]
-        members += near
-        unassigned -= set(near)
-    return members
-
-
-def _without_rounding_errors(centre: complex, reach: float, largest: float) -> complex:
-    """Make the centre of a cluster of eigenvalues exactly real or 0 if it nearly is.
-
-    Eigenvalues within the distance `reach` belong to one cluster. `largest` is the largest absolute eigenvalue.
-    """
+def _without_rounding_errors(centre: complex, reach: float, spectral_radius: float) -> complex:
+    """Make the centre of a cluster of eigenvalues exactly real or 0 if it nearly is."""
     # The conjugate of the centre is `2 |imag|` away. If both belong to one cluster, its true centre is real.
-    is_conjugate_within_reach = abs(centre.imag) <= reach / 2
-    is_imaginary_part_rounding = abs(centre.imag) <= _NEGLIGIBLE_IMAGINARY_PART * abs(centre)
-    if is_conjugate_within_reach or is_imaginary_part_rounding:
+    if abs(centre.imag) <= reach / 2 or abs(centre.imag) <= _NEGLIGIBLE_IMAGINARY_PART * abs(centre):
         centre = complex(centre.real, 0.0)
     # Computed eigenvalues have errors of a few roundings of the largest one.
-    is_nearly_zero = abs(centre) <= 16 * np.finfo(float).eps * largest
-    return 0j if is_nearly_zero else centre
+    return 0j if abs(centre) <= 16 * np.finfo(float).eps * spectral_radius else centre
 
 
-def _invariant_spaces(matrix: Matrix, eigenvalues: NDArray[np.complex128], clusters: list[list[int]]) -> list[Space]:
+def _invariant_spaces(
+    matrix: Matrix, eigenvalues: Complex, clusters: list[list[int]]
+) -> list[tuple[Precise, Precise, Precise]]:
     """Return `(basis, dual_basis, block)` for each cluster of eigenvalues of a matrix.
 
-    A cluster is a list of indices into `eigenvalues`. The columns of `basis` span its invariant subspace, so that
-    `matrix @ basis == basis @ block`, and `dual_basis @ basis` is the identity. Each cluster's bases are found
-    separately. Then all of them are refined together in extended precision.
+    The columns of `basis` span the cluster's invariant subspace, so that `matrix @ basis == basis @ block`, and
+    `dual_basis @ basis` is the identity.
     """
+    # Find each cluster's bases separately. Together, they are nearly inverse matrices `[k, k]`.
     pairs = [_bases_of_cluster(matrix, eigenvalues, members) for members in clusters]
-    rough_basis = np.hstack([basis for basis, _ in pairs])  # `[k, k]`, with a range of columns for each cluster
-    rough_dual_basis = np.vstack([dual_basis for _, dual_basis in pairs])  # `[k, k]`, with the same ranges of rows
-    cluster_bounds = np.cumsum([0, *map(len, clusters)])
-    cluster_slices = [slice(begin, end) for begin, end in pairwise(cluster_bounds)]
+    basis = np.hstack([columns for columns, _ in pairs]).astype(np.clongdouble)
+    dual_basis = np.vstack([rows for _, rows in pairs]).astype(np.clongdouble)
+    parts = [slice(begin, end) for begin, end in pairwise(np.cumsum([0, *map(len, clusters)]))]
+
+    # Refine them in extended precision. They are close from the start, so two rounds are enough.
+    precise_matrix = matrix.astype(np.clongdouble)
+    identity = np.eye(len(matrix))
     with np.errstate(all="ignore"):
-        full_basis, full_dual_basis, block_diagonal = _refined(matrix, rough_basis, rough_dual_basis, cluster_slices)
-    return [(full_basis[:, part], full_dual_basis[part], block_diagonal[part, part]) for part in cluster_slices]
+        for _ in range(2):
+            # 1. Improve the inverse by Newton's iteration, whose steps square the error.
+            for _ in range(2):
+                dual_basis = dual_basis @ (2 * identity - basis @ dual_basis)
+            # 2. Change the basis slightly, to remove the entries outside the blocks.
+            correction = _decoupling_correction(dual_basis @ precise_matrix @ basis, parts)
+            if correction is None:
+                break  # Some numbers are not finite, and the comparison with squaring will reject the result.
+            # The correction C is small, so I - C is almost the inverse of I + C: their product is I - C^2.
+            basis = basis @ (identity + correction)
+            dual_basis = (identity - correction) @ dual_basis
+        blocks = dual_basis @ precise_matrix @ basis
+    return [(basis[:, part], dual_basis[part], blocks[part, part]) for part in parts]
 
 
-def _bases_of_cluster(matrix: Matrix, eigenvalues: NDArray[np.complex128], members: list[int]) -> tuple[Any, Any]:
-    """Return `basis [k, size]` and `dual_basis [size, k]` for the cluster `eigenvalues[members]` of a matrix `[k, k]`.
-
-    `basis` spans the cluster's invariant subspace, and `basis @ dual_basis` is the spectral projector onto it.
+def _bases_of_cluster(matrix: Matrix, eigenvalues: Complex, members: list[int]) -> tuple[Any, Any]:
+    """Return `basis [k, size]` and `dual_basis [size, k]`, whose product is the spectral projector of a cluster.
 
     Raises:
         LinAlgError: the cluster cannot be separated from the other eigenvalues.
     """
-    from scipy.linalg import schur
+    from scipy.linalg import schur, solve_sylvester
 
     outside = np.delete(eigenvalues, members)
     inside = eigenvalues[members]
@@ -383,69 +247,14 @@ def _bases_of_cluster(matrix: Matrix, eigenvalues: NDArray[np.complex128], membe
         """Return whether the nearest of the known eigenvalues is in the cluster. `schur` rounds them differently."""
         return len(outside) == 0 or np.abs(inside - value).min() < np.abs(outside - value).min()
 
-    # `matrix = schur_vectors @ upper @ schur_vectors^H`, where the block `upper[:size, :size]` belongs to the cluster.
-    upper, schur_vectors, size = schur(matrix.astype(complex), output="complex", sort=is_in_cluster)  # pyright: ignore
+    # `matrix = vectors @ upper @ vectors^H` with `upper = [[P, Q], [0, R]]`, where P belongs to the cluster.
+    upper, vectors, size = schur(matrix.astype(complex), output="complex", sort=is_in_cluster)  # pyright: ignore
     if size != len(members):
         raise np.linalg.LinAlgError("clusters overlap")
-    basis = schur_vectors[:, :size]
-    dual_basis = _dual_basis_of_first_block(upper, size) @ schur_vectors.conj().T
-    return basis, dual_basis
-
-
-def _dual_basis_of_first_block(upper: Any, size: int) -> Any:
-    """Return the rows `[I | X]`, `[size, k]`, that span the left invariant subspace of the block `upper[:size, :size]`.
-
-    For the triangular matrix `upper = [[P, Q], [0, R]]`, X solves `P X - X R = Q`. Then `[I | X] upper = P [I | X]`.
-    """
-    from scipy.linalg import solve_sylvester
-
+    # If X solves `P X - X R = Q`, then `[I | X] upper = P [I | X]`. So these rows span the left invariant subspace.
     p, q, r = upper[:size, :size], upper[:size, size:], upper[size:, size:]
-    if 0 < size < len(upper):
-        x = solve_sylvester(p, -r, q)
-    else:
-        x = q  # Q is empty, so there is nothing to solve.
-    return np.hstack([np.eye(size), x])
-
-
-def _refined(balanced: Matrix, basis: Any, dual_basis: Any, clusters: list[slice]) -> Space:
-    """Refine a change of basis in extended precision. Return `(basis, dual_basis, dual_basis @ balanced @ basis)`.
-
-    All matrices are `[k, k]`. The refinement alternates between two aims:
-
-    1. `dual_basis` is the inverse of `basis`.
-    2. The product is block diagonal, with a block for each of the `clusters` of eigenvalues.
-
-    Both nearly hold from the start, so two rounds are enough.
-    """
-    matrix = balanced.astype(np.clongdouble)
-    identity = np.eye(len(balanced))
-    basis = basis.astype(np.clongdouble)
-    dual_basis = dual_basis.astype(np.clongdouble)
-    for _ in range(2):
-        # 1. Improve the inverse.
-        dual_basis = _refined_inverse(basis, rough_inverse=dual_basis)
-        # 2. Change the basis slightly, to remove the entries outside the blocks.
-        transformed = dual_basis @ matrix @ basis
-        correction = _decoupling_correction(transformed, clusters)
-        if correction is None:
-            # Some numbers are not finite. The test of accuracy in `_best_table` rejects this result.
-            return basis, dual_basis, transformed
-        # The correction C is small, so I - C is almost the inverse of I + C: their product is I - C^2.
-        basis = basis @ (identity + correction)
-        dual_basis = (identity - correction) @ dual_basis
-    return basis, dual_basis, dual_basis @ matrix @ basis
-
-
-def _refined_inverse(matrix: Any, rough_inverse: Any) -> Any:
-    """Improve an approximate inverse X of a matrix M by two steps of Newton's iteration, `X <- X (2 I - M X)`.
-
-    Each step squares the error `I - M X`.
-    """
-    identity = np.eye(len(matrix))
-    inverse = rough_inverse
-    for _ in range(2):
-        inverse = inverse @ (2 * identity - matrix @ inverse)
-    return inverse
+    x = solve_sylvester(p, -r, q) if q.size else q
+    return vectors[:, :size], np.hstack([np.eye(size), x]) @ vectors.conj().T
 
 
 def _decoupling_correction(matrix: Any, clusters: list[slice]) -> Any:
@@ -466,18 +275,10 @@ def _decoupling_correction(matrix: Any, clusters: list[slice]) -> Any:
     return correction
 
 
-def _terms(basis: Any, dual_basis: Any, block: Any, centre: complex, spectral_radius: float) -> list[Any]:
-    """Return the matrices that multiply `exp(centre t) t^j` in `exp(A t)`, for j = 0, 1, ...
-
-    Matrix j is `basis @ (block - centre)^j @ dual_basis / j!`.
-
-    Args:
-        basis: `[k, size]`, spans the invariant subspace of a cluster of close eigenvalues of A.
-        dual_basis: `[size, k]`, a left inverse of `basis`.
-        block: `[size, size]`, `dual_basis @ A @ basis`.
-        centre: the mean of the cluster's eigenvalues.
-        spectral_radius: the largest absolute eigenvalue of A.
-    """
+def _terms(
+    basis: Precise, dual_basis: Precise, block: Precise, centre: complex, spectral_radius: float
+) -> list[Precise]:
+    """Return the matrices `basis @ (block - centre)^j @ dual_basis / j!`, which multiply `exp(centre t) t^j`."""
     identity = np.eye(len(block))
     terms = [basis @ dual_basis]
     power_over_factorial = identity
@@ -491,9 +292,22 @@ def _terms(basis: Any, dual_basis: Any, block: Any, centre: complex, spectral_ra
     return terms
 
 
+# Compiled evaluation
+
 # Functions that allocate nothing are compiled without numba's reference counting, which would cost more than the sums
 # that they compute. Places in arrays are unsigned: the compiler then knows that none is negative, and vectorises loops.
 lean: Any = partial(inner_kernel, _nrt=False, error_model="numpy")
+
+_vector = types.Array(types.float64, 1, "C")
+_counts = types.Array(types.int64, 1, "C")
+_SIGNATURE = types.void(_counts, _vector, types.float64, _vector, types.int64)
+_flow_at = function_at(_SIGNATURE)
+
+
+@lean
+def write_flow(flow, t, out, at):  # pragma: no cover - compiled
+    """Write `exp(A t)` row by row into `out[at : at + k * k]`. `flow` is a `CompiledFlow`."""
+    _flow_at(flow.address)(flow.sizes, flow.numbers, t, out, at)
 
 
 @addressable_kernel(_nrt=False, error_model="numpy")
@@ -628,15 +442,3 @@ def _multiply_matrices(numbers, k, left_at, right_at, product_at):  # pragma: no
             for l in range(k):
                 total += numbers[left_at + i * k + l] * numbers[right_at + l * k + j]
             numbers[product_at + i * k + j] = total
-
-
-_vector = types.Array(types.float64, 1, "C")
-_counts = types.Array(types.int64, 1, "C")
-_SIGNATURE = types.void(_counts, _vector, types.float64, _vector, types.int64)
-_flow_at = function_at(_SIGNATURE)
-
-
-@lean
-def write_flow(flow, t, out, at):  # pragma: no cover - compiled
-    """Write `exp(A t)` row by row into `out[at : at + k * k]`. `flow` is a `CompiledFlow`."""
-    _flow_at(flow.address)(flow.sizes, flow.numbers, t, out, at)

@@ -43,7 +43,7 @@ def test_dadao_flow_equals_the_exact_exponential(kappa, c):
     """DADAO's flow agrees with 60 digits of exp(A t), up to condition numbers where scaling and squaring fails."""
     generator = dadao(kappa, c)
     flow = Flow.of(generator)
-    assert len(flow.table.n_powers) == 4  # modes were found, not squaring
+    assert flow.compiled.sizes[1] == 4  # modes were found, not squaring
     with mpmath.workdps(60):
         for t in (1e-6, 0.01, 1.0, 30.0):
             exact = np.array(mpmath.expm(mpmath.matrix(generator) * t, method="taylor").tolist(), dtype=float)
