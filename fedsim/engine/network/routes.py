@@ -59,8 +59,8 @@ class Groups(NamedTuple):
 class Routes:
     """Sorts items by destination, sends them to the ranks of their destinations, and sorts the received ones.
 
-    A group is all items from one node to another. `Groups` has only the two nodes and the size of each group, without
-    the items. Every rank receives three messages: the number of its groups, their `Groups`, and the items.
+    Every rank receives three messages: the number of its groups, their `Groups`, and the items. Wherever an `order` is
+    None, the items are sorted already and need no copy.
     """
 
     def __init__(self, layout: Layout, blocks: Sequence[slice], counts: Account) -> None:
@@ -76,171 +76,47 @@ class Routes:
         Raises:
             RunError: a destination or a source does not exist, or ranks make different requests.
         """
-        if len(requests) == 1:
-            values = dense(requests[0].v)
-        else:
-            values = torch.cat([dense(r.v) for r in requests])
+        layout = self._layout
+        values = dense(requests[0].v) if len(requests) == 1 else torch.cat([dense(r.v) for r in requests])
         values = values.detach().contiguous()
-        to, source = self._destinations_and_sources(requests, len(values))
-        # `order` sorts the items by destination and source, and is None if they are sorted already. Items with the same
-        # destination and source form a group, which counts as one message.
-        order, groups = sorted_items(to, source, self._layout.n)
-        group_bytes = _bytes_by_group(requests, order, groups, plain_item_bytes=_item_bytes(values))
-        self._charge(groups, group_bytes, listeners)
-        if self._layout.size > 1:
-            received_items, received_groups = self._exchange_across_ranks(values, order, groups)
-            return self._split_by_block(received_items, received_groups)
-        # In a single process, delivering the items only means sorting them by destination.
-        received_items = values if order is None else self._in_order(values, order)
-        return self._split_by_block(received_items, groups)
 
-    def _in_order(self, values: torch.Tensor, order: Ints) -> torch.Tensor:
-        """Return `values[order]`. The subclass for accelerators overrides this."""
-        return taken(values, order)
-
-    def _destinations_and_sources(self, requests: list[Any], n_items: int) -> tuple[Ints, Ints]:
-        """Check the `Route` requests, and return the destination and the source of each item.
-
-        A destination is a position in the stored order of all nodes, whereas a source is a node number.
-        """
-        destination_nodes = np.concatenate([request.to for request in requests]).astype(np.int64)
         # A request counts its sources from the first row of its block.
-        pairs = zip(requests, self._blocks, strict=True)
-        source_rows = np.concatenate([request.source + block.start for request, block in pairs])
-        self._refuse_wrong_addresses(requests, destination_nodes, n_sources=len(source_rows), n_items=n_items)
-        return self._layout.topology.position[destination_nodes], self._layout.nodes[source_rows]
-
-    def _refuse_wrong_addresses(
-        self, requests: list[Any], destination_nodes: Ints, n_sources: int, n_items: int
-    ) -> None:
-        """Raise RunError unless every item of the `Route` requests has one existing source and destination."""
+        to = np.concatenate([request.to for request in requests]).astype(np.int64)
+        source_rows = np.concatenate([r.source + block.start for r, block in zip(requests, self._blocks, strict=True)])
         for request, block in zip(requests, self._blocks, strict=True):
             _refuse_outside("source", np.asarray(request.source), block.stop - block.start, "rows in its block")
-        _refuse_outside("to", destination_nodes, self._layout.n, "nodes")
-        if not len(destination_nodes) == n_sources == n_items:
+        _refuse_outside("to", to, layout.n, "nodes")
+        if not len(to) == len(source_rows) == len(values):
             raise RunError(
-                f"Route: got {n_items} items, {len(destination_nodes)} destinations and {n_sources} sources."
+                f"Route: got {len(values)} items, {len(to)} destinations and {len(source_rows)} sources."
                 " Use equal numbers"
             )
 
-    def _exchange_across_ranks(
-        self, values: torch.Tensor, order: Ints | None, outgoing: Groups
-    ) -> tuple[torch.Tensor, Groups]:
-        """Send items to the ranks of their destinations, and receive the items for this rank's nodes.
+        order, groups = sorted_items(layout.topology.position[to], layout.nodes[source_rows], layout.n)
+        if isinstance(requests[0].v, torch.Tensor):
+            group_bytes = groups.sizes * _item_bytes(values)
+        else:  # Compressed items differ in length.
+            item_bytes = np.concatenate([lengths_of(request.v) for request in requests])
+            group_bytes = np.add.reduceat(item_bytes if order is None else item_bytes[order], groups.starts)
+        self._charge(groups, group_bytes, listeners)
 
-        Args:
-            values: the items to send, one in each row.
-            order: the indices that sort the items by destination and source; None if they are sorted.
-            outgoing: the destination, source and size of each group. A group is all items from one node to another.
+        if layout.size > 1:
+            return self._split_by_block(*self._exchange_across_ranks(values, order, groups))
+        return self._split_by_block(values if order is None else self._in_order(values, order), groups)
 
-        Returns:
-            The received items, sorted by destination and source, and their groups.
-        """
-        # Before any item is sent, the ranks tell each other which groups to expect.
-        incoming_by_rank = self._exchange_groups(outgoing, _item_bytes(values))
-        # Rank r holds the destinations from `ranges[r]` on. Counting the items for earlier destinations gives bounds,
-        # such that rank r gets the sorted items `bounds[r]:bounds[r + 1]`.
-        bounds = outgoing.n_items_before(self._layout.ranges)
-        if order is None:
-            return self._exchange_presorted(values, bounds, incoming_by_rank)
-        return self._sort_and_exchange(values, order, bounds, incoming_by_rank)
-
-    def _exchange_presorted(
-        self, items: torch.Tensor, bounds: Ints, incoming_by_rank: list[Groups]
-    ) -> tuple[torch.Tensor, Groups]:
-        """Exchange items that are already sorted by destination. Return the received items, sorted, and their groups.
-
-        Args:
-            items, bounds: rank r gets `items[bounds[r]:bounds[r + 1]]`.
-            incoming_by_rank: the groups that each rank sends here. A group is all items from one node to another.
-        """
-        # The items arrive rank by rank. `final_order` sorts them by destination and source.
-        final_order, groups = merged(incoming_by_rank)
-        n_sent = np.diff(bounds)
-        n_received = [incoming.sizes.sum() for incoming in incoming_by_rank]
-        arrived = self._all_to_all(items, n_sent, n_received)
-        if final_order is None:  # They have arrived in the right order.
-            return arrived, groups
-        return taken(arrived, final_order), groups
-
-    def _sort_and_exchange(
-        self, items: torch.Tensor, send_order: Ints, bounds: Ints, incoming_by_rank: list[Groups]
-    ) -> tuple[torch.Tensor, Groups]:
-        """Exchange unsorted items between ranks. Return this rank's items, sorted, and their groups.
-
-        Items that stay on this rank bypass the transport. They are copied once, directly to their final place.
-
-        Args:
-            send_order, bounds: rank r gets the range `bounds[r]:bounds[r + 1]` of `items[send_order]`.
-            incoming_by_rank: the groups that each rank sends here. A group is all items from one node to another.
-        """
-        rank = self._layout.rank
-        arrived = self._exchange_with_other_ranks(items, send_order, bounds, incoming_by_rank)
-        staying_indices = send_order[bounds[rank] : bounds[rank + 1]]
-
-        # List the items by their memory addresses, and list their groups. In both lists, the staying ones come last.
-        staying_addresses = addresses_of(items.numpy())[staying_indices]
-        addresses = np.concatenate([addresses_of(arrived.numpy()), staying_addresses])
-        arrived_groups = incoming_by_rank[:rank] + incoming_by_rank[rank + 1 :]
-        unsorted_groups = [*arrived_groups, incoming_by_rank[rank]]
-
-        # Sort the addresses by destination and source, and only then copy the items from them into one tensor.
-        final_order, sorted_groups = merged(unsorted_groups)
-        if final_order is not None:  # Otherwise they are sorted already.
-            addresses = addresses[final_order]
-        return rows_at(addresses, like=items), sorted_groups
-
-    def _exchange_with_other_ranks(
-        self, items: torch.Tensor, send_order: Ints, bounds: Ints, incoming_by_rank: list[Groups]
-    ) -> torch.Tensor:
-        """Send the items that leave this rank, and return those that arrive from other ranks, rank by rank.
-
-        Rank r gets the range `bounds[r]:bounds[r + 1]` of `items[send_order]`.
-        """
-        rank = self._layout.rank
-        n_sent = np.diff(bounds)
-        n_received = [incoming.sizes.sum() for incoming in incoming_by_rank]
-        n_sent[rank] = n_received[rank] = 0
-        own_range = slice(bounds[rank], bounds[rank + 1])
-        leaving_items = taken(items, np.delete(send_order, own_range))
-        return self._all_to_all(leaving_items, n_sent, n_received)
-
-    def _all_to_all(self, items: torch.Tensor, n_sent: Iterable[Any], n_received: Iterable[Any]) -> torch.Tensor:
-        """Send the given numbers of consecutive items to the ranks, and return those that arrive, rank by rank."""
-        width = _item_bytes(items)
-        sent_bytes = [width * int(count) for count in n_sent]
-        received_bytes = [width * int(count) for count in n_received]
-        received = self._layout.transport.all_to_all(as_bytes(items.numpy()), sent_bytes, received_bytes)
-        return torch.from_numpy(received.view(items.numpy().dtype).reshape(-1, *items.shape[1:]))
-
-    def _exchange_groups(self, outgoing: Groups, item_bytes: int) -> list[Groups]:
-        """Send all ranks the groups of the items that they will get. Return those that each rank has for this one."""
-        # Each rank holds one range of the destinations. So rank r gets the groups `bounds[r]:bounds[r + 1]`.
-        bounds = outgoing.destinations.searchsorted(self._layout.ranges)
-        n_sent = np.diff(bounds)
-        n_received = self._exchange_counts(n_sent, item_bytes)
-        # The groups are sent as a table `[groups, 3]` with the columns destination, source and size.
-        table = self._all_to_all(torch.from_numpy(np.stack(outgoing, axis=1)), n_sent, n_received).numpy()
-        table_by_rank = np.split(table, np.cumsum(n_received)[:-1])
-        return [Groups(*rows.T) for rows in table_by_rank]
-
-    def _exchange_counts(self, sent_counts: Ints, item_bytes: int) -> Ints:
-        """Send one number to each rank, and return the number from each rank.
-
-        `item_bytes` goes into the header of each message, by which ranks check that they make the same request.
-        """
-        transport = self._layout.transport
-        own_header = header(transport, item_bytes)
-        # Row r is the message for rank r: the words of the header, and then the count.
-        messages = np.array([[*own_header.view(np.int64), count] for count in sent_counts], np.int64)
-        # All messages have the same length, so the sent and the received sizes are equal.
-        sizes = [message.nbytes for message in messages]
-        received_bytes = transport.all_to_all(as_bytes(messages), sizes, sizes)
-        # Row r is now the message from rank r.
-        received = received_bytes.view(np.int64).reshape(messages.shape)
-        for sender, message in enumerate(received):
-            refuse_other_request(transport, sender, as_bytes(message[:-1]), own_header)
-        return received[:, -1].copy()
+    def _charge(self, groups: Groups, group_bytes: Ints, listeners: Called) -> None:
+        """Count a message for each group, and report the ends and sizes of all messages to the `listeners`."""
+        senders = groups.sources
+        receivers = self._layout.topology.order[groups.destinations]
+        # Items that a node sends to itself are no messages.
+        is_message = (receivers != senders) & (group_bytes != 0)
+        sizes = group_bytes[is_message]
+        self._counts.charge(messages=len(sizes), communications=len(sizes), bytes=int(sizes.sum()))
+        for listener in listeners:
+            listener((senders[is_message], receivers[is_message]), sizes)
+        # The whole request is one exchange. Counts are summed over ranks, so only one rank counts it.
+        if self._layout.rank == 0:
+            self._counts.charge(exchanges=1)
 
     def _split_by_block(self, values: torch.Tensor, groups: Groups) -> list[Routed]:
         """Split the received items, which are sorted by receiving row and then by source, into one answer per block."""
@@ -255,31 +131,62 @@ class Routes:
             answers.append(Routed(values[begin:end], offsets_in_block, source_of_item[begin:end]))
         return answers
 
-    def _charge(self, groups: Groups, group_bytes: Ints, listeners: Called) -> None:
-        """Count a message for each group, and report the ends and sizes of all messages to the `listeners`."""
-        # `groups` has its sources as node numbers, but its destinations as positions in the stored order of the nodes.
-        node_at_position = self._layout.topology.order
-        senders = groups.sources
-        receivers = node_at_position[groups.destinations]
-        # Items that a node sends to itself are no messages.
-        is_message = (receivers != senders) & (group_bytes != 0)
-        sizes = group_bytes[is_message]
-        self._counts.charge(messages=len(sizes), communications=len(sizes), bytes=int(sizes.sum()))
-        for listener in listeners:
-            listener((senders[is_message], receivers[is_message]), sizes)
-        # The whole request is one exchange. Counts are summed over ranks, so only one rank counts it.
-        if self._layout.rank == 0:
-            self._counts.charge(exchanges=1)
+    def _in_order(self, values: torch.Tensor, order: Ints) -> torch.Tensor:
+        """Return `values[order]`. The subclass for accelerators overrides this."""
+        return taken(values, order)
 
+    def _exchange_across_ranks(
+        self, values: torch.Tensor, order: Ints | None, outgoing: Groups
+    ) -> tuple[torch.Tensor, Groups]:
+        """Send items to the ranks of their destinations. Return the items for this rank's nodes, and their groups.
 
-def _bytes_by_group(requests: list[Any], order: Ints | None, groups: Groups, plain_item_bytes: int) -> Ints:
-    """Return the bytes of each group. `order` sorts the requests' items into these groups; None: they are sorted."""
-    is_compressed = not isinstance(requests[0].v, torch.Tensor)
-    if not is_compressed:
-        return groups.sizes * plain_item_bytes
-    item_bytes = np.concatenate([lengths_of(request.v) for request in requests])
-    sorted_bytes = item_bytes if order is None else item_bytes[order]
-    return np.add.reduceat(sorted_bytes, groups.starts)
+        `values[order]` consists of the `outgoing` groups. The result is sorted by destination and source, too.
+        """
+        rank = self._layout.rank
+        incoming_by_rank = self._exchange_groups(outgoing, _item_bytes(values))
+        # Rank r holds the destinations from `ranges[r]` on, and so gets the sorted items `bounds[r]:bounds[r + 1]`.
+        bounds = outgoing.n_items_before(self._layout.ranges)
+        n_sent = np.diff(bounds)
+        n_received = [incoming.sizes.sum() for incoming in incoming_by_rank]
+        if order is None:
+            final_order, groups = merged(incoming_by_rank)
+            arrived = self._all_to_all(values, n_sent, n_received)
+            return (arrived if final_order is None else taken(arrived, final_order)), groups
+
+        # Unsorted items that stay on this rank bypass the transport, and are copied once, to their final place.
+        staying = slice(bounds[rank], bounds[rank + 1])
+        n_sent[rank] = n_received[rank] = 0
+        arrived = self._all_to_all(taken(values, np.delete(order, staying)), n_sent, n_received)
+        # For this, sort the memory addresses of all items instead of the items. The staying ones are listed last.
+        addresses = np.concatenate([addresses_of(arrived.numpy()), addresses_of(values.numpy())[order[staying]]])
+        final_order, groups = merged([*incoming_by_rank[:rank], *incoming_by_rank[rank + 1 :], incoming_by_rank[rank]])
+        return rows_at(addresses if final_order is None else addresses[final_order], like=values), groups
+
+    def _exchange_groups(self, outgoing: Groups, item_bytes: int) -> list[Groups]:
+        """Send all ranks the groups of the items that they will get. Return those that each rank has for this one."""
+        transport = self._layout.transport
+        n_sent = np.diff(outgoing.destinations.searchsorted(self._layout.ranges))
+
+        # Announce the numbers of groups. By the header before each, the ranks check that they make the same request.
+        own_header = header(transport, item_bytes)
+        messages = np.array([[*own_header.view(np.int64), count] for count in n_sent], np.int64)
+        sizes = [message.nbytes for message in messages]
+        received = transport.all_to_all(as_bytes(messages), sizes, sizes).view(np.int64).reshape(messages.shape)
+        for sender, message in enumerate(received):
+            refuse_other_request(transport, sender, as_bytes(message[:-1]), own_header)
+        n_received = received[:, -1].copy()
+
+        # Send the groups as a table `[groups, 3]` with the columns destination, source and size.
+        table = self._all_to_all(torch.from_numpy(np.stack(outgoing, axis=1)), n_sent, n_received).numpy()
+        return [Groups(*rows.T) for rows in np.split(table, np.cumsum(n_received)[:-1])]
+
+    def _all_to_all(self, items: torch.Tensor, n_sent: Iterable[Any], n_received: Iterable[Any]) -> torch.Tensor:
+        """Send the given numbers of consecutive items to the ranks, and return those that arrive, rank by rank."""
+        width = _item_bytes(items)
+        sent_bytes = [width * int(count) for count in n_sent]
+        received_bytes = [width * int(count) for count in n_received]
+        received = self._layout.transport.all_to_all(as_bytes(items.numpy()), sent_bytes, received_bytes)
+        return torch.from_numpy(received.view(items.numpy().dtype).reshape(-1, *items.shape[1:]))
 
 
 def refuse_missing_edges(requests: list[Any], blocks: Sequence[slice], layout: Layout) -> None:
@@ -313,22 +220,14 @@ def _are_linked(senders: Ints, receivers: Ints, layout: Layout) -> NDArray[np.bo
     return edge_numbers(topology.edges, n, senders, receivers) >= 0
 
 
-def taken(values: torch.Tensor, order: Ints) -> torch.Tensor:
-    """Return `values[order]`."""
-    return rows_at(addresses_of(values.numpy())[order], values)
+def _refuse_outside(name: str, numbers: Ints, count: int, what: str) -> None:
+    """Raise RunError if one of `numbers` is outside `range(count)`.
 
-
-def rows_at(addresses: Ints, like: torch.Tensor) -> torch.Tensor:
-    """Copy rows from anywhere in memory into a new tensor.
-
-    Args:
-        addresses: a raw memory pointer to the first byte of each row.
-        like: a tensor whose rows have the same shape and type. Its values are not read.
+    For the error message, `name` is the field of `Route` that has the numbers, and `what` names the counted things.
     """
-    # Memory of NumPy is faster here than that of torch, because NumPy requests huge pages.
-    rows = np.empty((len(addresses), *like.shape[1:]), like.numpy().dtype)
-    copy_rows(addresses, _item_bytes(like), rows.ctypes.data)  # The last argument points to the target.
-    return torch.from_numpy(rows)
+    if len(numbers) and not (numbers.min() >= 0 and numbers.max() < count):
+        bad = numbers[(numbers < 0) | (numbers >= count)][0]
+        raise RunError(f"Route: got {name} {bad}, but there are {count} {what}, numbered from 0")
 
 
 def sorted_items(to: Ints, source: Ints, n_nodes: int) -> tuple[Ints | None, Groups]:
@@ -340,19 +239,30 @@ def sorted_items(to: Ints, source: Ints, n_nodes: int) -> tuple[Ints | None, Gro
     # The second sort is stable, so items with the same destination stay sorted by source.
     by_source = _counting_sort(source, n_nodes)
     order = by_source[_counting_sort(to[by_source], n_nodes)]
-    groups = _groups_of_items(to, source, order, n_nodes)
+    # A group starts wherever the number of the pair of nodes changes. No pair has the number -1.
+    sorted_pairs = (to * n_nodes + source)[order]
+    group_starts = np.flatnonzero(np.diff(sorted_pairs, prepend=-1))
+    first_items = order[group_starts]
+    groups = Groups(to[first_items], source[first_items], sizes=np.diff(group_starts, append=len(order)))
     return (None if _is_ascending(order) else order), groups
 
 
-def _groups_of_items(to: Ints, source: Ints, order: Ints, n_nodes: int) -> Groups:
-    """Return the groups of items with the same destination and source, given the indices that sort them by both."""
-    # A pair of nodes is encoded as one number. A group starts wherever this number changes. No pair has the number -1,
-    # so the first item starts a group too.
-    sorted_pairs = (to * n_nodes + source)[order]
-    group_starts = np.flatnonzero(np.diff(sorted_pairs, prepend=-1))
-    group_sizes = np.diff(group_starts, append=len(order))
-    first_items = order[group_starts]
-    return Groups(destinations=to[first_items], sources=source[first_items], sizes=group_sizes)
+def merged(groups_by_rank: list[Groups]) -> tuple[Ints | None, Groups]:
+    """Return the indices that sort the items from all ranks by destination and source, and the sorted groups.
+
+    The items arrive rank by rank, and those of each rank are sorted. The indices are None if no item has to move.
+
+    For example, nodes 0 and 1 are on different ranks, and each sends one item to A and one to B. The items arrive as
+    `[0A, 0B, 1A, 1B]`. The indices `[0, 2, 1, 3]` sort them into `[0A, 1A, 0B, 1B]`.
+    """
+    arrived = Groups(*(np.concatenate(column) for column in zip(*groups_by_rank, strict=True)))
+    order = np.lexsort((arrived.sources, arrived.destinations))
+    if _is_ascending(order):
+        return None, arrived
+    groups = Groups(*(column[order] for column in arrived))
+    # All items of a group move by the same distance, from its old start to its new one.
+    shifts = np.repeat(arrived.starts[order] - groups.starts, groups.sizes)
+    return np.arange(len(shifts)) + shifts, groups
 
 
 def _is_ascending(indices: Ints) -> bool:
@@ -377,46 +287,23 @@ def _counting_sort(keys, n_keys):  # pragma: no cover - compiled
     return order
 
 
-def merged(groups_by_rank: list[Groups]) -> tuple[Ints | None, Groups]:
-    """Return the indices that sort the items from all ranks by destination and source, and the sorted groups.
+def taken(values: torch.Tensor, order: Ints) -> torch.Tensor:
+    """Return `values[order]`."""
+    return rows_at(addresses_of(values.numpy())[order], values)
 
-    A group is all items from one node to another. The items arrive rank by rank, and those of each rank are sorted.
-    The indices are None if no item has to move.
 
-    For example, nodes 0 and 1 are on different ranks, and each sends one item to A and one to B. The items arrive as
-    `[0A, 0B, 1A, 1B]`. The indices `[0, 2, 1, 3]` sort them into `[0A, 1A, 0B, 1B]`.
+def rows_at(addresses: Ints, like: torch.Tensor) -> torch.Tensor:
+    """Copy rows from anywhere in memory into a new tensor.
+
+    Args:
+        addresses: a raw memory pointer to the first byte of each row.
+        like: a tensor whose rows have the same shape and type. Its values are not read.
     """
-    arrived = Groups(
-        destinations=np.concatenate([groups.destinations for groups in groups_by_rank]),
-        sources=np.concatenate([groups.sources for groups in groups_by_rank]),
-        sizes=np.concatenate([groups.sizes for groups in groups_by_rank]),
-    )
-    order = np.lexsort((arrived.sources, arrived.destinations))  # by destination, and then by source
-    if _is_ascending(order):
-        return None, arrived
-    sorted_groups = Groups(arrived.destinations[order], arrived.sources[order], arrived.sizes[order])
-    # Each group is a range of the arrived items. List these ranges in the new order of the groups.
-    item_order = _concatenated_ranges(starts=arrived.starts[order], sizes=sorted_groups.sizes)
-    return item_order, sorted_groups
-
-
-def _concatenated_ranges(starts: Ints, sizes: Ints) -> Ints:
-    """Return the numbers of several ranges. The starts `[7, 0]` with the sizes `[2, 3]` give `[7, 8, 0, 1, 2]`."""
-    # The comments show the values for this example.
-    starts_in_result = np.cumsum(sizes) - sizes  # [0, 2]
-    shifts = np.repeat(starts - starts_in_result, sizes)  # [7, 7, -2, -2, -2]
-    return np.arange(len(shifts)) + shifts  # [0, 1, 2, 3, 4] + shifts
+    # Memory of NumPy is faster here than that of torch, because NumPy requests huge pages.
+    rows = np.empty((len(addresses), *like.shape[1:]), like.numpy().dtype)
+    copy_rows(addresses, _item_bytes(like), rows.ctypes.data)  # The last argument points to the target.
+    return torch.from_numpy(rows)
 
 
 def _item_bytes(values: torch.Tensor) -> int:
     return values.shape[1:].numel() * values.element_size()
-
-
-def _refuse_outside(name: str, numbers: Ints, count: int, what: str) -> None:
-    """Raise RunError if one of `numbers` is outside `range(count)`.
-
-    For the error message, `name` is the field of `Route` that has the numbers, and `what` names the counted things.
-    """
-    if len(numbers) and not (numbers.min() >= 0 and numbers.max() < count):
-        bad = numbers[(numbers < 0) | (numbers >= count)][0]
-        raise RunError(f"Route: got {name} {bad}, but there are {count} {what}, numbered from 0")
