@@ -69,20 +69,21 @@ class ExactRecursion:
         """Number of inputs, which are the results of operators in one round."""
         return self.transition.shape[1] - self.n_states
 
-    def in_coordinates(self, old_from_new: Exact, transition: Exact) -> ExactRecursion:
-        """Return the recursion in new coordinates for its states and inputs, without tied pairs.
+    @property
+    def states(self) -> Exact:
+        """Each state as a row. Two states and one input give `[[1, 0, 0], [0, 1, 0]]`."""
+        return identity(self.n_states + self.n_inputs)[: self.n_states]
 
-        Args:
-            old_from_new: the matrix with `old (states, inputs) = old_from_new @ new (states, inputs)`. So a row of
-                coefficients becomes `row @ old_from_new`.
-            transition: the transition of the result, already in the new coordinates.
+    def substituted(self, old_from_new: Exact) -> ExactRecursion:
+        """Return a recursion that reads new states and inputs, given `old (states, inputs) = old_from_new @ new ones`.
+
+        The transition keeps its rows, so it still computes the old states. The result has no tied pairs.
         """
         return ExactRecursion(
-            transition=transition,
+            transition=self.transition @ old_from_new,
             output=self.output @ old_from_new,
             operators=tuple(operator.in_coordinates(old_from_new) for operator in self.operators),
             tolerance=self.tolerance,
-            tied_pairs=(),
         )
 
 
@@ -94,66 +95,125 @@ def split(first: Recursion, later: Recursion, spectrum: dict[str, Interval]) -> 
         later: the recursion of every later round.
         spectrum: the interval of the eigenvalues of `W` and `laplacian`, without that of the mean.
     """
-    return _recursion_of_mean(first, later), _recursion_of_disagreement(first, later, spectrum)
-
-
-def _recursion_of_mean(first: Recursion, later: Recursion) -> ExactRecursion:
-    """Return the minimal recursion of the nodes' mean, from those of the first and of the later rounds."""
     # On the mean, communication only multiplies by a known factor, so these operators can be eliminated.
-    factor_by_kind = {"W": 1, "mean": 1, "laplacian": 0}
-    exact_first = _without_known_operators(first, factor_by_kind)
-    exact_later = _without_known_operators(later, factor_by_kind)
-    return _minimal_recursion(exact_first, exact_later)
+    factors = {"W": 1, "mean": 1, "laplacian": 0}
+    mean = _minimal_recursion(_without_known_operators(first, factors), _without_known_operators(later, factors))
 
-
-def _recursion_of_disagreement(first: Recursion, later: Recursion, spectrum: dict[str, Interval]) -> ExactRecursion:
-    """Return the recursion of the nodes' deviations from their mean, with as few states as possible.
-
-    `first` describes the first rounds together, and `later` each round after them. `spectrum` has the interval of the
-    eigenvalues of each mixing matrix, by its name.
-    """
     # Averaging multiplies the deviations by 0. A matrix with a single eigenvalue multiplies them by that eigenvalue.
-    single_eigenvalues = {matrix_name: low for matrix_name, (low, high) in spectrum.items() if low == high}
-    factor_by_kind = {"mean": 0} | single_eigenvalues
-    exact_first = _without_known_operators(first, factor_by_kind)
-    exact_later = _without_known_operators(later, factor_by_kind)
-
+    factors = {"mean": 0} | {matrix: low for matrix, (low, high) in spectrum.items() if low == high}
     # A shared state is equal on all nodes, so its deviation is 0. Both recursions end in the states of `later`.
-    exact_first = _with_zero_states(exact_first, at_start=first.is_shared, at_end=later.is_shared)
-    exact_later = _with_zero_states(exact_later, at_start=later.is_shared, at_end=later.is_shared)
-    return _minimal_recursion(exact_first, exact_later)
+    disagreement = _minimal_recursion(
+        _with_zero_states(_without_known_operators(first, factors), at_start=first.is_shared, at_end=later.is_shared),
+        _with_zero_states(_without_known_operators(later, factors), at_start=later.is_shared, at_end=later.is_shared),
+    )
+    return mean, disagreement
 
 
-def _with_zero_states(
-    recursion: ExactRecursion, at_start: NDArray[np.bool_], at_end: NDArray[np.bool_]
-) -> ExactRecursion:
-    """Return a recursion in which some states are 0. The two masks mark them at the start and the end of its rounds."""
-    # Replace the marked states by 0 wherever the rounds read them. All other states and inputs stand for themselves.
-    substitution = identity(recursion.transition.shape[1])
-    substitution[np.flatnonzero(at_start)] = 0
-    result = _substituted(recursion, substitution)
-    # Each row of the transition computes one state at the end.
-    result.transition[at_end] = 0
-    return result
+def rests_at_optimum(
+    mean: ExactRecursion, disagreement: ExactRecursion, spectrum: dict[str, Interval], matrices_may_change: bool
+) -> bool:
+    """Return whether a method has a fixed point at which the model of every node is the minimiser.
+
+    This needs two things. The mean model must stay at the minimiser. The nodes must also keep equal models, although
+    their own gradients at the minimiser differ.
+
+    Args:
+        mean: the recursion of the nodes' mean.
+        disagreement: the recursion of their deviations from the mean.
+        spectrum: the interval of the eigenvalues of the mixing matrix "W" and of the "laplacian", by these names.
+        matrices_may_change: whether every round may use another mixing matrix or Laplacian.
+    """
+    # The recursions are linear, so a test with the number 1 covers all values, and two tests cover their sums. For the
+    # mean, the optimum can be any point, and the gradient is 0 there.
+    if not _has_fixed_point(mean, point=1, gradient=0, subgradient=0, eigenvalues={}):
+        return False
+    # With a composite term, the gradient can also be nonzero. A subgradient of that term then cancels it.
+    has_composite = any(operator.kind == "subgradient" for operator in mean.operators)
+    if has_composite and not _has_fixed_point(mean, point=0, gradient=-1, subgradient=1, eigenvalues={}):
+        return False
+
+    # The nodes' models and subgradients must not deviate from the mean, although their gradients do. With constant
+    # matrices, each eigenvalue may have its own fixed point. Otherwise, one must fit all matrices: without eigenvalues,
+    # the test demands that the nodes only mix vectors on which they already agree.
+    samples = [{}] if matrices_may_change else _sample_eigenvalues(disagreement, spectrum)
+    return all(
+        _has_fixed_point(disagreement, point=0, gradient=1, subgradient=0, eigenvalues=sample) for sample in samples
+    )
+
+
+# Fixed points
+
+
+def _has_fixed_point(
+    recursion: ExactRecursion, point: int, gradient: int, subgradient: int, eigenvalues: dict[str, Fraction]
+) -> bool:
+    """Return whether a recursion has a fixed point at which the model, gradient and subgradient have given values.
+
+    `point`, `gradient` and `subgradient` are these values. The recursion treats all coordinates alike, so one number
+    stands for each vector. `eigenvalues` has the number by which a matrix multiplies its argument. Its keys are
+    operator kinds, such as "W".
+    """
+    # An equation `(row, value)` means `row @ (states, results of operators) = value`.
+    equations: list[tuple[Exact, int]] = [(change, 0) for change in recursion.transition - recursion.states]
+    equations.append((recursion.output, point))
+    # Tied pairs are operators, too. They say that one state is W times another one.
+    for operator in (*recursion.operators, *recursion.tied_pairs):
+        if operator.kind in eigenvalues:
+            equations.append((operator.value - eigenvalues[operator.kind] * operator.argument, 0))
+        elif operator.kind == "gradient":
+            equations += [(operator.argument, point), (operator.value, gradient)]
+        elif operator.kind == "subgradient":
+            equations += [(operator.argument, point), (operator.value, subgradient)]
+        else:
+            # The operator is only known to map 0 to 0. So demand that case, which is sufficient for a fixed point.
+            equations += [(operator.argument, 0), (operator.value, 0)]
+    rows = np.stack([row for row, _ in equations])
+    values = exactly([value for _, value in equations])
+    return solve(rows, values[:, None], recursion.tolerance) is not None
+
+
+def _sample_eigenvalues(recursion: ExactRecursion, spectrum: dict[str, Interval]) -> Iterator[dict[str, Fraction]]:
+    """Yield enough eigenvalues to test for a fixed point in all of `spectrum`, as `{name of the matrix: eigenvalue}`.
+
+    A fixed point solves a linear system, in which k equations contain an eigenvalue. The determinants that decide
+    whether it has a solution are therefore polynomials of degree at most k. If such a polynomial is 0 at k + 1 values,
+    it is 0 everywhere. So k + 1 samples for each matrix are enough.
+    """
+    # Each operator and each tied pair has at most one equation with an eigenvalue: `value = eigenvalue * argument`.
+    n_samples = len(recursion.operators) + len(recursion.tied_pairs) + 1
+    used_kinds = {operator.kind for operator in recursion.operators}
+    grids = {
+        matrix: [low + (high - low) * Fraction(step, n_samples) for step in range(n_samples)]
+        for matrix, (low, high) in spectrum.items()
+        if matrix in used_kinds
+    }
+    for eigenvalues in itertools.product(*grids.values()):
+        yield dict(zip(grids, eigenvalues, strict=True))
+
+
+# Known operators and states
 
 
 def _without_known_operators(recursion: Recursion, factor_by_kind: Mapping[str, Fraction | int]) -> ExactRecursion:
     """Return a recursion in exact fractions, without the operators that only multiply by a known factor.
 
-    For example, `factor_by_kind = {"W": 1}` replaces `W x` by x everywhere, so `W x` is no longer an input.
+    Their results are replaced by combinations of the states and inputs that remain. For example, with the state x, the
+    inputs g and `W (x - g)`, and `factor_by_kind = {"W": 2}`, the substitution is:
+
+                     x   g
+        x          [ 1,  0]
+        g          [ 0,  1]
+        W (x - g)  [ 2, -2]
     """
     exact = _in_fractions(recursion)
-    substitution = _substitution(recursion.n_states, exact.operators, factor_by_kind)
-    remaining_operators = tuple(operator for operator in exact.operators if operator.kind not in factor_by_kind)
-    return _substituted(replace(exact, operators=remaining_operators), substitution)
-
-
-def _substituted(recursion: ExactRecursion, old_from_new: Exact) -> ExactRecursion:
-    """Return a recursion that reads new states and inputs, given `old (states, inputs) = old_from_new @ new ones`.
-
-    Each row of coefficients becomes `row @ old_from_new`. The transition keeps its rows, so it computes the old states.
-    """
-    return recursion.in_coordinates(old_from_new, transition=recursion.transition @ old_from_new)
+    is_unknown = [operator.kind not in factor_by_kind for operator in exact.operators]
+    substitution = _unit_columns(np.array([True] * recursion.n_states + is_unknown))
+    for row, operator in enumerate(exact.operators, start=recursion.n_states):
+        if operator.kind in factor_by_kind:
+            # The argument is a combination of the rows above this one, which are finished.
+            substitution[row] = factor_by_kind[operator.kind] * (operator.argument[:row] @ substitution[:row])
+    unknown_operators = tuple(itertools.compress(exact.operators, is_unknown))
+    return replace(exact, operators=unknown_operators).substituted(substitution)
 
 
 def _in_fractions(recursion: Recursion) -> ExactRecursion:
@@ -176,27 +236,18 @@ def _in_fractions(recursion: Recursion) -> ExactRecursion:
     return ExactRecursion(transition, output, operators, tolerance)
 
 
-def _substitution(
-    n_states: int, operators: tuple[Operator, ...], factor_by_kind: Mapping[str, Fraction | int]
-) -> Exact:
-    """Return the matrix that expresses all states and inputs by those that remain without the known operators.
+def _with_zero_states(
+    recursion: ExactRecursion, at_start: NDArray[np.bool_], at_end: NDArray[np.bool_]
+) -> ExactRecursion:
+    """Return a recursion in which some states are 0. The two masks mark them at the start and the end of its rounds."""
+    substitution = identity(recursion.transition.shape[1])
+    substitution[np.flatnonzero(at_start)] = 0
+    result = recursion.substituted(substitution)
+    result.transition[at_end] = 0
+    return result
 
-    A known operator multiplies its argument by the factor in `factor_by_kind`. For example, with the state x, the
-    inputs g and `W (x - g)`, and the factor 2 for W, only x and g remain:
 
-                     x   g
-        x          [ 1,  0]
-        g          [ 0,  1]
-        W (x - g)  [ 2, -2]
-    """
-    remains = [True] * n_states + [operator.kind not in factor_by_kind for operator in operators]
-    matrix = _unit_columns(np.array(remains))  # This leaves the rows of the known operators at 0.
-    for row, operator in enumerate(operators, start=n_states):
-        if operator.kind in factor_by_kind:
-            # The argument is a combination of the rows above this one, which are finished.
-            argument = operator.argument[:row] @ matrix[:row]
-            matrix[row] = factor_by_kind[operator.kind] * argument
-    return matrix
+# The minimal realisation
 
 
 def _minimal_recursion(first: ExactRecursion, later: ExactRecursion) -> ExactRecursion:
@@ -205,52 +256,30 @@ def _minimal_recursion(first: ExactRecursion, later: ExactRecursion) -> ExactRec
     A run applies `first` once to x0, and then `later` in every round. So `first` decides which states can occur.
     """
     tolerance = max(first.tolerance, later.tolerance)
-    first = _without_zero_inputs(first)
-    first, later = _reachable_part(first, later, tolerance)
-    first, later = _observable_part(first, later, tolerance)
-    return replace(later, tied_pairs=tuple(_pairs_tied_by_mixing(first, later)))
 
-
-def _without_zero_inputs(first: ExactRecursion) -> ExactRecursion:
-    """Return the recursion of the first rounds without the inputs (results of operators) that are 0 for every x0."""
-    # The first rounds read a single state, x0. It can have any value, so its basis is the 1 x 1 identity.
+    # 1. Drop the inputs of the first rounds that are 0 for every x0, which is their only state.
     is_nonzero_input = _nonzero_inputs(first, state_basis=identity(1))
-    is_kept = np.concatenate([[True], is_nonzero_input])  # for x0, and then for each input
-    return _substituted(first, _unit_columns(is_kept))
+    first = first.substituted(_unit_columns(np.concatenate([[True], is_nonzero_input])))
 
-
-def _reachable_part(
-    first: ExactRecursion, later: ExactRecursion, tolerance: Fraction
-) -> tuple[ExactRecursion, ExactRecursion]:
-    """Return both recursions with only the states that a run can reach. `later` also loses inputs that are always 0.
-
-    The reachable states form a subspace. The new states are coordinates in it: `old states = basis @ new states`.
-    """
+    # 2. Keep the subspace of states that a run can reach, `old states = basis @ new states`, and the nonzero inputs.
     basis, is_nonzero_input = _reachable_states_and_inputs(later, starts=first.transition, tolerance=tolerance)
-    # Let a later round read the new states and the nonzero inputs.
-    later = _substituted(later, _block_diagonal(basis, _unit_columns(is_nonzero_input)))
-    # Both transitions still compute the old states. Solve `basis @ new = old` for the new ones.
+    later = later.substituted(_block_diagonal(basis, _unit_columns(is_nonzero_input)))
     first = replace(first, transition=_existing_solution(basis, first.transition, tolerance))
     later = replace(later, transition=_existing_solution(basis, later.transition, tolerance))
-    return first, later
 
-
-def _observable_part(
-    first: ExactRecursion, later: ExactRecursion, tolerance: Fraction
-) -> tuple[ExactRecursion, ExactRecursion]:
-    """Return both recursions with only the states that influence an operator or the output of a later round.
-
-    These are combinations of the old states: `new states = projection @ old states`.
-    """
-    projection = _observable_rows(later, tolerance)
-    # Let a later round read the new states. Going back to the old ones cannot restore the part that the projection
-    # drops, but that part influences nothing. So any matrix with `projection @ old_from_new = I` will do.
+    # 3. Keep the states that an operator or the output sees, now or later: `new states = projection @ old states`.
+    # With the rows C that they read and the transition A, the projection's rows span `C, C A, C A^2, ...`.
+    operator_rows = [row for operator in later.operators for row in (operator.argument, operator.value)]
+    C = np.stack([later.output, *operator_rows])[:, : later.n_states]
+    A = later.transition[:, : later.n_states]
+    projection = invariant_space(A.T, C.T, tolerance).T
+    # The part that the projection drops influences nothing, so any right inverse leads back to the old states.
     old_from_new = _existing_solution(projection, identity(len(projection)), tolerance)
-    later = _substituted(later, _block_diagonal(old_from_new, identity(later.n_inputs)))
-    # Both transitions still compute the old states. Project them to the new ones.
+    later = later.substituted(_block_diagonal(old_from_new, identity(later.n_inputs)))
     first = replace(first, transition=projection @ first.transition)
     later = replace(later, transition=projection @ later.transition)
-    return first, later
+
+    return replace(later, tied_pairs=tuple(_pairs_tied_by_mixing(first, later)))
 
 
 def _reachable_states_and_inputs(
@@ -275,88 +304,6 @@ def _reachable_states_and_inputs(
             return reachable, is_nonzero_input
 
 
-def _observable_rows(recursion: ExactRecursion, tolerance: Fraction) -> Exact:
-    """Return rows that span the states that an operator or the output can see, now or in a later round.
-
-    With the rows C that they read and the transition A, this is the span of `C, C A, C A^2, ...`. Numbers below
-    `tolerance` are rounding errors, and count as 0.
-    """
-    operator_rows = [row for operator in recursion.operators for row in (operator.argument, operator.value)]
-    seen = np.stack([recursion.output, *operator_rows])
-    # The columns of the states come before those of the inputs.
-    transition = recursion.transition[:, : recursion.n_states]
-    seen_states = seen[:, : recursion.n_states]
-    # `invariant_space` works with columns, so the rows are transposed and back.
-    columns = invariant_space(transition.T, seen_states.T, tolerance)
-    return columns.T
-
-
-def _pairs_tied_by_mixing(first: ExactRecursion, later: ExactRecursion) -> Iterator[Operator]:
-    """Yield each pair (u, v) that always satisfies `v = W u`, as an `Operator` with the argument u and the value v.
-
-    u and v are linear combinations of the states, and W is the mixing matrix or the Laplacian. If both start at 0, and
-    v gains `W z` whenever u gains a vector z, then `v = W u` holds for ever. LEAD is a method with such a pair.
-    """
-    # A row says what one state gains: in a later round (left columns), and in the first rounds (right columns).
-    changes = np.hstack([_state_changes(later), first.transition])
-    state_rows = _state_rows(later)
-    for kind in ("W", "laplacian"):
-        # The rounds compute `W z` for some vectors z. The arguments are these z, and the values are their `W z`.
-        later_arguments, later_values = _rows_of_operators(later, kind)
-        if len(later_arguments) == 0:
-            continue
-        first_arguments, first_values = _rows_of_operators(first, kind)
-        # Give them the same columns as `changes`: the later round on the left, and the first rounds on the right.
-        arguments = _block_diagonal(later_arguments, first_arguments)
-        values = _block_diagonal(later_values, first_values)
-        for u_weights, v_weights in _matching_combinations(changes, arguments, values, later.tolerance):
-            yield Operator(kind, argument=u_weights @ state_rows, value=v_weights @ state_rows)
-
-
-def _state_rows(recursion: ExactRecursion) -> Exact:
-    """Return each state as a row over (states, inputs). Two states and one input give `[[1, 0, 0], [0, 1, 0]]`."""
-    n_states, n_states_and_inputs = recursion.transition.shape
-    return identity(n_states_and_inputs)[:n_states]
-
-
-def _state_changes(recursion: ExactRecursion) -> Exact:
-    """Return a row for each state: its value after a round minus its value before."""
-    return recursion.transition - _state_rows(recursion)
-
-
-def _matching_combinations(
-    changes: Exact, arguments: Exact, values: Exact, tolerance: Fraction
-) -> Iterator[tuple[Exact, Exact]]:
-    """Yield weights (a, b) for two combinations of the states, of which one gains a vector z, and the other `W z`.
-
-    Row i of `changes` is the gain of state i. The rows of `arguments` are the vectors that the method multiplies by W,
-    and the rows of `values` are the products. So the weights must satisfy, with some further weights c:
-
-        a @ changes = c @ arguments    (this is z)
-        b @ changes = c @ values       (this is W z)
-
-    The yielded pairs span all solutions. Numbers below `tolerance` count as 0.
-    """
-    n_states = len(changes)
-    # Transposed, these are the usual linear equations `matrix @ (a, b, c) = 0`.
-    zero = zeros(*changes.T.shape)
-    equation_of_a = np.hstack([changes.T, zero, -arguments.T])
-    equation_of_b = np.hstack([zero, changes.T, -values.T])
-    solutions = null_space(np.vstack([equation_of_a, equation_of_b]), tolerance)  # one in each column
-    for solution in solutions.T:
-        a, b, _c = np.split(solution, [n_states, 2 * n_states])
-        yield a, b
-
-
-def _rows_of_operators(recursion: ExactRecursion, kind: str) -> tuple[Exact, Exact]:
-    """Return the arguments and the values of the operators of one kind, without those whose value is always 0."""
-    operators = [operator for operator in recursion.operators if operator.kind == kind and operator.value.any()]
-    shape = len(operators), recursion.transition.shape[1]  # Without operators, the arrays would have no columns.
-    arguments = np.array([operator.argument for operator in operators], dtype=object).reshape(shape)
-    values = np.array([operator.value for operator in operators], dtype=object).reshape(shape)
-    return arguments, values
-
-
 def _nonzero_inputs(recursion: ExactRecursion, state_basis: Exact) -> NDArray[np.bool_]:
     """Return for each input whether it can be nonzero, if the state is in the span of the columns of `state_basis`.
 
@@ -373,6 +320,43 @@ def _nonzero_inputs(recursion: ExactRecursion, state_basis: Exact) -> NDArray[np
         has_nonzero_argument = any(abs(part) > recursion.tolerance for part in contributions)
         is_nonzero[place] = operator.kind in ("gradient", "error") or has_nonzero_argument
     return is_nonzero
+
+
+def _pairs_tied_by_mixing(first: ExactRecursion, later: ExactRecursion) -> Iterator[Operator]:
+    """Yield pairs (u, v) that span all with `v = W u`, each as an `Operator` with the argument u and the value v.
+
+    u and v are linear combinations of the states, and W is the mixing matrix or the Laplacian. If both start at 0, and
+    v gains `W z` whenever u gains a vector z, then `v = W u` holds for ever. LEAD is a method with such a pair.
+
+    The rounds multiply some `arguments` by W, which gives the `values`. So the weights a of u and b of v must satisfy,
+    with some further weights c:
+
+        a @ changes = c @ arguments    (this is z)
+        b @ changes = c @ values       (this is W z)
+    """
+    # A row says what one state gains: in a later round (left columns), and in the first rounds (right columns).
+    changes = np.hstack([later.transition - later.states, first.transition])
+    zero = zeros(*changes.shape)
+    for kind in ("W", "laplacian"):
+        later_arguments, later_values = _rows_of_operators(later, kind)
+        if len(later_arguments) == 0:
+            continue
+        first_arguments, first_values = _rows_of_operators(first, kind)
+        arguments = _block_diagonal(later_arguments, first_arguments)
+        values = _block_diagonal(later_values, first_values)
+        equations = np.block([[changes.T, zero.T, -arguments.T], [zero.T, changes.T, -values.T]])
+        for solution in null_space(equations, later.tolerance).T:
+            a, b, _c = np.split(solution, [later.n_states, 2 * later.n_states])
+            yield Operator(kind, argument=a @ later.states, value=b @ later.states)
+
+
+def _rows_of_operators(recursion: ExactRecursion, kind: str) -> tuple[Exact, Exact]:
+    """Return the arguments and the values of the operators of one kind, without those whose value is always 0."""
+    operators = [operator for operator in recursion.operators if operator.kind == kind and operator.value.any()]
+    shape = len(operators), recursion.transition.shape[1]  # Without operators, the arrays would have no columns.
+    arguments = np.array([operator.argument for operator in operators], dtype=object).reshape(shape)
+    values = np.array([operator.value for operator in operators], dtype=object).reshape(shape)
+    return arguments, values
 
 
 def _unit_columns(is_kept: NDArray[np.bool_]) -> Exact:
@@ -393,102 +377,3 @@ def _block_diagonal(upper: Exact, lower: Exact) -> Exact:
     matrix[: len(upper), : upper.shape[1]] = upper
     matrix[len(upper) :, upper.shape[1] :] = lower
     return matrix
-
-
-def rests_at_optimum(
-    mean: ExactRecursion, disagreement: ExactRecursion, spectrum: dict[str, Interval], matrices_may_change: bool
-) -> bool:
-    """Return whether a method has a fixed point at which the model of every node is the minimiser.
-
-    This needs two things. The mean model must stay at the minimiser. The nodes must also keep equal models, although
-    their own gradients at the minimiser differ.
-
-    Args:
-        mean: the recursion of the nodes' mean.
-        disagreement: the recursion of their deviations from the mean.
-        spectrum: the interval of the eigenvalues of the mixing matrix "W" and of the "laplacian", by these names.
-        matrices_may_change: whether every round may use another mixing matrix or Laplacian.
-    """
-    return _mean_stays_at_optimum(mean) and _nodes_can_agree(disagreement, spectrum, matrices_may_change)
-
-
-def _mean_stays_at_optimum(mean: ExactRecursion) -> bool:
-    """Return whether every optimum is a fixed point of the recursion of the nodes' mean.
-
-    The recursion is linear, so a test with the number 1 covers all values, and two tests cover their sums. It contains
-    no mixing matrix, so the tests need no eigenvalues.
-    """
-    # The optimum can be any point, and the gradient is 0 there.
-    if not _has_fixed_point(mean, point=1, gradient=0, subgradient=0, eigenvalues={}):
-        return False
-    # With a composite term, the gradient can also be nonzero. A subgradient of that term then cancels it.
-    has_composite = any(operator.kind == "subgradient" for operator in mean.operators)
-    return not has_composite or _has_fixed_point(mean, point=0, gradient=-1, subgradient=1, eigenvalues={})
-
-
-def _nodes_can_agree(disagreement: ExactRecursion, spectrum: dict[str, Interval], matrices_may_change: bool) -> bool:
-    """Return whether there is a fixed point with equal models, although the nodes' gradients differ.
-
-    The recursion describes deviations from the nodes' mean. Equal models are `point=0`, and equal subgradients of the
-    composite term are `subgradient=0`. The recursion is linear, so `gradient=1` stands for any nonzero deviation.
-    """
-    if matrices_may_change:
-        # One fixed point must fit all matrices. If it gets no eigenvalues, the test demands that the nodes only mix
-        # vectors on which they already agree. Then the matrix does not matter.
-        return _has_fixed_point(disagreement, point=0, gradient=1, subgradient=0, eigenvalues={})
-
-    # With constant matrices, each eigenvalue may have a different fixed point.
-    samples = _sample_eigenvalues(disagreement, spectrum)
-    return all(
-        _has_fixed_point(disagreement, point=0, gradient=1, subgradient=0, eigenvalues=sample) for sample in samples
-    )
-
-
-def _sample_eigenvalues(recursion: ExactRecursion, spectrum: dict[str, Interval]) -> Iterator[dict[str, Fraction]]:
-    """Yield enough eigenvalues to test for a fixed point in all of `spectrum`, as `{name of the matrix: eigenvalue}`.
-
-    A fixed point solves a linear system, in which k equations contain an eigenvalue. The determinants that decide
-    whether it has a solution are therefore polynomials of degree at most k. If such a polynomial is 0 at k + 1 values,
-    it is 0 everywhere. So k + 1 samples for each matrix are enough.
-    """
-    # Each operator and each tied pair has at most one equation with an eigenvalue: `value = eigenvalue * argument`.
-    max_degree = len(recursion.operators) + len(recursion.tied_pairs)
-    n_samples = max_degree + 1
-
-    # The kind of an operator that applies a matrix is the name of this matrix, such as "W".
-    used_names = {operator.kind for operator in recursion.operators}
-    matrix_names = [name for name in spectrum if name in used_names]
-    grids = []
-    for name in matrix_names:
-        low, high = spectrum[name]
-        grids.append([low + (high - low) * Fraction(step, n_samples) for step in range(n_samples)])
-    for eigenvalues in itertools.product(*grids):
-        yield dict(zip(matrix_names, eigenvalues, strict=True))
-
-
-def _has_fixed_point(
-    recursion: ExactRecursion, point: int, gradient: int, subgradient: int, eigenvalues: dict[str, Fraction]
-) -> bool:
-    """Return whether a recursion has a fixed point at which the model, gradient and subgradient have given values.
-
-    `point`, `gradient` and `subgradient` are these values. The recursion treats all coordinates alike, so one number
-    stands for each vector. `eigenvalues` has the number by which a matrix multiplies its argument. Its keys are
-    operator kinds, such as "W".
-    """
-    # An equation `(row, value)` means `row @ (states, results of operators) = value`.
-    equations: list[tuple[Exact, int]] = [(change, 0) for change in _state_changes(recursion)]
-    equations.append((recursion.output, point))
-    # Tied pairs are operators, too. They say that one state is W times another one.
-    for operator in (*recursion.operators, *recursion.tied_pairs):
-        if operator.kind in eigenvalues:
-            equations.append((operator.value - eigenvalues[operator.kind] * operator.argument, 0))
-        elif operator.kind == "gradient":
-            equations += [(operator.argument, point), (operator.value, gradient)]
-        elif operator.kind == "subgradient":
-            equations += [(operator.argument, point), (operator.value, subgradient)]
-        else:
-            # The operator is only known to map 0 to 0. So demand that case, which is sufficient for a fixed point.
-            equations += [(operator.argument, 0), (operator.value, 0)]
-    rows = np.stack([row for row, _ in equations])
-    values = exactly([value for _, value in equations])
-    return solve(rows, values[:, None], recursion.tolerance) is not None
