@@ -9,7 +9,6 @@ from typing import Annotated, Any, ClassVar, Literal
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from pydantic import Field
 
 from fedsim.api.algorithm import Constant, Draws, Oracle, Setting, SyncAlgorithm
@@ -48,31 +47,6 @@ class ReplayState:
     sums: Rows
     loads: Shared
     optimum: Shared
-
-
-def _switching_benefit(new_biased_total: float, bias: torch.Tensor, last: ReplayState, row: int, layer: int) -> float:
-    """Return the biased score that one host's tokens gain in one layer by switching experts under a new `bias [E]`.
-
-    The gain is `new_biased_total`, minus the total of `score + bias` that the tokens would have with their last
-    experts. `row` is the host's row in the `last` state.
-    """
-    last_loads = last.own[row, layer]  # the number of this host's tokens that selected each expert
-    # Each of these tokens would get the new bias of that expert.
-    new_bias_of_last_experts = float((bias * last_loads).sum())
-    last_totals = last.sums[row].reshape(len(SUM_NAMES), -1)  # `[SUM_NAMES, layers]`
-    last_unbiased_total = float(last_totals[SUM_NAMES.index("score"), layer])
-    return new_biased_total - new_bias_of_last_experts - last_unbiased_total
-
-
-def _padded_with_zeros_for_other_hosts(bias: torch.Tensor, hosts: NDArray[np.int64], n_hosts: int) -> torch.Tensor:
-    """Return a vector for each row of `bias [rows, layers, E]`, with room for the biases of all hosts.
-
-    Row r belongs to the host `hosts[r]`. With two hosts, the biases a and b become `[a, 0]` and `[0, b]`.
-    """
-    n_rows, n_layers, n_experts = bias.shape
-    padded = torch.zeros(n_rows, n_hosts, n_layers, n_experts, dtype=torch.float64)
-    padded[torch.arange(n_rows), torch.from_numpy(hosts)] = bias
-    return padded.flatten(1)
 
 
 @dataclass(frozen=True)
@@ -136,133 +110,241 @@ class RouterReplay(Balancing, SyncAlgorithm):
     _problem: Any = field(default=None, init=False, repr=False)
     _best: Any = field(default=None, init=False, repr=False)
 
+    async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> ReplayState:
+        """Route the first batch with the initial biases."""
+        problem = self._problem
+        bias = x0.double().reshape(len(x0), problem.layers, problem.experts)
+        batch = problem.batch(0, rng.shared("router scores"))
+        return await self._route(batch, bias, velocity=torch.zeros_like(bias), last=None, f=f)
+
+    async def round(self, s: ReplayState, k: int, f: Oracle, rng: Draws) -> ReplayState:
+        """Update the biases from the last loads, then route batch k + 1."""
+        bias, velocity = await self._next_biases(s, step=k + 1)
+        batch = self._problem.batch(k + 1, rng.shared("router scores"))
+        return await self._route(batch, bias, velocity, last=s, f=f)
+
+    async def _next_biases(self, s: ReplayState, step: int) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the biases and their momentum (velocity) after a step, according to the balancing rule."""
+        if self.bias_rule not in ("aux_loss", "qb"):
+            delayed_loads = s.known[:, -1]
+            return rules.updated(self, s.bias, s.velocity, delayed_loads, self._problem.top_k, step)
+
+        proposal = await Mean(s.proposal.flatten(1)) if self.bias_sync == "global" else s.proposal
+        proposal = proposal.reshape(-1, *s.bias.shape[1:])
+        if self.bias_rule == "aux_loss":
+            return s.bias - self.rate(step) * proposal, s.velocity
+        # Quantile balancing moves towards the bias that would have balanced the last batch. It has no step size, but
+        # skips the steps with the rate 0.
+        if self.rate(step) > 0:
+            return self.ema * s.bias + (1 - self.ema) * proposal, s.velocity
+        return s.bias, s.velocity
+
+    async def _route(
+        self, batch: Batch, bias: torch.Tensor, velocity: torch.Tensor, last: ReplayState | None, f: Oracle
+    ) -> ReplayState:
+        """Route the tokens of each local host, and return the state that follows `last` (None for the first batch)."""
+        problem: RouterScores = self._problem
+        own_loads = torch.zeros_like(bias, dtype=torch.int64)
+        proposal = torch.zeros_like(bias)
+        totals = bias.new_zeros(len(bias), len(SUM_NAMES), problem.layers)  # 0 for the sums that do not apply
+        for row, layer in np.ndindex(len(bias), problem.layers):
+            routing = HostRouting(self, problem, batch, int(f.nodes[row]), layer, bias[row, layer].numpy())
+            own_loads.numpy()[row, layer] = routing.selected.loads
+            proposal.numpy()[row, layer] = routing.proposal()
+            sums = routing.sums(self._best)
+            if last is not None:
+                # The benefit of switching is the biased score, minus that of the last experts under the new bias.
+                bias_of_last_experts = float((bias[row, layer] * last.own[row, layer]).sum())
+                last_score = float(last.sums.reshape(totals.shape)[row, SUM_NAMES.index("score"), layer])
+                sums["benefit"] = sums["biased"] - bias_of_last_experts - last_score
+            totals.numpy()[row, :, layer] = [sums.get(name, 0.0) for name in SUM_NAMES]
+
+        loads = (await Sum(own_loads.flatten(1))).reshape(1, problem.layers, problem.experts)
+        newest_loads = own_loads if self.bias_sync == "local" else loads.expand_as(own_loads)
+        if last is None:
+            # The first batch fills the whole history.
+            known = newest_loads[:, None].repeat(1, self.bias_delay + 1, 1, 1)
+        else:
+            known = torch.cat([newest_loads[:, None], last.known[:, :-1]], dim=1)
+            totals[:, SUM_NAMES.index("penalty")] = self._penalty(last, bias)
+            regret = SUM_NAMES.index("regret")
+            totals[:, regret] += last.sums.reshape(totals.shape)[:, regret]
+
+        optimum = problem.optimum_of(batch) if self._has_optimum else 0.0
+        return ReplayState(
+            bias=bias,
+            velocity=velocity,
+            proposal=proposal,
+            own=own_loads,
+            known=known,
+            sums=totals.flatten(1),
+            loads=loads,
+            optimum=bias.new_full((1, 1), optimum),
+        )
+
+    def _penalty(self, last: ReplayState, bias: torch.Tensor) -> torch.Tensor:
+        """Return each host's equal share of the metric `penalty`, `[rows, layers]`.
+
+        A step lowers the biases of overloaded experts, and raises the others. If all tokens kept their experts, the
+        Lagrangian would change by `sum_k (change of bias k) * (overload k)`. The penalty is the size of this decrease.
+        """
+        load = last.loads.double()
+        overload = load - load.mean(dim=-1, keepdim=True)
+        return -((bias - last.bias) * overload).sum(dim=-1) / self._problem.n
+
+    def local_model(self, s: ReplayState, f: Oracle) -> torch.Tensor:
+        """Return each host's measurements as one vector, which takes the place of a model in this algorithm.
+
+        The engine averages the vectors over the hosts, and `View` unpacks the mean for the metrics.
+        """
+        # The mean must not mix the biases of different hosts. So with two hosts, a and b become `[a, 0]` and `[0, b]`.
+        n_rows = len(s.bias)
+        padded_biases = torch.zeros(n_rows, f.n, *s.bias.shape[1:], dtype=torch.float64)
+        padded_biases[torch.arange(n_rows), torch.from_numpy(f.nodes)] = s.bias
+        parts = [padded_biases.flatten(1), s.own.flatten(1).double(), s.sums, s.optimum.expand(n_rows, 1)]
+        return torch.cat(parts, dim=1)
+
+    def metrics(self, setting: Setting) -> dict[str, Callable[[torch.Tensor], float]]:
+        """Return all metrics that have a meaning for this rule and these scores."""
+        problem = self._problem
+        has_dual = self._selects_by_common_added_bias
+        keeps_one_global_bias = self.bias_rule in ("none", "qb", *rules.LOAD_BASED_RULES) and self.bias_sync == "global"
+        has_new_batches_of_one_distribution = not problem.repeats_one_batch and not problem.distribution_changes
+        applies = {
+            "score_ratio": self._has_optimum,
+            "gap": has_dual and self._has_optimum,
+            "lagrangian": has_dual,
+            # On the same batch, a step changes the Lagrangian by `benefit` (tokens switch experts) minus `penalty`.
+            "benefit": has_dual and problem.repeats_one_batch,
+            "penalty": has_dual and problem.repeats_one_batch,
+            "bias_spread": True,
+            "bias_range": True,
+            "maxvio_floor": not problem.repeats_one_batch,  # the imbalance that random sampling alone causes
+            "dropped": self.capacity_factor is not None,
+            "gate": True,  # the weights with which tokens use the outputs of their experts
+            "aux": self.bias_rule == "aux_loss",
+            "regret": self.regret,
+            # This metric tries the stored bias on held-out tokens of the same distribution.
+            "maxvio_global": keeps_one_global_bias and has_new_batches_of_one_distribution,
+        }
+        names = list(theory.load_metrics(np.ones((1, problem.experts)), hosts=1))  # Any loads give the names.
+        names += [name for name in applies if applies[name]]
+        names += theory.names_by_expert(problem.layers, problem.experts)
+        return {name: partial(self._metric, name) for name in names}
+
+    def _metric(self, name: str, mean: torch.Tensor) -> float:
+        """Compute a metric from the mean of the hosts' vectors of `local_model`, which is the first row of `mean`."""
+        return View(mean[0].numpy(), self._problem).metric(name, multiply=self.bias_rule == "mult")
+
     def resolve(self, setting: Setting) -> RouterReplay:
         """Check the problem and the keys. Return a copy with the problem and, for the regret, the best fixed bias."""
         problem = setting.problem
         if not isinstance(problem, RouterScores):
             raise InputError(f"router_replay needs problem 'router_scores', got {problem.kind!r}")
         rules.refuse_contradictions(self)
-        self._check_rule_fits(problem)
-        with_problem = self.derived(_problem=problem)
-        return with_problem._with_best_fixed_bias() if self.regret else with_problem
+        if self.bias_rule == "aux_loss" and problem.p.file is not None and problem.p.file_holds == "scores":
+            raise InputError(
+                "algorithm.bias_rule: aux_loss shifts logits, but the recording contains scores. "
+                "Record logits, and set problem.file_holds: logits"
+            )
+        if self.bias_rule == "expert_choice" and (self.capacity_factor is not None or problem.has_group_limits):
+            raise InputError(
+                "algorithm.bias_rule: expert_choice fills every expert to its capacity. Remove "
+                "capacity_factor and group limits"
+            )
+        resolved = self.derived(_problem=problem)
+        if not self.regret:
+            return resolved
 
-    def _with_best_fixed_bias(self) -> RouterReplay:
-        """Check that the regret is defined, and return a copy with the bias against which it is measured."""
-        if not self._selects_by_common_added_bias:
+        if not resolved._selects_by_common_added_bias:
             raise InputError(
                 "algorithm.regret: the regret needs selection by score plus a bias that is equal on "
                 "all hosts. Use bias_rule sign, prop, tanh, qb or none, bias_sync global, and no "
                 "group limits"
             )
-        return self.derived(_best=self._best_fixed_bias())
-
-    def _check_rule_fits(self, problem: RouterScores) -> None:
-        """Raise an InputError if the rule needs logits that were not recorded, or cannot respect limits."""
-        has_only_scores = problem.p.file is not None and problem.p.file_holds == "scores"
-        if self.bias_rule == "aux_loss" and has_only_scores:
+        if self.comparator is None:
+            return resolved.derived(_best=problem.best_fixed)
+        comparator = np.asarray(self.comparator, dtype=np.float64)
+        if comparator.shape != (problem.layers, problem.experts):
             raise InputError(
-                "algorithm.bias_rule: aux_loss shifts logits, but the recording contains scores. "
-                "Record logits, and set problem.file_holds: logits"
+                f"algorithm.comparator: got the shape {comparator.shape}. Use {(problem.layers, problem.experts)}"
             )
-        has_limits = self.capacity_factor is not None or problem.has_group_limits
-        if self.bias_rule == "expert_choice" and has_limits:
-            raise InputError(
-                "algorithm.bias_rule: expert_choice fills every expert to its capacity. Remove "
-                "capacity_factor and group limits"
-            )
+        return resolved.derived(_best=comparator)
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the theoretical values for this problem, each with a text for the user."""
         problem = self._problem
-        # Each of T tokens selects K of E experts, which gives the mean load L.
-        mean_load = problem.tokens * problem.top_k / problem.experts
-        # Even at the best fixed bias p*, random batches have an imbalance, MaxVio = `max load / L - 1`. Its mean is
-        # `kappa_E * sqrt(((1 - K/E) / L) * (E / (E - 1)))`, with kappa_E the expected maximum of E standard normals.
         floor = theory.sampling_floor(problem.tokens, problem.experts, problem.top_k)
         constants = [
-            Constant("L", mean_load, "K T / E, tokens per expert"),
+            Constant("L", problem.tokens * problem.top_k / problem.experts, "K T / E, tokens per expert"),
             Constant("maxvio_floor", floor, "kappa_E sqrt((1 - K/E)/L E/(E - 1)), mean MaxVio of i.i.d. batches at p*"),
         ]
-        if self._is_curvature_known:
-            constants += self._curvature_constants()
-            growth = self._regret_growth  # the law by which the regret grows with the number of steps
-            if growth is not None:
-                constants.append(self._regret_constant(growth))
+        if not self._is_curvature_known:
+            return tuple(constants)
+
+        # The curvature (the "tie-density Laplacian") says how fast the loads change with the biases. It helps to choose
+        # `bias_update_rate`, which the texts call u. Their d is `bias_delay`.
+        smallest = min(curvature.smallest for _, curvature in problem.bias_and_curvatures)
+        limit = {"relative": "K/(E lambda_max)", "fraction": "1/lambda_max", "tokens": "1/(T lambda_max)"}
+        stability = f"{self.error_unit} u below 2 sin(pi/(2(2d+1))) {limit[self.error_unit]} is stable"
+        # The biases of two experts must move this far apart to become optimal, and `sign` moves each by u per step.
+        spread = max(float(np.ptp(optimal_bias)) for optimal_bias, _ in problem.bias_and_curvatures)
+        constants += [
+            Constant("lambda_2", smallest, "smallest positive eigenvalue of the tie-density Laplacian (estimate)"),
+            Constant("lambda_max", self._largest_curvature, "its largest eigenvalue (estimate)"),
+            Constant("prop_limit", self._stable_rate, stability),
+            Constant("spread", spread, "range of the optimal biases; sign needs u >= spread/steps"),
+        ]
+
+        growth = self._regret_growth
+        if growth is not None:
+            # The rates of the layers add up. A law `N^power` has no rate, and its power is shown instead.
+            predicted = growth.power if growth.rate is None else growth.rate * problem.layers
+            assert predicted is not None
+            constants.append(Constant("regret", float(predicted), f"predicted growth per {growth.law}"))
         return tuple(constants)
+
+    def notes(self, setting: Setting) -> tuple[str, ...]:
+        """Return warnings about the rule, about a rate that makes the loads oscillate, and about a missing optimum."""
+        problem = self._problem
+        notes = list(rules.notes(self, problem.p.score_func))
+        rate = self.bias_update_rate
+        is_constant_prop = self.bias_rule == "prop" and self.bias_schedule == "const"
+        if is_constant_prop and self._is_curvature_known and rate > self._stable_rate:
+            notes.append(f"bias_update_rate {rate:g} is above prop_limit {self._stable_rate:.3g}: loads will swing")
+        if self.oracle == "auto" and not self._has_optimum:
+            size = f"{problem.layers} x {problem.tokens} x {problem.experts} scores"
+            reason = (
+                "with group limits are a long integer program" if problem.has_group_limits else "are new in every step"
+            )
+            notes.append(f"no optimum: {size} {reason}; oracle: each computes it")
+        return tuple(notes)
+
+    @property
+    def _selects_by_common_added_bias(self) -> bool:
+        """Whether every token takes its best experts by `score + bias`, with the same bias on all hosts.
+
+        The dual function only describes such a selection.
+        """
+        additive = self.bias_rule in ("none", "sign", "prop", "tanh", "qb")
+        return additive and self.bias_sync == "global" and not self._problem.has_group_limits
+
+    @property
+    def _has_optimum(self) -> bool:
+        """Whether the exact optimum is computed: always with `oracle: each`, and with `auto` if it is cheap."""
+        problem = self._problem
+        n_scores = problem.layers * problem.tokens * problem.experts
+        if problem.has_group_limits:
+            is_cheap = n_scores <= MAX_SCORES_WITH_GROUP_LIMITS
+        else:
+            # The optimum of a repeated batch is computed only once.
+            is_cheap = problem.repeats_one_batch or n_scores <= MAX_SCORES_FOR_OPTIMUM
+        return self.oracle == "each" or (self.oracle == "auto" and is_cheap)
 
     @property
     def _is_curvature_known(self) -> bool:
         """Whether the theory of the dual function applies to this rule, and its curvature could be estimated."""
         return self._selects_by_common_added_bias and bool(self._problem.bias_and_curvatures)
-
-    def _regret_constant(self, growth: theory.Growth) -> Constant:
-        """Return the number that predicts the regret of all layers after N steps, from the `growth` in one layer.
-
-        If the regret grows as `N^power`, this number is the power. If it is `rate * ln N`, `rate * sqrt N` or
-        `rate * N`, it is the rate. The text names the law that applies.
-        """
-        text = f"predicted growth per {growth.law}"
-        if growth.rate is not None:
-            return Constant("regret", float(growth.rate * self._problem.layers), text)
-        assert growth.power is not None
-        return Constant("regret", float(growth.power), text)
-
-    def _curvature_constants(self) -> list[Constant]:
-        """Return the constants that help to choose `bias_update_rate`, which the texts call u.
-
-        The curvature is a matrix that says how fast the loads change with the biases. The texts call it the
-        "tie-density Laplacian".
-        """
-        bias_and_curvature_by_layer = self._problem.bias_and_curvatures
-        smallest = min(curvature.smallest for _, curvature in bias_and_curvature_by_layer)
-        # The biases of two experts must move this far apart to become optimal. The rule `sign` moves each by only u per
-        # step, so a run with few steps needs a large u.
-        spread = max(float(np.ptp(optimal_bias)) for optimal_bias, _ in bias_and_curvature_by_layer)
-        return [
-            Constant("lambda_2", smallest, "smallest positive eigenvalue of the tie-density Laplacian (estimate)"),
-            Constant("lambda_max", self._largest_curvature, "its largest eigenvalue (estimate)"),
-            # The rule `prop` takes steps of u times the load error. It is stable up to this u, and oscillates above it.
-            Constant("prop_limit", self._stable_rate, self._text_of_stable_rate()),
-            Constant("spread", spread, "range of the optimal biases; sign needs u >= spread/steps"),
-        ]
-
-    def _text_of_stable_rate(self) -> str:
-        """Return a text for the user with the formula of `_stable_rate`, the largest rate without oscillations."""
-        rate = f"{self.error_unit} u"  # u is `bias_update_rate`, whose meaning depends on the unit of the load error.
-        delay_factor = "2 sin(pi/(2(2d+1)))"  # d is `bias_delay`.
-        # lambda_max is the largest curvature. Each of T tokens selects K of E experts.
-        factor_by_unit = {"relative": "K/(E lambda_max)", "fraction": "1/lambda_max", "tokens": "1/(T lambda_max)"}
-        limit = f"{delay_factor} {factor_by_unit[self.error_unit]}"
-        return f"{rate} below {limit} is stable"
-
-    def notes(self, setting: Setting) -> tuple[str, ...]:
-        """Return warnings about the rule, about a rate that makes the loads oscillate, and about a missing optimum."""
-        about_rule = rules.notes(self, self._problem.p.score_func)
-        return *about_rule, *self._oscillation_notes(), *self._missing_optimum_notes()
-
-    def _oscillation_notes(self) -> list[str]:
-        """Return a warning if constant steps in proportion to the load error (the rule `prop`) are too large."""
-        rate = self.bias_update_rate
-        is_constant_prop = self.bias_rule == "prop" and self.bias_schedule == "const"
-        if is_constant_prop and self._is_curvature_known and rate > self._stable_rate:
-            return [f"bias_update_rate {rate:g} is above prop_limit {self._stable_rate:.3g}: loads will swing"]
-        return []
-
-    def _missing_optimum_notes(self) -> list[str]:
-        """Return a note if the exact optimum is left out as too slow.
-
-        It is slow under group limits, or if every step has new scores and needs its own solution. With the option
-        `oracle: each`, the user can still request it.
-        """
-        if self.oracle != "auto" or self._has_optimum:
-            return []
-        problem = self._problem
-        size = f"{problem.layers} x {problem.tokens} x {problem.experts} scores"
-        if problem.has_group_limits:
-            reason = f"{size} with group limits are a long integer program"
-        else:
-            reason = f"{size} are new in every step"
-        return [f"no optimum: {reason}; oracle: each computes it"]
 
     @property
     def _largest_curvature(self) -> float:
@@ -306,218 +388,3 @@ class RouterReplay(Balancing, SyncAlgorithm):
             problem.top_k,
             curvature,
         )
-
-    async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> ReplayState:
-        """Route the first batch with the initial biases."""
-        problem = self._problem
-        bias = x0.double().reshape(len(x0), problem.layers, problem.experts)
-        batch = problem.batch(0, rng.shared("router scores"))
-        return await self._route(batch, bias, velocity=torch.zeros_like(bias), last=None, f=f)
-
-    async def round(self, s: ReplayState, k: int, f: Oracle, rng: Draws) -> ReplayState:
-        """Update the biases from the last loads, then route batch k + 1."""
-        bias, velocity = await self._next_biases(s, step=k + 1)
-        batch = self._problem.batch(k + 1, rng.shared("router scores"))
-        return await self._route(batch, bias, velocity, last=s, f=f)
-
-    def local_model(self, s: ReplayState, f: Oracle) -> torch.Tensor:
-        """Return each host's measurements as one vector, which takes the place of a model in this algorithm.
-
-        The engine averages the vectors over the hosts, and `View` unpacks the mean for the metrics.
-        """
-        n_local_hosts = len(s.bias)
-        # The mean must not mix the biases of different hosts, so each host writes its own to a separate part.
-        padded_biases = _padded_with_zeros_for_other_hosts(s.bias, hosts=f.nodes, n_hosts=f.n)
-        loads_of_own_tokens = s.own.flatten(1).double()
-        totals_over_tokens = s.sums  # such as the total score
-        best_possible_score = s.optimum.expand(n_local_hosts, 1)
-        return torch.cat([padded_biases, loads_of_own_tokens, totals_over_tokens, best_possible_score], dim=1)
-
-    def metrics(self, setting: Setting) -> dict[str, Callable[[torch.Tensor], float]]:
-        """Return all metrics that have a meaning for this rule and these scores."""
-        problem = self._problem
-        dummy_loads = np.ones((1, problem.experts))  # Only the names of the load metrics are needed.
-        names = list(theory.load_metrics(dummy_loads, hosts=1))
-        names += [name for name, applies in self._whether_metrics_apply().items() if applies]
-        names += theory.names_by_expert(problem.layers, problem.experts)
-        return {name: partial(self._metric, name) for name in names}
-
-    def _whether_metrics_apply(self) -> dict[str, bool]:
-        """Map each metric other than the load metrics to whether it applies, in the order of the result's columns."""
-        problem = self._problem
-        has_new_batches_of_one_distribution = not problem.repeats_one_batch and not problem.distribution_changes
-        # The dual function only describes a selection by `scores + bias`, with the same bias on all hosts.
-        dual_applies = self._selects_by_common_added_bias
-        # These rules store an additive or multiplicative bias between steps. "qb" is quantile balancing.
-        keeps_one_global_bias = self.bias_rule in ("none", "qb", *rules.LOAD_BASED_RULES) and self.bias_sync == "global"
-        return {
-            "score_ratio": self._has_optimum,
-            "gap": dual_applies and self._has_optimum,
-            "lagrangian": dual_applies,
-            # On the same batch, a step changes the Lagrangian by `benefit` (tokens switch experts) minus `penalty`.
-            "benefit": dual_applies and problem.repeats_one_batch,
-            "penalty": dual_applies and problem.repeats_one_batch,
-            "bias_spread": True,
-            "bias_range": True,
-            "maxvio_floor": not problem.repeats_one_batch,  # the imbalance that random sampling alone causes
-            "dropped": self.capacity_factor is not None,
-            "gate": True,  # the weights with which tokens use the outputs of their experts
-            "aux": self.bias_rule == "aux_loss",
-            "regret": self.regret,
-            # This metric tries the stored bias on held-out tokens of the same distribution.
-            "maxvio_global": keeps_one_global_bias and has_new_batches_of_one_distribution,
-        }
-
-    def _metric(self, name: str, mean: torch.Tensor) -> float:
-        """Compute a metric from the mean of the hosts' vectors of `local_model`, which is the first row of `mean`."""
-        return View(mean[0].numpy(), self._problem).metric(name, multiply=self.bias_rule == "mult")
-
-    @property
-    def _selects_by_common_added_bias(self) -> bool:
-        """Whether every token takes its best experts by `score + bias`, with the same bias on all hosts."""
-        additive = self.bias_rule in ("none", "sign", "prop", "tanh", "qb")
-        return additive and self.bias_sync == "global" and not self._problem.has_group_limits
-
-    @property
-    def _has_optimum(self) -> bool:
-        """Whether the exact optimum is computed: always with `oracle: each`, and with `auto` if it is cheap."""
-        problem = self._problem
-        n_scores = problem.layers * problem.tokens * problem.experts
-        if problem.has_group_limits:
-            is_cheap = n_scores <= MAX_SCORES_WITH_GROUP_LIMITS
-        else:
-            # The optimum of a repeated batch is computed only once.
-            is_cheap = problem.repeats_one_batch or n_scores <= MAX_SCORES_FOR_OPTIMUM
-        return self.oracle == "each" or (self.oracle == "auto" and is_cheap)
-
-    def _best_fixed_bias(self) -> NDArray[np.float64]:
-        """Return the biases `[layers, E]` against which the regret is measured."""
-        problem = self._problem
-        if self.comparator is not None:
-            biases = np.asarray(self.comparator, dtype=np.float64)
-            if biases.shape != (problem.layers, problem.experts):
-                raise InputError(
-                    f"algorithm.comparator: got the shape {biases.shape}. Use {(problem.layers, problem.experts)}"
-                )
-            return biases
-        return problem.best_fixed
-
-    async def _next_biases(self, s: ReplayState, step: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the biases and their momentum (velocity) after a step, according to the balancing rule."""
-        if self.bias_rule == "aux_loss":
-            gradient = await self._synchronised_proposal(s)
-            return s.bias - self.rate(step) * gradient, s.velocity
-        if self.bias_rule == "qb":
-            # Quantile balancing moves towards the bias that would have balanced the last batch.
-            balancing_bias = await self._synchronised_proposal(s)
-            is_update_due = self.rate(step) > 0  # This rule has no step size, but skips the steps with the rate 0.
-            if is_update_due:
-                return self.ema * s.bias + (1 - self.ema) * balancing_bias, s.velocity
-            return s.bias, s.velocity
-        # All other rules use the loads, or keep the biases.
-        load_history = s.known  # `[hosts, bias_delay + 1, layers, experts]`, the newest first
-        delayed_loads = load_history[:, -1]
-        return rules.updated(self, s.bias, s.velocity, delayed_loads, self._problem.top_k, step)
-
-    async def _synchronised_proposal(self, s: ReplayState) -> torch.Tensor:
-        """Return each host's gradient (aux_loss) or balancing bias (qb), `[rows, layers, E]`.
-
-        With `bias_sync: global`, return their mean over all hosts instead.
-        """
-        if self.bias_sync == "global":
-            proposal = await Mean(s.proposal.flatten(1))
-        else:
-            proposal = s.proposal
-        return proposal.reshape(-1, *s.bias.shape[1:])
-
-    def _penalty(self, last: ReplayState, bias: torch.Tensor) -> torch.Tensor:
-        """Return each host's equal share of the metric `penalty`, `[rows, layers]`.
-
-        A step lowers the biases of overloaded experts, and raises the others. If all tokens kept their experts, the
-        Lagrangian would change by `sum_k (change of bias k) * (overload k)`. The penalty is the size of this decrease.
-        """
-        n_hosts = self._problem.n
-        load = last.loads.double()
-        overload = load - load.mean(dim=-1, keepdim=True)
-        change_of_lagrangian = ((bias - last.bias) * overload).sum(dim=-1)
-        return -change_of_lagrangian / n_hosts
-
-    async def _route(
-        self, batch: Batch, bias: torch.Tensor, velocity: torch.Tensor, last: ReplayState | None, f: Oracle
-    ) -> ReplayState:
-        """Route the hosts' tokens, and return the state that follows `last`, which is None for the first batch.
-
-        `bias [rows, layers, E]` has one row for each local host. `velocity`, its momentum, is only passed on.
-        """
-        problem: RouterScores = self._problem
-        # `proposal` is a host's input to the next update of the bias. `totals` are for the metrics: the total score of
-        # the host's tokens, and similar quantities.
-        own_loads, proposal, totals = self._route_on_hosts(batch, bias, last, f.nodes)
-        global_loads = (await Sum(own_loads.flatten(1))).reshape(1, problem.layers, problem.experts)
-        known_loads = self._load_history(last, own_loads, global_loads)  # those of the last few steps
-        if last is not None:
-            self._complete_totals_in_place(totals, last, bias)  # Some of them also depend on earlier steps.
-        # Without an optimum, 0 is only a placeholder. The metrics that need it are then left out.
-        best_balanced_score = problem.optimum_of(batch) if self._has_optimum else 0.0
-        return ReplayState(
-            bias=bias,
-            velocity=velocity,
-            proposal=proposal,
-            own=own_loads,
-            known=known_loads,
-            sums=totals.flatten(1),
-            loads=global_loads,
-            optimum=bias.new_full((1, 1), best_balanced_score),
-        )
-
-    def _load_history(
-        self, last: ReplayState | None, loads_by_host: torch.Tensor, global_loads: torch.Tensor
-    ) -> torch.Tensor:
-        """Return the loads that each host has seen in the last `bias_delay + 1` batches, the newest first.
-
-        With `bias_sync: local`, a host only sees its own loads. At the start, the first batch fills the whole history.
-        """
-        newest = loads_by_host if self.bias_sync == "local" else global_loads.expand_as(loads_by_host)
-        # The history is `[rows, age, layers, E]`.
-        if last is None:
-            return newest[:, None].repeat(1, self.bias_delay + 1, 1, 1)
-        return torch.cat([newest[:, None], last.known[:, :-1]], dim=1)
-
-    def _route_on_hosts(
-        self, batch: Batch, bias: torch.Tensor, last: ReplayState | None, nodes: NDArray[np.int64]
-    ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        """Route the tokens of each local host (row) in each layer. `last` is the previous step's state, if any.
-
-        Returns:
-            loads: `[rows, layers, E]`.
-            proposal: the inputs to the next update of the bias, `[rows, layers, E]`.
-            totals: sums over the tokens, `[rows, SUM_NAMES, layers]`, with 0 for those that do not apply.
-        """
-        problem: RouterScores = self._problem
-        best_fixed_bias = self._best
-        loads = torch.zeros_like(bias, dtype=torch.int64)
-        proposal = torch.zeros_like(bias)
-        totals = bias.new_zeros(len(bias), len(SUM_NAMES), problem.layers)
-        # The loop fills these tensors through `numpy()`, which shares their memory.
-        for row, layer in np.ndindex(len(bias), problem.layers):
-            routing = HostRouting(self, problem, batch, int(nodes[row]), layer, bias[row, layer].numpy())
-            loads.numpy()[row, layer] = routing.selected.loads
-            proposal.numpy()[row, layer] = routing.proposal()
-            total_by_name = routing.sums(best_fixed_bias)
-            if last is not None:
-                total_by_name["benefit"] = _switching_benefit(
-                    total_by_name["biased"], bias[row, layer], last, row, layer
-                )
-            totals.numpy()[row, :, layer] = [total_by_name.get(name, 0.0) for name in SUM_NAMES]
-        return loads, proposal, totals
-
-    def _complete_totals_in_place(self, totals: torch.Tensor, last: ReplayState, bias: torch.Tensor) -> None:
-        """Complete `totals [rows, SUM_NAMES, layers]` in place: set the penalty, and add the regret of earlier steps.
-
-        The penalty is the sum over the experts of `(new bias - last bias) * (target load - last load)`.
-        """
-        penalty_column = SUM_NAMES.index("penalty")
-        regret_column = SUM_NAMES.index("regret")
-        last_totals = last.sums.reshape(totals.shape)
-        totals[:, penalty_column] = self._penalty(last, bias)
-        totals[:, regret_column] += last_totals[:, regret_column]
