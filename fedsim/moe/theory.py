@@ -44,25 +44,17 @@ def load_metrics(loads: Floats, hosts: int) -> dict[str, float]:
     if not (mean_load > 0).all():
         return {"maxvio": 0.0, "min_load": 0.0, "overload": 0.0, "load_cv": 0.0, "host_maxvio": 0.0, "dead": 0.0}
     relative = loads / mean_load
-    mean_by_host = _mean_by_host(relative, hosts)
+    n_experts = loads.shape[1]
+    first_experts = first_experts_of_hosts(n_experts, hosts)
+    mean_by_host = np.add.reduceat(relative, first_experts, axis=1) / np.diff([*first_experts, n_experts])
     return {
         "maxvio": float((relative.max(axis=1) - 1).mean()),
         "min_load": float(relative.min(axis=1).mean()),
-        "overload": float((np.maximum(relative - 1, 0).sum(axis=1) / loads.shape[1]).mean()),
+        "overload": float((np.maximum(relative - 1, 0).sum(axis=1) / n_experts).mean()),
         "load_cv": float(relative.std(axis=1).mean()),
         "host_maxvio": float((mean_by_host.max(axis=1) - 1).mean()),
         "dead": float((loads == 0).sum()),
     }
-
-
-def _mean_by_host(values: Floats, hosts: int) -> Floats:
-    """Average `values [layers, E]` over the experts of each host. Hosts without experts are left out."""
-    n_experts = values.shape[1]
-    # Each host has a range of consecutive experts, and `reduceat` adds up each range.
-    first_experts = first_experts_of_hosts(n_experts, hosts)
-    sum_by_host = np.add.reduceat(values, first_experts, axis=1)
-    experts_per_host = np.diff([*first_experts, n_experts])
-    return sum_by_host / experts_per_host
 
 
 def names_by_expert(layers: int, experts: int) -> list[str]:
@@ -93,20 +85,6 @@ def first_experts_of_hosts(experts: int, hosts: int) -> list[int]:
     return first_experts.tolist()
 
 
-@cache
-def expected_max_of_normals(count: int) -> float:
-    """Return the expected maximum of `count` independent standard normals."""
-    from scipy.integrate import quad
-    from scipy.special import ndtr  # importing `scipy.stats` takes longer than many runs
-
-    def density(x: float) -> float:
-        return np.exp(-(x**2) / 2) / np.sqrt(2 * np.pi)
-
-    # The maximum has the density `count * density(x) * cdf(x)^(count - 1)`, which is negligible beyond 12.
-    # `ndtr` is the normal cdf.
-    return float(quad(lambda x: x * count * density(x) * ndtr(x) ** (count - 1), -12, 12)[0])
-
-
 def sampling_floor(tokens: int, experts: int, top_k: int) -> float:
     """Return the mean MaxVio, `max load / mean load - 1`, of a batch of i.i.d. tokens at the best fixed bias.
 
@@ -119,6 +97,19 @@ def sampling_floor(tokens: int, experts: int, top_k: int) -> float:
     relative_variance = (1 - probability) / (tokens * probability)
     corrected_variance = relative_variance * experts / (experts - 1)  # because the sum of the loads is fixed
     return expected_max_of_normals(experts) * math.sqrt(corrected_variance)
+
+
+@cache
+def expected_max_of_normals(count: int) -> float:
+    """Return the expected maximum of `count` independent standard normals."""
+    from scipy.integrate import quad
+    from scipy.special import ndtr  # the normal cdf; importing `scipy.stats` takes longer than many runs
+
+    def density(x: float) -> float:
+        return np.exp(-(x**2) / 2) / np.sqrt(2 * np.pi)
+
+    # The maximum has the density `count * density(x) * cdf(x)^(count - 1)`, which is negligible beyond 12.
+    return float(quad(lambda x: x * count * density(x) * ndtr(x) ** (count - 1), -12, 12)[0])
 
 
 class Curvature(NamedTuple):
@@ -176,27 +167,18 @@ def _tie_density(biased_scores: Floats, weakest_chosen: NDArray[np.int64], runne
     gap = biased_scores[rows, weakest_chosen] - biased_scores[rows, runner_up]
     # A bias that was fitted exactly to these tokens causes exact ties, which do not belong to the density.
     is_positive = gap > 1e-12
-    max_gap = _largest_gap_of_near_ties(gap[is_positive], tokens, experts)
+    if not is_positive.any():
+        return np.zeros((experts, experts))
+
+    # The window holds a share of the smallest gaps. A wider one has less variance, but a larger systematic error.
+    share = min(MAX_SHARE_OF_GAPS, max(MIN_SHARE_OF_GAPS, WANTED_GAPS_PER_EXPERT * experts / tokens))
+    max_gap = float(np.quantile(gap[is_positive], share))
     is_close = is_positive & (gap <= max_gap)
     # `narrow_wins[a, b]` counts the tokens that have only just chosen a instead of b.
     narrow_wins = np.zeros((experts, experts))
     np.add.at(narrow_wins, (weakest_chosen[is_close], runner_up[is_close]), 1.0)
     # The window reaches from `-max_gap`, where b wins, to `max_gap`, where a wins.
-    n_in_window = narrow_wins + narrow_wins.T
-    window_width = 2 * max_gap
-    return n_in_window / (tokens * window_width)
-
-
-def _largest_gap_of_near_ties(positive_gaps: Floats, tokens: int, experts: int) -> float:
-    """Return the gap up to which a token counts as nearly tied. A share of the smallest gaps is in this window.
-
-    A wider window gives an estimate with less variance, but a larger systematic error.
-    """
-    if not len(positive_gaps):
-        return 1.0  # No gap is counted, so any width gives the density 0.
-    share_for_enough_gaps = WANTED_GAPS_PER_EXPERT * experts / tokens
-    share_in_window = min(MAX_SHARE_OF_GAPS, max(MIN_SHARE_OF_GAPS, share_for_enough_gaps))
-    return float(np.quantile(positive_gaps, share_in_window))
+    return (narrow_wins + narrow_wins.T) / (tokens * (2 * max_gap))
 
 
 def best_fixed(scores: NDArray, top_k: int) -> Floats:
@@ -264,55 +246,68 @@ def predicted_regret(
 def _regret_of_prop(schedule: str, step: float, total_variance: float, curvature: Curvature) -> Growth | None:
     """Return the growth of the regret over N updates by the rule `prop`, or None if the loads oscillate.
 
-    This rule changes the bias in proportion to the load error. Near the optimum, that is stochastic gradient descent on
-    a quadratic. Each eigenvector of the curvature is a separate problem in one dimension, and their regrets add up. The
-    formulas are asymptotic, and were derived for fedsim.
+    Near the optimum, this rule is stochastic gradient descent on a quadratic. Each eigenvector of the curvature, with
+    the eigenvalue h and the noise variance v, is a separate problem in one dimension. An update of size eta changes its
+    error e to `(1 - eta h) e + eta noise`, and has the regret `h e^2 / 2`. The regrets of the directions add up.
 
     Args:
-        schedule, step: update n has the step size `step` (const), `step / sqrt(n)` (inv_sqrt) or `step / n` (inv_n).
+        schedule, step: update n has the size `step` (const), `step / sqrt(n)` (inv_sqrt) or `step / n` (inv_n).
         total_variance: the exact value of `sum(curvature.variances)`, whose terms are only estimates.
-    """
-    if schedule == "const":
-        oscillates = step * curvature.largest >= 2
-        return None if oscillates else Growth(law="N", rate=_regret_per_constant_step(step, curvature))
-    if schedule == "inv_sqrt":
-        # A small step size eta has the regret `eta * total_variance / 4`. The N step sizes add up to `2 step sqrt(N)`.
-        return Growth(law="sqrt N", rate=step * total_variance / 2)
-    # The schedule is `inv_n`. The regret is logarithmic, unless the steps are too short to remove the initial error.
-    power_law = _growth_from_initial_error(step, curvature)
-    if power_law is not None:
-        return power_law
-    return Growth(law="ln N", rate=_regret_per_log_of_updates(step, curvature))
-
-
-def _regret_per_constant_step(step: float, curvature: Curvature) -> float:
-    """Return the long-run regret of one update of stochastic gradient descent with a constant step size.
-
-    Take one eigenvector of the curvature, with the eigenvalue h and the noise variance v:
-
-        an update changes the error e to    (1 - step h) e + step noise
-        the mean of e^2 settles at          step v / (h (2 - step h))
-        the regret, h e^2 / 2, is then      step v / 4 / (1 - step h / 2)
-    """
-    regret_by_direction = step * curvature.variances / 4 / (1 - step * curvature.eigenvalues / 2)
-    return float(regret_by_direction.sum())
-
-
-def _regret_per_log_of_updates(step: float, curvature: Curvature) -> float:
-    """Return the factor of `ln N` in the regret of N updates of stochastic gradient descent with the steps `step / n`.
-
-    Take one eigenvector of the curvature, with the noise variance v and an eigenvalue h for which `2 step h > 1`:
-
-        update n changes the error e to     (1 - h step / n) e + noise step / n
-        the mean of e^2 approaches          v step^2 / (2 step h - 1) / n
-        the regret, h e^2 / 2, is then      h v step^2 / (2 (2 step h - 1)) / n
-
-    Over N updates, the factors `1 / n` add up to `ln N`.
     """
     h = curvature.eigenvalues
     v = curvature.variances
+    if schedule == "const":
+        if step * curvature.largest >= 2:
+            return None
+        # The mean of e^2 settles at `step v / (h (2 - step h))`.
+        regret_by_direction = step * v / 4 / (1 - step * h / 2)
+        return Growth(law="N", rate=float(regret_by_direction.sum()))
+    if schedule == "inv_sqrt":
+        # A small step size eta has the regret `eta * total_variance / 4`. The N step sizes add up to `2 step sqrt(N)`.
+        return Growth(law="sqrt N", rate=step * total_variance / 2)
+
+    # With `inv_n`, the regret is logarithmic, unless the steps are too short to remove the initial error.
+    power_law = _growth_from_initial_error(step, curvature)
+    if power_law is not None:
+        return power_law
+    # The mean of e^2 approaches `v step^2 / (2 step h - 1) / n`, and the factors `1 / n` add up to `ln N`.
     factor_by_direction = h * v * step**2 / (2 * (2 * step * h - 1))
-    return float(factor_by_direction.sum())
+    return Growth(law="ln N", rate=float(factor_by_direction.sum()))
+
+
+def _regret_of_sign(schedule: str, step: float, tokens: int, share: float, curvature: Curvature) -> Growth:
+    """Return the growth of the regret over N updates, which move each bias by the sign of its load error.
+
+    A token selects a given expert with the probability `share`, so the indicator of this has the standard `deviation`
+    below. A batch measures the expected load error per token, g, with normal noise of `sigma = deviation /
+    sqrt(tokens)`. For a small g, the mean sign is `sqrt(2 / pi) g / sigma`. So near the optimum, the rule acts like
+    stochastic gradient descent, whose regret is `eta * variance / 4` in each direction, with
+
+        eta      = step * sqrt(tokens) / deviation * sqrt(2 / pi)
+        variance = deviation^2 * pi / 2 * (1 - sign_correlation)
+    """
+    n_directions = len(curvature.eigenvalues)  # one less than the experts
+    deviation = math.sqrt(share * (1 - share))
+    # The load errors of two experts have the correlation `-1 / n_directions`. This is the correlation of their signs.
+    sign_correlation = -(2 / math.pi) * math.asin(1 / n_directions)
+    regret_if_uncorrelated = step * math.sqrt(tokens) * n_directions * deviation * math.sqrt(math.pi / 2) / 4
+    regret_of_full_step = regret_if_uncorrelated * (1 - sign_correlation)
+
+    # The regret of an update is proportional to its size, which the schedule scales by a factor.
+    if schedule == "const":  # The factors are 1, and add up to N.
+        return Growth(law="N", rate=regret_of_full_step)
+    if schedule == "inv_sqrt":  # The factors are 1 / sqrt(n), and add up to 2 sqrt(N).
+        return Growth(law="sqrt N", rate=2 * regret_of_full_step)
+
+    # With `inv_n`, they add up to ln N. But the regret grows faster if the steps cannot remove the initial error.
+    eta = step * math.sqrt(2 / math.pi * tokens) / deviation
+    power_law = _growth_from_initial_error(eta, curvature)
+    if power_law is not None:
+        return power_law
+    # The error lags behind the shrinking steps. As for `prop`, this multiplies a direction's regret by
+    # `decay / (decay - 1)`.
+    decays = 2 * eta * curvature.eigenvalues
+    return Growth(law="ln N", rate=regret_of_full_step * float(np.mean(decays / (decays - 1))))
 
 
 def _growth_from_initial_error(step: float, curvature: Curvature) -> Growth | None:
@@ -326,64 +321,3 @@ def _growth_from_initial_error(step: float, curvature: Curvature) -> Growth | No
     if decay <= 1:
         return Growth(law="N^power", rate=None, power=1 - decay)
     return None
-
-
-def _regret_of_sign(schedule: str, step_size: float, tokens: int, share: float, curvature: Curvature) -> Growth:
-    """Return the growth of the regret over N updates, which move each bias by the sign of its load error.
-
-    `share` is the probability that a token selects a given expert. The formulas were derived for fedsim with normal
-    load errors.
-    """
-    n_directions = len(curvature.eigenvalues)  # one less than the experts
-    # This is the standard deviation of the indicator, 0 or 1, of whether a token selects a given expert.
-    deviation = math.sqrt(share * (1 - share))
-    # The regret of an update is proportional to its step size. The schedule scales the full `step_size` by a factor.
-    regret_of_full_step = _regret_of_one_sign_step(step_size, tokens, n_directions, deviation)
-    if schedule == "const":  # The factors are 1, and add up to N.
-        return Growth(law="N", rate=regret_of_full_step)
-    if schedule == "inv_sqrt":  # The factors are 1 / sqrt(n), and add up to 2 sqrt(N).
-        return Growth(law="sqrt N", rate=2 * regret_of_full_step)
-
-    # The schedule is `inv_n`, whose factors 1 / n add up to ln(N). But the regret grows faster if the steps are too
-    # short to remove the initial error.
-    gradient_step = _equivalent_gradient_step_size(step_size, tokens, deviation)
-    power_law = _growth_from_initial_error(gradient_step, curvature)
-    if power_law is not None:
-        return power_law
-    # The error lags behind the shrinking steps. This raises the regret of each direction by `decay / (decay - 1)`,
-    # as in `_regret_per_log_of_updates`.
-    decays = 2 * gradient_step * curvature.eigenvalues
-    mean_lag_factor = float(np.mean(decays / (decays - 1)))
-    return Growth(law="ln N", rate=regret_of_full_step * mean_lag_factor)
-
-
-def _regret_of_one_sign_step(step_size: float, tokens: int, n_directions: int, deviation: float) -> float:
-    """Return the asymptotic regret of one update by the rule `sign`.
-
-    Near the optimum, the rule acts like stochastic gradient descent, whose regret is `eta * variance / 4` in each
-    direction. Here,
-
-        eta            = step_size * sqrt(tokens) / deviation * sqrt(2 / pi)
-        variance       = deviation^2 * pi / 2 * (1 - sign_correlation)
-        eta * variance = step_size * sqrt(tokens) * deviation * sqrt(pi / 2) * (1 - sign_correlation)
-
-    Args:
-        n_directions: one less than the number of experts.
-        deviation: the standard deviation of the indicator, 0 or 1, of whether a token selects a given expert.
-    """
-    # The load errors of two experts have the correlation `-1 / n_directions`. This is the correlation of their signs.
-    sign_correlation = -(2 / math.pi) * math.asin(1 / n_directions)
-    regret_if_uncorrelated = step_size * math.sqrt(tokens) * n_directions * deviation * math.sqrt(math.pi / 2) / 4
-    return regret_if_uncorrelated * (1 - sign_correlation)
-
-
-def _equivalent_gradient_step_size(step_size: float, tokens: int, deviation: float) -> float:
-    """Return the step size of the gradient descent that acts like the rule `sign` near the optimum.
-
-    The gradient g is the expected load error per token. A batch measures it with normal noise of the standard deviation
-    `sigma = deviation / sqrt(tokens)`. For a small g, the mean sign is linear in g: `sqrt(2 / pi) * g / sigma`.
-
-    Args:
-        deviation: the standard deviation of the indicator, 0 or 1, of whether a token selects a given expert.
-    """
-    return step_size * math.sqrt(2 / math.pi * tokens) / deviation
