@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, ClassVar, Literal, NamedTuple
@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from fedsim.api.algorithm import Constant, Draws, Oracle, Setting, SyncAlgorithm
 from fedsim.api.ranges import Fraction, NonNegativeFloat, NonNegativeInt, Positive
-from fedsim.api.requests import Mean, Route, Routed, Rows, Shared, Sum
+from fedsim.api.requests import Mean, Route, Rows, Shared, Sum
 from fedsim.errors import InputError
 from fedsim.moe import model, rules, theory
 from fedsim.moe.byte_language import ByteLanguage
@@ -151,22 +151,16 @@ class MoETraining(Step, SyncAlgorithm):
                 "bias_rule none; router_replay supports the other rules"
             )
         rules.refuse_contradictions(self)
-        return self.derived(_problem=problem, _steps=self._steps_of_schedule(setting.rounds))
-
-    def _steps_of_schedule(self, rounds: int) -> int:
-        """Check the cosine schedule of the learning rate, and return its length, which is that of the whole run.
-
-        Without a final learning rate, there is no schedule, and the result is 0.
-        """
-        final_rate = self.learning_rate_end
-        if final_rate is None:
-            return 0
-        if final_rate > self.learning_rate or rounds <= self.warmup:
+        if self.learning_rate_end is None:
+            return self.derived(_problem=problem, _steps=0)
+        # The cosine schedule of the learning rate lasts for the whole run.
+        if self.learning_rate_end > self.learning_rate or setting.rounds <= self.warmup:
             raise InputError(
-                f"algorithm.learning_rate_end: {final_rate:g} given; it must not be above learning_rate"
-                f" ({self.learning_rate:g}), and the schedule ({rounds} steps) must outlast warmup ({self.warmup})"
+                f"algorithm.learning_rate_end: {self.learning_rate_end:g} given; it must not be above learning_rate"
+                f" ({self.learning_rate:g}), and the schedule ({setting.rounds} steps) must outlast warmup"
+                f" ({self.warmup})"
             )
-        return rounds
+        return self.derived(_problem=problem, _steps=setting.rounds)
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
         return rules.notes(self, self._problem.p.score_func)
@@ -178,26 +172,17 @@ class MoETraining(Step, SyncAlgorithm):
         """
         problem = self._problem
         shape = problem.shape
-        tokens_per_step = self.tokens(problem)
-        # Even independent tokens give uneven loads. This is their expected `max load / L - 1`.
-        maxvio_floor = theory.sampling_floor(tokens_per_step, shape.experts, shape.top_k)
+        tokens = self.tokens(problem)
+        bytes_per_token = shape.d * (4 if problem.p.dtype == "float32" else 8)
+        # A route carries one micro-batch. With balanced loads, the share 1/n of its tokens stays on their host.
+        crossing_bytes = tokens / self.accumulation * shape.top_k * bytes_per_token * (1 - 1 / problem.n)
+        maxvio_floor = theory.sampling_floor(tokens, shape.experts, shape.top_k)
         return (
             Constant("parameters", problem.dim, "common weights and all experts"),
-            Constant("L", tokens_per_step * shape.top_k / shape.experts, "K T / E, tokens per expert and step"),
+            Constant("L", tokens * shape.top_k / shape.experts, "K T / E, tokens per expert and step"),
             Constant("maxvio_floor", maxvio_floor, "of a batch, i.i.d. tokens"),
-            self._traffic_constant(),
+            Constant("bytes_per_route", crossing_bytes, "T K d width (1 - 1/n), one all-to-all of balanced rows"),
         )
-
-    def _traffic_constant(self) -> Constant:
-        """Return the bytes that go to other hosts when one micro-batch is sent to experts with balanced loads."""
-        problem = self._problem
-        tokens = self.tokens(problem) / self.accumulation  # T, the tokens of all hosts in one micro-batch
-        experts_per_token = problem.shape.top_k  # K
-        bytes_per_number = 4 if problem.p.dtype == "float32" else 8  # width
-        bytes_per_token = problem.shape.d * bytes_per_number
-        share_to_other_hosts = 1 - 1 / problem.n
-        crossing_bytes = tokens * experts_per_token * bytes_per_token * share_to_other_hosts
-        return Constant("bytes_per_route", crossing_bytes, "T K d width (1 - 1/n), one all-to-all of balanced rows")
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> TrainingState:
         """Start from the problem's initial weights, with biases of 0. The scenario's `start` is not used.
@@ -208,14 +193,11 @@ class MoETraining(Step, SyncAlgorithm):
         shape = problem.shape
         rows = len(f.nodes)
         weights = problem.initial[None, : problem.n_common_weights].to(x0.device, copy=True)
-        expert_weights_by_host = problem.initial[problem.n_common_weights :].view(problem.n, -1)
-        experts = expert_weights_by_host[f.nodes].to(x0.device)
+        experts = problem.initial[problem.n_common_weights :].view(problem.n, -1)[f.nodes].to(x0.device)
         zero_moment = torch.zeros_like(weights)
         zero_expert_moment = torch.zeros_like(experts)
         zero_bias = torch.zeros(rows, shape.layers, shape.experts, dtype=torch.float64)
-        n_remembered_steps = self.bias_delay + 1  # The biases follow the loads of `bias_delay` steps ago.
-        load_history = torch.zeros(rows, n_remembered_steps, shape.layers, shape.experts, dtype=torch.int64)
-        zero_loads = load_history[:, 0]
+        known = torch.zeros(rows, self.bias_delay + 1, shape.layers, shape.experts, dtype=torch.int64)
         return TrainingState(
             weights=weights,
             m=zero_moment,
@@ -225,19 +207,29 @@ class MoETraining(Step, SyncAlgorithm):
             v_experts=zero_expert_moment,
             bias=zero_bias,
             velocity=zero_bias,
-            own=zero_loads,  # how often the host's tokens selected each expert in the last step
-            sent=zero_loads,  # the same without the selections that full experts dropped
-            known=load_history,
+            own=known[:, 0],
+            sent=known[:, 0],
+            known=known,
             loss=torch.zeros(rows, 1, dtype=torch.float64),
         )
 
     async def round(self, s: TrainingState, k: int, f: Oracle, rng: Draws) -> TrainingState:
         """Take one step of AdamW, and update the biases from the loads of `bias_delay` steps ago."""
-        shape = self._problem.shape
+        problem: ByteLanguage = self._problem
+        shape = problem.shape
         hosts = [self._make_host(s, row) for row in range(len(f.nodes))]
-        losses = await self._accumulate_gradients(hosts, f, rng)  # This stores gradients and loads in the hosts.
 
-        # One clipped AdamW step for the common weights, and one for each host's experts. m and v are AdamW's moments.
+        # The gradients and the loads of all micro-batches add up in the hosts.
+        sequence_starts = rng.integers("sequences", self.sequences * self.accumulation, problem.records[f.nodes])
+        mean_losses = np.zeros(len(hosts))
+        for micro_batch in range(self.accumulation):
+            part = slice(micro_batch * self.sequences, (micro_batch + 1) * self.sequences)
+            for host, node, starts in zip(hosts, f.nodes, sequence_starts, strict=True):
+                host.begin(problem.sequences(int(node), starts[part]))
+            mean_losses += await self._run_micro_batch(hosts, f)
+        f.charge(gradients=len(hosts) * self.accumulation, samples=sequence_starts.numel())
+
+        # Take one clipped step on the mean loss of all hosts, for the common weights and for each host's experts.
         common_gradient, expert_gradients = await self._mean_gradients(hosts)
         scale = await self._clipping_factor(common_gradient, expert_gradients)
         weights, m, v = self._adamw(s.weights, s.m, s.v, common_gradient * scale, k, shape.common_sizes())
@@ -245,12 +237,14 @@ class MoETraining(Step, SyncAlgorithm):
             s.experts, s.m_experts, s.v_experts, expert_gradients * scale, k, shape.expert_sizes()
         )
 
-        # A host's own loads count how often its tokens have selected each expert.
+        # Update the biases. Before round `bias_delay`, no loads are old enough, and equal ones leave them unchanged.
         own_loads = torch.from_numpy(np.stack([host.loads for host in hosts]))
-        known_loads = await self._with_newest_loads(s.known, own_loads)  # a history, `[hosts, age, layers, experts]`
-        bias, velocity = self._next_biases(s, known_loads, k)
-        # The sent loads omit the selections that exceeded an expert's capacity.
-        sent_loads = torch.from_numpy(np.stack([host.sent for host in hosts]))
+        total_loads = await self._total_loads(own_loads)
+        newest_loads = own_loads if self.bias_sync == "local" else total_loads.expand_as(own_loads)
+        known = torch.cat([newest_loads[:, None], s.known[:, :-1]], dim=1)
+        delayed_loads = known[:, -1] if k >= self.bias_delay else torch.ones_like(own_loads)
+        bias, velocity = rules.updated(self, s.bias, s.velocity, delayed_loads, shape.top_k, step_number=k + 1)
+
         return TrainingState(
             weights=weights,
             m=m,
@@ -261,50 +255,10 @@ class MoETraining(Step, SyncAlgorithm):
             bias=bias,
             velocity=velocity,
             own=own_loads,
-            sent=sent_loads,
-            known=known_loads,
-            loss=torch.from_numpy(losses)[:, None],
+            sent=torch.from_numpy(np.stack([host.sent for host in hosts])),
+            known=known,
+            loss=torch.from_numpy(mean_losses)[:, None],
         )
-
-    def _next_biases(self, s: TrainingState, load_history: torch.Tensor, k: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the biases and their momentum after round k, updated from the loads of `bias_delay` steps ago.
-
-        `load_history` is `[hosts, age, layers, experts]`, with ages from 0 to `bias_delay`.
-        """
-        oldest_loads = load_history[:, -1]
-        # Before round `bias_delay`, no loads are old enough. Equal loads stand in, which leave the biases unchanged.
-        delayed_loads = oldest_loads if k >= self.bias_delay else torch.ones_like(oldest_loads)
-        return rules.updated(self, s.bias, s.velocity, delayed_loads, self._problem.shape.top_k, step_number=k + 1)
-
-    async def _accumulate_gradients(self, hosts: list[Host], f: Oracle, rng: Draws) -> NDArray[np.float64]:
-        """Run all micro-batches of a step, whose gradients add up in the hosts. Return each host's mean loss."""
-        problem: ByteLanguage = self._problem
-        sequence_starts = rng.integers("sequences", self.sequences * self.accumulation, problem.records[f.nodes])
-        mean_losses = np.zeros(len(hosts))
-        for micro_batch in range(self.accumulation):
-            part = slice(micro_batch * self.sequences, (micro_batch + 1) * self.sequences)
-            for host, node, host_starts in zip(hosts, f.nodes, sequence_starts, strict=True):
-                host.begin(problem.sequences(int(node), host_starts[part]))
-            # These losses already have the weight `1 / accumulation`, so their sum is the mean.
-            mean_losses += await self._run_micro_batch(hosts, f)
-        f.charge(gradients=len(hosts) * self.accumulation, samples=sequence_starts.numel())
-        return mean_losses
-
-    async def _mean_gradients(self, hosts: list[Host]) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the gradients of the mean loss of all hosts: for the common weights, and for each host's experts."""
-        common = await Mean(torch.stack([_flat_gradients([host.weights]) for host in hosts]))
-        # The gradient of an expert already sums over the tokens of all hosts.
-        by_host = [_flat_gradients([expert for layer in host.experts for expert in layer]) for host in hosts]
-        return common, torch.stack(by_host) / self._problem.n
-
-    async def _with_newest_loads(self, load_history: torch.Tensor, host_loads: torch.Tensor) -> torch.Tensor:
-        """Return the history `[hosts, age, layers, E]` with this step's loads in front, and without the oldest.
-
-        A host stores the total loads of all hosts, or only its own loads if `bias_sync` is "local".
-        """
-        total = await self._total_loads(host_loads)
-        newest = host_loads if self.bias_sync == "local" else total.expand_as(host_loads)
-        return torch.cat([newest[:, None], load_history[:, :-1]], dim=1)
 
     def local_model(self, s: TrainingState, f: Oracle) -> torch.Tensor:
         """Return one vector for each host. The metrics only see the mean of these vectors; `TrainingView` unpacks it.
@@ -312,14 +266,10 @@ class MoETraining(Step, SyncAlgorithm):
         Experts, biases and loads must not be averaged. So each of the n hosts writes n times its values into a separate
         slot, and zeros elsewhere. For example, `[2a, 0]` and `[0, 2b]` have the mean `[a, b]`.
         """
-        n_local_hosts = len(s.experts)
         device = s.experts.device
-        common_weights = s.weights.expand(n_local_hosts, -1).double()
-        # `own` counts a host's selections of each expert, and `sent` those of them within the expert's capacity.
-        values_of_hosts = s.experts, s.bias, s.own, s.sent
-        padded = [_padded_for_gathering(values, f, device) for values in values_of_hosts]
-        host_losses = s.loss.to(device)  # `[local hosts, 1]`, not padded, because the metrics need the mean loss
-        return torch.cat([common_weights, *padded, host_losses], dim=1)
+        common_weights = s.weights.expand(len(s.experts), -1).double()
+        padded = [_padded_for_gathering(values, f, device) for values in (s.experts, s.bias, s.own, s.sent)]
+        return torch.cat([common_weights, *padded, s.loss.to(device)], dim=1)
 
     def metrics(self, setting: Setting) -> Mapping[str, Callable[[torch.Tensor], float | None]]:
         """Return a function for each metric, by name. `TrainingView.metric` computes and defines them.
@@ -339,29 +289,24 @@ class MoETraining(Step, SyncAlgorithm):
     def _metric(self, name: str, mean: torch.Tensor) -> float | None:
         return TrainingView(mean[0].numpy(), self._problem, self).metric(name)
 
+    # The forward and the backward pass
+
     def _make_host(self, s: TrainingState, row: int) -> Host:
         """Return a host with differentiable copies of the common weights and of its experts."""
         problem: ByteLanguage = self._problem
         shape = problem.shape
 
-        def trainable_copies(flat: torch.Tensor, sizes: Any) -> dict[str, torch.Tensor]:
+        def trainable_copies(flat: torch.Tensor, sizes: model.Sizes) -> model.Weights:
             return {name: w.clone().requires_grad_() for name, w in model.named(flat, sizes).items()}
 
-        common = trainable_copies(s.weights[0], shape.common_sizes())  # all hosts share the only row
-        expert_sizes = shape.expert_sizes()
-        experts_by_layer = problem.host_experts(s.experts[row])
-        experts = [[trainable_copies(expert, expert_sizes) for expert in layer] for layer in experts_by_layer]
-        capacity = self._expert_capacity()
+        common = trainable_copies(s.weights[0], shape.common_sizes())
+        sizes = shape.expert_sizes()
+        experts = [[trainable_copies(flat, sizes) for flat in layer] for layer in problem.host_experts(s.experts[row])]
+        capacity = None  # the tokens that an expert accepts from this host in a micro-batch
+        if self.capacity_factor is not None:
+            tokens = self.sequences * problem.p.sequence
+            capacity = math.ceil(self.capacity_factor * shape.top_k * tokens / shape.experts)
         return Host(shape, common, experts, s.bias[row].numpy(), self.bias_rule, capacity, self.drop_policy)
-
-    def _expert_capacity(self) -> int | None:
-        """Return how many tokens an expert accepts from one host in a micro-batch, or None if it accepts all."""
-        if self.capacity_factor is None:
-            return None
-        shape = self._problem.shape
-        sequence_length = self._problem.p.sequence
-        tokens = self.sequences * sequence_length
-        return math.ceil(self.capacity_factor * shape.top_k * tokens / shape.experts)
 
     async def _run_micro_batch(self, hosts: list[Host], f: Oracle) -> NDArray[np.float64]:
         """Run the forward and backward pass, and return each host's loss, weighted by `1 / accumulation`.
@@ -378,67 +323,51 @@ class MoETraining(Step, SyncAlgorithm):
             await self._backward(hosts, layer, round_trips[layer], aux_gradients[:, layer])
         return unweighted_losses * micro_batch_weight
 
-    async def _backward(
-        self, hosts: list[Host], layer: int, round_trip: _RoundTrip, aux_gradients: torch.Tensor
-    ) -> None:
-        """Run the backward pass of a layer. The gradients take the same ways as the tokens in the forward pass."""
-        # First hop: the gradients of the experts' results go to the experts' hosts.
-        output_gradients = [host.returned_gradient(layer) for host in hosts]
-        at_experts = await Route(torch.cat(output_gradients), *round_trip.to_experts)
-        # Second hop: the gradients of the experts' inputs return to the tokens' hosts.
-        input_gradients = [
-            host.backward_experts(layer, rows) for host, rows in zip(hosts, at_experts.by_row(), strict=True)
-        ]
-        at_owners = await Route(torch.cat(input_gradients), *round_trip.to_owners)
-        for host, rows, aux_gradient in zip(hosts, at_owners.by_row(), aux_gradients, strict=True):
-            host.backward_router(layer, rows, aux_gradient, self._loss_weights, share=1.0 / self.accumulation)
-
     async def _forward(self, hosts: list[Host], layer: int, f: Oracle) -> _RoundTrip:
-        """Send the tokens of a layer to their experts and back. Return the addresses of both directions.
-
-        `hosts` are the hosts of this process, out of `f.n` in total.
-        """
-        # First hop: each host sends its tokens to the hosts of their experts, after announcing how many there are.
+        """Send the tokens of a layer to their experts and back. Return the addresses of both directions."""
         tokens, counts = zip(*(host.dispatch(layer) for host in hosts), strict=True)
-        announced, to_experts = await self._announce_counts(counts, n_hosts=f.n)
-        arrived = await Route(torch.cat(tokens), *to_experts)
 
-        # Each host runs its experts. `by_row()` splits the received items by local host.
+        # Each local host announces to each of the n hosts how many tokens it has for each expert there.
+        senders, destinations = np.divmod(np.arange(len(hosts) * f.n), f.n)
+        counts_by_pair = np.stack(counts).reshape(len(senders), -1)  # `[pairs, experts of the destination]`
+        announced = await Route(torch.from_numpy(counts_by_pair).to(self._problem.text.device), destinations, senders)
+
+        # `dispatch` sorts the tokens by expert, and experts are ordered by host. So tokens have the order of the pairs.
+        tokens_per_pair = counts_by_pair.sum(axis=1)
+        to_experts = _Addresses(destinations.repeat(tokens_per_pair), senders.repeat(tokens_per_pair))
+        arrived = await Route(torch.cat(tokens), *to_experts)
         results = [
             host.forward_experts(layer, its_tokens, its_counts.numpy(force=True))
             for host, its_tokens, its_counts in zip(hosts, arrived.by_row(), announced.by_row(), strict=True)
         ]
 
-        # Second hop: each result returns to the host from which its token came.
-        to_owners = _return_addresses(arrived, n_local_hosts=len(hosts))
+        # Each result returns to the host from which its token came.
+        to_owners = _Addresses(arrived.source, senders=np.arange(len(hosts)).repeat(np.diff(arrived.offsets)))
         returned = await Route(torch.cat(results), *to_owners)
         for host, its_results in zip(hosts, returned.by_row(), strict=True):
             host.combine(its_results)
         return _RoundTrip(to_experts, to_owners)
 
-    async def _announce_counts(self, counts: Sequence[NDArray[np.int64]], n_hosts: int) -> tuple[Routed, _Addresses]:
-        """Tell every host how many tokens each of its experts will get from each local host.
+    async def _backward(
+        self, hosts: list[Host], layer: int, round_trip: _RoundTrip, aux_gradients: torch.Tensor
+    ) -> None:
+        """Run the backward pass of a layer. The gradients take the same ways as the tokens in the forward pass."""
+        output_gradients = [host.returned_gradient(layer) for host in hosts]
+        at_experts = await Route(torch.cat(output_gradients), *round_trip.to_experts)
+        input_gradients = [
+            host.backward_experts(layer, rows) for host, rows in zip(hosts, at_experts.by_row(), strict=True)
+        ]
+        at_owners = await Route(torch.cat(input_gradients), *round_trip.to_owners)
 
-        `counts[i][e]` is the number of tokens that local host i has for expert e. Experts are ordered by their hosts.
-
-        Returns:
-            The counts that the local hosts have received, and the address of each outgoing token of the local hosts.
-        """
-        # There is one message for each pair (local sender, destination host). With two of each, the pairs are
-        # (0, 0), (0, 1), (1, 0), (1, 1).
-        n_pairs = len(counts) * n_hosts
-        senders, destinations = np.divmod(np.arange(n_pairs), n_hosts)
-        counts_by_pair = np.stack(counts).reshape(n_pairs, -1)  # `[pairs, experts of the destination]`
-        announced = await Route(torch.from_numpy(counts_by_pair).to(self._problem.text.device), destinations, senders)
-
-        # `Host.dispatch` sorts a sender's tokens by expert, so the tokens are in the same order as the pairs.
-        tokens_per_pair = counts_by_pair.sum(axis=1)
-        return announced, _Addresses(destinations.repeat(tokens_per_pair), senders.repeat(tokens_per_pair))
-
-    async def _total_loads(self, host_loads: torch.Tensor) -> torch.Tensor:
-        """Return the sum `[1, layers, E]` of the hosts' loads. Messages start on the device of the run."""
-        total = await Sum(host_loads.flatten(1).to(self._problem.text.device))
-        return total.cpu().reshape(1, *host_loads.shape[1:])
+        # Each host computes these auxiliary losses itself. `aux_gradients` covers the scopes other than `sequence`.
+        local_losses = Losses(
+            z=self.z_loss_coeff,
+            sequence=self.aux_loss_coeff if self.aux_loss_scope == "sequence" else 0.0,
+            importance=self.importance_loss_coeff,
+            similarity=self.simbal_coeff,
+        )
+        for host, rows, aux_gradient in zip(hosts, at_owners.by_row(), aux_gradients, strict=True):
+            host.backward_router(layer, rows, aux_gradient, local_losses, share=1.0 / self.accumulation)
 
     async def _aux_gradients(self, hosts: list[Host]) -> torch.Tensor:
         """Return the gradient of the auxiliary loss with respect to the experts' mean scores, `[rows, layers, E]`.
@@ -446,44 +375,29 @@ class MoETraining(Step, SyncAlgorithm):
         The loss is `aux_loss_coeff * E * sum_e share_e * mean_score_e`, where `share_e` is expert e's share of the
         selections. A micro-batch has the weight `1 / accumulation`.
         """
-        micro_batch_loads = torch.from_numpy(np.stack([host.micro_loads for host in hosts])).double()
+        loads = torch.from_numpy(np.stack([host.micro_loads for host in hosts])).double()
         # With the scope "sequence", each host differentiates the auxiliary loss itself.
         if not self.aux_loss_coeff or self.aux_loss_scope == "sequence":
-            return torch.zeros_like(micro_batch_loads)
-
+            return torch.zeros_like(loads)
         if self.aux_loss_scope == "global_batch":
             step_loads_so_far = torch.from_numpy(np.stack([host.loads for host in hosts]))
-            loads_in_scope = (await self._total_loads(step_loads_so_far)).double().expand_as(micro_batch_loads)
-        else:
-            loads_in_scope = micro_batch_loads
-        n_experts = loads_in_scope.shape[-1]
-        share = loads_in_scope / loads_in_scope.sum(dim=-1, keepdim=True)
-        return self.aux_loss_coeff / self.accumulation * n_experts * share
+            loads = (await self._total_loads(step_loads_so_far)).double().expand_as(loads)
+        share = loads / loads.sum(dim=-1, keepdim=True)
+        return self.aux_loss_coeff / self.accumulation * self._problem.shape.experts * share
 
-    @property
-    def _loss_weights(self) -> Losses:
-        """The coefficients of the auxiliary losses that each host computes itself.
+    async def _total_loads(self, host_loads: torch.Tensor) -> torch.Tensor:
+        """Return the sum `[1, layers, E]` of the hosts' loads. Messages start on the device of the run."""
+        total = await Sum(host_loads.flatten(1).to(self._problem.text.device))
+        return total.cpu().reshape(1, *host_loads.shape[1:])
 
-        `aux_loss_coeff` is among them only with the scope `sequence`. `_aux_gradients` handles the other scopes.
-        """
-        return Losses(
-            z=self.z_loss_coeff,
-            sequence=self.aux_loss_coeff if self.aux_loss_scope == "sequence" else 0.0,
-            importance=self.importance_loss_coeff,
-            similarity=self.simbal_coeff,
-        )
+    # The optimiser
 
-    def rate_of_learning(self, k: int) -> float:
-        """Return the learning rate at step k = 0, 1, ...
-
-        It increases for `warmup` steps. Then it stays constant, or decreases by a cosine schedule.
-        """
-        if self.learning_rate_end is None or k < self.warmup:
-            warmup_factor = min(1.0, (k + 1) / max(1, self.warmup))
-            return self.learning_rate * warmup_factor
-        progress = min(1.0, (k + 1 - self.warmup) / (self._steps - self.warmup))
-        total_decrease = self.learning_rate - self.learning_rate_end
-        return self.learning_rate_end + total_decrease * (1 + math.cos(math.pi * progress)) / 2
+    async def _mean_gradients(self, hosts: list[Host]) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the gradients of the mean loss of all hosts: for the common weights, and for each host's experts."""
+        common = await Mean(torch.stack([_flat_gradients([host.weights]) for host in hosts]))
+        # The gradient of an expert already sums over the tokens of all hosts.
+        by_host = [_flat_gradients([expert for layer in host.experts for expert in layer]) for host in hosts]
+        return common, torch.stack(by_host) / self._problem.n
 
     async def _clipping_factor(self, common_gradient: torch.Tensor, expert_gradients: torch.Tensor) -> float:
         """Return the factor that reduces the norm of the whole gradient to at most `clip`.
@@ -515,12 +429,17 @@ class MoETraining(Step, SyncAlgorithm):
         step = (m / m_correction) / ((v / v_correction).sqrt() + self.epsilon)
         return x - rate * (step + self.weight_decay * is_decayed * x), m, v
 
+    def rate_of_learning(self, k: int) -> float:
+        """Return the learning rate at step k = 0, 1, ...
 
-def _return_addresses(arrived: Routed, n_local_hosts: int) -> _Addresses:
-    """Return the addresses that send one reply for each arrived item back to the host from which it came."""
-    n_items_by_host = np.diff(arrived.offsets)
-    receiver_of_item = np.arange(n_local_hosts).repeat(n_items_by_host)
-    return _Addresses(destinations=arrived.source, senders=receiver_of_item)
+        It increases for `warmup` steps. Then it stays constant, or decreases by a cosine schedule.
+        """
+        if self.learning_rate_end is None or k < self.warmup:
+            warmup_factor = min(1.0, (k + 1) / max(1, self.warmup))
+            return self.learning_rate * warmup_factor
+        progress = min(1.0, (k + 1 - self.warmup) / (self._steps - self.warmup))
+        total_decrease = self.learning_rate - self.learning_rate_end
+        return self.learning_rate_end + total_decrease * (1 + math.cos(math.pi * progress)) / 2
 
 
 def _padded_for_gathering(values: torch.Tensor, f: Oracle, device: torch.device) -> torch.Tensor:
