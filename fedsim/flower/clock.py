@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 
 import numpy as np
@@ -53,7 +52,7 @@ class AppClock:
         return self._clocks.server_time
 
     def advance_and_find_late(self, exchange: Exchange, replies: Sequence[Reply]) -> NDArray[np.bool_]:
-        """Advance the clocks through an exchange, and return which replies miss its timeout, `[messages]`.
+        """Advance the clocks through an exchange, and return which replies miss their timeouts, `[messages]`.
 
         The app continues without the late replies.
         """
@@ -61,7 +60,7 @@ class AppClock:
         # An exchange that was sent together with the previous one runs in parallel to it, so the clock is rewound.
         self._set_server_to_sending_time(was_sent_with_previous=exchange.is_sent_with_previous)
         arrivals = self._simulate(exchange, replies)
-        is_late = self._apply_timeout(arrivals, exchange.timeout)
+        is_late = self._apply_timeouts(arrivals, np.array(exchange.timeouts))
         # The server continues when both this exchange and the earlier ones have ended.
         self._clocks.server_time = max(self._clocks.server_time, end_of_earlier_exchanges)
         if exchange.is_polled:  # The app wants to fetch each reply as soon as it arrives.
@@ -80,13 +79,12 @@ class AppClock:
             self._sending_time = self._clocks.server_time
         self._clocks.server_time = self._sending_time
 
-    def _apply_timeout(self, arrivals: NDArray[np.float64], timeout: float | None) -> NDArray[np.bool_]:
-        """Count and return which replies arrive too late. If any does, the server stops waiting at the timeout."""
-        seconds_allowed = math.inf if timeout is None else timeout
-        is_late = arrivals - self._sending_time > seconds_allowed
+    def _apply_timeouts(self, arrivals: NDArray[np.float64], timeouts: NDArray[np.float64]) -> NDArray[np.bool_]:
+        """Count and return which replies arrive too late. The server waits for each one until its timeout at most."""
+        is_late = arrivals - self._sending_time > timeouts
         self.n_late_replies += int(is_late.sum())
         if is_late.any():
-            self._clocks.server_time = self._sending_time + seconds_allowed
+            self._clocks.server_time = float(np.where(is_late, self._sending_time + timeouts, arrivals).max())
         return is_late
 
     def _simulate(self, exchange: Exchange, replies: Sequence[Reply]) -> NDArray[np.float64]:

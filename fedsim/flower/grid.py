@@ -8,7 +8,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from fedsim.flower import internals
 from fedsim.flower.client_calls import FIRST_NODE_ID, Call, Reply
@@ -32,7 +32,7 @@ class Exchange:
         calls: the messages.
         sizes: length of each message's content in bytes.
         trains: whether any of the messages asks for training.
-        timeout: seconds that the app waits, or None.
+        timeouts: seconds that the app waits for each reply.
         request_hash: hash of these and all earlier messages.
         n_started_strategies: number of times that the app has started a strategy so far.
         is_sent_with_previous: whether the messages were sent together with those of the exchange before, to the same
@@ -45,11 +45,23 @@ class Exchange:
     calls: Sequence[Call]
     sizes: Sequence[int]
     trains: bool
-    timeout: float | None
+    timeouts: Sequence[float]
     request_hash: str
     n_started_strategies: int = 0
     is_sent_with_previous: bool = False
     is_polled: bool = False
+
+
+class _Outgoing(NamedTuple):
+    """A message, and the seconds that the app waits for its reply."""
+
+    message: Any
+    timeout: float
+
+    @classmethod
+    def of(cls, message: Any, timeout: float | None) -> _Outgoing:
+        ttl = message.metadata.ttl
+        return cls(message, ttl if timeout is None else min(timeout, ttl))
 
 
 def _round_label(message: Any) -> str:
@@ -71,7 +83,7 @@ def _waves(messages: Sequence[Any]) -> list[list[Any]]:
     waves: dict[int, list[Any]] = {}
     n_earlier: Counter[int] = Counter()
     for message in messages:
-        node = message.metadata.dst_node_id
+        node = message.message.metadata.dst_node_id
         waves.setdefault(n_earlier[node], []).append(message)
         n_earlier[node] += 1
     return list(waves.values())
@@ -161,13 +173,9 @@ class SimulatedGrid(internals.Grid):
         return list(self._client_by_node_id)
 
     def push_messages(self, messages: Iterable[Any]) -> list[str]:
-        """Send messages, and return their ids. The app polls for the replies later, with `pull_messages`.
-
-        The messages share one timeout, which is the time to live (`ttl`) of the first one.
-        """
+        """Send messages, and return their ids. The app polls for the replies later, with `pull_messages`."""
         sent = list(messages)
-        timeout = sent[0].metadata.ttl if sent else None
-        replies = self._exchange(sent, timeout, is_polled=True)
+        replies = self._exchange([_Outgoing.of(message, None) for message in sent], is_polled=True)
         self._replies |= {reply.metadata.reply_to_message_id: reply for reply in replies}
         return [message.metadata.message_id for message in sent]
 
@@ -177,16 +185,17 @@ class SimulatedGrid(internals.Grid):
     def send_and_receive(self, messages: Iterable[Any], *, timeout: float | None = None) -> list[Any]:
         """Send messages, and return the replies that come in time.
 
-        `timeout` is in simulated seconds, so without a cluster no reply is late.
+        A reply must come within `timeout`, and within the time to live (`ttl`) of its message. Both are in simulated
+        seconds, so without a cluster no reply is late.
 
         The strategies of Flower's older API send each message from a separate thread. Such messages are collected
-        into a batch, whose timeout is the time to live of its first message instead of `timeout`.
+        into a batch.
         """
-        sent = list(messages)
+        sent = [_Outgoing.of(message, timeout) for message in messages]
         is_collecting_batch = bool(self._batch_size)
         if is_collecting_batch:
             return self._send_in_batch(sent)
-        return self._exchange(sent, timeout)
+        return self._exchange(sent)
 
     def expect_batch(self, count: int) -> None:
         """Treat the next `count` messages, each from a separate thread, as one exchange."""
@@ -207,39 +216,38 @@ class SimulatedGrid(internals.Grid):
             else:
                 # The thread that completes the batch sends it, and then resets the size to 0.
                 self._batch_condition.wait_for(lambda: self._batch_size == 0)
-        nodes = [message.metadata.dst_node_id for message in messages]
+        nodes = [message.metadata.dst_node_id for message, _ in messages]
         return [self._batch_replies[node] for node in nodes if node in self._batch_replies]
 
     def _flush_batch(self) -> None:
         """Send the gathered messages in the order of their nodes, and wake the threads that wait for the replies."""
-        batch = sorted(self._batch, key=lambda message: message.metadata.dst_node_id)
+        batch = sorted(self._batch, key=lambda outgoing: outgoing.message.metadata.dst_node_id)
         try:
-            replies = self._exchange(batch, timeout=batch[0].metadata.ttl)
+            replies = self._exchange(batch)
             self._batch_replies = {reply.metadata.src_node_id: reply for reply in replies}
         finally:
             self._batch_size = 0
             self._batch_condition.notify_all()
 
-    def _exchange(self, messages: list[Any], timeout: float | None, is_polled: bool = False) -> list[Any]:
+    def _exchange(self, outgoing: list[_Outgoing], is_polled: bool = False) -> list[Any]:
         """Send messages to clients, and return their replies in the same order, without those that come too late.
 
         The messages go out in waves, each with at most one message for each client. `is_polled` says that the app
         fetches the replies later instead of waiting for them.
         """
-        if not messages:
+        if not outgoing:
             return []
+        messages = [message for message, _ in outgoing]
         self._n_node_queries = 0  # An app that sends messages is not waiting for more clients.
         has_new_strategy = self._update_strategy_count()
         self._start_round_if_new(messages[0], has_new_strategy)
         replies = {}
-        for number, wave in enumerate(_waves(messages)):
-            replies |= self._send_wave(wave, timeout, is_sent_with_previous=number > 0, is_polled=is_polled)
+        for number, wave in enumerate(_waves(outgoing)):
+            replies |= self._send_wave(wave, is_sent_with_previous=number > 0, is_polled=is_polled)
         identifiers = [message.metadata.message_id for message in messages]
         return [replies[identifier] for identifier in identifiers if identifier in replies]
 
-    def _send_wave(
-        self, messages: list[Any], timeout: float | None, is_sent_with_previous: bool, is_polled: bool
-    ) -> dict[str, Any]:
+    def _send_wave(self, outgoing: list[_Outgoing], is_sent_with_previous: bool, is_polled: bool) -> dict[str, Any]:
         """Send at most one message to each client, and return the replies that come in time, by the id of the message.
 
         Args:
@@ -247,6 +255,7 @@ class SimulatedGrid(internals.Grid):
                 list is split if it has several messages for one client.
             is_polled: whether the app fetches the replies later instead of waiting for them.
         """
+        messages = [message for message, _ in outgoing]
         calls, sizes = self._address_and_hash(messages)
         exchange = Exchange(
             round=self._round,
@@ -254,7 +263,7 @@ class SimulatedGrid(internals.Grid):
             calls=calls,
             sizes=sizes,
             trains=any(call.kind.startswith("train") for call in calls),
-            timeout=timeout,
+            timeouts=[timeout for _, timeout in outgoing],
             request_hash=self._full_hash.hexdigest(),
             n_started_strategies=self._n_started_strategies,
             is_sent_with_previous=is_sent_with_previous,

@@ -400,12 +400,12 @@ class AppRunner(Runner):
 
     def _note_replies(self, exchange: Exchange, replies: Sequence[Reply]) -> None:
         """Remember what later calls and the notes of the result need to know about these replies."""
-        for call, reply in zip(exchange.calls, replies, strict=True):
+        for call, reply, timeout in zip(exchange.calls, replies, exchange.timeouts, strict=True):
             self._remember_if_first_of_kind(call, reply)
             if reply.error:
                 self._failures[call.client, reply.error] += 1
-            if exchange.timeout is not None and reply.seconds > exchange.timeout:
-                self._note_overdue(call.client, exchange.timeout)
+            if reply.seconds > timeout:
+                self._note_overdue(call.client, timeout)
 
     def _remember_if_first_of_kind(self, call: Call, reply: Reply) -> None:
         """Keep the run's first answered call of each kind. Every process repeats these calls to load the app's data."""

@@ -191,6 +191,37 @@ def test_waiting_that_differs_from_a_deployment_has_a_note(run, client, server, 
     assert any(note in text for text in run(client, server, cluster=CLUSTER).facts["notes"])
 
 
+OLDER_SERVER = """
+from types import SimpleNamespace
+from flwr.common import Code, Status
+from flwr.server import server as older
+
+def fit(message, timeout, group_id):
+    (reply,) = grid.send_and_receive([message], timeout=timeout)
+    return SimpleNamespace(status=Status(Code.OK, ""))
+
+instructions = [(SimpleNamespace(fit=fit), message) for message in to_all()]
+replies, failures = older.fit_clients(instructions, max_workers=None, timeout=3, group_id=1)
+"""
+WITH_TTL = "[Message(RecordDict(), node, 'train', ttl=ttl) for node, ttl in zip(grid.get_node_ids(), (9, 3))]"
+
+
+@needs_flwr
+@pytest.mark.parametrize(
+    "server",
+    [
+        OLDER_SERVER,
+        f"replies = grid.send_and_receive({WITH_TTL})",
+        f"replies = grid.pull_messages(grid.push_messages({WITH_TTL}))",
+    ],
+    ids=["timeout in threads of the older API", "ttl", "ttl while polling"],
+)
+def test_a_reply_must_come_within_the_timeout_and_the_ttl_of_its_message(run, server):
+    """The clients need 1 and 5 seconds, and the server waits 3 seconds for the second one."""
+    result = run("metrics['num-examples'] = 1 + 4 * me", f"{server}\nassert len(replies) == 1", cluster=CLUSTER)
+    assert (result.last("late"), result.last("cluster_seconds")) == (1, 3)
+
+
 @needs_flwr
 def test_trainings_and_evaluations_in_one_list_have_separate_averages(run):
     """Each reply counts for the kind of its own message."""
