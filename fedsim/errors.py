@@ -50,6 +50,10 @@ class Unsupported(InputError):
     """The combination of options is not supported. The message names the part that does not support it."""
 
 
+class NeedsNetwork(Unsupported):
+    """The algorithm uses something that only neural networks have, such as layers or a custom loss."""
+
+
 class Unavailable(InputError):
     """The scenario is valid, but this machine lacks something that it needs, such as a GPU or an unchanged file."""
 

@@ -20,6 +20,7 @@ from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting
 from fedsim.api.ranges import Share
 from fedsim.compression import Packed, compressed
 from fedsim.compression.packets import Decoded
+from fedsim.errors import NeedsNetwork
 
 NO_CHAIN = "problem: heterofl needs a network that is a chain of linear or convolutional layers. Use mlp"
 
@@ -156,7 +157,7 @@ def _tensor_shapes(setting: Setting) -> dict[str, list[int]]:
     n_numbers_in_tensors = sum(map(math.prod, shapes.values()))
     # The sizes differ if the problem is no neural network, or if it has tensors that are not trained.
     if n_numbers_in_tensors != setting.dim:
-        raise InputError(NO_CHAIN)
+        raise NeedsNetwork(NO_CHAIN)
     return shapes
 
 

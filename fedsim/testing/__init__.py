@@ -25,7 +25,7 @@ from typing import Any
 from fedsim.api.algorithm import Algorithm, ServerAlgorithm, SyncAlgorithm
 from fedsim.api.problem import Problem, ProblemSpec
 from fedsim.components import factory, registry
-from fedsim.errors import InputError
+from fedsim.errors import InputError, NeedsNetwork
 from fedsim.invariants.algorithms import check_algorithm, default_topology
 from fedsim.invariants.problems import DEFAULT_PROBLEM, NODES, check_problem, default_problem
 from fedsim.invariants.report import Report
@@ -42,6 +42,13 @@ SHORT = 4  # length of the runs of built-in and asynchronous methods
 LONG = 100  # rounds of a custom method, which may do something only in some of them
 LONGEST = 1000  # of a scenario's own horizon
 CLUSTER = {"compute": {"gradient_seconds": 0.1, "speed": {"lognormal": 0.5}}, "links": {"upload": 100}}
+DEFAULT_NETWORK = {
+    **DEFAULT_PROBLEM,
+    "kind": "module",
+    "model": "mlp",
+    "hidden": [4],
+    "data": {"kind": "synthetic_classification", "samples": 10, "dim": 7, "classes": 3, "heterogeneity": 1.0},
+}
 
 
 def check(
@@ -61,7 +68,7 @@ def check(
         candidate: an algorithm or a problem: an object, a section, or a class that needs no arguments. It can also be
             a whole scenario, as a file or a dictionary. The algorithms of all its variants are then checked.
         problem: problem for checking an algorithm, as for `run`. The default is ridge regression with 5 to 15 records
-            per node, and dimension 7.
+            per node, and dimension 7. A method that needs a network gets an MLP with 7 inputs and 3 classes.
         topology: graph, as for `run`. The default is a wheel with the nodes of the problem, or else with 11 nodes.
         length: length of the runs, in rounds or in units of virtual time. The default is the horizon of a scenario, up
             to 1,000. Without one, it is 100 for custom synchronous methods, and 4 for others.
@@ -93,9 +100,23 @@ def check(
             return check_problem(_problem(all_sections, overrides), seed or 0)
         # A scenario file or a section `start` determines the initial models. Otherwise, the check tries several kinds.
         has_start = file is not None or "start" in all_sections
-        if file is None:
-            all_sections = _with_default_sections(all_sections, length)
-        return _check_variants(file, all_sections, parse_overrides(overrides), short, length, has_start)
+        changes = parse_overrides(overrides)
+        if file is not None:
+            return _check_variants(file, all_sections, changes, short, length, has_start)
+        completed = _with_default_sections(all_sections, length)
+        try:
+            return _check_variants(None, completed, changes, short, length, has_start)
+        except NeedsNetwork:
+            if "problem" in all_sections or any(key.partition(".")[0] == "problem" for key in changes):
+                raise
+        try:
+            return _check_variants(None, completed | {"problem": DEFAULT_NETWORK}, changes, short, length, has_start)
+        except Exception as error:
+            error.add_note(
+                "testing.check has used an MLP with 7 inputs and 3 classes. If the method needs another network, pass"
+                " it, as in check(method, problem=fedsim.Network(model, clients=clients))"
+            )
+            raise
 
 
 def _file_and_sections(candidate: Any, role: str, sections: dict[str, Any]) -> tuple[Any, dict[str, Any]]:

@@ -547,3 +547,44 @@ def test_a_negative_length_is_refused():
     """The check names the argument."""
     with pytest.raises(InputError, match="got the length -1"):
         testing.check(Tracking, length=-1)
+
+
+@dataclass
+class Weighted:
+    x: Rows
+
+
+@dataclass(frozen=True)
+class OnNetworks(SyncAlgorithm):
+    """Averages the models with weights that only a network can give."""
+
+    uses: str
+
+    async def start(self, x0, f, rng):
+        return Weighted(x0)
+
+    async def round(self, s, k, f, rng):
+        def loss(model, inputs, labels):
+            return model.loss(model(inputs), labels).sum()
+
+        if self.uses == "statistic":
+            g = f.gradient(s.x) / (1 + f.statistic(loss, s.x)[:, None])
+        elif self.uses == "loss":
+            g = f.gradient(s.x, loss=loss)
+        else:
+            g = f.gradient(s.x) * f.mask(self.uses)
+        return Weighted(await Mix(s.x - 0.01 * g))
+
+
+@pytest.mark.parametrize("uses", ["statistic", "loss", "*"])
+def test_a_method_that_needs_a_network_is_checked_on_one(uses):
+    """A problem that the user has chosen is not replaced."""
+    assert "on module" in testing.check(OnNetworks(uses), topology={"kind": "ring", "n": 3}, length=1).subject
+    with pytest.raises(InputError, match="this needs a network"):
+        testing.check(OnNetworks(uses), {"kind": "quadratic", "dim": 2}, length=1)
+
+
+def test_a_failure_on_the_default_network_says_how_to_give_another():
+    """The check has no scenario that the user could change."""
+    with pytest.raises(InputError, match=r"check\(method, problem="):
+        testing.check(OnNetworks("encoder"), length=1)
