@@ -27,7 +27,8 @@ class DANE(SyncAlgorithm):
 
         x = mean_i argmin_u f_i(u) - (g_i - eta mean g)'u + (mu/2) |u - x|^2,   g_i = grad f_i(x)
 
-    A round has two means. The local problems are solved to machine precision, and count as `dual_gradients`.
+    f_i is a client's own mean loss, and the two means of a round use `problem.weights`. The local problems are solved
+    to machine precision, and count as `dual_gradients`.
 
     Attributes:
         mu: weight of the proximal term. Increase it if the clients' data differ. With 0, the problem must have dual
@@ -63,13 +64,15 @@ class DANE(SyncAlgorithm):
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
         """Let each client minimise `f_i(u) - <correction, u> + mu ||u - x||^2 / 2`, and average the solutions."""
-        g = f.gradient(s.x)
-        correction = g - self.eta * await Mean(g)
+        # The local problems use the clients' own losses, so their weights only act in the means.
+        g = f.own(f.gradient(s.x))
+        correction = g - self.eta * await Mean(g, f.weights)
         if self.mu:
-            # Completing the square turns the local problem into a prox of f_i.
-            solved = f.local_prox(s.x + correction / self.mu, 1 / self.mu)
+            # Completing the square turns the local problem into a prox, which the oracle takes of the weighted loss.
+            step = 1 / self.mu if f.weights is None else f.own(torch.full_like(g[:, :1], 1 / self.mu))
+            solved = f.local_prox(s.x + correction / self.mu, step)
         else:
             # The minimiser of `f_i(u) - <correction, u>` is the dual gradient at `correction`.
-            solved = f.dual_gradient(correction)
-        mean_solution = await Mean(solved)  # [1, dim], of which every client gets a copy
+            solved = f.dual_gradient(correction if f.weights is None else f.scale.to(g) * correction)
+        mean_solution = await Mean(solved, f.weights)  # [1, dim], of which every client gets a copy
         return State(mean_solution.expand_as(solved).contiguous())

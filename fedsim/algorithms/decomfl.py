@@ -47,8 +47,8 @@ class DeComFL(SyncAlgorithm):
 
         s_p = (f_i(x + mu z_p) - f_i(x)) / mu,   x = x - (eta / P) sum_p s_p z_p
 
-    All nodes then repeat the steps from the old model with the mean slopes. A client that has missed rounds first
-    downloads their slopes.
+    All nodes then repeat the steps from the old model with the mean slopes, weighted by `problem.weights`. A client
+    that has missed rounds first downloads their slopes.
 
     Attributes:
         eta: step size, a number or a schedule.
@@ -114,7 +114,7 @@ class DeComFL(SyncAlgorithm):
         shape = self.local_steps, self.directions, s.x.shape[1]  # K steps with P directions each
         directions = torch.from_numpy(rng.shared("directions").standard_normal(shape)).to(s.x)
         slopes = self._slopes_of_local_steps(s.x, directions, f, rng)
-        mean_slopes = await Mean(slopes)
+        mean_slopes = await Mean(slopes, f.weights)
         x = self._repeat_steps(s.x, mean_slopes, directions, f)
 
         missed_rounds = s.missed + 1
@@ -168,6 +168,6 @@ class DeComFL(SyncAlgorithm):
         """Return the forward differences `[rows, P]` at x along the directions `z [P, dim]`. Failed ones are 0."""
         # Each client evaluates its x, followed by one nearby point for each direction: [rows, 1 + P, dim].
         points = torch.cat([x[:, None], x[:, None] + self.mu * z], dim=1)
-        values = f.query(points, batch=f.sample(self.batch, rng))
+        values = f.own(f.query(points, batch=f.sample(self.batch, rng)))
         at_x, ahead = values[:, :1], values[:, 1:]
         return ((ahead - at_x) / self.mu).nan_to_num(0.0).to(x)

@@ -22,6 +22,7 @@ from fedsim.api.algorithm import Constant, Oracle, Setting
 from fedsim.api.frozen import field_values
 from fedsim.api.ranges import Count, NonNegativeFloat, Positive
 from fedsim.api.requests import Mean
+from fedsim.components.registry import comes_with_fedsim
 from fedsim.compression.compressors import Compressor
 from fedsim.errors import InputError
 
@@ -211,7 +212,6 @@ class WithLocalSteps(CommonRound, Federated):
                 f"algorithm.robust: a round in which fewer than {self.min_clients} clients take part changes nothing"
             )
         if self._has_personal_parameters:
-            # A client with the weight 0 has no gradients, so its personal parameters never learn.
             notes += weightless_notes(setting)
         return tuple(notes)
 
@@ -299,9 +299,9 @@ def _cost_constants(name: str, amount_by_description: Mapping[str, float]) -> li
 
 
 def weightless_notes(setting: Setting) -> tuple[str, ...]:
-    """Return a note if clients have the weight 0, for methods in which they use their own models."""
+    """Return a note if clients of a custom problem have the weight 0, for methods that need their own losses."""
     weightless = np.flatnonzero(setting.problem.scale == 0)
-    if not len(weightless):
+    if not len(weightless) or comes_with_fedsim(setting.problem):  # Built-in problems have `own_losses`.
         return ()
     return (
         f"problem.weights: clients with the weight 0, such as client {weightless[0]}, have no gradients, so their own"

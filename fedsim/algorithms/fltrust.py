@@ -11,6 +11,7 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim import InputError, Rows, Serve, Shared
+from fedsim.algorithms.federated_options import weightless_notes
 from fedsim.algorithms.on_gradients import WithEta
 from fedsim.algorithms.participation import Poisson, drawn
 from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting, checked_members
@@ -105,6 +106,10 @@ class FLTrust(WithEta):
                 f"algorithm.participants: node 0 is no client in fltrust. Use at most {n_training_nodes - 1}"
             )
         return super().resolve(setting).derived(_sends_changes=True)
+
+    def notes(self, setting: Setting) -> tuple[str, ...]:
+        # With personal layers, the base class has the same note.
+        return tuple(dict.fromkeys((*super().notes(setting), *weightless_notes(setting))))
 
     async def cohort(self, k: int, n: int, rng: Draws) -> NDArray[np.int64] | None:
         """Return the participants of round k together with node 0, the server, or None for all nodes."""

@@ -81,7 +81,7 @@ class Averaging(WithLocalSteps):
         if (steps[:-1] >= steps[1:]).all():
             f.only = only
             # The number of steps must not affect later random numbers, so the steps draw theirs in a separate section.
-            with nullcontext() if rng is None else rng.section():
+            with nullcontext() if rng is None else rng.section(), f.own_losses():
                 trained = self._local_steps(server, steps, k, f, rng, correction, memory, direction)
             f.only = None
             f.numbers = None  # The steps have left the numbers of their last minibatches here.

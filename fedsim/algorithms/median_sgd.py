@@ -31,7 +31,7 @@ class MedianSGD(SyncAlgorithm):
         m = m + clip(g - m, tau),   x = x - eta m
 
     Clipping by norm estimates the geometric median, and clipping by coordinate the median of every coordinate. With a
-    very large tau, the method is SGD.
+    very large tau, the method is SGD. Clients have no weights.
 
     Attributes:
         eta: step size, a number or a schedule.
@@ -70,8 +70,10 @@ class MedianSGD(SyncAlgorithm):
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
         """Move the median estimate towards the gradient of this round's client by at most tau, and step along it."""
+        with f.own_losses():
+            g = f.own(f.gradient(s.x, self.batch, rng))
         # Only one client takes part, so `Mean` just sends its gradient.
-        gap = await Mean(f.gradient(s.x, self.batch, rng)) - s.median
+        gap = await Mean(g) - s.median
         size = gap.abs() if self.by_coordinate else gap.norm()
         clipped_gap = gap * (self.tau / size.clamp(min=self.tau))
         median = s.median + clipped_gap

@@ -49,7 +49,7 @@ class SignSGD(SyncAlgorithm):
 
         m_i = beta m_i + (1 - beta) g_i,   x = x - eta sign(sum_i sign(m_i))
 
-    A bit cannot express 0, which therefore counts as positive.
+    A bit cannot express 0, which therefore counts as positive. Clients have no weights.
 
     Attributes:
         eta: step size, a number or a schedule.
@@ -79,6 +79,8 @@ class SignSGD(SyncAlgorithm):
         return State(x0, torch.zeros_like(x0))
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
-        m = self.momentum * s.m + (1 - self.momentum) * f.gradient(s.x, self.batch, rng)
+        with f.own_losses():  # A positive weight changes no sign, but the weight 0 would.
+            g = f.gradient(s.x, self.batch, rng)
+        m = self.momentum * s.m + (1 - self.momentum) * g
         vote, _ = await Serve(signs(m), majority)
         return State(s.x - self.eta * vote, m)

@@ -420,6 +420,9 @@ class _Tape:
         assert self.weights is None
         return v
 
+    def own_losses(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
     def first(self, count: int) -> _Tape:
         """Return this object, because there is only one row."""
         return self

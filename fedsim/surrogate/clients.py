@@ -79,7 +79,9 @@ class Clients:
 
     def evaluate(self, points: torch.Tensor) -> None:
         """Evaluate the clients' functions at `points [rows, count, dim]`, and store the values."""
-        values = self._f.query(points)
+        # The server's mean applies the clients' weights, so the surrogates model the clients' own losses.
+        with self._f.own_losses():
+            values = self._f.own(self._f.query(points))
         for row, history in enumerate(self.histories):
             history.add(points[row], values[row])
 

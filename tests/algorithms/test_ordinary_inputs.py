@@ -123,8 +123,6 @@ def test_asynchronous_gradients(run, steps, has_note):
     ("algorithm", "weights", "text"),
     [
         ({"kind": "own_client", "client": lambda x, *_: (x, 10)}, [5, 1, 1, 1, 1, 1], "only applies to the metrics"),
-        ({"kind": "local_only", **SGD}, [1, 1, 0, 1, 1, 1], "such as client 2, have no gradients"),
-        ({"kind": "fedavg_ft", **SGD}, [1, 1, 0, 1, 1, 1], "such as client 2, have no gradients"),
         ({"kind": "scaffold", "compress": TOP, **SGD}, "uniform", "neighbourhood of the optimum"),
         ({"kind": "feddyn", "alpha": 1, "compress": TOP, **SGD}, "uniform", "neighbourhood of the optimum"),
         ({"kind": "fedavg", "participants": 1.0, **SGD}, "uniform", "is one client in each round"),
@@ -136,3 +134,23 @@ def test_notes_on_settings(run, algorithm, weights, text):
     """A setting that does not have its usual effect gives one note."""
     (note,) = run(algorithm, problem=RIDGE | {"weights": weights}).facts["notes"]
     assert text in note
+
+
+class WithoutClient2(fedsim.Problem):
+    """A custom problem, whose gradients fedsim cannot compute without the weights."""
+
+    n, dim, records = 6, 2, np.ones(6, np.int64)
+    scale = np.array([1.2, 1.2, 0, 1.2, 1.2, 1.2])
+
+    def gradient(self, x, nodes, batch=None):
+        return torch.from_numpy(self.scale[nodes, None]) * (x - 1)
+
+    def loss(self, x, nodes):
+        return torch.from_numpy(self.scale[nodes]) * (x - 1).square().sum(dim=1) / 2
+
+
+@pytest.mark.parametrize("kind", ["local_only", "fedavg_ft", "fltrust"])
+def test_a_client_of_weight_0_in_a_custom_problem_gets_a_note(run, kind):
+    """This concerns the methods that need its own loss."""
+    (note,) = run({"kind": kind, **SGD}, problem=WithoutClient2()).facts["notes"]
+    assert "such as client 2, have no gradients" in note
