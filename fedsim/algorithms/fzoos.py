@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Annotated, Any, ClassVar, Literal, NamedTuple, Self
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 import numpy as np
 import torch
@@ -25,109 +25,6 @@ from fedsim.surrogate.kernels import Kernel, Name
 from fedsim.surrogate.length_scale import N_LENGTH_SCALES, most_likely_scale
 
 Scale = Annotated[float, Field(ge=1e-50, le=1e50)]  # the fourth power must not overflow or become 0
-
-
-@dataclass
-class FZooSState:
-    """State of the server and the clients between rounds.
-
-    Attributes:
-        x: the server's point `[1, dim]`.
-        seed: seed of the random features.
-        counts: number of queries that each client stores, int64 `[1, n]`.
-        here: clients that participated in the last round, `[1, n]`.
-        points: every client's queries `[rows, kept, dim]`, oldest first, padded with 0.
-        values: function values of these queries, `[rows, kept]`.
-        delta: the server's mean weights minus the client's own weights in its last round, `[rows, M]`.
-        own: the client's own weights, if `gamma: learned` needs them.
-        scale: length scale of each client's surrogate, `[rows]`.
-        wide: length scale of `delta`, `[rows]`.
-        raised: number of times that the noise of a surrogate was multiplied by ten to keep it positive definite, int64
-            `[rows]`.
-    """
-
-    x: Shared
-    seed: Shared
-    counts: Shared
-    here: Shared
-    points: Rows
-    values: Rows
-    delta: Rows
-    own: Rows | None
-    scale: Rows
-    wide: Rows
-    raised: Rows
-
-
-class _Averages(NamedTuple):
-    """The server's next point `[1, dim]`, the surrogates' next length scales `[rows]`, and the mean feature weights."""
-
-    point: torch.Tensor
-    surrogate_scales: torch.Tensor
-    mean_weights: torch.Tensor
-
-
-async def _count_download(x: torch.Tensor, f: Oracle, receivers: np.ndarray) -> None:
-    """Count the cost of sending `x [1, dim]` from the server to the nodes in the mask `receivers`.
-
-    The request is a sum in which all weights are 0. The nodes then upload nothing, but receive a result of the size of
-    x. This result is not used.
-    """
-    zero_weights = torch.zeros(len(f.nodes), dtype=torch.float64)
-    await Sum(x.expand(len(f.nodes), -1), weight=zero_weights, rows=receivers)
-
-
-def _move_towards_server_gradients(g: torch.Tensor, corrections: torch.Tensor, server_gradients: torch.Tensor) -> None:
-    """Add to each row of g the multiple in [0, 1] of its correction that brings it nearest to the server's gradient."""
-    for row, correction in enumerate(corrections):
-        gamma = best_gamma(server_gradients[row] - g[row], correction)
-        g[row] += gamma * correction
-
-
-def _noise_increases(clients: Clients) -> torch.Tensor:
-    """Return how often each client has increased the noise of its model in this round, int64 `[rows]`.
-
-    A client does this whenever a fit fails because the kernel matrix is not positive definite.
-    """
-    return torch.tensor([history.n_noise_increases for history in clients.histories], dtype=torch.int64)
-
-
-def _participation_mask(f: Oracle) -> torch.Tensor:
-    """Return whether each client takes part in this round, `[1, n]`."""
-    if f.cohort is None:
-        return torch.ones((1, f.n), dtype=torch.bool)
-    takes_part = torch.zeros((1, f.n), dtype=torch.bool)
-    takes_part[0, torch.from_numpy(f.cohort)] = True
-    return takes_part
-
-
-def _state_after_round(
-    old: FZooSState,
-    clients: Clients,
-    averages: _Averages,
-    client_weights: torch.Tensor,
-    feature_scales: torch.Tensor,
-    f: Oracle,
-) -> FZooSState:
-    """Collect the results of a round in a new state. `client_weights [rows, M]` are those of the random features."""
-    stored_queries_by_node = torch.from_numpy(clients.counts)[None]  # [1, n]
-    took_part = _participation_mask(f)
-    server_minus_client_weights = (averages.mean_weights - client_weights).double()
-    keeps_client_weights = old.own is not None  # only `gamma: learned` needs them
-    total_noise_increases = old.raised + _noise_increases(clients)
-    return FZooSState(
-        x=averages.point,
-        seed=old.seed,
-        counts=stored_queries_by_node,
-        here=took_part,
-        points=clients.points,
-        values=clients.values,
-        delta=server_minus_client_weights,
-        own=client_weights.double() if keeps_client_weights else None,
-        scale=averages.surrogate_scales,
-        wide=feature_scales,
-        raised=total_noise_increases,
-    )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -248,189 +145,92 @@ class FZooS(Federated):
     server_active: NonNegativeInt = 50
     selection: Literal["trace", "random"] = "trace"
 
-    def resolve(self, setting: Setting) -> Self:
-        """Apply the preset. Raise an error for options that contradict each other."""
-        resolved = super().resolve(setting)
-        resolved._check_enough_candidates("active", "candidates")
-        resolved._check_enough_candidates("server_active", "server_candidates")
-        if resolved.gamma == "theory" and resolved.heterogeneity is None:
-            raise InputError(
-                "algorithm.heterogeneity: missing. gamma: theory needs this bound of mean_i ||grad f_i - grad F||^2. "
-                "Set it, or use another gamma"
-            )
-        if resolved.memory is not None and resolved.memory < resolved.per_round:
-            raise InputError(
-                f"algorithm.memory: got {resolved.memory}, but a round has {resolved.per_round} queries. Use at least "
-                f"{resolved.per_round}"
-            )
-        return resolved
-
-    def _check_enough_candidates(self, chosen_key: str, candidates_key: str) -> None:
-        """Raise an error if the option `chosen_key` asks for more points than `candidates_key` offers."""
-        n_chosen = field_values(self)[chosen_key]
-        n_candidates = field_values(self)[candidates_key]
-        if n_chosen > n_candidates:
-            raise InputError(f"algorithm.{chosen_key}: got {n_chosen}. Use at most {candidates_key} = {n_candidates}")
-
-    @property
-    def per_round(self) -> int:
-        """Number of queries of one client in one round, without the two that the option `safeguard` adds."""
-        n_near_client, n_near_server = self.active, self.server_active
-        after_steps = self.local_steps  # at the new point of each step
-        between_steps = n_near_client * (self.local_steps - 1)  # near that point, except after the last step
-        # The server's point itself is only queried together with points near it.
-        at_server = (1 + n_near_server) if n_near_server else 0
-        at_start = int(self.repeat_query)  # this option queries the round's starting point again
-        return after_steps + between_steps + at_server + at_start
-
-    def constants(self, setting: Setting) -> tuple[Constant, ...]:
-        """Return the function queries and the sent numbers of a client in a round.
-
-        The printed formulas only name the main terms. In them, T is `local_steps` and M is `features`.
-        """
-        n_likelihoods = N_LENGTH_SCALES if self.length_scale == "fit" else 0  # one for each candidate length scale
-        n_safeguard_values = 2 if self.safeguard else 0  # the values at the old and the new point are queried and sent
-        n_queries = self.per_round + n_safeguard_values
-        n_sent = setting.dim + self.features + n_likelihoods + n_safeguard_values
-        return (
-            Constant("queries per client and round", n_queries, "T + active (T - 1) + 1 + server_active, and repeats"),
-            Constant("numbers sent per client and round", n_sent, "dim + M, and 16 likelihoods"),
-        )
-
-    def state_metrics(self, s: FZooSState, f: Oracle) -> dict[str, torch.Tensor]:
-        """Return the number of times that a surrogate needed more noise to stay positive definite."""
-        return {"noise_raised": s.raised.double()}
-
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> FZooSState:
         """Query points around the start, and agree on the length scale of the surrogates."""
         x = await self.begin(x0, f)
-        rows = len(f.nodes)
+        rows, dim = len(f.nodes), x.shape[1]
         centre = x.double().expand(rows, -1)
-        clients = self._clients_after_first_queries(centre, f, rng)
-        surrogate_scales = await self._first_scale(centre, clients, f)
-        # Each client also approximates its surrogate by a weighted sum of M random features. These weights start at 0,
-        # so the length scale of the features has no effect yet, and 1 is only a placeholder.
-        feature_scales = torch.full_like(surrogate_scales, 1.0 if self.feature_scale is None else self.feature_scale)
+
+        points = self._random_points_around(centre, self.radius, self.initial, "initial", f, rng)
+        if not self.repeat_query:  # Otherwise, the first round queries the start itself.
+            points = torch.cat([centre[:, None], points], dim=1)
+        no_queries = centre.new_zeros((rows, 0, dim)), centre.new_zeros((rows, 0)), np.zeros(f.n, np.int64)
+        clients = Clients(f, *no_queries, n_new_queries=points.shape[1], memory=None, make_history=self._new_history)
+        clients.evaluate(points)
+
+        if self.length_scale == "fit":
+            joint_likelihoods = await Mean(self._likelihoods(clients, centre), self.weight(f))
+            scale = most_likely_scale(joint_likelihoods[0], dim)
+        elif self.length_scale == "fit_each_call":
+            scale = 1.0  # The surrogate replaces this value before every gradient.
+        else:
+            scale = self.length_scale
+        scales = torch.full((rows,), scale, dtype=torch.float64)
+
+        # The weights of the features start at 0, so their length scale has no effect yet, and 1 is a placeholder.
         zero_weights = torch.zeros((rows, self.features), dtype=torch.float64)
         return FZooSState(
             x=x,
             seed=torch.tensor([int(rng.shared("features").integers(2**62))]),
-            counts=torch.from_numpy(clients.counts)[None],  # the number of queries that each client stores
-            here=torch.ones((1, f.n), dtype=torch.bool),  # no client has missed the last round
+            counts=torch.from_numpy(clients.counts)[None],
+            here=torch.ones((1, f.n), dtype=torch.bool),
             points=clients.points,
             values=clients.values,
-            delta=zero_weights,  # the server's feature weights minus the client's
-            own=torch.zeros_like(zero_weights) if self.gamma == "learned" else None,  # the client's feature weights
-            scale=surrogate_scales,
-            wide=feature_scales,  # the length scale of the features
-            raised=torch.zeros(rows, dtype=torch.int64),  # how often a fit needed more noise to stay positive definite
+            delta=zero_weights,
+            own=torch.zeros_like(zero_weights) if self.gamma == "learned" else None,
+            scale=scales,
+            wide=torch.full_like(scales, 1.0 if self.feature_scale is None else self.feature_scale),
+            raised=torch.zeros(rows, dtype=torch.int64),
         )
-
-    def _clients_after_first_queries(self, centre: torch.Tensor, f: Oracle, rng: Draws) -> Clients:
-        """Return new clients that have queried random points around the start `centre [rows, dim]`."""
-        points = self._random_points_around(centre, self.radius, "initial", f, rng, n_points=self.initial)
-        # With `repeat_query`, the first round will query the start itself. Otherwise, that must happen here.
-        if not self.repeat_query:
-            points = torch.cat([centre[:, None], points], dim=1)
-        clients = self._clients_without_queries(centre, f, capacity=points.shape[1])
-        clients.evaluate(points)
-        return clients
-
-    def _clients_without_queries(self, centre: torch.Tensor, f: Oracle, capacity: int) -> Clients:
-        """Return one new client for each row of `centre [rows, dim]`, with room for `capacity` queries."""
-        rows, dim = centre.shape
-        no_points = centre.new_zeros((rows, 0, dim))
-        no_values = centre.new_zeros((rows, 0))
-        no_counts = np.zeros(f.n, np.int64)  # the stored queries of all clients, also of those without a row here
-        return Clients(
-            f, no_points, no_values, no_counts, n_new_queries=capacity, memory=None, make_history=self._new_history
-        )
-
-    async def _first_scale(self, centre: torch.Tensor, clients: Clients, f: Oracle) -> torch.Tensor:
-        """Return every client's first length scale `[rows]`: the jointly fitted one, the given one, or 1."""
-        rows, dim = centre.shape
-        if self.length_scale == "fit":
-            joint_likelihood = await Mean(self._likelihoods(clients, centre), self.weight(f))
-            scale = most_likely_scale(joint_likelihood[0], dim)
-        elif isinstance(self.length_scale, str):  # `fit_each_call`
-            scale = 1.0  # the surrogate replaces this value before every gradient
-        else:
-            scale = self.length_scale
-        return torch.full((rows,), scale, dtype=torch.float64)
-
-    def _clients_of_round(self, s: FZooSState, f: Oracle) -> Clients:
-        """Return the clients with their stored queries and their kernels, and with room for a round's queries."""
-        stored_queries_by_node = s.counts.squeeze(0).numpy()  # from the shared row `[1, n]` to `[n]`
-        clients = Clients(
-            f,
-            s.points,
-            s.values,
-            stored_queries_by_node,
-            n_new_queries=self.per_round,
-            memory=self.memory,
-            make_history=self._new_history,
-        )
-        for row, history in enumerate(clients.histories):
-            length_scale = float(s.scale[row])
-            history.kernel = Kernel(self.kernel, length_scale)
-        return clients
 
     async def round(self, s: FZooSState, k: int, f: Oracle, rng: Draws) -> FZooSState:
         """Run the local steps, then average the clients' points and the feature weights of their surrogates."""
-        await self._count_download_of_returning_clients(s, f)
-        clients = self._clients_of_round(s, f)
+        rows = len(f.nodes)
+        # Clients that missed the last round download x. In a sum with the weights 0, they upload nothing, but receive
+        # a result of its size. The engine sends nothing to those in the mask that are not sampled.
+        missed_last_round = ~s.here[0].numpy()
+        if f.cohort is not None and missed_last_round[f.cohort].any():
+            await Sum(s.x.expand(rows, -1), weight=torch.zeros(rows, dtype=torch.float64), rows=missed_last_round)
+
+        stored = s.points, s.values, s.counts[0].numpy()
+        clients = Clients(f, *stored, n_new_queries=self.per_round, memory=self.memory, make_history=self._new_history)
+        for row, history in enumerate(clients.histories):
+            history.kernel = Kernel(self.kernel, float(s.scale[row]))
         x = self._local_steps(s, k, clients, f, rng)
+
         if self.server_active == 0:
-            averages, weights, feature_scales = await self._average_in_one_exchange(x, s, clients, f)
+            # One message has the point and the weights, which are fitted near that point.
+            weights, feature_scales = self._fit_feature_weights(x, s, s.scale, clients)
+            point, scales, mean_weights = await self._average(x, weights, s, clients, f)
         else:
-            # The weights depend on `server_active` queries near the mean point, so the points are averaged first.
-            averages, weights, feature_scales = await self._average_in_two_exchanges(x, s, clients, f, rng)
-        return _state_after_round(s, clients, averages, weights, feature_scales, f)
+            # The weights depend on queries near the mean point, so they need a second exchange.
+            point, scales, _ = await self._average(x, x[:, :0], s, clients, f)
+            centre = point.double().expand(rows, -1)
+            half_drift = 0.5 * (centre - x).abs().mean(dim=1)[:, None]
+            radius = torch.where(half_drift > 0.0, half_drift, self.radius)  # A single client has no drift.
+            nearby = self._points_to_query(
+                centre, radius, self.server_active, self.server_candidates, "server candidates", clients, f, rng
+            )
+            clients.evaluate(torch.cat([centre[:, None], nearby], dim=1))
+            weights, feature_scales = self._fit_feature_weights(centre, s, scales, clients)
+            mean_weights = await self.mean(weights, f)
 
-    async def _average_in_one_exchange(
-        self, x: torch.Tensor, s: FZooSState, clients: Clients, f: Oracle
-    ) -> tuple[_Averages, torch.Tensor, torch.Tensor]:
-        """Fit each client's feature weights near its point x. Then average points and weights, sent in one message.
-
-        The features get the length scales of the surrogates, `s.scale`, unless the option `feature_scale` sets another.
-
-        Returns:
-            The server's averages, the clients' feature weights `[rows, M]`, and the length scales of their features.
-        """
-        feature_weights, feature_scales = self._fit_feature_weights(x, s, s.scale, clients)
-        averages = await self._average(x, feature_weights, s, clients, f)
-        return averages, feature_weights, feature_scales
-
-    async def _average_in_two_exchanges(
-        self, x: torch.Tensor, s: FZooSState, clients: Clients, f: Oracle, rng: Draws
-    ) -> tuple[_Averages, torch.Tensor, torch.Tensor]:
-        """Average the clients' points x. Then query around the mean, fit the feature weights there, and average them.
-
-        Returns:
-            The server's averages, the clients' feature weights `[rows, M]`, and the length scales of their features.
-        """
-        # The first exchange is for the points. `_average` also takes feature weights, so it gets an empty array.
-        no_weights = x[:, :0]
-        averages = await self._average(x, no_weights, s, clients, f)
-
-        # Each client stores queries around the new point, which the fit then uses. Its own x sets their radius.
-        server_point = averages.point.double().expand(len(x), -1)
-        clients.evaluate(self._queries_around_server(server_point, x, clients, f, rng))
-        feature_weights, feature_scales = self._fit_feature_weights(server_point, s, averages.surrogate_scales, clients)
-
-        # The second exchange is for the feature weights.
-        mean_weights = await self.mean(feature_weights, f)
-        return averages._replace(mean_weights=mean_weights), feature_weights, feature_scales
-
-    async def _count_download_of_returning_clients(self, s: FZooSState, f: Oracle) -> None:
-        """Count the download of x for participating clients that missed the last round and therefore do not know x."""
-        if f.cohort is None:  # all clients take part
-            return
-        took_part_in_last_round = s.here.squeeze(0).numpy()  # a mask `[n]` of all clients
-        missed_last_round = ~took_part_in_last_round
-        if missed_last_round[f.cohort].any():
-            # The mask may include clients that are not sampled in this round. The engine sends them nothing.
-            await _count_download(s.x, f, receivers=missed_last_round)
+        took_part = torch.zeros((1, f.n), dtype=torch.bool)
+        took_part[0, slice(None) if f.cohort is None else torch.from_numpy(f.cohort)] = True
+        noise_increases = [history.n_noise_increases for history in clients.histories]
+        return FZooSState(
+            x=point,
+            seed=s.seed,
+            counts=torch.from_numpy(clients.counts)[None],
+            here=took_part,
+            points=clients.points,
+            values=clients.values,
+            delta=(mean_weights - weights).double(),
+            own=None if s.own is None else weights.double(),
+            scale=scales,
+            wide=feature_scales,
+            raised=s.raised + torch.tensor(noise_increases, dtype=torch.int64),
+        )
 
     def _local_steps(self, s: FZooSState, k: int, clients: Clients, f: Oracle, rng: Draws) -> torch.Tensor:
         """Return the clients' points after the local steps along their surrogates' gradients, `[rows, dim]` float64.
@@ -441,28 +241,21 @@ class FZooS(Federated):
         moments = self.optimiser.start(x)
         if self.repeat_query:
             clients.evaluate(x[:, None])
-        is_corrected = k > 0 and self.gamma != 0.0  # the correction needs the weights of an earlier round
-        random_features = self._random_features(s, x.shape[1]) if is_corrected else None
+        is_corrected = k > 0 and self.gamma != 0.0  # The correction needs the weights of an earlier round.
+        random_features = self._random_features(s) if is_corrected else None
         for t in range(self.local_steps):
             g = self._surrogate_gradients(x, clients)
             if random_features is not None:
                 self._add_corrections(g, s, t, x, clients, random_features)
             x, moments = self.optimiser(x, g, moments, t)
             if self.clip:
-                x = f.inside(x)  # the projection onto the problem's box
+                x = f.inside(x)
             clients.evaluate(x[:, None])
-            is_last_step = t + 1 == self.local_steps
-            if self.active > 0 and not is_last_step:
-                self._evaluate_around_clients(x, t, clients, f, rng)
+            if self.active > 0 and t + 1 < self.local_steps:
+                purpose = f"candidates {t}"
+                nearby = self._points_to_query(x, self.radius, self.active, self.candidates, purpose, clients, f, rng)
+                clients.evaluate(nearby)
         return x
-
-    def _evaluate_around_clients(self, x: torch.Tensor, t: int, clients: Clients, f: Oracle, rng: Draws) -> None:
-        """Let every client evaluate its function at `active` further points near its point x, after local step t."""
-        stream_name = f"candidates {t}"  # each local step has its own stream of random numbers
-        nearby_points = self._points_to_query(
-            x, self.radius, stream_name, clients, f, rng, n_chosen=self.active, n_candidates=self.candidates
-        )
-        clients.evaluate(nearby_points)
 
     def _surrogate_gradients(self, x: torch.Tensor, clients: Clients) -> torch.Tensor:
         """Return the gradient of each client's surrogate at its row of `x [rows, dim]`."""
@@ -485,18 +278,16 @@ class FZooS(Federated):
 
         With `gamma: learned`, each client picks the gamma in [0, 1] that brings g nearest to the server's gradient.
         """
-        feature_scales = s.wide  # the length scales with which the weights were fitted
-        server_minus_client_weights = s.delta
-        corrections = random_features.gradients(x, feature_scales, server_minus_client_weights)
+        corrections = random_features.gradients(x, s.wide, s.delta)
         if self.gamma == "learned":
-            client_weights = s.own
-            assert client_weights is not None
-            server_gradients = corrections + random_features.gradients(x, feature_scales, client_weights)
-            _move_towards_server_gradients(g, corrections, server_gradients)
-            return
-        n_clients = s.counts.shape[1]  # `counts` has a column for every client, also for those of other blocks
-        for row, history in enumerate(clients.histories):
-            g[row] += self._prescribed_gamma(t, history, x[row], n_clients) * corrections[row]
+            assert s.own is not None
+            server_gradients = corrections + random_features.gradients(x, s.wide, s.own)
+            for row, correction in enumerate(corrections):
+                g[row] += best_gamma(server_gradients[row] - g[row], correction) * correction
+        else:
+            n_clients = s.counts.shape[1]
+            for row, history in enumerate(clients.histories):
+                g[row] += self._prescribed_gamma(t, history, x[row], n_clients) * corrections[row]
 
     def _prescribed_gamma(self, t: int, history: History, x: torch.Tensor, n_clients: int) -> float:
         """Return the factor of a client's correction at local step t (from 0), for any `gamma` except `learned`."""
@@ -509,28 +300,18 @@ class FZooS(Federated):
         return float(self.gamma)
 
     async def _average(
-        self, x: torch.Tensor, feature_weights: torch.Tensor, s: FZooSState, clients: Clients, f: Oracle
-    ) -> _Averages:
-        """Return the server's new point, the surrogates' next length scales, and the mean feature weights.
+        self, x: torch.Tensor, weights: torch.Tensor, s: FZooSState, clients: Clients, f: Oracle
+    ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+        """Return the server's new point, the surrogates' next length scales `[rows]`, and the mean feature weights.
 
-        One exchange averages the clients' points, feature weights, and likelihoods of candidate length scales. The mean
-        likelihoods select the next scales.
+        One exchange averages the clients' points, feature weights, and likelihoods of candidate length scales.
         """
-        likelihoods = self._likelihoods(clients, x)
-        parts = tuple(part.to(s.x.dtype) for part in (x, feature_weights, likelihoods))
-        only_x_is_model = (True, False, False)
-        mean_point, mean_weights, mean_likelihoods = await Mean(parts, self.weight(f), models=only_x_is_model)
-        surrogate_scales = self._next_scales(s.scale, mean_likelihoods, dim=x.shape[1])
-        # With the option `safeguard`, the old point stays unless the clients' values are lower at the new one.
-        point = await self.guarded(mean_point.clone(), s.x, f)
-        return _Averages(point, surrogate_scales, mean_weights)
-
-    def _next_scales(self, old_scales: torch.Tensor, joint_likelihoods: torch.Tensor, dim: int) -> torch.Tensor:
-        """Return the clients' length scales: the most likely one with `length_scale: fit`, otherwise the old ones."""
-        if self.length_scale != "fit":
-            return old_scales
-        scale = most_likely_scale(joint_likelihoods[0].double(), dim)
-        return torch.full_like(old_scales, scale)
+        parts = tuple(part.to(s.x.dtype) for part in (x, weights, self._likelihoods(clients, x)))
+        mean_point, mean_weights, likelihoods = await Mean(parts, self.weight(f), models=(True, False, False))
+        scales = s.scale
+        if self.length_scale == "fit":
+            scales = torch.full_like(scales, most_likely_scale(likelihoods[0].double(), x.shape[1]))
+        return await self.guarded(mean_point.clone(), s.x, f), scales, mean_weights
 
     def _likelihoods(self, clients: Clients, x: torch.Tensor) -> torch.Tensor:
         """Return each client's likelihoods of the candidate length scales near its point, `[rows, N_LENGTH_SCALES]`.
@@ -543,64 +324,6 @@ class FZooS(Federated):
         result_template = torch.zeros((len(x), N_LENGTH_SCALES), dtype=torch.float64)
         return clients.per_row(lambda row, history: history.likelihoods(self.kernel, x[row]), result_template)
 
-    def _queries_around_server(
-        self, centre: torch.Tensor, x: torch.Tensor, clients: Clients, f: Oracle, rng: Draws
-    ) -> torch.Tensor:
-        """Return the server's point and some points nearby for each client, `[rows, 1 + server_active, dim]`.
-
-        `centre [rows, dim]` has the server's point in every row, and x has the clients' points. A client's drift is the
-        mean of `|x - centre|` over the coordinates. It samples within half of that distance.
-        """
-        half_drift = 0.5 * (centre - x).abs().mean(dim=1)[:, None]
-        radius = torch.where(half_drift > 0.0, half_drift, self.radius)  # a single client has no drift
-        nearby_points = self._points_to_query(
-            centre,
-            radius,
-            "server candidates",  # the name of the stream of random numbers
-            clients,
-            f,
-            rng,
-            n_chosen=self.server_active,
-            n_candidates=self.server_candidates,
-        )
-        return torch.cat([centre[:, None], nearby_points], dim=1)
-
-    def _points_to_query(
-        self,
-        centre: torch.Tensor,
-        radius: torch.Tensor | float,
-        purpose: str,
-        clients: Clients,
-        f: Oracle,
-        rng: Draws,
-        *,
-        n_chosen: int,
-        n_candidates: int,
-    ) -> torch.Tensor:
-        """Return the points `[rows, n_chosen, dim]` that the clients should query within `radius` of their centres.
-
-        By default, each client samples `n_candidates` points, and chooses those at which its surrogate is most
-        uncertain. `purpose` names the random numbers.
-        """
-        if self.selection == "random":
-            return self._random_points_around(centre, radius, purpose, f, rng, n_points=n_chosen)
-        candidates = self._random_points_around(centre, radius, purpose, f, rng, n_points=n_candidates)
-        return clients.most_uncertain(centre, candidates, n_chosen)
-
-    def _random_points_around(
-        self, centre: torch.Tensor, radius: torch.Tensor | float, purpose: str, f: Oracle, rng: Draws, *, n_points: int
-    ) -> torch.Tensor:
-        """Return uniformly random points `[rows, n_points, dim]` in the cubes around `centre [rows, dim]`.
-
-        `radius` is half the width of a cube: one number, or `[rows, 1]`. `purpose` names the random numbers. With the
-        option `clip`, the points are projected onto the problem's box.
-        """
-        rows, dim = centre.shape
-        uniform = rng.uniform(purpose, n_points * dim, dtype=torch.float64)  # [rows, n_points * dim], between 0 and 1
-        offsets = (2.0 * uniform - 1.0) * radius
-        points = centre[:, None] + offsets.view(rows, n_points, dim)
-        return f.inside(points) if self.clip else points
-
     def _fit_feature_weights(
         self, centre: torch.Tensor, s: FZooSState, surrogate_scales: torch.Tensor, clients: Clients
     ) -> tuple[torch.Tensor, torch.Tensor]:
@@ -608,36 +331,132 @@ class FZooS(Federated):
 
         The features have the length scales of the surrogates, unless the option `feature_scale` sets one for all.
         """
-        if self.feature_scale is None:
-            feature_scales = surrogate_scales
-        else:
-            feature_scales = torch.full_like(surrogate_scales, self.feature_scale)
-        random_features = self._random_features(s, centre.shape[1])
+        scales = surrogate_scales
+        if self.feature_scale is not None:
+            scales = torch.full_like(surrogate_scales, self.feature_scale)
+        random_features = self._random_features(s)
 
-        def fit_client(row: int, history: History) -> torch.Tensor:
-            return self._fit_weights_of_client(random_features, history, centre[row], float(feature_scales[row]))
+        def fit(row: int, history: History) -> torch.Tensor:
+            # The fit uses values that are scaled to [0, 1]. It adds noise until its matrix is positive definite.
+            points, unit_values, value_range, noise = history.normalised(centre[row], self.feature_window)
+            if self.feature_noise is not None:
+                noise = self.feature_noise
+            unit_weights, n_noise_increases = random_features.weights(points, unit_values, float(scales[row]), noise)
+            history.n_noise_increases += n_noise_increases
+            return unit_weights * value_range
 
-        template = s.delta  # only gives the shape and the type of the result
-        weights = clients.per_row(fit_client, like=template)
-        return weights.to(s.x.dtype), feature_scales
+        return clients.per_row(fit, like=s.delta).to(s.x.dtype), scales
 
-    def _fit_weights_of_client(
-        self, random_features: Features, history: History, centre: torch.Tensor, length_scale: float
+    def _points_to_query(
+        self,
+        centre: torch.Tensor,
+        radius: torch.Tensor | float,
+        n_chosen: int,
+        n_candidates: int,
+        purpose: str,
+        clients: Clients,
+        f: Oracle,
+        rng: Draws,
     ) -> torch.Tensor:
-        """Return the feature weights `[M]` that fit one client's queries near `centre`.
+        """Return the points `[rows, n_chosen, dim]` that the clients should query within `radius` of their centres."""
+        if self.selection == "random":
+            return self._random_points_around(centre, radius, n_chosen, purpose, f, rng)
+        candidates = self._random_points_around(centre, radius, n_candidates, purpose, f, rng)
+        return clients.most_uncertain(centre, candidates, n_chosen)
 
-        The fit uses values that are scaled to [0, 1]. It increases the noise until its matrix is positive definite, and
-        `history.n_noise_increases` counts these increases.
+    def _random_points_around(
+        self, centre: torch.Tensor, radius: torch.Tensor | float, n_points: int, purpose: str, f: Oracle, rng: Draws
+    ) -> torch.Tensor:
+        """Return uniformly random points `[rows, n_points, dim]` in the cubes around `centre [rows, dim]`.
+
+        `radius` is half the width of a cube: one number, or `[rows, 1]`. `purpose` names the random numbers.
         """
-        points, unit_values, value_range, noise = history.normalised(centre, self.feature_window)
-        if self.feature_noise is not None:
-            noise = self.feature_noise
-        unit_weights, n_noise_increases = random_features.weights(points, unit_values, length_scale, noise)
-        history.n_noise_increases += n_noise_increases
-        return unit_weights * value_range
+        rows, dim = centre.shape
+        offsets = (2.0 * rng.uniform(purpose, n_points * dim, dtype=torch.float64) - 1.0) * radius
+        points = centre[:, None] + offsets.view(rows, n_points, dim)
+        return f.inside(points) if self.clip else points
 
-    def _random_features(self, s: FZooSState, dim: int) -> Features:
-        return features(self.feature_kernel or self.kernel, self.features, dim, int(s.seed))
+    def _random_features(self, s: FZooSState) -> Features:
+        return features(self.feature_kernel or self.kernel, self.features, s.x.shape[1], int(s.seed))
 
     def _new_history(self, points: torch.Tensor, values: torch.Tensor, count: int) -> History:
         return History(points, values, count, self.window, self.noise, self.noise_level)
+
+    def resolve(self, setting: Setting) -> Self:
+        """Apply the preset. Raise an error for options that contradict each other."""
+        resolved = super().resolve(setting)
+        values = field_values(resolved)
+        for chosen, candidates in ("active", "candidates"), ("server_active", "server_candidates"):
+            if values[chosen] > values[candidates]:
+                raise InputError(
+                    f"algorithm.{chosen}: got {values[chosen]}. Use at most {candidates} = {values[candidates]}"
+                )
+        if resolved.gamma == "theory" and resolved.heterogeneity is None:
+            raise InputError(
+                "algorithm.heterogeneity: missing. gamma: theory needs this bound of mean_i ||grad f_i - grad F||^2. "
+                "Set it, or use another gamma"
+            )
+        if resolved.memory is not None and resolved.memory < resolved.per_round:
+            raise InputError(
+                f"algorithm.memory: got {resolved.memory}, but a round has {resolved.per_round} queries. Use at least "
+                f"{resolved.per_round}"
+            )
+        return resolved
+
+    @property
+    def per_round(self) -> int:
+        """Number of queries of one client in one round, without the two that the option `safeguard` adds."""
+        in_local_steps = self.local_steps + self.active * (self.local_steps - 1)
+        # The server's point itself is only queried together with points near it.
+        at_server = 1 + self.server_active if self.server_active else 0
+        return in_local_steps + at_server + int(self.repeat_query)
+
+    def constants(self, setting: Setting) -> tuple[Constant, ...]:
+        """Return the function queries and the sent numbers of a client in a round.
+
+        The printed formulas only name the main terms. In them, T is `local_steps` and M is `features`.
+        """
+        n_likelihoods = N_LENGTH_SCALES if self.length_scale == "fit" else 0  # one for each candidate length scale
+        n_safeguard_values = 2 if self.safeguard else 0  # the values at the old and the new point are queried and sent
+        n_queries = self.per_round + n_safeguard_values
+        n_sent = setting.dim + self.features + n_likelihoods + n_safeguard_values
+        return (
+            Constant("queries per client and round", n_queries, "T + active (T - 1) + 1 + server_active, and repeats"),
+            Constant("numbers sent per client and round", n_sent, "dim + M, and 16 likelihoods"),
+        )
+
+    def state_metrics(self, s: FZooSState, f: Oracle) -> dict[str, torch.Tensor]:
+        """Return the number of times that a surrogate needed more noise to stay positive definite."""
+        return {"noise_raised": s.raised.double()}
+
+
+@dataclass
+class FZooSState:
+    """State of the server and the clients between rounds.
+
+    Attributes:
+        x: the server's point `[1, dim]`.
+        seed: seed of the random features.
+        counts: number of queries that each client stores, int64 `[1, n]`.
+        here: clients that participated in the last round, `[1, n]`.
+        points: every client's queries `[rows, kept, dim]`, oldest first, padded with 0.
+        values: function values of these queries, `[rows, kept]`.
+        delta: the server's mean weights minus the client's own weights in its last round, `[rows, M]`.
+        own: the client's own weights, if `gamma: learned` needs them.
+        scale: length scale of each client's surrogate, `[rows]`.
+        wide: length scale of `delta`, `[rows]`.
+        raised: number of times that the noise of a surrogate was multiplied by ten to keep it positive definite, int64
+            `[rows]`.
+    """
+
+    x: Shared
+    seed: Shared
+    counts: Shared
+    here: Shared
+    points: Rows
+    values: Rows
+    delta: Rows
+    own: Rows | None
+    scale: Rows
+    wide: Rows
+    raised: Rows
