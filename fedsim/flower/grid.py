@@ -18,77 +18,6 @@ MAX_NODE_QUERIES = 3
 PAUSE_SECONDS = 0.5  # seconds between two questions of an app that waits
 
 
-class Abandoned(BaseException):
-    """The run has ended before the app. It is no `Exception`, so that strategies do not take it for a failed client."""
-
-
-@dataclass(frozen=True)
-class Exchange:
-    """Messages that the server sends at the same time, and whose replies it waits for.
-
-    Attributes:
-        round: number of the round, from 1. Before the first training, it is 0.
-        app_round: the app's own number of this round, for its metrics.
-        calls: the messages.
-        sizes: length of each message's content in bytes.
-        trains: whether any of the messages asks for training.
-        timeouts: seconds that the app waits for each reply.
-        request_hash: hash of these and all earlier messages.
-        n_started_strategies: number of times that the app has started a strategy so far.
-        is_sent_with_previous: whether the messages were sent together with those of the exchange before, to the same
-            clients.
-        is_polled: whether the app asks for the replies later, and could use each one as soon as it arrives.
-    """
-
-    round: int
-    app_round: int
-    calls: Sequence[Call]
-    sizes: Sequence[int]
-    trains: bool
-    timeouts: Sequence[float]
-    request_hash: str
-    n_started_strategies: int = 0
-    is_sent_with_previous: bool = False
-    is_polled: bool = False
-
-
-class _Outgoing(NamedTuple):
-    """A message, and the seconds that the app waits for its reply."""
-
-    message: Any
-    timeout: float
-
-    @classmethod
-    def of(cls, message: Any, timeout: float | None) -> _Outgoing:
-        ttl = message.metadata.ttl
-        return cls(message, ttl if timeout is None else min(timeout, ttl))
-
-
-def _round_label(message: Any) -> str:
-    """Return the app's own number of a message's round as a text, or an empty text if the message has none.
-
-    Apps put this number into the message's group id, or else into its configuration as `server-round`.
-    """
-    configs = message.content.config_records.values()
-    configured_rounds = (config["server-round"] for config in configs if "server-round" in config)
-    return str(message.metadata.group_id or next(configured_rounds, ""))
-
-
-def _waves(messages: Sequence[Any]) -> list[list[Any]]:
-    """Return a list with the first message of each client, one with the second message of each, and so on.
-
-    A client answers its messages one after another, since each may change its state. Different clients work at the
-    same time.
-    """
-    waves: dict[int, list[Any]] = {}
-    n_earlier: Counter[int] = Counter()
-    for message in messages:
-        node = message.message.metadata.dst_node_id
-        waves.setdefault(n_earlier[node], []).append(message)
-        n_earlier[node] += 1
-    return list(waves.values())
-
-
 class SimulatedGrid(internals.Grid):
     """Sends messages to simulated clients. Replies come at once, in the order of the messages.
 
@@ -104,18 +33,16 @@ class SimulatedGrid(internals.Grid):
     """
 
     def __init__(self, clients: int, answer: Callable[[Exchange], Sequence[Reply]], results: Sequence[Any]) -> None:
-        """Set up the grid before the app's first message. The class docstring describes the arguments."""
         self._answer = answer
-
-        # The app's strategies. Whenever one starts, the object that collects its metrics is appended to this list.
         self._strategy_results = results
         self._n_started_strategies = 0  # as counted when the app last sent a message
 
-        # The clients. Flower's node ids start at `FIRST_NODE_ID`.
+        # The clients.
         self._client_by_node_id = {FIRST_NODE_ID + client: client for client in range(clients)}
         self._states = [internals.packed(internals.RecordDict())] * clients
         self._n_received = [0] * clients
-        # For each client, such as {"train": 0, "evaluate": 1}: the index of its first message of each kind.
+        # A new process must repeat a client's first call of each kind, in which the app may load data. That call's
+        # position among the client's messages determines its seed, as in {"train": 0, "evaluate": 1}.
         self._first_position_by_kind: list[dict[str, int]] = [{} for _ in range(clients)]
 
         # The progress of the run.
@@ -131,17 +58,14 @@ class SimulatedGrid(internals.Grid):
 
         # Messages of several threads that are sent as one exchange.
         self._batch_condition = threading.Condition()
-        self._batch_size = 0
-        self._batch = []
-        self._batch_replies = {}
+        self.expect_batch(0)
 
-        # Two hashes of the messages and replies.
-        self._full_hash = hashlib.sha256()  # covers all of them
-        self.result_hash = hashlib.sha256()  # for the run's digest; omits secure aggregation, whose keys are random
+        self._full_hash = hashlib.sha256()
+        self.result_hash = hashlib.sha256()
+        self.averages: dict[str, float] = {}
+        self.has_result_by_kind: dict[str, bool] = {}
 
-        # Summaries of the clients' replies.
-        self.averages: dict[str, float] = {}  # the latest metrics of the clients, by column name
-        self.has_result_by_kind: dict[str, bool] = {}  # by type of message: whether any client has succeeded
+    # The interface of Flower
 
     def set_run(self, run: Any) -> None:
         """Do nothing; there is a single run."""
@@ -192,173 +116,124 @@ class SimulatedGrid(internals.Grid):
         into a batch.
         """
         sent = [_Outgoing.of(message, timeout) for message in messages]
-        is_collecting_batch = bool(self._batch_size)
-        if is_collecting_batch:
-            return self._send_in_batch(sent)
-        return self._exchange(sent)
+        if not self._batch_size:
+            return self._exchange(sent)
+
+        # The thread that completes the batch sends it in the order of the nodes, and wakes the other threads.
+        with self._batch_condition:
+            self._batch += sent
+            if len(self._batch) == self._batch_size:
+                try:
+                    batch = sorted(self._batch, key=lambda outgoing: outgoing.node)
+                    self._batch_replies = {reply.metadata.src_node_id: reply for reply in self._exchange(batch)}
+                finally:
+                    self._batch_size = 0
+                    self._batch_condition.notify_all()
+            else:
+                self._batch_condition.wait_for(lambda: self._batch_size == 0)
+        return [self._batch_replies[outgoing.node] for outgoing in sent if outgoing.node in self._batch_replies]
 
     def expect_batch(self, count: int) -> None:
         """Treat the next `count` messages, each from a separate thread, as one exchange."""
         self._batch_size = count
-        self._batch = []
-        self._batch_replies = {}
+        self._batch: list[_Outgoing] = []
+        self._batch_replies: dict[int, Any] = {}
 
-    def _send_in_batch(self, messages: list[Any]) -> list[Any]:
-        """Add one thread's messages to the batch, wait until the batch has been sent, and return this thread's replies.
+    # The way of a message
 
-        `expect_batch` has set the number of messages that complete the batch.
-        """
-        with self._batch_condition:
-            self._batch += messages
-            is_batch_complete = len(self._batch) == self._batch_size
-            if is_batch_complete:
-                self._flush_batch()
-            else:
-                # The thread that completes the batch sends it, and then resets the size to 0.
-                self._batch_condition.wait_for(lambda: self._batch_size == 0)
-        nodes = [message.metadata.dst_node_id for message, _ in messages]
-        return [self._batch_replies[node] for node in nodes if node in self._batch_replies]
-
-    def _flush_batch(self) -> None:
-        """Send the gathered messages in the order of their nodes, and wake the threads that wait for the replies."""
-        batch = sorted(self._batch, key=lambda outgoing: outgoing.message.metadata.dst_node_id)
-        try:
-            replies = self._exchange(batch)
-            self._batch_replies = {reply.metadata.src_node_id: reply for reply in replies}
-        finally:
-            self._batch_size = 0
-            self._batch_condition.notify_all()
-
-    def _exchange(self, outgoing: list[_Outgoing], is_polled: bool = False) -> list[Any]:
-        """Send messages to clients, and return their replies in the same order, without those that come too late.
-
-        The messages go out in waves, each with at most one message for each client. `is_polled` says that the app
-        fetches the replies later instead of waiting for them.
-        """
-        if not outgoing:
+    def _exchange(self, sent: list[_Outgoing], is_polled: bool = False) -> list[Any]:
+        """Send messages to clients, and return their replies in the same order, without those that come too late."""
+        if not sent:
             return []
-        messages = [message for message, _ in outgoing]
         self._n_node_queries = 0  # An app that sends messages is not waiting for more clients.
-        has_new_strategy = self._update_strategy_count()
-        self._start_round_if_new(messages[0], has_new_strategy)
+        self._start_round_if_new(sent[0].message)
+
         replies = {}
-        for number, wave in enumerate(_waves(outgoing)):
-            replies |= self._send_wave(wave, is_sent_with_previous=number > 0, is_polled=is_polled)
-        identifiers = [message.metadata.message_id for message in messages]
+        for number, wave in enumerate(_waves(sent)):
+            messages = [outgoing.message for outgoing in wave]
+            calls, sizes = zip(*(self._call(message, place) for place, message in enumerate(messages)), strict=True)
+            exchange = Exchange(
+                round=self._round,
+                app_round=int(self._app_round_label) if self._app_round_label.isdigit() else self._round,
+                calls=calls,
+                sizes=sizes,
+                trains=any(call.kind.startswith("train") for call in calls),
+                timeouts=[outgoing.timeout for outgoing in wave],
+                request_hash=self._full_hash.hexdigest(),
+                n_started_strategies=self._n_started_strategies,
+                is_sent_with_previous=number > 0,
+                is_polled=is_polled,
+            )
+            self._n_exchanges += 1
+            replies |= self._accept_replies(messages, calls, self._answer(exchange))
+        identifiers = [outgoing.message.metadata.message_id for outgoing in sent]
         return [replies[identifier] for identifier in identifiers if identifier in replies]
 
-    def _send_wave(self, outgoing: list[_Outgoing], is_sent_with_previous: bool, is_polled: bool) -> dict[str, Any]:
-        """Send at most one message to each client, and return the replies that come in time, by the id of the message.
+    def _start_round_if_new(self, message: Any) -> None:
+        """Start a new round if the message is the first of one.
 
-        Args:
-            is_sent_with_previous: whether these messages are a later part of one list that the app has sent. Such a
-                list is split if it has several messages for one client.
-            is_polled: whether the app fetches the replies later instead of waiting for them.
+        Strategies label their messages with the number of the round, in the group id or else in the configuration. A
+        new strategy counts from 1 again, so its first message starts a round even if the label is unchanged. Without a
+        label, every training starts a round.
         """
-        messages = [message for message, _ in outgoing]
-        calls, sizes = self._address_and_hash(messages)
-        exchange = Exchange(
-            round=self._round,
-            app_round=self._round_as_the_app_counts(),
-            calls=calls,
-            sizes=sizes,
-            trains=any(call.kind.startswith("train") for call in calls),
-            timeouts=[timeout for _, timeout in outgoing],
-            request_hash=self._full_hash.hexdigest(),
-            n_started_strategies=self._n_started_strategies,
-            is_sent_with_previous=is_sent_with_previous,
-            is_polled=is_polled,
-        )
-        self._n_exchanges += 1
-        replies = self._accept_replies(messages, calls, self._answer(exchange))
-        self._update_averages(messages, replies)
-        return replies
+        has_new_strategy = len(self._strategy_results) > self._n_started_strategies
+        self._n_started_strategies = len(self._strategy_results)
+        configs = message.content.config_records.values()
+        configured_rounds = (config["server-round"] for config in configs if "server-round" in config)
+        label = str(message.metadata.group_id or next(configured_rounds, ""))
+        if label:
+            starts_round = label != self._app_round_label or has_new_strategy
+        else:
+            starts_round = message.metadata.message_type.startswith("train")
+        if starts_round:
+            self._round += 1
+            self._app_round_label = label
 
-    def _round_as_the_app_counts(self) -> int:
-        """Return the number under which the app files this round's metrics, or fedsim's if it gives none."""
-        return int(self._app_round_label) if self._app_round_label.isdigit() else self._round
+    def _call(self, message: Any, place: int) -> tuple[Call, int]:
+        """Give a message its id, and hash it. Return the call that delivers it, and the bytes of its content."""
+        internals.address(message, message_id=f"{self._n_exchanges}.{place}")
+        node, kind = message.metadata.dst_node_id, message.metadata.message_type
+        if node not in self._client_by_node_id:
+            raise ValueError(f"there is no node {node}. grid.get_node_ids() returns the nodes")
+        client = self._client_by_node_id[node]
+        content = internals.packed(message.content)
+        self._add_to_hashes(f"{client} {kind}", message, content)
 
-    def _address_and_hash(self, messages: list[Any]) -> tuple[list[Call], list[int]]:
-        """Give each message an id, and add it to the run's hashes.
-
-        Return the calls that deliver the messages, and the sizes of their contents in bytes.
-        """
-        calls = []
-        sizes = []
-        for number, message in enumerate(messages):
-            internals.address(message, message_id=f"{self._n_exchanges}.{number}")
-            client = self._recipient_of(message)
-            kind = message.metadata.message_type
-            content_bytes = internals.packed(message.content)
-            self._add_to_hashes(f"{client} {kind}", message, content_bytes)
-            calls.append(self._next_call_of(client, kind, message))
-            sizes.append(len(content_bytes))
-        return calls, sizes
-
-    def _next_call_of(self, client: int, kind: str, message: Any) -> Call:
-        """Return the call that delivers a message to a client, and count the message as received."""
-        n_earlier_messages = self._n_received[client]
-        # A new process must repeat the client's first call of each kind, in which the app may load data. It needs that
-        # call's position among the client's messages (0, 1, 2, ...), because the position determines the seed.
-        if kind not in self._first_position_by_kind[client]:
-            self._first_position_by_kind[client][kind] = n_earlier_messages
+        self._first_position_by_kind[client].setdefault(kind, self._n_received[client])
         call = Call(
             client=client,
             kind=kind,
-            n_earlier_messages=n_earlier_messages,
+            n_earlier_messages=self._n_received[client],
             first_position_by_kind=self._first_position_by_kind[client],
-            message=internals.encoded(message),  # the content with its metadata
+            message=internals.encoded(message),
             state=self._states[client],
         )
         self._n_received[client] += 1
-        return call
+        return call, len(content)
 
-    def _accept_replies(self, requests: list[Any], calls: Sequence[Call], replies: Sequence[Reply]) -> dict[str, Any]:
-        """Store the clients' new states, and hash their replies. Return the replies that are not late, by request id.
+    def _accept_replies(self, messages: list[Any], calls: Sequence[Call], replies: Sequence[Reply]) -> dict[str, Any]:
+        """Store the clients' new states, hash their replies, and average their metrics.
 
-        The three lists have one entry for each client: Flower's message, the call that delivered it, and the encoded
-        reply. The returned replies are decoded, as the app expects them.
+        Return the decoded replies that are not late, by the id of the message.
         """
         punctual = {}
-        for call, request, reply in zip(calls, requests, replies, strict=True):
+        results_by_kind: dict[str, list[Any]] = {}
+        for message, call, reply in zip(messages, calls, replies, strict=True):
             self._states[call.client] = reply.state
-            decoded_reply = internals.decoded(reply.message)
-            self._note_success(call.kind, has_result=decoded_reply.has_content())
-            self._hash_reply(request, reply, decoded_reply)
-            if not reply.late:
-                punctual[request.metadata.message_id] = decoded_reply
+            decoded = internals.decoded(reply.message)
+            has_result = decoded.has_content()
+            kind = call.kind.partition(".")[0]  # "train.finetune" counts as "train".
+            self.has_result_by_kind[kind] = self.has_result_by_kind.get(kind, False) or has_result
+            if reply.late:
+                self._add_to_hashes("late", message, b"")
+                continue
+            self._add_to_hashes(reply.error, message, internals.packed(decoded.content) if has_result else b"")
+            punctual[message.metadata.message_id] = decoded
+            if has_result and kind in ("train", "evaluate"):
+                results_by_kind.setdefault(kind, []).append(decoded)
+        for kind, results in results_by_kind.items():
+            self.averages |= {f"{kind}.{name}": value for name, value in internals.averaged_metrics(results).items()}
         return punctual
-
-    def _note_success(self, message_type: str, has_result: bool) -> None:
-        """Record in `has_result_by_kind` whether any client has returned a result for this kind of message."""
-        kind = message_type.partition(".")[0]  # "train.finetune" counts as "train"
-        self.has_result_by_kind[kind] = self.has_result_by_kind.get(kind, False) or has_result
-
-    def _hash_reply(self, request: Any, reply: Reply, decoded_reply: Any) -> None:
-        """Add a reply's error text and content to the run's hashes. A late reply only adds the word "late"."""
-        if reply.late:
-            self._add_to_hashes("late", request, b"")
-            return
-        content = internals.packed(decoded_reply.content) if decoded_reply.has_content() else b""
-        self._add_to_hashes(reply.error, request, content)
-
-    def _update_averages(self, requests: list[Any], reply_by_request_id: dict[str, Any]) -> None:
-        """Average the metrics in the replies to trainings, and separately those in the replies to evaluations."""
-        replies_by_kind: dict[str, list[Any]] = {}
-        for request in requests:
-            kind = request.metadata.message_type.partition(".")[0]  # "train.finetune" counts as "train"
-            reply = reply_by_request_id.get(request.metadata.message_id)
-            if kind in ("train", "evaluate") and reply is not None and reply.has_content():
-                replies_by_kind.setdefault(kind, []).append(reply)
-        for kind, replies in replies_by_kind.items():
-            averages = internals.averaged_metrics(replies)
-            self.averages |= {f"{kind}.{name}": value for name, value in averages.items()}
-
-    def _recipient_of(self, message: Any) -> int:
-        node = message.metadata.dst_node_id
-        if node not in self._client_by_node_id:
-            raise ValueError(f"there is no node {node}. grid.get_node_ids() returns the nodes")
-        return self._client_by_node_id[node]
 
     def _add_to_hashes(self, label: str, request: Any, content: bytes) -> None:
         """Add a label and the `content` of a request, or of its reply, to both hashes of the run.
@@ -370,23 +245,66 @@ class SimulatedGrid(internals.Grid):
         if internals.SECURE_AGGREGATION_RECORD not in request.content.config_records:
             self.result_hash.update(entry)
 
-    def _update_strategy_count(self) -> bool:
-        """Store how many strategies the app has started. Return whether it has started one since its last message."""
-        n_strategies_at_last_message = self._n_started_strategies
-        self._n_started_strategies = len(self._strategy_results)  # Every start of a strategy creates one result.
-        return self._n_started_strategies > n_strategies_at_last_message
 
-    def _start_round_if_new(self, message: Any, has_new_strategy: bool) -> None:
-        """Start a new round if the message is the first of one.
+@dataclass(frozen=True)
+class Exchange:
+    """Messages that the server sends at the same time, and whose replies it waits for.
 
-        Strategies label their messages with the number of the round. A new strategy counts from 1 again, so its first
-        message starts a round even if the label is unchanged. Without a label, every training starts a round.
-        """
-        label = _round_label(message)
-        if label:
-            starts_round = label != self._app_round_label or has_new_strategy
-        else:
-            starts_round = message.metadata.message_type.startswith("train")
-        if starts_round:
-            self._round = self._round + 1
-            self._app_round_label = label
+    Attributes:
+        round: number of the round, from 1. Before the first training, it is 0.
+        app_round: the app's own number of this round, for its metrics.
+        calls: the messages.
+        sizes: length of each message's content in bytes.
+        trains: whether any of the messages asks for training.
+        timeouts: seconds that the app waits for each reply.
+        request_hash: hash of these and all earlier messages.
+        n_started_strategies: number of times that the app has started a strategy so far.
+        is_sent_with_previous: whether the messages were sent together with those of the exchange before, to the same
+            clients.
+        is_polled: whether the app asks for the replies later, and could use each one as soon as it arrives.
+    """
+
+    round: int
+    app_round: int
+    calls: Sequence[Call]
+    sizes: Sequence[int]
+    trains: bool
+    timeouts: Sequence[float]
+    request_hash: str
+    n_started_strategies: int = 0
+    is_sent_with_previous: bool = False
+    is_polled: bool = False
+
+
+class Abandoned(BaseException):
+    """The run has ended before the app. It is no `Exception`, so that strategies do not take it for a failed client."""
+
+
+class _Outgoing(NamedTuple):
+    """A message, and the seconds that the app waits for its reply."""
+
+    message: Any
+    timeout: float
+
+    @classmethod
+    def of(cls, message: Any, timeout: float | None) -> _Outgoing:
+        ttl = message.metadata.ttl
+        return cls(message, ttl if timeout is None else min(timeout, ttl))
+
+    @property
+    def node(self) -> int:
+        return self.message.metadata.dst_node_id
+
+
+def _waves(sent: Sequence[_Outgoing]) -> list[list[_Outgoing]]:
+    """Return a list with the first message of each client, one with the second message of each, and so on.
+
+    A client answers its messages one after another, since each may change its state. Different clients work at the
+    same time.
+    """
+    waves: dict[int, list[_Outgoing]] = {}
+    n_earlier: Counter[int] = Counter()
+    for outgoing in sent:
+        waves.setdefault(n_earlier[outgoing.node], []).append(outgoing)
+        n_earlier[outgoing.node] += 1
+    return list(waves.values())
