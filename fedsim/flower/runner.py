@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import torch
@@ -41,38 +41,6 @@ from fedsim.system.generators import seeded
 APP_ENDED_REASON = "the app has ended"
 SERVER_EXIT_SECONDS = 10.0  # to wait for the end of a server whose run has ended
 _MAX_FAILURE_NOTES = 3  # The notes of a run only list the most frequent failures of clients.
-
-
-def _clock_notes(clock: AppClock) -> list[str]:
-    """Return notes on the ways in which the simulated time does not reflect what the app does."""
-    notes = []
-    if clock.has_trained_in_no_time:
-        notes.append(
-            "the clients took no step of a torch optimiser, so their training takes no simulated time. To count the "
-            "examples that they report, set cluster.compute.sample_seconds instead of gradient_seconds"
-        )
-    if clock.has_held_back_replies:
-        notes.append(
-            "the app polls for replies with pull_messages, but fedsim delivers those of one push_messages together,"
-            " when the last one has arrived. An asynchronous server therefore runs synchronously"
-        )
-    return notes
-
-
-def _with_one_message_per_kind(calls: Sequence[Call]) -> list[Call]:
-    """Return copies of the calls, in which each has the message of the first call of its kind."""
-    first_message_by_kind: dict[str, bytes] = {}
-    for call in calls:
-        first_message_by_kind.setdefault(call.kind, call.message)
-    return [call._replace(message=first_message_by_kind[call.kind]) for call in calls]
-
-
-class _RoundOutcome(NamedTuple):
-    """What rank 0 tells the other ranks after a round."""
-
-    stop_reason: str | None  # None while the run continues
-    metrics: dict[str, float | None]
-    why_no_result: str  # empty if the run has a result
 
 
 class AppRunner(Runner):
@@ -136,24 +104,6 @@ class AppRunner(Runner):
         self._finished = False  # whether the run is complete, so that the log of replies can be removed
         self._abandoned = False  # whether the server's thread must stop, because the run was closed
 
-    @property
-    def row_names(self) -> frozenset[str]:
-        return frozenset()
-
-    @property
-    def now(self) -> float:
-        return self._round
-
-    def start(self) -> None:
-        self.counts = Counts()
-
-    def load(self, saved: dict[str, np.ndarray]) -> None:
-        self._resumed_round = int(saved["round"])
-
-    def save(self) -> dict[str, np.ndarray]:
-        """Return the number of the round. Everything else follows from the replies in the run's folder."""
-        return {"round": np.array(self._round)}
-
     def open(
         self, folder: Path, again: bool, saved: Mapping[str, np.ndarray], observed: Callable[[str], float]
     ) -> None:
@@ -168,40 +118,11 @@ class AppRunner(Runner):
         self._app_log_size_at_start = setup.log.stat().st_size if setup.log.exists() else 0
         # All ranks learn of an error on rank 0. Otherwise, they would wait for a server that could not start.
         compute_on_root(lambda: self._prepare_server(setup, folder, again), self._layout.transport)
-        self._prepare_clients(setup)
-        if self._server_thread is not None:  # Only rank 0 has a thread for the server.
-            self._server_thread.start()
+        if self._layout.rank > 0:
+            self._resources.callback(log_to(setup.log))
 
-        start_time = time.perf_counter()
-        self._run_round()  # Round 0 is everything that the app does before its first round.
-        self.start_seconds = time.perf_counter() - start_time
-        self.advance(self._resumed_round)
-
-    def _prepare_server(self, setup: Setup, folder: Path, is_resumed: bool) -> dict[str, Any]:
-        """Open the logs, import the ServerApp and create its thread.
-
-        If the run is resumed, the logged replies are kept. The result is an empty dictionary, only because
-        `compute_on_root` needs one to broadcast.
-        """
-        self._reply_log = reply_log = ReplyLog(folder, self._app.fingerprint(), is_resumed)
-        self._resources.callback(lambda: reply_log.close(self._finished))
-        stop_logging = log_to(setup.log)
-        self._resources.callback(stop_logging)
-        server = Component(self._app, "serverapp", setup.import_seed)
-        self._resources.enter_context(server.active())
-        self._server_thread = threading.Thread(
-            target=self._run_server_app, args=(server.app,), name="ServerApp", daemon=True
-        )
-        return {}
-
-    def _prepare_clients(self, setup: Setup) -> None:
-        """Prepare this rank to call its clients. Several processes or a timeout need child processes."""
-        if self._layout.rank > 0:  # Rank 0 has opened the log for the server.
-            stop_logging = log_to(setup.log)
-            self._resources.callback(stop_logging)
         # Outside the call of a client, Flower must take this process for the server.
         internals.act_as(internals.SERVER)
-
         if self._processes > 1 or self._client_timeout is not None:
             local_caller = Workers(setup, self._processes, self._client_timeout, n_ranks=self._layout.size)
         else:
@@ -209,12 +130,49 @@ class AppRunner(Runner):
         self._ranks = Ranks(self._layout.transport, local_caller)
         self._resources.callback(self._ranks.close)
 
+        if self._server_thread is not None:
+            self._server_thread.start()
+        start_time = time.perf_counter()
+        self._run_round()  # Round 0 is everything that the app does before its first round.
+        self.start_seconds = time.perf_counter() - start_time
+        self.advance(self._resumed_round)
+
     def advance(self, until: float) -> None:
         """Run rounds up to number `until`, or until the run has a `reason` to stop, such as the app's end."""
         while self._round < until and self.reason is None:
             self._round += 1
             with interruptible():
                 self._run_round()
+
+    def close(self) -> None:
+        """Stop the ServerApp's thread if it still runs, and release all resources.
+
+        From now on, the thread raises `Abandoned` when it sends messages. If it is waiting for replies, None wakes it
+        with the same effect.
+        """
+        self._abandoned = True
+        if self._server_thread is not None and self._server_thread.is_alive():
+            self._to_server.put(None)
+            self._server_thread.join(SERVER_EXIT_SECONDS)
+        self._resources.close()
+
+    def start(self) -> None:
+        self.counts = Counts()
+
+    def save(self) -> dict[str, np.ndarray]:
+        """Return the number of the round. Everything else follows from the replies in the run's folder."""
+        return {"round": np.array(self._round)}
+
+    def load(self, saved: dict[str, np.ndarray]) -> None:
+        self._resumed_round = int(saved["round"])
+
+    @property
+    def now(self) -> float:
+        return self._round
+
+    @property
+    def row_names(self) -> frozenset[str]:
+        return frozenset()
 
     def outputs(self) -> torch.Tensor:
         """Return empty models, since only the app knows its model."""
@@ -235,22 +193,15 @@ class AppRunner(Runner):
     def logs(self, finished: bool) -> Mapping[str, Mapping[str, np.ndarray]]:
         """Record whether the run has `finished`, and return no tables, since an app has none.
 
-        The engine asks every runner for its tables, and reports the end of the run through this call.
-
         Raises:
-            RunError: the run has finished without any result of a client.
+            RunError: the run has finished without any result of a client. Every rank knows this.
         """
-        if finished:
-            self._refuse_run_without_result()
-        self._finished = finished  # `close` removes the log of replies of a finished run.
-        return {}
-
-    def _refuse_run_without_result(self) -> None:
-        """Raise a RunError if the run has achieved nothing. Every rank knows the reason, so all raise the error."""
-        if self._no_result_reason:
+        if finished and self._no_result_reason:
             error = RunError(f"problem.app: {self._no_result_reason}")
             error.on_all_ranks = True
             raise error
+        self._finished = finished
+        return {}
 
     def notes(self) -> list[str]:
         """Return notes on failed clients, on metrics that were not finite, and on the simulated and the real time."""
@@ -258,36 +209,47 @@ class AppRunner(Runner):
         for (client, error), count in self._failures.most_common(_MAX_FAILURE_NOTES):
             times = "times" if count > 1 else "time"
             notes.append(f"client {client} failed {count} {times}: {error} (see {LOG})")
-        notes += [
-            f"{name} was not finite in some rounds, which have no value"
-            for name in sorted(self._non_finite_metric_names)
-        ]
-        if self._clock is not None:
-            notes += _clock_notes(self._clock)
+        for name in sorted(self._non_finite_metric_names):
+            notes.append(f"{name} was not finite in some rounds, which have no value")
+        if self._clock is not None and self._clock.has_trained_in_no_time:
+            notes.append(
+                "the clients took no step of a torch optimiser, so their training takes no simulated time. To count "
+                "the examples that they report, set cluster.compute.sample_seconds instead of gradient_seconds"
+            )
+        if self._clock is not None and self._clock.has_held_back_replies:
+            notes.append(
+                "the app polls for replies with pull_messages, but fedsim delivers those of one push_messages together,"
+                " when the last one has arrived. An asynchronous server therefore runs synchronously"
+            )
         if self._overdue_note:
             notes.append(self._overdue_note)
         return notes
 
-    def close(self) -> None:
-        """Stop the ServerApp's thread if it still runs, and release all resources.
+    # The thread of the ServerApp, on rank 0
 
-        From now on, the thread raises `Abandoned` when it sends messages. If it is waiting for replies, None wakes it
-        with the same effect.
-        """
-        self._abandoned = True
-        if self._server_thread is not None and self._server_thread.is_alive():
-            self._to_server.put(None)
-            self._server_thread.join(SERVER_EXIT_SECONDS)
-        self._resources.close()
+    def _prepare_server(self, setup: Setup, folder: Path, is_resumed: bool) -> dict[str, Any]:
+        """Open the logs, import the ServerApp and create its thread. `compute_on_root` needs a dictionary back."""
+        self._reply_log = reply_log = ReplyLog(folder, self._app.fingerprint(), is_resumed)
+        self._resources.callback(lambda: reply_log.close(self._finished))
+        self._resources.callback(log_to(setup.log))
+        server = Component(self._app, "serverapp", setup.import_seed)
+        self._resources.enter_context(server.active())
+        self._server_thread = threading.Thread(
+            target=self._run_server_app, args=(server.app,), name="ServerApp", daemon=True
+        )
+        return {}
 
     def _run_server_app(self, server: Any) -> None:
         """Run the ServerApp in its thread. At the end, pass None to the main thread, or the app's error."""
         try:
             self._grid = SimulatedGrid(self._layout.n, self._ask_main_thread, self._strategy_results)
-            node_id = 0
-            node_config: dict[str, Any] = {}
-            state = internals.RecordDict()
-            context = internals.Context(internals.RUN, node_id, node_config, state, dict(self._app.config))
+            context = internals.Context(
+                run_id=internals.RUN,
+                node_id=0,
+                node_config={},
+                state=internals.RecordDict(),
+                run_config=dict(self._app.config),
+            )
             with (
                 # Flower's older strategies send from many threads, in an order that is not reproducible.
                 internals.reproducible_legacy_server(self._grid.expect_batch, self._layout.n),
@@ -313,6 +275,8 @@ class AppRunner(Runner):
             raise Abandoned
         return replies
 
+    # A round in the main thread
+
     def _run_round(self) -> None:
         """Run the current round, and store its outcome on every rank.
 
@@ -324,24 +288,15 @@ class AppRunner(Runner):
             if isinstance(outcome, FedsimError):
                 raise outcome
         else:
-            outcome = self._lead_round()
-        self.reason = outcome.stop_reason
-        self._metrics = outcome.metrics
-        self._no_result_reason = outcome.why_no_result
-
-    def _lead_round(self) -> _RoundOutcome:
-        """Run the current round on rank 0, and return its outcome. Broadcast the outcome, or else the error."""
-        try:
-            self._answer_messages()
-            outcome = _RoundOutcome(
-                stop_reason=self.reason, metrics=self._record_metrics(), why_no_result=self._why_no_result()
-            )
-        except FedsimError as error:
-            error.on_all_ranks = True
-            self._ranks.broadcast(error)
-            raise
-        self._ranks.broadcast(outcome)
-        return outcome
+            try:
+                self._answer_messages()
+                outcome = self.reason, self._record_metrics(), self._why_no_result()
+            except FedsimError as error:
+                error.on_all_ranks = True
+                self._ranks.broadcast(error)
+                raise
+            self._ranks.broadcast(outcome)
+        self.reason, self._metrics, self._no_result_reason = outcome
 
     def _answer_messages(self) -> None:
         """Answer the server's messages of the current round.
@@ -349,24 +304,20 @@ class AppRunner(Runner):
         The round ends with the first exchange of a later round, which is postponed. If the app returns instead,
         `self.reason` is set, which stops the run.
         """
-        while (exchange := self._next_exchange()) is not None:
-            if exchange.round > self._round:
-                self._postponed_exchange = exchange
+        while True:
+            received = self._postponed_exchange or self._from_server.get()
+            self._postponed_exchange = None
+            if received is None:
+                self.reason = APP_ENDED_REASON
                 return
-            # `round` is fedsim's count. `app_round` is the app's own number, under which it files its metrics.
-            self._app_round = exchange.app_round
-            self._n_strategies_at_last_exchange = exchange.n_started_strategies
-            self._to_server.put(self._replies_to(exchange))
-        self.reason = APP_ENDED_REASON
-
-    def _next_exchange(self) -> Exchange | None:
-        """Wait for the server's next messages. Return None if the app has returned, or raise its error."""
-        # A postponed exchange was received during an earlier round, but belongs to a later one.
-        received = self._postponed_exchange or self._from_server.get()
-        self._postponed_exchange = None
-        if isinstance(received, BaseException):
-            raise self._server_error(received) from received
-        return received
+            if isinstance(received, BaseException):
+                raise self._server_error(received) from received
+            if received.round > self._round:
+                self._postponed_exchange = received
+                return
+            self._app_round = received.app_round
+            self._n_strategies_at_last_exchange = received.n_started_strategies
+            self._to_server.put(self._replies_to(received))
 
     def _replies_to(self, exchange: Exchange) -> list[Reply]:
         """Return the clients' replies to an exchange, count their costs, and mark those that come too late.
@@ -379,9 +330,24 @@ class AppRunner(Runner):
         if replies is None:
             replies = self._call_clients(exchange.calls)
             self._reply_log.append(exchange.request_hash, replies)
-        # New and logged replies count alike, so that a resumed run has the same totals.
-        self._note_replies(exchange, replies)
-        self._charge_exchange(exchange, replies)
+
+        # New and logged replies count alike, so that a resumed run has the same notes and totals.
+        for call, reply, timeout in zip(exchange.calls, replies, exchange.timeouts, strict=True):
+            if not reply.is_unanswered:
+                self._first_call_by_kind.setdefault(call.kind, call)
+            if reply.error:
+                self._failures[call.client, reply.error] += 1
+            if reply.seconds > timeout:
+                self._overdue_note = (
+                    f"client {call.client} took longer than the app's timeout of {timeout:g} s, which refers"
+                    " to simulated time, so fedsim has waited for it. To limit the real time, use --client-timeout"
+                )
+        upload_bytes = sum(reply.size for reply in replies)
+        self.counts.charge_sum(len(replies), len(replies), upload_bytes, sum(exchange.sizes))
+        self.counts.exchanges += 2  # one in each direction
+        self.counts.gradients += sum(reply.steps for reply in replies)
+        self.counts.failures += sum(bool(reply.error) for reply in replies)
+
         if self._clock is None:
             return replies
         is_late = self._clock.advance_and_find_late(exchange, replies)
@@ -395,39 +361,13 @@ class AppRunner(Runner):
             replies.append(reply)
             if trace:
                 logging.getLogger("flwr").error("Client %d failed:\n%s", call.client, trace)
-        self._refuse_incomplete_installation(replies)
+
+        # If a package, a file or a data set is missing, Flower itself would continue without any working client.
+        first_error = replies[0].error
+        advice = self._app.advice(first_error)
+        if advice and not self._first_call_by_kind and all(reply.error for reply in replies):
+            raise RunError(f"problem.app: all clients failed (see {LOG}). {first_error}{advice}")
         return replies
-
-    def _note_replies(self, exchange: Exchange, replies: Sequence[Reply]) -> None:
-        """Remember what later calls and the notes of the result need to know about these replies."""
-        for call, reply, timeout in zip(exchange.calls, replies, exchange.timeouts, strict=True):
-            self._remember_if_first_of_kind(call, reply)
-            if reply.error:
-                self._failures[call.client, reply.error] += 1
-            if reply.seconds > timeout:
-                self._note_overdue(call.client, timeout)
-
-    def _remember_if_first_of_kind(self, call: Call, reply: Reply) -> None:
-        """Keep the run's first answered call of each kind. Every process repeats these calls to load the app's data."""
-        if not reply.is_unanswered:
-            self._first_call_by_kind.setdefault(call.kind, call)
-
-    def _note_overdue(self, client: int, timeout: float) -> None:
-        """Store the note that a client took more real seconds than the app's timeout."""
-        self._overdue_note = (
-            f"client {client} took longer than the app's timeout of {timeout:g} s, which refers"
-            " to simulated time, so fedsim has waited for it. To limit the real time, use --client-timeout"
-        )
-
-    def _charge_exchange(self, exchange: Exchange, replies: Sequence[Reply]) -> None:
-        """Count the messages, bytes, steps and failures of an exchange."""
-        download_bytes = sum(exchange.sizes)
-        upload_bytes = sum(reply.size for reply in replies)
-        n_uploads = n_downloads = len(replies)  # Each client gets one message and sends one reply.
-        self.counts.charge_sum(n_uploads, n_downloads, upload_bytes, download_bytes)
-        self.counts.exchanges += 2  # one in each direction
-        self.counts.gradients += sum(reply.steps for reply in replies)
-        self.counts.failures += sum(bool(reply.error) for reply in replies)
 
     def _warm_up_candidates(self, calls: Sequence[Call]) -> list[Call]:
         """Return every call that is, or may become, the run's first answered call of its kind.
@@ -436,11 +376,13 @@ class AppRunner(Runner):
         to be made. If their kind is new, any of them may become the first answered one, since those before it may time
         out or crash.
         """
-        known_first_calls = list(self._first_call_by_kind.values())
-        calls_of_new_kinds = [call for call in calls if call.kind not in self._first_call_by_kind]
-        # The reply to a warm-up call is not used, so one message for each kind is enough. It is then sent to other
-        # processes only once.
-        return known_first_calls + _with_one_message_per_kind(calls_of_new_kinds)
+        candidates = list(self._first_call_by_kind.values())
+        # The reply to a warm-up is not used, so one message for each kind is enough. It is then sent only once.
+        message_by_kind: dict[str, bytes] = {}
+        for call in calls:
+            if call.kind not in self._first_call_by_kind:
+                candidates.append(call._replace(message=message_by_kind.setdefault(call.kind, call.message)))
+        return candidates
 
     def _record_metrics(self) -> dict[str, float | None]:
         """Record the app's metrics of the current round, and return a value for every column that has existed so far.
@@ -448,54 +390,35 @@ class AppRunner(Runner):
         Missing and non-finite values are None. On a simulated cluster, the column `late` counts the replies that have
         missed the app's timeout.
         """
-        numbers = self._take_numeric_metrics()
+        if self._strategy_results:
+            row = self._metrics_of_strategy()
+        else:
+            row, self._grid.averages = self._grid.averages, {}
+        numbers = {name: float(value) for name, value in row.items() if isinstance(value, int | float | np.number)}
+        # The server may evaluate without sending a message, so the metrics are part of the run's hash.
+        self._grid.result_hash.update(repr(sorted(numbers.items())).encode())
+
         finite = {name: value for name, value in numbers.items() if math.isfinite(value)}
         self._non_finite_metric_names |= numbers.keys() - finite.keys()
         self._metric_names |= dict.fromkeys(numbers)
-        self._add_to_run_hash(numbers)
         metrics = {name: finite.get(name) for name in self._metric_names}
         if self._clock is None:
             return metrics
         return {**metrics, "cluster_seconds": self._clock.seconds, "late": self._clock.n_late_replies}
 
-    def _take_numeric_metrics(self) -> dict[str, float]:
-        """Return this round's numeric metrics: those of the app's strategy, or without one the clients' averages."""
-        uses_strategy = len(self._strategy_results) > 0
-        row = self._metrics_of_strategy() if uses_strategy else self._take_client_averages()
-        return {name: float(value) for name, value in row.items() if isinstance(value, int | float | np.number)}
-
-    def _add_to_run_hash(self, metrics: dict[str, float]) -> None:
-        """Add metrics to the hash of the run's messages, since the server may evaluate without sending a message."""
-        self._grid.result_hash.update(repr(sorted(metrics.items())).encode())
-
     def _metrics_of_strategy(self) -> dict[str, Any]:
         """Return the metrics of this round from the newest strategy that has some."""
-        for result in reversed(self._strategy_results_up_to_this_round()):
-            # A strategy files its metrics under its own number of the round, which may differ from fedsim's.
+        # A round only ends when the app sends the messages of the next one. By then, the app may have started another
+        # strategy, which must not count yet. But before any has trained, one may have evaluated its initial model.
+        results = self._strategy_results
+        if not self.reason and self._round > 0 and self._n_strategies_at_last_exchange > 0:
+            results = results[: self._n_strategies_at_last_exchange]
+        for result in reversed(results):
             if row := internals.metrics_of(result, self._app_round):
                 return row
         return {}
 
-    def _strategy_results_up_to_this_round(self) -> list[Any]:
-        """Return the objects in which the app's strategies collect metrics, without strategies of later rounds.
-
-        A round only ends when the app sends the messages of the next one. By then, the app may have started another
-        strategy, which must not count yet.
-        """
-        has_app_ended = bool(self.reason)
-        if has_app_ended:
-            return self._strategy_results  # There is no later round.
-        n_strategies_so_far = self._n_strategies_at_last_exchange  # as counted at this round's last message
-        if self._round == 0 or n_strategies_so_far == 0:
-            # No strategy has trained yet. But one may have evaluated its initial model, which needs no message.
-            return self._strategy_results
-        return self._strategy_results[:n_strategies_so_far]
-
-    def _take_client_averages(self) -> dict[str, float]:
-        """Return and forget the averaged metrics of the clients, for an app without a strategy."""
-        averages = self._grid.averages
-        self._grid.averages = {}
-        return averages
+    # Explanations of failures
 
     def _server_error(self, error: BaseException) -> FedsimError:
         """Return the error of a ServerApp with the line at which it failed."""
@@ -505,63 +428,29 @@ class AppRunner(Runner):
         advice = self._app.advice(text) + self._commonest_failure()
         return RunError(f"problem.app: the ServerApp failed in {own_line(error)}: {text}{advice}")
 
-    def _commonest_failure(self) -> str:
-        """Return ". Client ... failed with ..." for the most frequent error, or an empty text if none has failed."""
-        if not self._failures:
-            return ""
-        (client, error), _ = self._failures.most_common(1)[0]
-        node_config_advice = self._node_config_advice(error)
-        advice = self._app.advice(error) or node_config_advice
-        return f". Client {client} failed with {error} (see {LOG}){advice}"
-
-    def _node_config_advice(self, error: str) -> str:
-        """Return advice for a KeyError if a traceback in the log shows a look-up in `node_config`, or an empty text."""
-        if error.startswith("KeyError") and b"node_config[" in self._app_log.read_bytes():
-            return ". If this is a key of context.node_config, set problem.node_config"
-        return ""
-
     def _why_no_result(self) -> str:
         """Return why the run has no result if it ends now, or an empty text if it has one.
 
         Flower itself raises no error, even if every client fails.
         """
-        if what_failed := self._what_always_failed():
+        succeeded = self._grid.has_result_by_kind
+        all_have_failed = bool(succeeded) and not any(succeeded.values())
+        if all_have_failed or not succeeded.get("train", True):
             details = self._commonest_failure() or f" (see {LOG})"
-            return f"every {what_failed} of a client has failed{details}"
-        has_ended_before_first_round = self.reason == APP_ENDED_REASON and self._round == 0
-        return self._why_no_round() if has_ended_before_first_round else ""
+            return f"every {'call' if all_have_failed else 'training'} of a client has failed{details}"
+        if self.reason == APP_ENDED_REASON and self._round == 0:
+            if error := last_error(self._app_log, start=self._app_log_size_at_start):
+                return f"the app has ended without a round. Flower reports: {error} (see {LOG})"
+            if not succeeded:
+                return f"the app has ended without a round. It has sent no message to a client (see {LOG})"
+        return ""
 
-    def _what_always_failed(self) -> str | None:
-        """Return "call" if all calls of clients have failed, "training" if all trainings have, and otherwise None."""
-        succeeded_by_kind = self._grid.has_result_by_kind  # has an entry for each kind of message that was sent
-        if succeeded_by_kind and not any(succeeded_by_kind.values()):
-            return "call"
-        if "train" in succeeded_by_kind and not succeeded_by_kind["train"]:
-            return "training"
-        return None
-
-    def _why_no_round(self) -> str:
-        """Return why the app has ended before its first round, or an empty text if that is no failure.
-
-        It is a failure if Flower has logged an error, or if the app has not sent any message.
-        """
-        has_sent_messages = bool(self._grid.has_result_by_kind)  # It has an entry for each kind that was sent.
-        if error := last_error(self._app_log, start=self._app_log_size_at_start):
-            cause = f"Flower reports: {error}"
-        elif not has_sent_messages:
-            cause = "It has sent no message to a client"
-        else:
+    def _commonest_failure(self) -> str:
+        """Return ". Client ... failed with ..." for the most frequent error, or an empty text if none has failed."""
+        if not self._failures:
             return ""
-        return f"the app has ended without a round. {cause} (see {LOG})"
-
-    def _refuse_incomplete_installation(self, replies: Sequence[Reply]) -> None:
-        """Raise an error if the run's first replies are all failures, and a package, a file or a data set is missing.
-
-        Flower itself would continue the run without any working client. Only the first client's error is examined for
-        the cause.
-        """
-        first_error = replies[0].error
-        advice = self._app.advice(first_error)  # It is empty unless the error is about something missing.
-        are_first_replies = not self._first_call_by_kind  # This dictionary is empty until a call has been answered.
-        if advice and are_first_replies and all(reply.error for reply in replies):
-            raise RunError(f"problem.app: all clients failed (see {LOG}). {first_error}{advice}")
+        (client, error), _ = self._failures.most_common(1)[0]
+        advice = self._app.advice(error)
+        if not advice and error.startswith("KeyError") and b"node_config[" in self._app_log.read_bytes():
+            advice = ". If this is a key of context.node_config, set problem.node_config"
+        return f". Client {client} failed with {error} (see {LOG}){advice}"
