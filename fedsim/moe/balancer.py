@@ -98,7 +98,6 @@ class LoadBalancer(torch.nn.Module):
 
     bias: torch.Tensor
     velocity: torch.Tensor
-    counts: torch.Tensor
     loads: torch.Tensor
     steps: torch.Tensor
 
@@ -140,8 +139,8 @@ class LoadBalancer(torch.nn.Module):
         self.register_buffer("bias", torch.zeros(num_experts))
         self.register_buffer("velocity", torch.zeros(num_experts))
         self.register_buffer("steps", torch.zeros((), dtype=torch.int64))
-        # `counts` adds up the tokens of each expert. An update moves these totals to `loads`.
-        self.register_buffer("counts", torch.zeros(num_experts, dtype=torch.int64), persistent=False)
+        # This is no buffer, because DistributedDataParallel overwrites buffers with those of rank 0 in every pass.
+        self.counts = torch.zeros(num_experts, dtype=torch.int64)
         self.register_buffer("loads", torch.zeros(num_experts, dtype=torch.int64), persistent=False)
 
     def forward(self, logits: torch.Tensor, mask: torch.Tensor | None = None) -> tuple[torch.Tensor, torch.Tensor]:
@@ -183,6 +182,8 @@ class LoadBalancer(torch.nn.Module):
 
     def _count_tokens(self, experts: torch.Tensor, mask: torch.Tensor | None) -> None:
         """Add 1 to the counts of each token's experts `[..., K]`, except for padding."""
+        if self.counts.device != experts.device:  # FSDP and Accelerate move buffers without calling `_apply`.
+            self._move_counts(experts.device)
         if mask is None:
             increments = torch.ones((), dtype=torch.int64, device=experts.device)
         else:
@@ -297,7 +298,11 @@ class LoadBalancer(torch.nn.Module):
             # Undo a change of type, but follow a change of device. A meta tensor has no values to restore.
             if new.dtype != old.dtype and not old.is_meta:
                 setattr(self, name, old.to(new.device))
+        self._move_counts(self.bias.device)
         return self
+
+    def _move_counts(self, device: torch.device) -> None:
+        self.counts = torch.zeros_like(self.counts, device=device) if self.counts.is_meta else self.counts.to(device)
 
     def extra_repr(self) -> str:
         """Return the description for `print(model)`."""
