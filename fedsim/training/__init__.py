@@ -2,5 +2,5 @@
 
 `optimizer.py` has the public class. It connects the user's `model` with a driver: `rounds` for synchronous methods, and
 `gossip` for asynchronous ones. Both use the engines of simulations, so that no method has a second implementation.
-Nothing else in fedsim imports this package.
+`huggingface.py` and `lightning.py` have the callbacks of trainers. Nothing else in fedsim imports this package.
 """

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
@@ -12,7 +12,6 @@ from numpy.typing import NDArray
 
 from fedsim.columns import Counts
 from fedsim.engine.sums import total
-from fedsim.errors import InputError
 
 if TYPE_CHECKING:
     from fedsim.training.methods import Method
@@ -46,6 +45,11 @@ class Driver(Protocol):
     @property
     def counts(self) -> dict[str, int]:
         """The `COUNTS` of this node in complete rounds."""
+        ...
+
+    @property
+    def n_unsaved_gradients(self) -> int:
+        """Number of gradients since the last complete round, which `output` and `save` lack."""
         ...
 
     def answer(self, gradient: list[Gradient]) -> None:
@@ -113,18 +117,3 @@ def averaged(row: torch.Tensor, method: Method) -> torch.Tensor:
         if not _is_same_on_all_ranks(row[shared], method):
             mean[shared] = total(row[None, shared], method.layout) / problem.n
     return mean
-
-
-def repeatedly(loader: Iterable[Any]) -> Iterator[Any]:
-    """Yield the batches of a loader again and again.
-
-    Raises:
-        InputError: a pass has no batch.
-    """
-    while True:
-        is_empty = True
-        for batch in loader:
-            is_empty = False
-            yield batch
-        if is_empty:
-            raise InputError("loader: a pass through it has no batch. Give a DataLoader or a list, not an iterator")

@@ -28,8 +28,9 @@ from fedsim.engine.features.pace import Pace
 from fedsim.errors import Diverged, InputError, RunError
 from fedsim.live.node_events import ACCEPT, OFFER
 from fedsim.live.runner import LiveEvents
-from fedsim.training.driver import count_arrays, own_counts, repeatedly, saved_counts
+from fedsim.training.driver import count_arrays, own_counts, saved_counts
 from fedsim.training.job import refuse_different_places
+from fedsim.training.loaders import repeatedly
 from fedsim.training.model import Gradient
 from fedsim.training.objective import IDLE_NODES, GradientRequest, cannot_give
 
@@ -184,6 +185,7 @@ class GossipDriver:
     """
 
     request: GradientRequest
+    n_unsaved_gradients = 0
 
     def __init__(self, method: Method, groups: Groups, job: Job, model: LoopModel) -> None:
         """Prepare an asynchronous method, and set `request`, which tells the user's loop where to compute a gradient.
@@ -312,7 +314,7 @@ class GossipDriver:
 
     def _current_coefficients(self, runner: _LoopEvents) -> kernel.Table:
         """Return the kernel's coefficients for the current `lr`, which a scheduler may have changed."""
-        lr = self._groups.lr
+        lr = self._groups.current[0].step
         step_size_field = self._groups.step_key  # the method's parameter that `lr` replaces, if it has one
         initial_lr = self._groups.defaults["lr"]
         if step_size_field is None or lr == initial_lr:

@@ -9,14 +9,17 @@ from __future__ import annotations
 
 import atexit
 import math
+import pickle
 import sys
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
+
 from fedsim.errors import FedsimError, RunError
 from fedsim.parallel import collectives
 from fedsim.parallel.torchrun import has_process_group
-from fedsim.parallel.transport import Transport
+from fedsim.parallel.transport import Transport, pickled
 
 UNEQUAL_LOADERS = "if the loaders differ in length, use optimizer.batches(loader)"
 
@@ -78,6 +81,19 @@ class Job:
         places, values = zip(*transport.gather_objects((place, value)), strict=True)
         refuse_different_places(places)
         return list(values)
+
+    def collect(self, place: str, value: Any, receives: bool) -> list[Any] | None:
+        """Meet as `meet` does, but send the values, which may be large, only to the ranks that set `receives`."""
+        message = pickled(value)
+        reports = self.meet(place, (message.nbytes, receives))
+        others = [rank for rank in range(self.transport.size) if rank != self.transport.rank]
+        sends = {rank: message for rank in others if reports[rank][1]}
+        received = {rank: np.empty(reports[rank][0], np.uint8) for rank in others if receives}
+        if others:
+            self.transport.exchange(sends, received)
+        if not receives:
+            return None
+        return [pickle.loads(received.pop(rank).data) if rank in others else value for rank in range(len(reports))]
 
     def _leave(self) -> None:
         """Wait for the other ranks when the script exits.

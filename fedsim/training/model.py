@@ -1,8 +1,11 @@
-"""The user's model as the row of one node. Only the user's thread calls this module."""
+"""The user's model as the row of one node. Only the user's thread calls this module.
+
+The model belongs to the script. This module remembers the values that it has written last, and writes no others over
+values that differ from them. It compares all numbers, because a change through `.data` leaves no other trace.
+"""
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
 from typing import NamedTuple
@@ -14,11 +17,11 @@ from fedsim.errors import InputError
 from fedsim.problems.networks.layout import ModelLayout
 from fedsim.system.kernels import njit
 from fedsim.system.recycling import Recycler
-from fedsim.training.job import Job
-from fedsim.training.wrappers import Wrappers
 
 Place = tuple[int, int]
 COMPILED_FROM_SIZE = 1 << 16  # numbers of a tensor from which on a compiled loop compares it
+# A new optimiser starts from the weights of rank 0, which lack the other nodes' progress until `eval` is called.
+START_AGAIN = "Call optimizer.eval(), and create a new optimiser"
 
 
 class Gradient(NamedTuple):
@@ -56,54 +59,30 @@ class LoopModel:
     def __init__(self, module: torch.nn.Module, local: Sequence[str]) -> None:
         _refuse_unsupported_parameters(module)
         self._module = module
-        self.layout = ModelLayout(module, _names_of_running_statistics(module), local)
+        norms = [(prefix, layer) for prefix, layer in module.named_modules() if isinstance(layer, _NormBase)]
+        statistics_names = [name for prefix, norm in norms for name, _ in norm.named_buffers(prefix, recurse=False)]
+        self.layout = ModelLayout(module, statistics_names, local)
         self.dtype = torch.promote_types(self.layout.initial.dtype, torch.float32)
         self.device = self.layout.initial.device
-        self._free_copy_of_parameters()
+        # This is a copy of all parameters, of which only the type is still needed.
+        self.layout.initial = torch.empty(0, dtype=self.dtype, device=self.device)
         self.parameter_ranges = list(pairwise(accumulate(self.layout.sizes, initial=0)))
+        self.recycler = Recycler()
         self._frozen = [(name, p) for name, p in module.named_parameters() if not p.requires_grad]
 
-        # `_loaded_point` is the flat vector of parameters at which the method waits for a gradient. If there is none,
-        # it is the empty tensor `_no_point`.
-        self._no_point = torch.empty(0, dtype=self.dtype, device=self.device)
-        self._loaded_point = self._no_point
-        # An evaluation overwrites the module's running statistics. Meanwhile, those of the training are kept here.
+        self._written: torch.Tensor | None = None  # None while the method computes its next point
+        self._written_statistics = self.layout.read_buffers()
         self._statistics_before_evaluation: torch.Tensor | None = None
-        self.recycler = Recycler()  # reuses the memory of gradients
-        self._suspend_ddp_averaging()
-
-    def _free_copy_of_parameters(self) -> None:
-        """Replace `layout.initial`, a copy of all parameters, by an empty tensor. Only its type is still needed."""
-        self.layout.initial = torch.empty(0, dtype=self.dtype, device=self.device)
-
-    def _suspend_ddp_averaging(self) -> None:
-        """Stop torch's DistributedDataParallel from averaging the parameters' gradients while this object lives."""
-        self._ddp_wrappers = Wrappers(self.layout.trained)  # This switches the averaging off until `close` is called.
-        finaliser = weakref.finalize(self, self._ddp_wrappers.close)  # runs when this object is garbage-collected
-        finaliser.atexit = False
-
-    @torch.no_grad()
-    def take_weights_of_first_rank(self, job: Job) -> None:
-        """Overwrite all parameters and running statistics with those of rank 0. All ranks call this.
-
-        Raises:
-            InputError: the ranks have different models.
-        """
-        tensors = [*self._module.parameters(), *self._statistics_tensors]
-        tensor_properties = [(tuple(tensor.shape), tensor.dtype, tensor.requires_grad) for tensor in tensors]
-        own_structure = (tensor_properties, self.layout.sizes)
-        structure_by_rank = job.meet("a new optimiser", own_structure)
-        if any(structure != own_structure for structure in structure_by_rank):
-            raise InputError("model: the ranks have different parameters. Create the same model on every rank")
-        if job.transport.size == 1:
-            return
-        for tensor in tensors:
-            if tensor.numel() > 0:
-                _copy_from_first_rank(tensor, job)
 
     @property
-    def _statistics_tensors(self) -> list[torch.Tensor]:
+    def statistics_tensors(self) -> list[torch.Tensor]:
+        """The buffers of the norm layers."""
         return [self.layout.tensor(name) for name in self.layout.buffer_names]
+
+    @property
+    def is_evaluating(self) -> bool:
+        """Whether `begin_evaluation` was called last, and not `end_evaluation` or `write`."""
+        return self._statistics_before_evaluation is not None
 
     def parameters(self) -> torch.Tensor:
         """Return the current parameters, `[dim]`."""
@@ -111,53 +90,93 @@ class LoopModel:
 
     def statistics(self) -> torch.Tensor:
         """Return the running statistics with which the training continues, `[buffers]`."""
-        if self._statistics_before_evaluation is not None:
-            return self._statistics_before_evaluation  # The module has those of the evaluated model.
-        return self.layout.read_buffers()
+        if self._statistics_before_evaluation is None or self._has_changed_statistics():
+            return self.layout.read_buffers()
+        return self._statistics_before_evaluation
 
-    @property
-    def is_evaluating(self) -> bool:
-        """Whether the module has the model of `load_for_evaluation`, and not a point of the method."""
-        return self._statistics_before_evaluation is not None
-
-    def load_for_evaluation(self, row: torch.Tensor) -> None:
-        """Load a whole model for an evaluation: `row` has its `dim` parameters, and then its running statistics.
-
-        The running statistics of the training are set aside, so that `statistics` still returns them.
-        """
-        training_statistics = self.statistics()
-        with torch.no_grad():
-            self._write_parameters(row[: self.layout.dim])
-            self._write_statistics(row[self.layout.dim :])
-        self._loaded_point = self._no_point  # The method expects no gradient at these parameters.
-        self._statistics_before_evaluation = training_statistics
-
-    @torch.no_grad()
     def write(self, point: torch.Tensor, statistics: torch.Tensor | None) -> None:
-        """Copy the flat vector `point [dim]` into the module's parameters. This ends an evaluation.
+        """Load the point `[dim]`, and the running statistics unless they are None. This ends an evaluation.
 
-        `statistics [buffers]`, unless None, replaces the running statistics of the norm layers. The point must not
-        change until the next call, because `gradient` compares the parameters with it.
+        The point must not change until `gradient` is called.
         """
         self._write_parameters(point)
-        self._loaded_point = point
+        self._write_statistics(statistics)
         self._statistics_before_evaluation = None
-        if statistics is not None:
-            self._write_statistics(statistics)
 
+    def expect(self, point: torch.Tensor) -> None:
+        """Leave the script's weights in the model, although the method needs its next gradient at `point`."""
+        self._written = point
+        self._statistics_before_evaluation = None
+
+    def begin_evaluation(self, row: torch.Tensor) -> None:
+        """Load a model `[dim + buffers]`, unless the script has changed the weights. Set the statistics aside.
+
+        Raises:
+            InputError: the script has changed only some tensors, and the others differ from those of `row`.
+        """
+        training_statistics = self.statistics()
+        are_changed = self.differences()
+        if any(are_changed):
+            names = self.layout.names
+            for name, is_changed, differs_from_row in zip(names, are_changed, self.differences(row), strict=True):
+                if differs_from_row and not is_changed:
+                    raise InputError(
+                        f"optimizer.eval: {names[are_changed.index(True)]} was changed outside the optimiser, but"
+                        f" {name} is not yet that of the trained model. Call optimizer.eval() before you change weights"
+                    )
+        else:
+            self._write_parameters(row[: self.layout.dim])
+            if not self._has_changed_statistics():
+                self._write_statistics(row[self.layout.dim :])
+        self._statistics_before_evaluation = training_statistics
+
+    def end_evaluation(self, point: torch.Tensor) -> None:
+        """Return to the method's point and to the statistics of the training, unless the script has changed them."""
+        if not any(self.differences()):
+            self._write_parameters(point)
+            if not self._has_changed_statistics():
+                self._write_statistics(self._statistics_before_evaluation)
+        self.expect(point)
+
+    def differences(self, point: torch.Tensor | None = None) -> list[bool]:
+        """Return whether each trained tensor differs from a point. By default, this is the one written last."""
+        point = self._written if point is None else point
+        if point is None:
+            return [False] * len(self.parameter_ranges)
+        tensors = zip(self.layout.trained, self.parameter_ranges, self._are_replaced(), strict=True)
+        differences = [
+            torch.tensor(True, device=parameter.device) if is_replaced else _differ(parameter, point[begin:end])
+            for parameter, (begin, end), is_replaced in tensors
+        ]
+        # A single transfer lets a GPU wait only once.
+        return torch.stack(differences).tolist()
+
+    def _are_replaced(self) -> list[bool]:
+        """Return whether each trained tensor has left the module, or has another shape."""
+        ids = {id(parameter) for parameter in self._module.parameters()}
+        shapes = zip(self.layout.trained, self.layout.shapes, strict=True)
+        return [id(parameter) not in ids or parameter.shape != shape for parameter, shape in shapes]
+
+    def _has_changed_statistics(self) -> bool:
+        return bool(self.layout.buffers and _differ(self.layout.read_buffers(), self._written_statistics))
+
+    @torch.no_grad()
     def _write_parameters(self, point: torch.Tensor) -> None:
-        """Copy the flat vector `point [dim]` into the module's trained parameters."""
         for parameter, (begin, end) in zip(self.layout.trained, self.parameter_ranges, strict=True):
             parameter.copy_(point[begin:end].view(parameter.shape))
+        self._written = point
 
-    def _write_statistics(self, statistics: torch.Tensor) -> None:
-        """Copy the running statistics `[buffers]` into the module. Counters among them are rounded."""
-        if len(statistics) == 0:
+    @torch.no_grad()
+    def _write_statistics(self, statistics: torch.Tensor | None) -> None:
+        """Load running statistics, with rounded counters. None accepts those of the module."""
+        if not self.layout.buffers:
             return
-        tensors = self._statistics_tensors
-        for tensor, values in zip(tensors, statistics.split([tensor.numel() for tensor in tensors]), strict=True):
-            rounded = values if tensor.is_floating_point() else values.round()
-            tensor.copy_(rounded.view(tensor.shape))
+        if statistics is not None:
+            tensors = self.statistics_tensors
+            for tensor, values in zip(tensors, statistics.split([tensor.numel() for tensor in tensors]), strict=True):
+                rounded = values if tensor.is_floating_point() else values.round()
+                tensor.copy_(rounded.view(tensor.shape))
+        self._written_statistics = self.layout.read_buffers()
 
     def gradient(self, scale: torch.Tensor | None, is_skipped: bool) -> Gradient:
         """Return the gradient that the backward pass has left in the module, at the point of the last `write`.
@@ -169,22 +188,9 @@ class LoopModel:
         Raises:
             InputError: the script has changed the model, so that its gradient belongs to another point.
         """
-        # A trainer may have let DistributedDataParallel average gradients again. Stop that before the next pass.
-        self._ddp_wrappers.switch_off_averaging()
-        self._refuse_replaced_parameters()
-        self._refuse_changed_values()
-        # The point of `write` was only kept for the last check. An empty tensor replaces it, so that it can be freed.
-        self._loaded_point = self._no_point
-        values, missing = self._flat_gradient(is_skipped)
-        if scale is not None and not is_skipped:
-            values /= scale.to(values)
-        return Gradient(values, self.statistics(), missing)
+        self._refuse_changes()
+        self._written = None  # The method may now overwrite the point, or free its memory.
 
-    def _flat_gradient(self, is_skipped: bool) -> tuple[torch.Tensor, list[tuple[int, int]]]:
-        """Return the parameters' gradients as one vector, and the ranges `(begin, end)` in it that have no gradient.
-
-        These ranges are filled with zeros. With `is_skipped`, all gradients count as missing.
-        """
         values = self.recycler.empty((self.layout.dim,), self.dtype, self.device)
         missing = []
         for parameter, (begin, end) in zip(self.layout.trained, self.parameter_ranges, strict=True):
@@ -195,84 +201,54 @@ class LoopModel:
             else:
                 gradient = parameter.grad.detach()
                 part.copy_(gradient.to_dense() if gradient.is_sparse else gradient)
-        return values, missing
+        if scale is not None and not is_skipped:
+            values /= scale.to(values)
+        return Gradient(values, self.statistics(), missing)
 
-    def _refuse_replaced_parameters(self) -> None:
-        """Raise an InputError if a parameter was replaced, moved, frozen or unfrozen since the start."""
-        layout = self.layout
-        for number, (name, parameter) in enumerate(zip(layout.names, layout.trained, strict=True)):
-            is_same_kind = parameter.device == self.device and parameter.shape == layout.shapes[number]
-            if layout.tensor(name) is not parameter or not is_same_kind:
+    def _refuse_changes(self) -> None:
+        """Raise an InputError if a parameter was replaced, moved, frozen or unfrozen, or has other values."""
+        names = self.layout.names
+        for name, parameter, is_replaced in zip(names, self.layout.trained, self._are_replaced(), strict=True):
+            if is_replaced or parameter.device != self.device:
                 raise InputError(
                     f"model: {name} was moved, replaced or sharded. Do this before you create the optimiser"
                 )
+            if parameter.dtype.itemsize > self.dtype.itemsize:
+                raise InputError(
+                    f"model: {name} has become {parameter.dtype}. Convert it before you create the optimiser"
+                )
             if not parameter.requires_grad and parameter.grad is None:
-                raise InputError(f"model: {name} was trained, and is now frozen. Create a new optimiser")
+                raise InputError(f"model: {name} was trained, and is now frozen. {START_AGAIN}")
         for name, parameter in self._frozen:
             if parameter.requires_grad:
-                raise InputError(f"model: {name} was frozen, and is now trained. Create a new optimiser")
-
-    def _refuse_changed_values(self) -> None:
-        """Raise an InputError if the script has changed a parameter since `write` loaded the point.
-
-        This compares all values, because a change through `.data` leaves no other trace.
-        """
-        differences = [
-            _differ(parameter.detach().reshape(-1), self._loaded_point[begin:end])
-            for parameter, (begin, end) in zip(self.layout.trained, self.parameter_ranges, strict=True)
-        ]
-        # A single transfer lets a GPU wait only once.
-        are_changed = torch.stack(differences).tolist()
+                raise InputError(f"model: {name} was frozen, and is now trained. {START_AGAIN}")
+        are_changed = self.differences()
         if any(are_changed):
             raise InputError(
-                f"model: {self.layout.names[are_changed.index(True)]} was changed outside the optimiser, which would"
+                f"model: {names[are_changed.index(True)]} was changed outside the optimiser, which would"
                 " overwrite this change. Load weights before you create the optimiser, or continue with"
                 " optimizer.load_state_dict"
             )
 
 
-def _names_of_running_statistics(module: torch.nn.Module) -> list[str]:
-    """Return the full names of the buffers of a module's batch and instance norms."""
-    names = []
-    for prefix, layer in module.named_modules():
-        if isinstance(layer, _NormBase):
-            names += [name for name, _ in layer.named_buffers(prefix, recurse=False)]
-    return names
+def _differ(tensor: torch.Tensor, written: torch.Tensor) -> torch.Tensor:
+    """Return whether a tensor differs from the flat values that were written into it, as a tensor.
 
-
-def _copy_from_first_rank(tensor: torch.Tensor, job: Job) -> None:
-    """Overwrite a tensor with that of rank 0. It travels as bytes, because NumPy lacks some types of torch."""
-    transport = job.transport
-    own_bytes = tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy()
-    received = torch.from_numpy(transport.broadcast(own_bytes if transport.rank == 0 else None))
-    tensor.copy_(received.view(tensor.dtype).view(tensor.shape))
-
-
-def _differ(parameter: torch.Tensor, loaded: torch.Tensor) -> torch.Tensor:
-    """Return whether a parameter differs from the values that were loaded into it, as a tensor.
-
-    Loaded entries that are nan are ignored, since they mean that the method has diverged, which it reports itself.
+    Written entries that are nan are ignored, since they mean that the method has diverged, which it reports itself.
     """
-    loaded = loaded.to(parameter)
-    if (
-        parameter.is_cpu
-        and parameter.numel() >= COMPILED_FROM_SIZE
-        and parameter.dtype in (torch.float32, torch.float64)
-    ):
-        return torch.tensor(_count_differences(parameter.numpy(), loaded.contiguous().numpy()) > 0)
-    # `loaded == loaded` is false for nan, so these entries never count as changed.
-    return ((parameter != loaded) & (loaded == loaded)).any()
+    tensor = tensor.detach().reshape(-1)
+    written = written.to(tensor)
+    if tensor.is_cpu and tensor.numel() >= COMPILED_FROM_SIZE and tensor.dtype in (torch.float32, torch.float64):
+        return torch.tensor(_count_differences(tensor.numpy(), written.contiguous().numpy()) > 0)
+    return ((tensor != written) & (written == written)).any()
 
 
 @njit(cache=True)
-def _count_differences(parameter, loaded):  # pragma: no cover - compiled
-    """Return the number of different entries, apart from those where `loaded` is nan (and so differs from itself).
-
-    This takes a single pass, which `torch.equal` does not vectorise.
-    """
+def _count_differences(values, written):  # pragma: no cover - compiled
+    """Count the different entries where `written` is not nan, in a single pass. `torch.equal` is not vectorised."""
     count = 0
-    for k in range(len(parameter)):
-        count += (parameter[k] != loaded[k]) & (loaded[k] == loaded[k])
+    for k in range(len(values)):
+        count += (values[k] != written[k]) & (written[k] == written[k])
     return count
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import inspect
+import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
@@ -11,6 +13,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from fedsim.algorithms.optimisers import SGD, Adam, Muon
+from fedsim.algorithms.sgd import AllReduceSGD
 from fedsim.api.algorithm import Algorithm, SyncAlgorithm
 from fedsim.errors import InputError, quoted
 from fedsim.system.generators import repeater
@@ -18,30 +21,22 @@ from fedsim.topology.topology import Topology
 from fedsim.training.driver import Driver, averaged
 from fedsim.training.groups import Groups
 from fedsim.training.job import UNEQUAL_LOADERS, joined
-from fedsim.training.methods import Method, Options, method_of
-from fedsim.training.model import LoopModel
+from fedsim.training.methods import Options, method_of
+from fedsim.training.model import START_AGAIN, LoopModel
 from fedsim.training.rounds import RoundsDriver
+from fedsim.training.tensors import OtherTensors, copy_from_first_rank
+from fedsim.training.wrappers import Wrappers
 
 Batch = TypeVar("Batch")
-FORMAT = 1  # of `state_dict`. Later versions of fedsim must read it.
-
-
-def _is_same_batch(batch_number: int | None, next_batch_number: int | None) -> bool:
-    """Return whether a method asks for the same batch again. None stands for a batch that is used only once.
-
-    Raises:
-        InputError: the method asks for an earlier batch, which the user's training loop has already left behind.
-    """
-    if batch_number is None or next_batch_number is None:
-        return False
-    if next_batch_number < batch_number:
-        raise InputError("algorithm: this method returns to an earlier batch, which a loop cannot. Use fedsim.run")
-    return next_batch_number == batch_number
-
-
-def _ids_of_trained(parameters: Iterable[torch.Tensor]) -> set[int]:
-    """Return the `id` of each parameter that is not frozen."""
-    return {id(parameter) for parameter in parameters if parameter.requires_grad}
+FORMAT = 2  # of `state_dict`. Later versions of fedsim must read it.
+# The modules in which trainers call `step`, and those of their callbacks.
+CALLBACK_BY_TRAINER = {
+    "transformers.trainer": "fedsim.training.huggingface",
+    "lightning.pytorch.loops.fit_loop": "fedsim.training.lightning",
+    "pytorch_lightning.loops.fit_loop": "fedsim.training.lightning",
+}
+# This entry of `optimizer.state` shows whether the script has cleared it.
+_STATE_MARK = {"fedsim": True}
 
 
 class Optimizer(torch.optim.Optimizer):
@@ -52,10 +47,11 @@ class Optimizer(torch.optim.Optimizer):
 
     Args:
         model: a module, or its parameters or groups of parameters. Only with a module, fedsim averages the running
-            statistics of batch norm.
+            statistics of batch norm, and copies and saves the other buffers.
         algorithm: the section `algorithm` of a scenario, or an instance of a custom class.
         topology: the section `topology`, its kind, or a graph. The number of nodes is the number of processes.
-        groups: groups of the parameters of a module, which may have their own `weight_decay`.
+        groups: groups of the parameters of a module. They may have their own `weight_decay`, and in methods with a
+            local `optimiser` also their own `lr`, `momentum` or `betas`.
         mixing: the section `mixing`, for synchronous methods.
         rates: the section `rates`, for asynchronous methods.
         seed: seed of the method's own random numbers, such as those of compression.
@@ -96,60 +92,53 @@ class Optimizer(torch.optim.Optimizer):
         mu: float | None = None,
         timeout: float = 120.0,
     ) -> None:
-        # The docstring of the class describes the arguments.
-        module = self._init_torch_optimizer(model, groups)
-        self._job = joined(timeout)  # connects to the other ranks
+        if isinstance(model, torch.nn.Module):
+            module = model.module if isinstance(model, DistributedDataParallel) else model
+            super().__init__(module.parameters() if groups is None else groups, {})
+        elif groups is None:
+            super().__init__(model, {})
+            module = torch.nn.ParameterList(self._grouped_parameters())
+        else:
+            raise InputError("groups: model already lists the parameters. Pass the module as model")
+        grouped_ids = {id(parameter) for parameter in self._grouped_parameters() if parameter.requires_grad}
+        if grouped_ids != {id(parameter) for parameter in module.parameters() if parameter.requires_grad}:
+            raise InputError("groups: they differ from the trained parameters of the model. List each, or freeze it")
+        self._frozen = [parameter for parameter in self._grouped_parameters() if not parameter.requires_grad]
+
+        self._job = joined(timeout)
         self.rank = self._job.transport.rank
         self.world_size = self._job.transport.size
         self._model = LoopModel(module, [local] if isinstance(local, str) else local)
+        copy_from_first_rank(self._model, self._job)
+        self._other_tensors = OtherTensors(self._model)
+
         options = Options(algorithm, topology, mixing, rates, seed, rounds, L, mu)
-        self._model.take_weights_of_first_rank(self._job)
-        self._method = method_of(options, self._model, records, self._job)
-        self._group_settings = Groups(self._method.algorithm, self._model)
-        self._fill_in_group_defaults()
+        self._method = method = method_of(options, self._model, records, self._job)
+        self._groups = Groups(method.algorithm, self._model)
+        self.defaults.update(self._groups.defaults)
+        self._groups.read(self.param_groups)
+        self._wrappers = Wrappers(self, self._model.layout.trained)
+        weakref.finalize(self, self._wrappers.close).atexit = False
+
         self.steps = 0
         self._n_skipped_steps = 0
-        self._driver = self._driver_of(self._method)  # runs the method from one gradient to the next
-        # Close the driver when this optimiser is garbage-collected, but not when Python exits.
+        self._has_marked_state = False
+        # The callbacks of trainers use these three, see `_collect_states`.
+        self._has_callback = False
+        self._collected_states: dict[str, Any] | None = None
+        self._loaded_trainer_state: Any = None
+        self._driver: Driver
+        if isinstance(method.algorithm, SyncAlgorithm):
+            self._driver = RoundsDriver(method, self._groups, self._job, self._model.parameters(), self._model.recycler)
+        else:
+            from fedsim.training.gossip import GossipDriver
+
+            self._driver = GossipDriver(method, self._groups, self._job, self._model)
         weakref.finalize(self, self._driver.close).atexit = False
-        self._load_next_point()
-
-    def _init_torch_optimizer(self, model: Any, groups: Iterable[dict[str, Any]] | None) -> torch.nn.Module:
-        """Initialise the base class `torch.optim.Optimizer`, and return a module that has all its parameters.
-
-        `model` is either a module, with optional `groups` of its parameters, or the parameters or groups themselves.
-        """
-        if not isinstance(model, torch.nn.Module):
-            if groups is not None:
-                raise InputError("groups: model already lists the parameters. Pass the module as model")
-            super().__init__(model, {})
-            return torch.nn.ParameterList(self._grouped_parameters())
-        module = model.module if isinstance(model, DistributedDataParallel) else model
-        super().__init__(module.parameters() if groups is None else groups, {})
-        if _ids_of_trained(self._grouped_parameters()) != _ids_of_trained(module.parameters()):
-            raise InputError("groups: they differ from the trained parameters of the model. List each, or freeze it")
-        return module
+        self._model.write(self._driver.request.point, self._driver.request.statistics)
 
     def _grouped_parameters(self) -> list[torch.Tensor]:
-        """Return the parameters of all groups."""
         return [parameter for group in self.param_groups for parameter in group["params"]]
-
-    def _fill_in_group_defaults(self) -> None:
-        """Give each parameter group the method's `lr` and `weight_decay`, unless the group has its own."""
-        settings = self._group_settings  # the link between torch's groups and the method
-        self.defaults.update(settings.defaults)  # torch expects the defaults of all groups in `self.defaults`.
-        for group in self.param_groups:
-            for key, default in self.defaults.items():
-                group.setdefault(key, default)
-        # The method must learn of the values that the user has set.
-        settings.update_from(self.param_groups)
-
-    def _driver_of(self, method: Method) -> Driver:
-        if isinstance(method.algorithm, SyncAlgorithm):
-            return RoundsDriver(method, self._group_settings, self._job, self._model.parameters(), self._model.recycler)
-        from fedsim.training.gossip import GossipDriver
-
-        return GossipDriver(method, self._group_settings, self._job, self._model)
 
     @property
     def round(self) -> int:
@@ -173,62 +162,100 @@ class Optimizer(torch.optim.Optimizer):
             closure: computes the loss of the batch and its gradient. A method that needs several gradients of a batch
                 calls it for each, with the same random numbers.
         """
+        self._check_script()
+        self._groups.read(self.param_groups)
+        self._collected_states = None
+        trained = self._model.layout.trained
+        replay_random_numbers = nullcontext if closure is None else repeater()
+        # The closure may add to these gradients, or clear them. That only matters if it must run again.
+        accumulated = None if closure is None else next((p for p in trained if _has_gradient(p)), None)
+        loss = _called(closure)
+        # A GradScaler sets `found_inf` on the optimiser if the gradients have overflowed.
+        is_skipped = bool(getattr(self, "found_inf", 0))
+        while self._pass_gradient(is_skipped):
+            if closure is None:
+                raise InputError("optimizer.step: this method needs several gradients of a batch. Call step(closure)")
+            self.zero_grad()
+            if accumulated is not None:
+                accumulated.grad = torch.full_like(accumulated, torch.nan)  # It stays unless the closure clears it.
+            with replay_random_numbers():
+                _called(closure)
+            if accumulated is not None and accumulated.grad is not None and accumulated.grad.to_dense().isnan().all():
+                self.zero_grad()
+                raise InputError(
+                    "optimizer.step: this method needs several gradients of a batch, but the closure adds to earlier"
+                    " gradients, which it cannot repeat. Call zero_grad and compute all micro-batches in the closure"
+                )
+        self.steps += 1
+        self._n_skipped_steps += is_skipped
+
+        if self._groups.has_moments and not self._has_marked_state:
+            self.state.update({parameter: dict(_STATE_MARK) for parameter in trained})
+            self._has_marked_state = True
+        return loss
+
+    def _check_script(self) -> None:
+        """Raise an error if the script has done something that the next step would ignore."""
+        self._refuse_copy()
         if self._model.is_evaluating:
             raise InputError(
                 "optimizer.step: the model is in evaluation. Call optimizer.train() before the forward pass"
             )
-        self._group_settings.update_from(self.param_groups)
-        # `repeater` remembers the random generators now. Each `with` block below starts them from these states.
-        replay_random_numbers = nullcontext if closure is None else repeater()
-        loss = self._call_closure(closure)
-        # A GradScaler sets `found_inf` on the optimiser if the gradients have overflowed.
-        is_skipped = bool(getattr(self, "found_inf", 0))
-        needs_batch_again = self._pass_gradient(is_skipped)
-        while needs_batch_again:
-            if closure is None:
-                raise InputError("optimizer.step: this method needs several gradients of a batch. Call step(closure)")
-            self.zero_grad()
-            with replay_random_numbers():
-                self._call_closure(closure)
-            needs_batch_again = self._pass_gradient(is_skipped)
-        self.steps += 1
-        self._n_skipped_steps += is_skipped
-        return loss
+        if self._has_marked_state and not all(self.state.get(parameter) for parameter in self._model.layout.trained):
+            raise InputError(f"optimizer.state: it was cleared, but the method keeps its moments itself. {START_AGAIN}")
+        if self.steps == 0 and not self._has_callback and (module := _callback_of_calling_trainer()):
+            warnings.warn(
+                "optimizer: the trainer would save the point of rank 0 instead of the trained model, and cannot resume"
+                f" from its checkpoints. Add {module}.FedsimCallback() to its callbacks",
+                stacklevel=2,
+            )
 
-    @staticmethod
-    def _call_closure(closure: Callable[[], Any] | None) -> Any:
-        with torch.enable_grad():
-            return closure and closure()  # None without a closure
+    def _refuse_copy(self) -> None:
+        # torch copies and pickles only the groups of an optimiser.
+        if not hasattr(self, "_driver"):
+            raise InputError(
+                "optimizer: this is a copy, which lacks the running method. Use state_dict and load_state_dict"
+            )
 
     def _pass_gradient(self, is_skipped: bool) -> bool:
         """Give the method its gradient, and load its next point. Return whether it needs the same batch again.
 
         With `is_skipped`, the gradient has overflowed, and counts as missing.
         """
+        self._wrappers.before_step()
+        if any(not parameter.requires_grad and _has_gradient(parameter) for parameter in self._frozen):
+            raise InputError(
+                "model: a frozen parameter has a gradient, which the method would ignore. Set its grad to None, or"
+                " unfreeze it before you create the optimiser"
+            )
         batch_number = self._driver.request.batch
-        loss_scale = getattr(self, "grad_scale", None)  # A GradScaler sets this attribute during its step.
-        # The method takes the gradient out of this list, so that it can free its memory.
-        gradient = [self._model.gradient(loss_scale, is_skipped)]
-        self._group_settings.add_decay(gradient[0], self._driver.request.point)
+        # A GradScaler sets `grad_scale` during its step. The method empties the list, so that it can free the gradient.
+        gradient = [self._model.gradient(getattr(self, "grad_scale", None), is_skipped)]
+        self._groups.add_decay(gradient[0], self._driver.request.point)
         self._driver.answer(gradient)
-        self._load_next_point()
-        return _is_same_batch(batch_number, next_batch_number=self._driver.request.batch)
-
-    def _load_next_point(self) -> None:
-        """Load the point at which the method needs its next gradient into the model, with its running statistics."""
         request = self._driver.request
         self._model.write(request.point, request.statistics)
+
+        # None stands for a batch that is used only once.
+        if batch_number is None or request.batch is None:
+            return False
+        if request.batch < batch_number:
+            raise InputError("algorithm: this method returns to an earlier batch, which a loop cannot. Use fedsim.run")
+        return request.batch == batch_number
 
     def batches(self, loader: Iterable[Batch]) -> Iterator[Batch]:
         """Yield the batches of one epoch. All ranks call this.
 
         Ranks with a shorter loader start it again, until the longest one has ended. With an asynchronous method, they
         continue until the slowest rank has finished its loader. With `algorithm.epochs`, no loader is repeated.
+        If a loader has no length, the ranks of a synchronous method wait for each other before every batch.
         """
         yield from self._driver.batches(loader)
 
     def eval(self, own: bool = False) -> None:
         """Load the trained model after the last complete round, until `train` is called. All ranks call this.
+
+        If the script has loaded or changed the weights since the last step, they stay in the model.
 
         Args:
             own: load the model of this node, instead of the mean of all nodes or the server's model. Personal layers
@@ -237,8 +264,7 @@ class Optimizer(torch.optim.Optimizer):
         call = "optimizer.eval(own=True)" if own else "optimizer.eval()"
         # Wait for all ranks. If one makes a different call, the error shows this label, with advice on the usual cause.
         self._job.meet(f"{call} ({UNEQUAL_LOADERS})")
-        flat_model = self._driver.output() if own else self._common_model()
-        self._model.load_for_evaluation(flat_model)
+        self._model.begin_evaluation(self._driver.output() if own else self._common_model())
 
     def _common_model(self) -> torch.Tensor:
         """Return the server's model if there is one, or else the mean of the nodes' models. All ranks call this."""
@@ -249,34 +275,64 @@ class Optimizer(torch.optim.Optimizer):
         return averaged(flat_model, self._method)
 
     def train(self) -> None:
-        """Undo `eval`. Without an earlier `eval`, it does nothing."""
-        if not self._model.is_evaluating:
-            return
-        point_of_next_gradient = self._driver.request.point
-        # During an evaluation, this returns the running statistics that `eval` has set aside.
-        training_statistics = self._model.statistics()
-        self._model.write(point_of_next_gradient, training_statistics)  # This also resets `is_evaluating`.
+        """Undo `eval`, but keep weights that the script has changed. Without an earlier `eval`, it does nothing."""
+        if self._model.is_evaluating:
+            self._model.end_evaluation(self._driver.request.point)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Reject further parameters after the method has started."""
         # torch's constructor calls this for the initial groups, before `_model` exists.
         if hasattr(self, "_model"):
-            raise InputError("model: a running method cannot get further parameters. Create a new optimiser")
+            raise InputError(f"model: a running method cannot get further parameters. {START_AGAIN}")
         super().add_param_group(param_group)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of this rank after the last complete round. It contains the model, and needs no message."""
-        arrays = {name: torch.from_numpy(array.copy()) for name, array in self._driver.save().items()}
+        self._refuse_copy()
+        if self._collected_states is not None:
+            return self._collected_states
+        if unsaved := self._driver.n_unsaved_gradients:
+            warnings.warn(
+                f"optimizer.state_dict: the state is that after round {self.round}, without the {unsaved}"
+                " gradients since then. Save it when optimizer.round has just increased",
+                stacklevel=2,
+            )
+        return self._own_state()
+
+    def _own_state(self) -> dict[str, Any]:
         state = {
             "format": FORMAT,
             **self._identity(),
             "time": self._driver.time,
-            "arrays": arrays,
+            "arrays": {name: torch.from_numpy(array.copy()) for name, array in self._driver.save().items()},
+            "other tensors": self._other_tensors.save(),
+            "weights of script": any(self._model.differences()),
+            "has marked state": self._has_marked_state,
             "steps": self.steps,
             "skipped": self._n_skipped_steps,
             "wire_bytes": self._driver.wire_bytes,
         }
         return super().state_dict() | {"fedsim": state}
+
+    def _collect_states(self, own_state: dict[str, Any], saves: bool) -> None:
+        """Let `state_dict` return the states of all ranks on those that save it, until the next step.
+
+        Trainers write one file, and give it to `load_state_dict` on all ranks. An entry "trainer" of `own_state` comes
+        back in `_loaded_trainer_state`. All ranks call this.
+        """
+        states = self._job.collect("a checkpoint of the trainer", own_state, saves)
+        self._collected_states = own_state if states is None else states[0] | {"other ranks": states[1:]}
+
+    def _end_training(self) -> None:
+        """Load the trained model at the end of a trainer's loop, and warn of an unfinished round."""
+        self._has_callback = False
+        self.eval()
+        if unsaved := self._driver.n_unsaved_gradients:
+            warnings.warn(
+                f"optimizer: the training has ended within a round. The model is that after round {self.round}, without"
+                f" the last {unsaved} local steps. Choose a number of steps that is a multiple of a round",
+                stacklevel=2,
+            )
 
     def _identity(self) -> dict[str, Any]:
         """Return the values that must not differ between a checkpoint and the optimiser that loads it."""
@@ -300,16 +356,50 @@ class Optimizer(torch.optim.Optimizer):
         Raises:
             InputError: a rank has got the state of another rank, round, method or model. Nothing has changed.
         """
+        self._refuse_copy()
+        if 0 < self.rank <= len(state_dict.get("other ranks", ())):
+            state_dict = state_dict["other ranks"][self.rank - 1]
         state = state_dict.get("fedsim")
         self._check_states_of_all_ranks(state)
         assert state is not None
+        has_weights_of_script = any(self._model.differences())
+
         super().load_state_dict({key: state_dict[key] for key in ("state", "param_groups")})
-        self._group_settings.update_from(self.param_groups)
-        self._driver.load({name: tensor.cpu().numpy().copy() for name, tensor in state["arrays"].items()})
+        self._groups.read(self.param_groups)
+        arrays = {name: tensor.cpu().numpy().copy() for name, tensor in state["arrays"].items()}
+        if state["format"] == 1 and self._groups.update is not None:
+            arrays = {name: self._groups.update.with_counted_steps(array) for name, array in arrays.items()}
+        self._driver.load(arrays)
+        self._other_tensors.load(state.get("other tensors", {}))
         self.steps = state["steps"]
         self._n_skipped_steps = state["skipped"]
         self._driver.wire_bytes = state["wire_bytes"]
-        self._load_next_point()
+        self._has_marked_state = state.get("has marked state", False)
+        self._collected_states = None
+        self._loaded_trainer_state = state_dict.get("trainer")
+
+        # Libraries move an optimiser to a device by loading its own state. That must not undo the script's changes.
+        keeps_weights = has_weights_of_script and state.get("weights of script", False)
+        self._warn_of_other_weights(has_weights_of_script and not keeps_weights)
+        if keeps_weights:
+            self._model.expect(self._driver.request.point)
+        else:
+            self._model.write(self._driver.request.point, self._driver.request.statistics)
+
+    def _warn_of_other_weights(self, replaces_weights: bool) -> None:
+        """Warn if the script has loaded weights that do not belong to the state that it loads. All ranks call this."""
+        gather = self._job.transport.gather_objects
+        if not any(gather(replaces_weights)):
+            return
+        # The script may have saved the trained model, or the point of one rank.
+        models = (self._common_model(), self._driver.request.point)
+        belongs_to_state = any(not any(self._model.differences(model)) for model in models)
+        if not any(gather(belongs_to_state)) and replaces_weights:
+            warnings.warn(
+                "optimizer.load_state_dict: the model in the state replaces the other weights that the script has"
+                " loaded. To train these weights, create a new optimiser instead",
+                stacklevel=3,
+            )
 
     def _check_states_of_all_ranks(self, state: dict[str, Any] | None) -> None:
         """Raise the same error on all ranks if one cannot load its state, or if the states are of different rounds."""
@@ -334,8 +424,31 @@ class Optimizer(torch.optim.Optimizer):
             return "the state does not come from fedsim.Optimizer"
         if state["format"] > FORMAT:
             return "the state comes from a later version of fedsim"
-        for name, value in self._identity().items():
+        identity = self._identity()
+        algorithm = self._method.algorithm
+        if type(algorithm) is AllReduceSGD and algorithm.order == "mean_first" and not self._model.layout.local_dim:
+            del identity["rank"]  # All ranks have the same state.
+        for name, value in identity.items():
             # Stored states may lack a name that was added later.
             if state.get(name, value) != value:
                 return f"the state has {name} {quoted(state[name])} instead of {quoted(value)}"
         return None
+
+
+def _called(closure: Callable[[], Any] | None) -> Any:
+    with torch.enable_grad():
+        return None if closure is None else closure()
+
+
+def _has_gradient(parameter: torch.Tensor) -> bool:
+    return parameter.grad is not None and bool(parameter.grad.to_dense().any())
+
+
+def _callback_of_calling_trainer() -> str | None:
+    """Return the module with the callback for the trainer that is calling, or None in a plain loop."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        if module := CALLBACK_BY_TRAINER.get(frame.f_globals.get("__name__", "")):
+            return module
+        frame = frame.f_back
+    return None

@@ -1,0 +1,108 @@
+"""The callback with which Hugging Face's Trainer evaluates, saves and resumes a `fedsim.Optimizer`."""
+
+from __future__ import annotations
+
+import warnings
+from typing import Any
+
+from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+
+from fedsim.errors import InputError
+from fedsim.training.optimizer import Optimizer
+
+
+class FedsimCallback(TrainerCallback):
+    """Lets the Trainer evaluate and save the trained model, and puts the states of all ranks into its checkpoints.
+
+        Trainer(model, arguments, optimizers=(optimizer, None), callbacks=[FedsimCallback()])
+
+    Evaluations and checkpoints wait for the end of the round. If the training ends within a round, its local steps are
+    lost, with a warning. Put this callback after others that request evaluations or checkpoints.
+    """
+
+    def on_train_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        """Find the optimiser inside the wrappers of Accelerate."""
+        optimizer = kwargs["optimizer"]
+        self._scaler = getattr(optimizer, "scaler", None)
+        while not isinstance(optimizer, Optimizer) and hasattr(optimizer, "optimizer"):
+            optimizer = optimizer.optimizer
+        if not isinstance(optimizer, Optimizer):
+            raise InputError(
+                f"FedsimCallback: the Trainer uses {type(optimizer).__name__}. Pass a fedsim.Optimizer in its argument"
+                " optimizers"
+            )
+        self._optimizer = optimizer
+        self._owes_evaluation = False
+        self._owes_checkpoint = False
+        optimizer._has_callback = True
+
+        saved = optimizer._loaded_trainer_state or {}
+        # Overflows happen on single ranks, but the Trainer gives all of them the scaler of rank 0.
+        if self._scaler is not None and saved.get("scaler"):
+            self._scaler.load_state_dict(saved["scaler"])
+        if saved.get("lost steps") and state.global_step < state.max_steps:
+            warnings.warn(
+                f"FedsimCallback: this checkpoint lacks the last {saved['lost steps']} local steps of its training,"
+                " so the result differs from that of an uninterrupted job",
+                stacklevel=1,
+            )
+
+    def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
+        """Delay evaluations and checkpoints to the end of the round, and prepare them there."""
+        self._owes_evaluation |= control.should_evaluate
+        self._owes_checkpoint |= control.should_save
+        # After the last planned step, there is no later chance, and nothing remains to be resumed.
+        is_due = self._optimizer._driver.n_unsaved_gradients == 0 or state.global_step >= state.max_steps
+        control.should_evaluate = is_due and self._owes_evaluation
+        control.should_save = is_due and self._owes_checkpoint
+        if is_due:
+            self._owes_evaluation = self._owes_checkpoint = False
+        if control.should_evaluate or control.should_save or control.should_training_stop:
+            self._optimizer.eval()
+        if control.should_save:
+            self._collect_states(args)
+
+    on_epoch_end = on_step_end
+
+    def on_step_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        """Return to the point of the method. A subclass of the Trainer may not do so."""
+        self._optimizer.train()
+
+    def on_evaluate(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
+        """Prepare a checkpoint if the result of the evaluation decides about it."""
+        if args.save_strategy == "best" and self._is_training:
+            self._collect_states(args)
+
+    def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
+        """Free the states of the other ranks."""
+        if self._optimizer._collected_states is None and not args.save_only_model:
+            raise InputError(
+                f"FedsimCallback: a later callback has requested the checkpoint of step {state.global_step}, which"
+                " therefore lacks the other ranks. Delete it, and put FedsimCallback last"
+            )
+        self._optimizer._collected_states = None
+
+    def on_train_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        """Leave the trained model, or the best one if the Trainer has loaded it."""
+        self._optimizer._collected_states = None
+        self._optimizer._end_training()
+
+    @property
+    def _is_training(self) -> bool:
+        return hasattr(self, "_optimizer") and self._optimizer._has_callback
+
+    def _collect_states(self, args: TrainingArguments) -> None:
+        if args.save_only_model:
+            return
+        optimizer = self._optimizer
+        trainer_state = {
+            "scaler": None if self._scaler is None else self._scaler.state_dict(),
+            "lost steps": optimizer._driver.n_unsaved_gradients,
+        }
+        optimizer._collect_states(optimizer._own_state() | {"trainer": trainer_state}, saves=args.should_save)
