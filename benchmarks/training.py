@@ -1,7 +1,8 @@
 """CPU time and memory of a step of `fedsim.Optimizer`: `torchrun --nproc-per-node 2 -m benchmarks.training [NAME ...]`.
 
-The model has 10.5 million parameters, and a batch has 32 records. The baseline is DistributedDataParallel with SGD.
-Its steps and those of a method take turns, so that both see the same load of the machine. This needs Linux.
+The model has 10.5 million parameters, and a batch has 32 records. The baseline is DistributedDataParallel with the
+method's local optimiser. Its steps and those of the method take turns, so that both see the same load of the machine.
+This needs Linux.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ METHODS: dict[str, tuple[dict[str, Any], str]] = {
     "allreduce_sgd": ({}, "ring"),
     "gradient_tracking": ({}, "ring"),
     "fedavg": ({"local_steps": 8}, "server"),
+    "diloco": ({"local_steps": 8, "optimiser": {"kind": "adamw", "weight_decay": 0.01}}, "server"),
 }
 WIDTH = 1024
 LAYERS = 10
@@ -33,14 +35,14 @@ STEPS = 8
 REPEATS = 5
 
 
-def training(name: str | None, width: int) -> Callable[[], None]:
-    """Return a function that takes `STEPS` steps of a method, or of the baseline."""
+def training(name: str, width: int, is_baseline: bool = False) -> Callable[[], None]:
+    """Return a function that takes `STEPS` steps of a method, or of its baseline."""
     model = nn.Sequential(*(layer for _ in range(LAYERS) for layer in (nn.Linear(width, width), nn.Tanh())))
-    if name is None:
-        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    options, topology = METHODS[name]
+    if is_baseline:
+        optimizer = (torch.optim.AdamW if "optimiser" in options else torch.optim.SGD)(model.parameters(), lr=0.01)
         model = nn.parallel.DistributedDataParallel(model)
     else:
-        options, topology = METHODS[name]
         optimizer = fedsim.Optimizer(model, {"kind": name, "lr": 0.01, **options}, topology)
     inputs = torch.randn(32, width)
 
@@ -59,7 +61,7 @@ def memory(key: str) -> int:
     return next(int(line.split()[1]) * 1024 for line in lines if line.startswith(key))
 
 
-def peak_in_models(name: str | None) -> float:
+def peak_in_models(name: str) -> float:
     """Return the largest memory during steps, including the model and its gradient."""
     # A small model loads the code, which must not count as memory of the method.
     training(name, 64)()
@@ -86,7 +88,7 @@ def main() -> None:
     lines = ["| method | CPU ms | of the baseline | ratio | peak, in models |", "|---|---|---|---|---|"]
     for name in sys.argv[1:] or METHODS:
         peak = peak_in_models(name)
-        pair = training(name, WIDTH), training(None, WIDTH)
+        pair = training(name, WIDTH), training(name, WIDTH, is_baseline=True)
         times = [[cpu_seconds(steps) for steps in pair] for _ in range(REPEATS + 1)][1:]
         own, baseline = (statistics.median(column) for column in zip(*times, strict=True))
         lines.append(f"| `{name}` | {own * 1e3:.0f} | {baseline * 1e3:.0f} | {own / baseline:.2f} | {peak:.1f} |")
