@@ -206,7 +206,7 @@ class LoadBalancer(torch.nn.Module):
         balancing = self.bias.cpu().numpy()
         if len(self._scores):
             balancing = quantile_bias(self._scores.cpu().numpy(), balancing, self.top_k, rounds=self.rule.rule_rounds)
-        total = torch.from_numpy(balancing).to(self.bias)
+        total = torch.from_numpy(balancing).to(self.bias, copy=True)
         n_processes = torch.distributed.get_world_size() if across_processes else 1
         if n_processes > 1:
             torch.distributed.all_reduce(total)
