@@ -26,6 +26,7 @@ from fedsim.data.known import Iris
 from fedsim.data.source import LoadContext
 from fedsim.data.table import Data, summary
 from fedsim.errors import InputError
+from fedsim.problems.analytic.least_squares import LeastSquares
 from fedsim.scenario.load import load_study
 
 TRAIN = "a,b,y\n1.5,u,no\n2.5,v,yes\n4,u,yes\n"
@@ -306,3 +307,15 @@ def test_the_error_on_numbers_shows_a_cell_that_cannot_be_read(tmp_path: Path) -
 def test_long_codes_between_blanks_stay_different(tmp_path: Path) -> None:
     data = read(tmp_path, f"a y\n{2**70} 0\n{2**70 + 1} 1\n")
     assert data.feature_names == (f"a={2**70}", f"a={2**70 + 1}")
+
+
+def test_least_squares_stay_sparse_if_the_test_file_is_too_large(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The training records alone would fit into memory, and would become dense for an exact mu."""
+    monkeypatch.setattr(sparse_features, "memory", lambda: 1000)
+    features = sparse.csr_array(np.eye(2)[np.arange(100) % 2])
+    test = Data(features, np.ones(100), {}, "test", "regression")
+    train = Data(features[:4], np.arange(4.0), {}, "train", "regression", held_out=test)
+    problem = LeastSquares(train, [np.arange(4)], 0.1)
+    assert sparse.issparse(problem.data.held_out.features)
