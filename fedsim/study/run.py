@@ -7,7 +7,7 @@ import os
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -153,58 +153,13 @@ def resume(
             that the result would differ from that of an uninterrupted run.
     """
     prepare_machine()
-    root = Path(folder)
     on_root(lambda: _repair_and_check_folder(folder, trust))
     common_objects = {"topology": topology, "problem": problem, "algorithm": algorithm}
     common_objects = as_plain_data({name: value for name, value in common_objects.items() if value is not None})
     variant_objects = as_plain_data(variants or {})
     changes = parse_overrides(overrides)
-
     with _restricting_custom_code(folder, changes):
-        # Read the runs. A rank that cannot see the folder reads a temporary copy, which the simulation does not need.
-        with (
-            attach_folder_to_errors(root, removes_if_rejected=False),
-            readable_everywhere(root, connected()) as readable,
-        ):
-            saved = load(readable)
-            _check_sweep_can_resume(saved, changes)
-            # If nothing is simulated, it is no error that objects are missing.
-            objects = {}
-            if changes or common_objects or variant_objects or any(run.status != "finished" for run in saved.runs):
-                objects = objects_needed_again(saved, common_objects, variant_objects)
-
-            def with_real_folder(scenario: Scenario, run: Result) -> tuple[Scenario, Path]:
-                if isinstance(saved, StudyResult):
-                    scenario = replace(scenario, folder=run.folder.name)
-                return scenario, root / run.folder.relative_to(readable)
-
-            if changes:
-                # All runs are checked before the first one is extended.
-                longer = [(longer_scenario(run, objects[run.facts.get("variant")], changes), run) for run in saved.runs]
-                for scenario, run in longer:
-                    if scenario is not None:  # Otherwise, the run already has this horizon.
-                        extend_run(*with_real_folder(scenario, run), progress)
-                return Result(root) if isinstance(saved, Result) else end_study(root, errors=())
-            if isinstance(saved, Result) and saved.status == "finished":
-                return Result(root)
-
-            sweep_arguments, waiting = None, []
-            if isinstance(saved, StudyResult) and "source" in saved.facts:
-                sweep_arguments = saved.facts["source"] | {"base": str(saved.cells[0].base)}
-            else:
-                for run in saved.runs:
-                    if isinstance(saved, Result) or not has_ended(run.folder):
-                        scenario = read_pending_run(run.folder, objects[run.facts.get("variant")])
-                        waiting.append(with_real_folder(scenario, run))
-
-        if sweep_arguments:
-            return continue_sweep(sweep_arguments, root, progress)
-        refuse_disagreement([scenario for scenario, _ in waiting], connected())
-        with attach_folder_to_errors(root, removes_if_rejected=False), using_threads(_n_usable_threads()):
-            if isinstance(saved, Result):
-                return run_one(*waiting[0], progress=progress, again=True)
-            errors = simulate(waiting, ended=final_row_reporter(progress), progress=progress)
-            return end_study(root, errors)
+        return _resume(Path(folder), changes, common_objects, variant_objects, progress)
 
 
 def _restricting_custom_code(folder: str | Path, changes: Mapping[str, Any]) -> AbstractContextManager[None]:
@@ -319,6 +274,126 @@ def _repair_and_check_folder(folder: str | Path, trust: bool) -> None:
         adopt(folder)
     else:
         refuse_unsafe_folder(folder, plays=True)
+
+
+def _resume(
+    root: Path,
+    changes: dict[str, Any],
+    common_objects: dict[str, Any],
+    variant_objects: dict[str, Any],
+    progress: Progress | None,
+) -> Result | StudyResult:
+    """Resume a folder: extend its runs if there are `changes`, or else continue its sweep or its unfinished runs."""
+    with (
+        attach_folder_to_errors(root, removes_if_rejected=False),  # Exceptions get `root` as their attribute `folder`.
+        readable_everywhere(root, connected()) as readable,  # `root`, or a temporary copy if this rank cannot see it
+    ):
+        saved = _load_saved_runs(root, readable, changes, common_objects, variant_objects)
+        if changes:
+            return saved.extend(changes, progress)  # This reads further files from `readable`.
+        if saved.is_single_run and saved.results.status == "finished":
+            return Result(root)
+        arguments_to_load_sweep = saved.sweep_source()  # None if the folder is no sweep
+        pending_runs = [] if arguments_to_load_sweep else saved.pending()
+    # Everything has been read from `readable`, so the simulation does not need the temporary copy.
+    if arguments_to_load_sweep:
+        return continue_sweep(arguments_to_load_sweep, root, progress)
+    return _continue_runs(pending_runs, root, progress, saved.is_single_run)
+
+
+def _load_saved_runs(
+    root: Path,
+    readable: Path,
+    changes: dict[str, Any],
+    common_objects: dict[str, Any],
+    variant_objects: dict[str, Any],
+) -> _SavedRuns:
+    """Read the runs of the folder `root` from `readable`, which is the folder itself or a copy.
+
+    Folders store no Python objects, so the script passes them again: `common_objects` for all variants, and
+    `variant_objects` for single ones. `changes` are the overrides that extend the horizon.
+    """
+    results = load(readable)
+    _check_sweep_can_resume(results, changes)
+    is_unfinished = any(run.status != "finished" for run in results.runs)
+    will_simulate = bool(changes) or is_unfinished
+    has_passed_objects = bool(common_objects or variant_objects)
+    if will_simulate or has_passed_objects:
+        objects_by_variant = objects_needed_again(results, common_objects, variant_objects)
+    else:
+        objects_by_variant = {}  # Nothing needs the objects, so it is no error if they are missing.
+    return _SavedRuns(results, root, readable, objects_by_variant)
+
+
+def _continue_runs(
+    waiting: list[tuple[Scenario, Path]], root: Path, progress: Progress | None, is_single_run: bool
+) -> Result | StudyResult:
+    """Continue a single run, or the waiting runs of a study, from their last checkpoints."""
+    refuse_disagreement([scenario for scenario, _ in waiting], connected())
+    with attach_folder_to_errors(root, removes_if_rejected=False), using_threads(_n_usable_threads()):
+        if is_single_run:
+            scenario, folder = waiting[0]
+            return run_one(scenario, folder, progress=progress, again=True)
+        errors = simulate(waiting, ended=final_row_reporter(progress), progress=progress)
+        return end_study(root, errors)
+
+
+@dataclass(frozen=True)
+class _SavedRuns:
+    """The runs of a folder that is resumed.
+
+    Attributes:
+        results: the runs, as they were read from `readable`.
+        root: the real folder.
+        readable: the real folder, or this rank's copy of its descriptions.
+        objects: the Python objects of each variant.
+    """
+
+    results: Result | StudyResult
+    root: Path
+    readable: Path
+    objects: Mapping[Any, Any]
+
+    @property
+    def is_single_run(self) -> bool:
+        return isinstance(self.results, Result)
+
+    def _objects_of(self, run: Result) -> Mapping[str, Any]:
+        return self.objects[run.facts.get("variant")]
+
+    def extend(self, changes: Mapping[str, Any], progress: Progress | None) -> Result | StudyResult:
+        """Extend the finished runs to the horizon in `changes`. All runs are checked before the first one starts."""
+        runs = self.results.runs
+        longer = [longer_scenario(run, self._objects_of(run), changes) for run in runs]
+        for scenario, run in zip(longer, runs, strict=True):
+            if scenario is None:  # The run already has this horizon.
+                continue
+            named_scenario, folder = self._with_real_folder(scenario, run)
+            extend_run(named_scenario, folder, progress)
+        return Result(self.root) if self.is_single_run else end_study(self.root, errors=())
+
+    def sweep_source(self) -> dict[str, Any] | None:
+        """Return the arguments with which a sweep is loaded again, or None if this is no sweep."""
+        if isinstance(self.results, Result) or "source" not in self.results.facts:
+            return None
+        saved_arguments = self.results.facts["source"]
+        # The base is the folder to which the scenario's file names are relative.
+        return saved_arguments | {"base": str(self.results.cells[0].base)}
+
+    def pending(self) -> list[tuple[Scenario, Path]]:
+        """Return the scenario and the real folder of each run to continue. A single run counts even if it has ended."""
+        runs = [run for run in self.results.runs if self.is_single_run or not has_ended(run.folder)]
+        scenarios = [read_pending_run(run.folder, self._objects_of(run)) for run in runs]
+        return [self._with_real_folder(scenario, run) for scenario, run in zip(scenarios, runs, strict=True)]
+
+    def _with_real_folder(self, scenario: Scenario, run: Result) -> tuple[Scenario, Path]:
+        """Return the scenario of `run`, and its folder under `root`, since `run` may have been read from a copy.
+
+        In a study, the scenario also gets the folder's name, which identifies the run.
+        """
+        if isinstance(self.results, StudyResult):
+            scenario = replace(scenario, folder=run.folder.name)
+        return scenario, self.root / run.folder.relative_to(self.readable)
 
 
 def _check_sweep_can_resume(results: Result | StudyResult, changes: Mapping[str, Any]) -> None:
