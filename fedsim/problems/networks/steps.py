@@ -54,9 +54,10 @@ class Step(ABC):
         is_mean_over_records: whether the loss of a batch is known to be the mean of the losses of its records.
         joins_parts: whether `in_parts` is available.
         loss_needs_forward_pass: whether the outputs alone do not give the loss, so that `loss_of` cannot compute it.
+        has_returned_count: whether a custom step has returned a `count` so far.
     """
 
-    is_mean_over_records = joins_parts = False
+    is_mean_over_records = joins_parts = has_returned_count = False
     loss_needs_forward_pass = True
 
     def __init__(self, model: torch.nn.Module, function: Any) -> None:
@@ -141,7 +142,9 @@ class CustomStep(Step):
             if not needs_autograd:
                 raise
             return self._repeat_with_autograd(inputs, labels)
-        return _checked_outcome(result)
+        outcome = _checked_outcome(result)
+        self.has_returned_count |= outcome.count is not None
+        return outcome
 
     def _repeat_with_autograd(self, inputs: Any, labels: Any) -> Outcome:
         """Call the step with autograd switched on, and return its outcome with detached tensors."""

@@ -14,6 +14,8 @@ from torch.nn import functional as F
 from torch.nn.utils.rnn import pad_sequence
 
 import fedsim
+from fedsim.algorithms.fedavg import FedAvg
+from fedsim.algorithms.optimisers import SGD as PlainSGD
 from fedsim.cli.presenting import export
 from fedsim.errors import RunError
 from fedsim.problems.networks import loop
@@ -79,6 +81,48 @@ def test_records_of_different_lengths_need_only_collate(tmp_path):
     tokens, last = torch.cat(texts), result.metrics.iloc[-1]
     assert last["test_loss"] == pytest.approx(F.cross_entropy(right(tokens), (tokens + 1) % 5).item(), abs=1e-12)
     assert last["test_accuracy"] == (right(tokens).argmax(1) == (tokens + 1) % 5).double().mean()
+
+
+def padded_texts(count):
+    """Return a model, and tokens with labels. The first half of the texts has 1 label each, and the second half 8."""
+    torch.manual_seed(0)
+    tokens, labels = torch.randint(7, (2, count, 8))
+    labels[: count // 2, 1:] = -100
+    return nn.Embedding(7, 7).double(), (tokens, labels)
+
+
+def counting(model, batch):
+    scores = model(batch[0]).transpose(1, 2)
+    loss = F.cross_entropy(scores, batch[1])
+    return {"loss": loss, "outputs": scores, "labels": batch[1], "count": (batch[1] >= 0).sum()}
+
+
+def test_nodes_are_weighted_by_count_if_the_advice_of_the_note_is_followed(tmp_path):
+    """A note says that `samples` counts records. With the totals as weights, the run is that of all tokens together."""
+    model, data = padded_texts(20)
+    options = {"test": data, "partition": np.arange(20).reshape(2, 10).tolist(), "step": counting}
+    by_records = fedsim.Network(model, data, weights="samples", **options).problem(2, 0, tmp_path)
+    assert any("by the step's count" in note and "problem.weights" in note for note in by_records.notes)
+
+    by_count = fedsim.Network(model, data, weights=[10, 80], **options)
+    result = run(tmp_path, by_count, record={"metrics": ["loss", "test_loss"]})
+    assert_same(result.model(), trained(model, lambda m: counting(m, data)["loss"]))
+    assert result.last("loss") == pytest.approx(result.last("test_loss"), abs=1e-12)
+    assert not any("count" in note for note in result.facts.get("notes", []))
+
+
+def test_the_predictions_of_a_method_are_weighted_by_count(tmp_path):
+    """With a method's own `prediction`, the test loss of several batches is also the mean over all tokens."""
+
+    class Predicting(FedAvg):
+        def prediction(self, model, inputs):
+            return model(inputs)
+
+    model, data = padded_texts(300)
+    problem = fedsim.Network(model, data, test=data, step=counting)
+    method = Predicting(local_steps=1, optimiser=PlainSGD(step=0.3))
+    result = run(tmp_path, problem, method, rounds=1, record={"metrics": ["test_loss"]})
+    assert result.last("test_loss") == pytest.approx(counting(result.model(), data)["loss"].item(), abs=1e-12)
 
 
 @pytest.mark.parametrize(
