@@ -142,6 +142,8 @@ class CustomStep(Step):
             if not needs_autograd:
                 raise
             return self._repeat_with_autograd(inputs, labels)
+        if isinstance(result, torch.Tensor) and result.dim() == 0:
+            return Outcome(result)
         outcome = _checked_outcome(result)
         self.has_returned_count |= outcome.count is not None
         return outcome
