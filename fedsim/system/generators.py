@@ -71,7 +71,10 @@ def repeater() -> Callable[[], AbstractContextManager[None]]:
 def _restorer(with_torch: bool) -> Callable[[], None]:
     """Return a function that gives the global generators their current states again."""
     python_state = random.getstate()
-    numpy_state = np.random.get_state()  # noqa: NPY002
+    numpy_state: Any = np.random.get_state()  # noqa: NPY002
+    if isinstance(numpy_state, tuple):
+        # NumPy restores its 624 words one by one, which is four times as fast from a list as from an array.
+        numpy_state = (numpy_state[0], numpy_state[1].tolist(), *numpy_state[2:])
     generators = _torch_generators() if with_torch else ()
     torch_states = [(generator, generator.get_state()) for generator in generators]
 
