@@ -77,7 +77,8 @@ def test_a_veto_falls_back_to_the_plain_loop(monkeypatch):
     records = torch.randn(12, 4), torch.arange(12) % 3
     made = lambda: fedsim.Network(nn.Linear(4, 3), records).problem(2, 0, Path())
     assert made().facts()["rows"].startswith("together")
-    monkeypatch.setattr(row_gradients, "cross_entropy_slope", lambda output, *_: output)
+    right_terms = row_gradients.RowGradients.terms
+    monkeypatch.setattr(row_gradients.RowGradients, "terms", lambda *given: (2 * t for t in right_terms(*given)))
     assert "plain loop: a shortcut gives other gradients" in made().facts()["rows"]
     assert "seven times slower" in made().notes[-1]
 
