@@ -1,4 +1,16 @@
-"""Compiled GRU layers. torch computes them with many small operations for every step of a sequence."""
+"""Compiled GRU layers. torch computes them with many small operations for every step of a sequence.
+
+With the recurrent weights w and biases b, and `product = state @ w.T + b`, a step is:
+
+    r = sigmoid(input_r + product_r)             (reset gate)
+    z = sigmoid(input_z + product_z)             (update gate)
+    n = tanh(input_n + r * q), q = product_n     (candidate state)
+    new_state = n + z * (state - n)
+
+`inputs [steps, batch, 3 hidden]` are already multiplied by the input weights. They and the products have the blocks
+r, z, n. The forward pass saves `gates [steps, batch, 4 hidden]`, with the blocks r, z, n, q, and `states [steps + 1,
+batch, hidden]`, which start with the initial state.
+"""
 
 from __future__ import annotations
 
@@ -58,15 +70,21 @@ def _gru(
     batch_first: bool,
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """Return the outputs and the last states, as `torch.gru` does."""
+
+    def states_of(index: int, sequences: torch.Tensor) -> torch.Tensor:
+        # torch lists four tensors for each direction of each layer.
+        input_weight, state_weight, input_bias, state_bias = parameters[4 * index : 4 * index + 4]
+        inputs = torch.nn.functional.linear(sequences, input_weight, input_bias)
+        return _Recurrence.apply(inputs, initial_states[index], state_weight, state_bias)
+
     sequences = x.transpose(0, 1) if batch_first else x  # `[steps, batch, features]`; each layer replaces them
     last_states = []
-    n_directions = 2 if both_directions else 1
     for layer in range(n_layers):
-        forward_index = layer * n_directions
-        forward_states = _run_direction(sequences, initial_states, parameters, forward_index)
+        index = 2 * layer if both_directions else layer
+        forward_states = states_of(index, sequences)
         last_states.append(forward_states[-1])
         if both_directions:
-            backward_states = _run_direction(sequences.flip(0), initial_states, parameters, forward_index + 1)
+            backward_states = states_of(index + 1, sequences.flip(0))
             last_states.append(backward_states[-1])
             sequences = torch.cat([forward_states, backward_states.flip(0)], dim=-1)
         else:
@@ -75,33 +93,14 @@ def _gru(
     return outputs, torch.stack(last_states)
 
 
-def _run_direction(
-    x: torch.Tensor, initial_states: torch.Tensor, parameters: Sequence[torch.Tensor], index: int
-) -> torch.Tensor:
-    """Run one direction of one layer, and return its states `[steps, batch, hidden]`.
-
-    `index` is `layer * n_directions + direction`.
-    """
-    # torch lists four tensors for each direction of each layer.
-    input_weight, state_weight, input_bias, state_bias = parameters[4 * index : 4 * index + 4]
-    gate_inputs = torch.nn.functional.linear(x, input_weight, input_bias)
-    return _Recurrence.apply(gate_inputs, initial_states[index], state_weight, state_bias)
-
-
 class _Recurrence(torch.autograd.Function):
-    """States `[steps, batch, hidden]` of a layer, given its inputs `[steps, batch, 3 hidden]` to the three gates."""
+    """States `[steps, batch, hidden]` of one direction of a layer, from its inputs and its initial state."""
 
     @staticmethod
     def forward(ctx: Any, inputs: torch.Tensor, start: torch.Tensor, w: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
-        """Return the states `[steps, batch, hidden]` of a GRU layer, from the initial state `start [batch, hidden]`.
-
-        `inputs [steps, batch, 3 hidden]` are already multiplied by the input weights. w and b are the recurrent weights
-        and biases.
-        """
         steps = len(inputs)
         batch, hidden = start.shape
         states = inputs.new_empty(steps + 1, batch, hidden)
-        # `backward` needs each step's reset gate, update gate, candidate state, and the candidate's recurrent part.
         gates = inputs.new_empty(steps, batch, 4 * hidden)
         states[0] = start
         arguments = (inputs.contiguous(), w.contiguous(), b, states, gates)
@@ -112,19 +111,12 @@ class _Recurrence(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, grad_states: torch.Tensor) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """Return the gradients for the arguments of `forward`, from those for the states `[steps, batch, hidden]`.
-
-        The arguments are the inputs to the three gates, the initial state, and the recurrent weights w and biases b.
-        """
-        # The saved `states [steps + 1, batch, hidden]` start with the initial state.
         *arguments, states, gates = ctx.saved_tensors
         # With `create_graph=True`, the gradients must be differentiable, too.
         if torch.is_grad_enabled():
             return _differentiable_gradients(arguments, grad_states, ctx.needs_input_grad)
         _inputs, _initial_state, w, _b = arguments
         steps, batch, hidden = grad_states.shape
-        # The compiled function `_backward` fills the next three tensors. The products are `state @ w.T + b`, with
-        # `hidden` numbers for each gate.
         grad_inputs = grad_states.new_empty(steps, batch, 3 * hidden)
         grad_products = grad_states.new_empty(steps, batch, 3 * hidden)
         grad_initial_state = grad_states.new_zeros(batch, hidden)
@@ -132,8 +124,7 @@ class _Recurrence(torch.autograd.Function):
         written = grad_inputs, grad_products, grad_initial_state
         _backward(*(tensor.detach().numpy() for tensor in (*read, *written)))
         flat_grad_products = grad_products.view(-1, 3 * hidden)
-        states_before_steps = states[:-1]
-        grad_w = flat_grad_products.T @ states_before_steps.reshape(-1, hidden)
+        grad_w = flat_grad_products.T @ states[:-1].reshape(-1, hidden)
         grad_b = flat_grad_products.sum(dim=0)
         return grad_inputs, grad_initial_state, grad_w, grad_b
 
@@ -145,38 +136,26 @@ def _differentiable_gradients(
 
     `slopes` are the gradients with respect to the states. An argument whose gradient is not `needed` gets None.
     """
-    states = _states_by_torch(*arguments)
-    wanted = [argument for argument, is_needed in zip(arguments, needed, strict=True) if is_needed]
-    gradients = iter(torch.autograd.grad(states, wanted, slopes, create_graph=True))
-    return tuple(next(gradients) if is_needed else None for is_needed in needed)
-
-
-def _states_by_torch(inputs: torch.Tensor, state: torch.Tensor, w: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
-    """Repeat `_Recurrence.forward` from the initial `state`, with operations that autograd can differentiate."""
+    # Repeat the forward pass with operations of torch.
+    inputs, state, w, b = arguments
     states = []
     for gate_inputs in inputs:
-        # The input's terms for the reset gate r, the update gate z and the candidate state n, before activation.
         input_r, input_z, input_n = gate_inputs.chunk(3, dim=-1)
-        state_r, state_z, state_n = torch.nn.functional.linear(state, w, b).chunk(3, dim=-1)
-        r = torch.sigmoid(input_r + state_r)
-        n = torch.tanh(input_n + r * state_n)
-        z = torch.sigmoid(input_z + state_z)
+        product_r, product_z, q = torch.nn.functional.linear(state, w, b).chunk(3, dim=-1)
+        r = torch.sigmoid(input_r + product_r)
+        n = torch.tanh(input_n + r * q)
+        z = torch.sigmoid(input_z + product_z)
         state = n + z * (state - n)
         states.append(state)
-    return torch.stack(states)
+
+    wanted = [argument for argument, is_needed in zip(arguments, needed, strict=True) if is_needed]
+    gradients = iter(torch.autograd.grad(torch.stack(states), wanted, slopes, create_graph=True))
+    return tuple(next(gradients) if is_needed else None for is_needed in needed)
 
 
 @njit(cache=True, error_model="numpy")
 def _forward(inputs, w, b, states, gates):  # pragma: no cover - compiled
-    """Run a GRU layer, and write its `states [steps + 1, batch, hidden]` and its `gates`.
-
-    r is the reset gate, z the update gate, n the candidate for the new state, and q the recurrent part of n.
-
-    Args:
-        inputs: the inputs times the input weights, `[steps, batch, 3 hidden]`, in the blocks r, z, n.
-        w, b: the recurrent weights and biases, in the same blocks.
-        gates: `[steps, batch, 4 hidden]`, in the blocks r, z, n, q.
-    """
+    """Run a GRU layer from `states[0]`, and write the other `states` and the `gates`."""
     steps, batch, three_hidden = inputs.shape
     hidden = three_hidden // 3
     products = np.empty((batch, three_hidden), inputs.dtype)
@@ -206,8 +185,7 @@ def _backward(grad_outputs, w, states, gates, grad_inputs, grad_products, grad_s
 
     Args:
         grad_outputs: the gradients that reach the states from outside the layer, `[steps, batch, hidden]`.
-        states, gates: the values that the forward pass has saved.
-        grad_inputs, grad_products: the gradients for the inputs and for `state @ w.T + b`, `[steps, batch, 3 hidden]`.
+        grad_inputs, grad_products: the gradients for the inputs and the products, `[steps, batch, 3 hidden]`.
         grad_state: the gradient that each step passes to the one before, `[batch, hidden]`. It starts at 0, and ends
             as that of the initial state.
     """
@@ -217,52 +195,27 @@ def _backward(grad_outputs, w, states, gates, grad_inputs, grad_products, grad_s
         # The state before step t affects the next state in two ways: directly, and through the weights w.
         # First, replace `grad_state` by the gradient of the direct way.
         for row in range(batch):
-            _backward_through_gates(
-                gates[t, row],
-                states[t, row],
-                grad_outputs[t, row],
-                grad_inputs[t, row],  # is written
-                grad_products[t, row],  # is written
-                grad_state[row],  # is read, and then overwritten
-            )
+            gate = gates[t, row]
+            before = states[t, row]
+            from_outside = grad_outputs[t, row]
+            from_later = grad_state[row]
+            grad_input = grad_inputs[t, row]
+            grad_product = grad_products[t, row]
+            for i in range(hidden):
+                r = gate[i]
+                z = gate[hidden + i]
+                n = gate[2 * hidden + i]
+                q = gate[3 * hidden + i]
+                grad_new_state = from_later[i] + from_outside[i]
+                # These are the gradients with respect to the arguments of tanh and of the two sigmoids.
+                grad_n = grad_new_state * (1 - z) * (1 - n * n)
+                grad_r = grad_n * q * r * (1 - r)
+                grad_z = grad_new_state * (before[i] - n) * z * (1 - z)
+                grad_input[i] = grad_product[i] = grad_r
+                grad_input[hidden + i] = grad_product[hidden + i] = grad_z
+                grad_input[2 * hidden + i] = grad_n
+                grad_product[2 * hidden + i] = grad_n * r
+                from_later[i] = grad_new_state * z
         # Then add the gradient of the way through w.
         np.dot(grad_products[t], w, grad_through_weights)  # writes to its third argument
         grad_state += grad_through_weights
-
-
-@njit(cache=True, error_model="numpy", inline="always")
-def _backward_through_gates(
-    gate, old_state, grad_output, grad_input, grad_product, grad_state
-):  # pragma: no cover - compiled
-    """Backpropagate through the gates of one GRU step of one sequence.
-
-    With `product = old_state @ w.T + b`, the forward step was:
-
-        r = sigmoid(input_r + product_r)             (reset gate)
-        z = sigmoid(input_z + product_z)             (update gate)
-        n = tanh(input_n + r * q), q = product_n     (candidate state)
-        new_state = (1 - z) * n + z * old_state
-
-    Args:
-        gate: the saved r, z, n and q, one block after another.
-        grad_output: the gradient that reaches `new_state` from outside the layer.
-        grad_input, grad_product: receive the gradients for `input` and `product`, in the blocks r, z, n.
-        grad_state: the gradient that reaches `new_state` from later steps. It is overwritten with the gradient that
-            reaches `old_state` through the term `z * old_state`.
-    """
-    hidden = len(old_state)
-    for i in range(hidden):
-        r = gate[i]
-        z = gate[hidden + i]
-        n = gate[2 * hidden + i]
-        q = gate[3 * hidden + i]
-        grad_new_state = grad_state[i] + grad_output[i]
-        # These are the gradients with respect to the arguments of tanh and of the two sigmoids.
-        grad_n = grad_new_state * (1 - z) * (1 - n * n)
-        grad_r = grad_n * q * r * (1 - r)
-        grad_z = grad_new_state * (old_state[i] - n) * z * (1 - z)
-        grad_input[i] = grad_product[i] = grad_r
-        grad_input[hidden + i] = grad_product[hidden + i] = grad_z
-        grad_input[2 * hidden + i] = grad_n
-        grad_product[2 * hidden + i] = grad_n * r  # `product_n` is q, which enters as `r * q`.
-        grad_state[i] = grad_new_state * z
