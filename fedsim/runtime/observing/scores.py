@@ -49,139 +49,6 @@ _NODES_ON_OWN_RECORDS = "own_"  # one score for each node's model
 _POOLED = "pooled_"  # one score for the predictions of all nodes on their own records
 
 
-def _sklearn_score(name: str, *arguments: torch.Tensor, **options: Any) -> float:
-    from sklearn import metrics
-
-    # scikit-learn warns of classes without records, which are usual for a single client.
-    with warnings.catch_warnings(action="ignore"):
-        return float(getattr(metrics, name)(*(v.numpy() for v in arguments), **options))
-
-
-def _true_and_predicted_classes(p: Predictions) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return the labels and the predicted classes of all positions that have a label."""
-    assert p.classes is not None
-    has_label = p.labels != IGNORED
-    return p.labels[has_label].long(), p.classes[has_label]
-
-
-def _has_several_labels(p: Predictions) -> bool:
-    """Return whether every record has several answers of yes or no, with one output for each."""
-    return p.outputs is not None and p.labels.dim() == 2 and p.outputs.shape == p.labels.shape
-
-
-def _f1(p: Predictions) -> float:
-    """Return the F1 score, averaged over the classes, or over the labels if a record has several."""
-    predicted_classes = p.classes
-    if _has_several_labels(p) and predicted_classes is not None:
-        # Positions without a label count as true negatives, which do not affect F1.
-        is_positive = p.labels == 1
-        is_predicted_positive = (predicted_classes == 1) & (p.labels != IGNORED)
-        return _sklearn_score("f1_score", is_positive, is_predicted_positive, average="macro")
-    return _sklearn_score("f1_score", *_true_and_predicted_classes(p), average="macro")
-
-
-def _has_diverged(p: Predictions) -> bool:
-    """Return whether the losses or the outputs show that the model has diverged."""
-    if p.losses.isnan().any():
-        return True
-    if p.outputs is None or p.outputs.isfinite().all():
-        return False
-    if p.outputs.isnan().any():
-        return True
-    # Some output is infinite. A masked class has such an output too, so it only counts together with an infinite loss.
-    return bool(p.losses.isinf().any())
-
-
-def _auc(p: Predictions) -> float:
-    """Return the mean AUC of each class against the rest, over the classes that occur, or nan if only one does."""
-    aucs = []
-    for is_positive, score in _binary_tasks(p):
-        if is_positive.any() and not is_positive.all():
-            aucs.append(_sklearn_score("roc_auc_score", is_positive, score))
-    return float(np.mean(aucs)) if aucs else math.nan
-
-
-def _binary_tasks(p: Predictions) -> list[tuple[torch.Tensor, torch.Tensor]]:
-    """Return a pair `(is_positive, score)` for each class that occurs, or for each label if records have several.
-
-    Both are vectors over the records that have a label. A higher score means that a record is more likely positive.
-    """
-    assert p.scores is not None
-    scores = p.scores.nan_to_num()  # Masked classes have the score -inf.
-    has_label = p.labels != IGNORED
-    if _has_several_labels(p):
-        # Labels are `[records, columns]`, and scores `[records, columns, 2]`, for no and yes.
-        return [
-            (p.labels[is_labelled, column] == 1, scores[is_labelled, column, 1])
-            for column, is_labelled in enumerate(has_label.T)
-        ]
-    # Labels are `[records]`, and scores `[records, classes]`.
-    labels = p.labels[has_label].long()
-    labelled_scores = scores[has_label]
-    return [(labels == k, labelled_scores[:, k]) for k in labels.unique().tolist()]
-
-
-def _true_and_predicted_numbers(name: str, p: Predictions) -> list[tuple[torch.Tensor, torch.Tensor]]:
-    """Return pairs of true and predicted numbers for a regression score, without the missing labels.
-
-    A missing label is nan, or an integer -100. If none is missing, there is one pair `[records, columns]`. Otherwise
-    each column that has any label gives its own pair of vectors, because their lengths differ.
-    """
-    raw_outputs = _required_outputs(name, p)
-    labels = p.labels.reshape(len(p.labels), -1).double()  # `[records, columns]`, like the outputs
-    outputs = raw_outputs.reshape(len(raw_outputs), -1).double()
-    if not p.labels.is_floating_point():
-        labels = labels.masked_fill(labels == IGNORED, math.nan)
-    if not labels.isnan().any():
-        return [(labels, outputs)]
-    pairs = []
-    for column_labels, column_outputs in zip(labels.T, outputs.T, strict=True):
-        is_known = ~column_labels.isnan()
-        if is_known.any():
-            pairs.append((column_labels[is_known], column_outputs[is_known]))
-    return pairs
-
-
-def _regression_score(name: str, p: Predictions) -> float:
-    values = [_sklearn_score(name, *pair) for pair in _true_and_predicted_numbers(name, p)]
-    return float(np.mean(values)) if values else math.nan
-
-
-def _r2(p: Predictions) -> float:
-    """Return the coefficient of determination, or nan if a column of the labels is constant, and has no variance."""
-    for labels, _ in _true_and_predicted_numbers("r2", p):
-        is_column_constant = (labels == labels[0]).all(dim=0)
-        if is_column_constant.any():
-            return math.nan
-    return _regression_score("r2_score", p)
-
-
-def _required_outputs(name: str, p: Predictions) -> torch.Tensor:
-    if p.outputs is None:
-        raise InputError(
-            f"record.metrics: the score {name} needs outputs and labels as tensors. Return them from step, as "
-            "{'loss': ..., 'outputs': ..., 'labels': ...}"
-        )
-    return p.outputs
-
-
-BUILT_IN: dict[str, tuple[str, Callable[[Predictions], float]]] = {
-    "loss": ("", loss_of),
-    "accuracy": ("classes", accuracy_of),
-    "balanced_accuracy": (
-        "classes",
-        lambda p: _sklearn_score("balanced_accuracy_score", *_true_and_predicted_classes(p)),
-    ),
-    "f1": ("classes", _f1),
-    "auc": ("scores", _auc),
-    "mae": ("numbers", partial(_regression_score, "mean_absolute_error")),
-    "r2": ("numbers", _r2),
-}
-"""For each score, the kind of answers that it needs (`Problem.answer_kinds`), and its function."""
-SCORES_WITHOUT_OUTPUTS = ("loss", "accuracy", "balanced_accuracy")
-SCORES_FROM_0_TO_1 = ("accuracy", "balanced_accuracy", "f1", "auc")
-
-
 class _ScoreName(NamedTuple):
     """The parts of a name such as `own_test_f1.worst`. Absent parts are empty.
 
@@ -201,22 +68,6 @@ class _ScoreName(NamedTuple):
     def has_value_per_node(self) -> bool:
         """Whether each node's model is scored, on its own records (`own_`) or on the common ones (`node_`)."""
         return self.scope in (_NODES_ON_OWN_RECORDS, _NODES_ON_COMMON_RECORDS)
-
-
-def _uses_own_records(scope: str) -> bool:
-    """Return whether the scores of this scope need separate held-out records for each node."""
-    return scope in (_NODES_ON_OWN_RECORDS, _POOLED)
-
-
-def _predictor_of_algorithm(cache: Cache, row: int | None) -> Callable[..., torch.Tensor] | None:
-    """Return the algorithm's own function `(model, inputs) -> outputs`, or None if the algorithm has none.
-
-    The function differs between nodes. `row` is the index of a node on this rank, or None for the common model.
-    """
-    if PREDICTION not in cache:
-        return None
-    predictor_for_row = cache[PREDICTION]  # The observer has put it there when it created the cache.
-    return predictor_for_row(row)
 
 
 class Scores:
@@ -245,7 +96,6 @@ class Scores:
         objects: Mapping[str, Any] | None = None,
         device: str = "cpu",
     ) -> None:
-        """Collect the built-in scores that fit the problem's predictions, and load the user's `custom` ones."""
         self._problem = problem
         self._layout = layout
         # A custom problem may expect its models on the CPU.
@@ -310,57 +160,39 @@ class Scores:
         Raises:
             InputError: the name has the form of a score, but the run lacks its records, clients or kind of labels.
         """
-        if not SCORED.fullmatch(name):
-            return False
-        makes_predictions = bool(self._problem.answer_kinds())
-        if not makes_predictions:
+        problem = self._problem
+        if not SCORED.fullmatch(name) or not problem.answer_kinds():
             return False
         parts = self._parse_name(name)
-        self._check_computable(name, parts)
-        if parts.function not in SCORES_WITHOUT_OUTPUTS:
-            self._needs_outputs = True  # From now on, predictions keep the model's outputs.
-        if parts.suffix:
-            return self._is_suffix_valid(parts)
-        return True
+        scope, split, score, suffix = parts
 
-    def _is_suffix_valid(self, parts: _ScoreName) -> bool:
-        """Return whether a score may have its suffix, which summarises the nodes (`.worst`) or selects some (`.3`)."""
-        names_unknown_node = parts.suffix.isdigit() and int(parts.suffix) >= self._problem.n
-        return parts.has_value_per_node and not names_unknown_node
-
-    def _check_computable(self, name: str, parts: _ScoreName) -> None:
-        """Raise an error if the run lacks the function, the records or the clients that a score's name asks for."""
         # A problem may have further test sets with names, as in `test_noisy_f1`. They are not divided among the nodes.
-        is_named_test_set = parts.split not in ("test", "validation")
-        if is_named_test_set and _uses_own_records(parts.scope):
-            raise InputError(f"record.metrics: all nodes share the records of {name!r}. Remove {parts.scope}")
-        self._check_score_exists(name, parts.function)
-        self._check_records_exist(name, parts.scope, parts.split)
-        if parts.suffix == "unseen" and not self._problem.unseen_clients:
+        uses_own_records = scope in (_NODES_ON_OWN_RECORDS, _POOLED)
+        if uses_own_records and split not in ("test", "validation"):
+            raise InputError(f"record.metrics: all nodes share the records of {name!r}. Remove {scope}")
+        if score not in self._functions:
+            hint = did_you_mean(score, self._functions)
+            why = "does not fit these labels" if score in BUILT_IN else f"is unknown{hint}"
+            raise InputError(
+                f"record.metrics: the score {score} in {name!r} {why}. Use one of {', '.join(self._functions)}, or "
+                "define it in record.scores"
+            )
+        if not problem.has_records(split, own=uses_own_records):
+            if split != "test":
+                keys = "problem.partition.validation"
+            elif uses_own_records:
+                keys = "problem.partition.held_out"
+            else:
+                keys = "problem.data.held_out or problem.partition.held_out"
+            raise InputError(f"record.metrics: {name!r} has no {split} records. Set {keys}: 0.2")
+        if suffix == "unseen" and not problem.unseen_clients:
             raise InputError(f"record.metrics: {name!r} has no clients. Set problem.partition.unseen")
 
-    def _check_score_exists(self, metric: str, score: str) -> None:
-        """Raise an error if the score in the name of a metric is unknown, or does not fit the labels."""
-        if score in self._functions:
-            return
-        why = "does not fit these labels" if score in BUILT_IN else f"is unknown{did_you_mean(score, self._functions)}"
-        raise InputError(
-            f"record.metrics: the score {score} in {metric!r} {why}. Use one of {', '.join(self._functions)}, or "
-            "define it in record.scores"
-        )
-
-    def _check_records_exist(self, metric: str, scope: str, split: str) -> None:
-        """Raise an error if the problem lacks the records that a metric needs. `split` is "test", for example."""
-        are_own = _uses_own_records(scope)
-        if self._problem.has_records(split, own=are_own):
-            return
-        if split != "test":
-            keys = "problem.partition.validation"
-        elif are_own:
-            keys = "problem.partition.held_out"
-        else:
-            keys = "problem.data.held_out or problem.partition.held_out"
-        raise InputError(f"record.metrics: {metric!r} has no {split} records. Set {keys}: 0.2")
+        if score not in SCORES_WITHOUT_OUTPUTS:
+            self._needs_outputs = True
+        # A suffix summarises the nodes (`.worst`), or selects some (`.3`).
+        names_unknown_node = suffix.isdigit() and int(suffix) >= problem.n
+        return not suffix or (parts.has_value_per_node and not names_unknown_node)
 
     def __call__(
         self, name: str, x: Models, common: torch.Tensor, left_out: NDArray[np.bool_], cache: Cache
@@ -373,28 +205,26 @@ class Scores:
             cache: the predictions of these models so far.
         """
         parts = self._parse_name(name)
+        numbers = np.arange(self._layout.n)
+        if parts.suffix == "unseen":  # The clients that never train have the last numbers.
+            counted = numbers >= len(numbers) - self._problem.unseen_clients
+        elif parts.suffix.isdigit():
+            counted = numbers == int(parts.suffix)
+        else:
+            counted = ~left_out
+
         if parts.has_value_per_node:
             # `own_test_f1` or `node_test_f1`: each node gets a score, and these are summarised.
-            counted = self._counted_nodes(parts.suffix, left_out)
             return self.summary(name, parts.suffix, self.of_nodes(name, x, cache), counted)
         if parts.scope == _POOLED:
             # `pooled_test_f1`: each node predicts its own records, and all predictions are scored together.
             by_node = self._predictions(_NODES_ON_OWN_RECORDS, parts.split, x, cache)
-            predictions = self._pooled_predictions(by_node, self._counted_nodes(parts.suffix, left_out))
+            predictions = self._pooled_predictions(by_node, counted)
         else:
             # `test_f1`: the common model is scored on the common records.
             predictions = self._predictions(_COMMON_MODEL, parts.split, common, cache)[0]
         value = self._score(parts.function, predictions)
         return None if math.isnan(value) else value
-
-    def _counted_nodes(self, suffix: str, left_out: NDArray[np.bool_]) -> NDArray[np.bool_]:
-        """Return a mask `[n]` of the nodes that the suffix of a score's name selects, by default all but `left_out`."""
-        numbers = np.arange(self._layout.n)
-        if suffix == "unseen":  # The clients that never train have the last numbers.
-            return numbers >= len(numbers) - self._problem.unseen_clients
-        if suffix.isdigit():
-            return numbers == int(suffix)
-        return ~left_out
 
     def summary(self, name: str, suffix: str, values_of_rank: torch.Tensor, counted: NDArray[np.bool_]) -> float | None:
         """Summarise a metric over the nodes in the mask `counted`. Return None if it is undefined for all of them.
@@ -408,42 +238,29 @@ class Scores:
             values_of_rank: the values `[rows]` of this rank's nodes.
             counted: a mask `[n]` of all nodes.
         """
-        values = self._values_of_all_ranks(values_of_rank, counted)
+        values = values_of_rank.numpy()[counted[self._layout.nodes]]
+        if self._layout.size > 1:
+            values = np.concatenate(self._layout.transport.all_gather(as_bytes(values))).view(np.float64)
         ascending = np.sort(values[~np.isnan(values)])
-        # For a name such as `own_test_f1.3`, the caller marks only node 3 in `counted`. This needs no note.
-        is_single_node = suffix.isdigit()
-        n_undefined = 0 if is_single_node else len(values) - len(ascending)
-        self._note_undefined(name, n_undefined=n_undefined, n_clients=len(values))
+
+        # All summaries of a metric share one note. The value of a single node, such as `own_test_f1.3`, needs none.
+        metric = name.removesuffix(".worst").removesuffix(".spread")
+        self._notes_on_undefined.pop(metric, None)
+        n_undefined = len(values) - len(ascending)
+        if n_undefined and not suffix.isdigit():
+            self._notes_on_undefined[metric] = (
+                f"{metric} is undefined for {n_undefined} of {len(values)} clients, which its summaries leave out"
+            )
+
         if len(ascending) == 0:
             return None
-        return self._summary_of_sorted(name, suffix, ascending)
-
-    def _summary_of_sorted(self, name: str, suffix: str, ascending: NDArray[np.float64]) -> float:
-        """Return the standard deviation ("spread"), the mean of the worst tenth ("worst"), or else the mean."""
         if suffix == "spread":
             with np.errstate(over="ignore"):
                 return float(ascending.std()) if np.isfinite(ascending).all() else math.inf
         if suffix == "worst":
             worst_first = ascending if higher_is_better(name, self.directions) else ascending[::-1]
-            n_worst = math.ceil(len(ascending) / 10)
-            return float(worst_first[:n_worst].mean())
+            return float(worst_first[: math.ceil(len(ascending) / 10)].mean())
         return float(ascending.mean())
-
-    def _values_of_all_ranks(self, values_of_rank: torch.Tensor, counted: NDArray[np.bool_]) -> NDArray[np.float64]:
-        """Gather the values of the nodes in the mask `counted`, given the values `[rows]` of this rank's nodes."""
-        values = values_of_rank.numpy()[counted[self._layout.nodes]]
-        if self._layout.size > 1:
-            return np.concatenate(self._layout.transport.all_gather(as_bytes(values))).view(np.float64)
-        return values
-
-    def _note_undefined(self, name: str, n_undefined: int, n_clients: int) -> None:
-        """Replace the note on the clients for which a metric is undefined, or remove it if there are none."""
-        metric = name.removesuffix(".worst").removesuffix(".spread")  # All summaries of a metric share one note.
-        self._notes_on_undefined.pop(metric, None)
-        if n_undefined > 0:
-            self._notes_on_undefined[metric] = (
-                f"{metric} is undefined for {n_undefined} of {n_clients} clients, which its summaries leave out"
-            )
 
     def of_nodes(self, name: str, x: Models, cache: Cache) -> torch.Tensor:
         """Return a score such as `own_test_f1` for each of this rank's nodes, `[rows]`, with nan where undefined."""
@@ -478,41 +295,26 @@ class Scores:
         """
         if (scope, split) in cache:
             return cache[scope, split]
+        problem = self._problem
+
+        def predict(model: torch.Tensor, row: int | None) -> Predictions:
+            node = None if row is None else int(self._layout.nodes[row])
+            owner_of_records = node if scope == _NODES_ON_OWN_RECORDS else None
+            predictor = cache[PREDICTION](row) if PREDICTION in cache else None
+            # A node may have changed Python attributes of its module. Its model is evaluated with these values.
+            with problem.node_states.viewing(node) if problem.node_states else nullcontext():
+                if predictor is None:
+                    return problem.predictions(model, split, owner_of_records, self._needs_outputs)
+                return problem.predictions_by(predictor, model, split, owner_of_records, self._needs_outputs)
+
         if scope == _COMMON_MODEL:
-            predictor = _predictor_of_algorithm(cache, row=None)
-            predictions = [self._predict(x[0], split, predictor, node=None, on_own_records=False)]
+            predictions = [predict(x[0], row=None)]
         else:
-            nodes = self._layout.nodes.tolist()
-            on_own_records = scope == _NODES_ON_OWN_RECORDS
             predictions = [
-                self._predict(model, split, _predictor_of_algorithm(cache, row), nodes[row], on_own_records)
-                for row, model in enumerate(each_model(x, self._device_of_shared_models))
+                predict(model, row) for row, model in enumerate(each_model(x, self._device_of_shared_models))
             ]
         cache[scope, split] = predictions
         return predictions
-
-    def _predict(
-        self,
-        model: torch.Tensor,
-        split: str,
-        predictor: Callable[..., torch.Tensor] | None,
-        node: int | None,
-        on_own_records: bool,
-    ) -> Predictions:
-        """Return the predictions of one model on the records `split`, such as "test".
-
-        Args:
-            predictor: the algorithm's function `(model, inputs) -> outputs`, or None for the plain forward pass.
-            node: the number of the model's node, or None for the common model.
-            on_own_records: whether to use the records of this node instead of the common ones.
-        """
-        owner_of_records = node if on_own_records else None
-        # A node may have changed Python attributes of its module. Its model is evaluated with these values.
-        states = self._problem.node_states
-        with states.viewing(node) if states else nullcontext():
-            if predictor is None:
-                return self._problem.predictions(model, split, owner_of_records, self._needs_outputs)
-            return self._problem.predictions_by(predictor, model, split, owner_of_records, self._needs_outputs)
 
     def _score(self, score_name: str, p: Predictions) -> float:
         """Return a score of some predictions: nan without labels, and the worst value if the model has diverged.
@@ -524,20 +326,12 @@ class Scores:
         if not (p.labels != IGNORED).any():
             return math.nan
         if score_name in ("f1", "auc") and _has_several_labels(p):
-            self._note_mean_over_labels(score_name)
-        if _has_diverged(p):
-            return self._worst_value(score_name)
-        return self._functions[score_name](p)
-
-    def _note_mean_over_labels(self, score_name: str) -> None:
-        """Tell the user how a score is averaged if each record has several labels of yes or no."""
-        self._notes_on_definitions[score_name] = (
-            f"{score_name} is a mean over the columns of the labels, each scored on its own. If they are the "
-            "positions of a sequence, flatten the outputs and the labels in the function `step`"
-        )
-
-    def _worst_value(self, score_name: str) -> float:
-        """Return the value that a diverged model gets for this score."""
+            self._notes_on_definitions[score_name] = (
+                f"{score_name} is a mean over the columns of the labels, each scored on its own. If they are the "
+                "positions of a sequence, flatten the outputs and the labels in the function `step`"
+            )
+        if not _has_diverged(p):
+            return self._functions[score_name](p)
         if score_name in SCORES_FROM_0_TO_1:
             return 0.0
         return -math.inf if higher_is_better(f"test_{score_name}", self.directions) else math.inf
@@ -547,33 +341,23 @@ class Scores:
 
         `local_predictions` has one item for each of this rank's nodes.
         """
-        records_per_node = [len(predictions.labels) for predictions in local_predictions]
-        node_of_record = np.repeat(self._layout.nodes, records_per_node)
-        joined_fields: Any = []
-        # `Predictions` is a tuple, so `zip` gives one field at a time, such as the labels, for all nodes.
-        for field_of_each_node in zip(*local_predictions, strict=True):
-            if field_of_each_node[0] is None:
-                joined_fields.append(None)
-            else:
-                joined_fields.append(self._gathered(torch.cat(field_of_each_node), node_of_record, counted))
-        return Predictions(*joined_fields)
-
-    def _gathered(self, rows: torch.Tensor, owners: NDArray[np.int64], counted: NDArray[np.bool_]) -> torch.Tensor:
-        """Gather the rows of all ranks, keep those of the nodes in the mask `counted`, and sort them by node number.
-
-        `rows` has one row for each record on this rank, and `owners` has the number of each record's node.
-        """
 
         def from_all_ranks(array: NDArray[Any]) -> NDArray[Any]:
             parts = self._layout.transport.all_gather(as_bytes(array))
             return np.concatenate(parts).view(array.dtype).reshape(-1, *array.shape[1:])
 
-        all_owners = from_all_ranks(owners)
-        all_rows = from_all_ranks(rows.numpy())
-        sorted_indices = np.argsort(all_owners, kind="stable")
-        sorted_owners = all_owners[sorted_indices]
-        kept_indices = sorted_indices[counted[sorted_owners]]
-        return torch.from_numpy(all_rows[kept_indices])
+        # Find the records of the counted nodes, in the order of the nodes.
+        records_per_node = [len(predictions.labels) for predictions in local_predictions]
+        owners = from_all_ranks(np.repeat(self._layout.nodes, records_per_node))
+        order = np.argsort(owners, kind="stable")
+        kept = order[counted[owners[order]]]
+
+        # `Predictions` is a tuple, so `zip` gives one field at a time, such as the labels, for all nodes.
+        fields: Any = [
+            None if of_nodes[0] is None else torch.from_numpy(from_all_ranks(torch.cat(of_nodes).numpy())[kept])
+            for of_nodes in zip(*local_predictions, strict=True)
+        ]
+        return Predictions(*fields)
 
 
 def _load_custom_score(name: str, entry: Any, base: Path, objects: Mapping[str, Any]) -> CustomScore:
@@ -582,9 +366,16 @@ def _load_custom_score(name: str, entry: Any, base: Path, objects: Mapping[str, 
     If a script has passed a function for this score in `objects`, it replaces that of the entry.
     """
     of_entry = entry["function"] if isinstance(entry, Mapping) else entry
-    function = _resolve_score_function(name, objects.get(name, of_entry), base)
-    is_name_usable = name not in BUILT_IN and name.isidentifier()
-    if not is_name_usable or not callable(function):
+    function = objects.get(name, of_entry)
+    # A saved scenario only has a placeholder for a function that a script has passed as an object.
+    if str(function).startswith(SCRIPT_FUNCTION_PREFIX):
+        raise InputError(
+            f"record.scores.{name}: it was a function of a script, which the folder does not contain. Run the "
+            "script again, or name such functions as file.py:function"
+        )
+    if isinstance(function, str):
+        function = registry.find("model", function, base)  # Names are resolved like those of models.
+    if name in BUILT_IN or not name.isidentifier() or not callable(function):
         raise InputError(
             f"record.scores.{name}: give a function of outputs and labels, under a name of letters and digits "
             f"other than {', '.join(BUILT_IN)}"
@@ -592,19 +383,133 @@ def _load_custom_score(name: str, entry: Any, base: Path, objects: Mapping[str, 
     return CustomScore(name, function)
 
 
-def _resolve_score_function(score_name: str, function_or_name: Any, base: Path) -> Any:
-    """Load the function that a text such as `file.py:function` names. Any other value is returned unchanged."""
-    # A saved scenario only has a placeholder for a function that a script has passed as an object.
-    is_placeholder = str(function_or_name).startswith(SCRIPT_FUNCTION_PREFIX)
-    if is_placeholder:
-        raise InputError(
-            f"record.scores.{score_name}: it was a function of a script, which the folder does not contain. Run the "
-            "script again, or name such functions as file.py:function"
-        )
-    if isinstance(function_or_name, str):
-        return registry.find("model", function_or_name, base)  # Names are resolved like those of models.
-    return function_or_name
-
-
 def _apply_custom_score(name: str, score: CustomScore, p: Predictions) -> float:
     return score(_required_outputs(name, p), p.labels)
+
+
+# The built-in scores
+
+
+def _sklearn_score(name: str, *arguments: torch.Tensor, **options: Any) -> float:
+    from sklearn import metrics
+
+    # scikit-learn warns of classes without records, which are usual for a single client.
+    with warnings.catch_warnings(action="ignore"):
+        return float(getattr(metrics, name)(*(v.numpy() for v in arguments), **options))
+
+
+def _true_and_predicted_classes(p: Predictions) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return the labels and the predicted classes of all positions that have a label."""
+    assert p.classes is not None
+    has_label = p.labels != IGNORED
+    return p.labels[has_label].long(), p.classes[has_label]
+
+
+def _has_several_labels(p: Predictions) -> bool:
+    """Return whether every record has several answers of yes or no, with one output for each."""
+    return p.outputs is not None and p.labels.dim() == 2 and p.outputs.shape == p.labels.shape
+
+
+def _f1(p: Predictions) -> float:
+    """Return the F1 score, averaged over the classes, or over the labels if a record has several."""
+    predicted_classes = p.classes
+    if _has_several_labels(p) and predicted_classes is not None:
+        # Positions without a label count as true negatives, which do not affect F1.
+        is_positive = p.labels == 1
+        is_predicted_positive = (predicted_classes == 1) & (p.labels != IGNORED)
+        return _sklearn_score("f1_score", is_positive, is_predicted_positive, average="macro")
+    return _sklearn_score("f1_score", *_true_and_predicted_classes(p), average="macro")
+
+
+def _has_diverged(p: Predictions) -> bool:
+    """Return whether the losses or the outputs show that the model has diverged."""
+    if p.losses.isnan().any():
+        return True
+    if p.outputs is None or p.outputs.isfinite().all():
+        return False
+    if p.outputs.isnan().any():
+        return True
+    # Some output is infinite. A masked class has such an output too, so it only counts together with an infinite loss.
+    return bool(p.losses.isinf().any())
+
+
+def _auc(p: Predictions) -> float:
+    """Return the mean AUC of each class against the rest, over the classes that occur, or nan if only one does."""
+    assert p.scores is not None
+    scores = p.scores.nan_to_num()  # Masked classes have the score -inf.
+    has_label = p.labels != IGNORED
+    if _has_several_labels(p):
+        # Each column is a question. Labels are `[records, columns]`, and scores `[records, columns, 2]` (no, yes).
+        questions = [(p.labels[rows, k] == 1, scores[rows, k, 1]) for k, rows in enumerate(has_label.T)]
+    else:
+        # Each class is a question. Labels are `[records]`, and scores `[records, classes]`.
+        labels = p.labels[has_label].long()
+        scores = scores[has_label]
+        questions = [(labels == k, scores[:, k]) for k in labels.unique().tolist()]
+
+    aucs = []
+    for is_positive, score in questions:
+        if is_positive.any() and not is_positive.all():
+            aucs.append(_sklearn_score("roc_auc_score", is_positive, score))
+    return float(np.mean(aucs)) if aucs else math.nan
+
+
+def _true_and_predicted_numbers(name: str, p: Predictions) -> list[tuple[torch.Tensor, torch.Tensor]]:
+    """Return pairs of true and predicted numbers for a regression score, without the missing labels.
+
+    A missing label is nan, or an integer -100. If none is missing, there is one pair `[records, columns]`. Otherwise
+    each column that has any label gives its own pair of vectors, because their lengths differ.
+    """
+    raw_outputs = _required_outputs(name, p)
+    labels = p.labels.reshape(len(p.labels), -1).double()  # `[records, columns]`, like the outputs
+    outputs = raw_outputs.reshape(len(raw_outputs), -1).double()
+    if not p.labels.is_floating_point():
+        labels = labels.masked_fill(labels == IGNORED, math.nan)
+    if not labels.isnan().any():
+        return [(labels, outputs)]
+    pairs = []
+    for column_labels, column_outputs in zip(labels.T, outputs.T, strict=True):
+        is_known = ~column_labels.isnan()
+        if is_known.any():
+            pairs.append((column_labels[is_known], column_outputs[is_known]))
+    return pairs
+
+
+def _regression_score(name: str, p: Predictions) -> float:
+    values = [_sklearn_score(name, *pair) for pair in _true_and_predicted_numbers(name, p)]
+    return float(np.mean(values)) if values else math.nan
+
+
+def _r2(p: Predictions) -> float:
+    """Return the coefficient of determination, or nan if a column of the labels is constant, and has no variance."""
+    for labels, _ in _true_and_predicted_numbers("r2", p):
+        is_column_constant = (labels == labels[0]).all(dim=0)
+        if is_column_constant.any():
+            return math.nan
+    return _regression_score("r2_score", p)
+
+
+def _required_outputs(name: str, p: Predictions) -> torch.Tensor:
+    if p.outputs is None:
+        raise InputError(
+            f"record.metrics: the score {name} needs outputs and labels as tensors. Return them from step, as "
+            "{'loss': ..., 'outputs': ..., 'labels': ...}"
+        )
+    return p.outputs
+
+
+BUILT_IN: dict[str, tuple[str, Callable[[Predictions], float]]] = {
+    "loss": ("", loss_of),
+    "accuracy": ("classes", accuracy_of),
+    "balanced_accuracy": (
+        "classes",
+        lambda p: _sklearn_score("balanced_accuracy_score", *_true_and_predicted_classes(p)),
+    ),
+    "f1": ("classes", _f1),
+    "auc": ("scores", _auc),
+    "mae": ("numbers", partial(_regression_score, "mean_absolute_error")),
+    "r2": ("numbers", _r2),
+}
+"""For each score, the kind of answers that it needs (`Problem.answer_kinds`), and its function."""
+SCORES_WITHOUT_OUTPUTS = ("loss", "accuracy", "balanced_accuracy")
+SCORES_FROM_0_TO_1 = ("accuracy", "balanced_accuracy", "f1", "auc")
