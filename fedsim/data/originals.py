@@ -46,7 +46,11 @@ class Rows:
 
     def stacked(self, places: NDArray[np.int64]) -> list[Any]:
         """Return the batch that `default_collate` makes of these records, if they are numbers."""
-        return self._map_arrays(lambda column: torch.as_tensor(column[places]))
+        # torch is slow to convert an index from NumPy, and would do so for every column.
+        index = torch.from_numpy(places)
+        return self._map_arrays(
+            lambda column: column[index] if isinstance(column, torch.Tensor) else torch.as_tensor(column[places])
+        )
 
     def _map_arrays(self, function: Any) -> list[Any]:
         """Apply a function to each array or list, and return the results in the structure of the columns."""
