@@ -51,7 +51,9 @@ def assert_close(got, expected):
     torch.testing.assert_close(got, expected, rtol=1e-7, atol=1e-9)
 
 
-@pytest.mark.parametrize(("kind", "network"), [(kind, False) for kind in WITHOUT_WEIGHTS if kind != "ifca"])
+@pytest.mark.parametrize(
+    ("kind", "network"), [*((kind, kind == "ifca") for kind in WITHOUT_WEIGHTS), ("fltrust", True)]
+)
 def test_a_method_without_weights_gives_the_same_models_for_all_weights(kind, network):
     """Even a client of weight 0 trains."""
     field = "models" if kind == "ifca" else "x"
