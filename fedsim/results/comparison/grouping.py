@@ -47,117 +47,37 @@ def grouped(command: str, results: Sequence[Result | StudyResult], by: str | Non
     Raises:
         InputError: no run has the key.
     """
-    all_variants = []
-    for result in results:
-        for name, runs in variants(result).items():
-            all_variants.append(_Variant(result, name, runs, is_tuned_to_edge=name in grid_edges_by_variant(result)))
+    all_variants = [
+        _Variant(result, name, runs, is_tuned_to_edge=name in grid_edges_by_variant(result))
+        for result in results
+        for name, runs in variants(result).items()
+    ]
     if by is None:
-        return {"": _runs_by_name(all_variants, all_groups=[all_variants])}
+        return _named({"": all_variants}, marks_namesakes=False)
+
+    groups: dict[str, list[_Variant]] = {}
     if by == FOLDER:
-        return _by_folder(results, all_variants)
-    # A study may name a key by which its results are split (`reported_axis`). Each run then records the title of its
-    # group and its method under "reported_as".
-    if by == reported_axis(results) and all("reported_as" in variant.runs[0].facts for variant in all_variants):
-        return _by_reported_value(all_variants)
-    return _by_key(command, all_variants, by)
+        titles = path_titles([result.folder for result in results])
+        for result in results:
+            groups[titles[result.folder]] = [variant for variant in all_variants if variant.source is result]
+    elif by == reported_axis(results) and all("reported_as" in variant.runs[0].facts for variant in all_variants):
+        # The study is split by this key. A run then records its group, as in `{"value": "n = 8", "method": "EXTRA"}`.
+        for variant in all_variants:
+            facts = variant.runs[0].facts
+            name = facts["reported_as"]["method"]
+            if facts.get("is_tuning") and facts.get("cell"):
+                # Each cell of a tuning is a variant. Its name is that of the tuned variant, followed by its values.
+                name += variant.name.removeprefix(facts.get("of") or "")
+            groups.setdefault(facts["reported_as"]["value"], []).append(replace(variant, name=name))
+    else:
+        groups = _by_key(command, all_variants, by)
+    return _named(groups, marks_namesakes=True)
 
 
 def ungrouped(command: str, results: Sequence[Result | StudyResult]) -> RunsByVariant:
     """Return the runs of all variants, by the names that tables and figures show."""
     (only_group,) = grouped(command, results).values()
     return only_group
-
-
-def _by_folder(results: Sequence[Result | StudyResult], all_variants: Sequence[_Variant]) -> dict[str, RunsByVariant]:
-    """Group variants by the folder of their result, and return `{title: {variant: runs}}`."""
-    titles = path_titles([result.folder for result in results])
-    groups = {
-        titles[result.folder]: [variant for variant in all_variants if variant.source is result] for result in results
-    }
-    return _named_groups(groups)
-
-
-def _by_key(command: str, all_variants: Sequence[_Variant], by: str) -> dict[str, RunsByVariant]:
-    """Group variants by the value of the scenario key `by`, and return `{title: {variant: runs}}`.
-
-    `command` is the beginning of the error message if no run has the key.
-    """
-    # Each run is identified by its folder. It has several settings if `by` is a whole section, such as `topology`.
-    settings_by_folder = {run.folder: settings_under(run, by) for variant in all_variants for run in variant.runs}
-    if not any(settings_by_folder.values()):
-        raise _unknown_key(command, all_variants, by)
-    title_by_folder = _titles(by, settings_by_folder)
-    groups = _split_by_title(all_variants, title_by_folder)
-    # The names of the variants need not repeat the values that the title of their group shows.
-    values_shown_in_title = {
-        title_by_folder[folder]: [exact_text(value) for value in settings.values()]
-        for folder, settings in settings_by_folder.items()
-    }
-    return _named_groups(_shorten_names(groups, values_shown_in_title))
-
-
-def _unknown_key(command: str, all_variants: Sequence[_Variant], by: str) -> InputError:
-    """Return the error for a key that no run has, with a suggestion."""
-    known = [
-        FOLDER,
-        *dict.fromkeys(key for variant in all_variants for key, _ in dotted_items(variant.runs[0].settings)),
-    ]
-    return InputError(
-        f"{command}: no run has the key {by!r}{did_you_mean(by, known)}. Give {FOLDER!r}, or a key of the scenario"
-        " such as topology.n."
-    )
-
-
-def _split_by_title(all_variants: Sequence[_Variant], title_by_run: Mapping[Path, str]) -> dict[str, list[_Variant]]:
-    """Group variants by the titles of their runs. A variant whose runs have different titles is split."""
-    groups: dict[str, list[_Variant]] = {}
-    for variant in all_variants:
-        for title in dict.fromkeys(title_by_run[run.folder] for run in variant.runs):
-            runs = [run for run in variant.runs if title_by_run[run.folder] == title]
-            groups.setdefault(title, []).append(replace(variant, runs=runs))
-    return groups
-
-
-def _by_reported_value(all_variants: Sequence[_Variant]) -> dict[str, RunsByVariant]:
-    """Group variants as their study reports them, and return `{title: {method: runs}}`.
-
-    A run records its group under `reported_as`, for example `{"value": "n = 8", "method": "EXTRA"}`.
-    """
-    groups: dict[str, list[_Variant]] = {}
-    for variant in all_variants:
-        reported_as = variant.runs[0].facts["reported_as"]
-        title = reported_as["value"]
-        name = reported_as["method"] + _tuned_values_suffix(variant)
-        groups.setdefault(title, []).append(replace(variant, name=name))
-    return _named_groups(groups)
-
-
-def _tuned_values_suffix(variant: _Variant) -> str:
-    """Return the end of a variant's name that lists the parameters that it tries, or "" outside a tuning.
-
-    In a tuning, each combination of parameters ("cell") is a variant. Its name begins with the name of the variant that
-    is being tuned ("of").
-    """
-    facts = variant.runs[0].facts
-    if not (facts.get("is_tuning") and facts.get("cell")):
-        return ""
-    tuned_variant_name = facts.get("of") or ""
-    return variant.name.removeprefix(tuned_variant_name)
-
-
-def _named_groups(groups: Mapping[str, Sequence[_Variant]]) -> dict[str, RunsByVariant]:
-    """Return `{title: {name: runs}}`, in which a variant has the same displayed name in all groups.
-
-    A displayed name ends in a dagger if the tuning chose a value at the edge of its grid (`is_tuned_to_edge`). If this
-    holds in one group, the name gets the dagger in all. Otherwise, the variant would have two rows in a table, and two
-    colours in a figure.
-    """
-    names_with_dagger = {variant.name for group in groups.values() for variant in group if variant.is_tuned_to_edge}
-    named = {}
-    for title, group in groups.items():
-        marked = [replace(variant, is_tuned_to_edge=variant.name in names_with_dagger) for variant in group]
-        named[title] = _runs_by_name(marked, all_groups=[*groups.values()])
-    return named
 
 
 def reported_axis(results: Sequence[Result | StudyResult]) -> str | None:
@@ -169,30 +89,59 @@ def reported_axis(results: Sequence[Result | StudyResult]) -> str | None:
     return keys.pop() if len(keys) == 1 else None
 
 
-def settings_under(run: Result, key: str) -> FlatSettings:
-    """Look up a key in the run's scenario, or else in `run.json`, and return the settings there as a flat dictionary.
+def _by_key(command: str, all_variants: Sequence[_Variant], by: str) -> dict[str, list[_Variant]]:
+    """Group variants by the value of a key or a section of the scenario. A variant whose runs differ in it is split."""
+    settings_by_folder = {run.folder: settings_under(run, by) for variant in all_variants for run in variant.runs}
+    if not any(settings_by_folder.values()):
+        keys = dict.fromkeys(key for variant in all_variants for key, _ in dotted_items(variant.runs[0].settings))
+        raise InputError(
+            f"{command}: no run has the key {by!r}{did_you_mean(by, [FOLDER, *keys])}. Give {FOLDER!r}, or a key of the"
+            " scenario such as topology.n."
+        )
 
-    For example, "topology" gives `{"topology.kind": "ring", "topology.n": 8}`, and an unknown key gives `{}`. Several
-    keys may be joined by commas.
+    # A title, such as `ring, n = 8`, shows the settings that differ between the runs, or all settings if none differs.
+    titles = distinguishing_titles(list(settings_by_folder.values()), exact_text)
+    title_of = {folder: title or f"no {by}" for folder, title in zip(settings_by_folder, titles, strict=True)}
+    groups: dict[str, list[_Variant]] = {}
+    for variant in all_variants:
+        for title in dict.fromkeys(title_of[run.folder] for run in variant.runs):
+            runs = [run for run in variant.runs if title_of[run.folder] == title]
+            groups.setdefault(title, []).append(replace(variant, runs=runs))
+
+    # Remove the parts of names that only repeat their title. In the group `n = 8`, the name `EXTRA, n=8` becomes
+    # `EXTRA`, and so is the same method as `EXTRA, n=16` in another group.
+    settings_by_title = {title_of[folder]: settings for folder, settings in settings_by_folder.items()}
+    shortened = {}
+    for title, group in groups.items():
+        shared_parts = set.intersection(*(_name_parts(variant.name) for variant in group))
+        # A part that other groups have too belongs to the method, even if it contains this group's value.
+        other_parts = (_name_parts(variant.name) for other in groups if other != title for variant in groups[other])
+        values = [exact_text(value) for value in settings_by_title[title].values()]
+        redundant = {part for part in shared_parts.difference(*other_parts) if _mentions(part, values)}
+        shortened[title] = [replace(variant, name=_without_parts(variant.name, redundant)) for variant in group]
+    return shortened
+
+
+def _named(groups: Mapping[str, Sequence[_Variant]], marks_namesakes: bool) -> dict[str, RunsByVariant]:
+    """Return `{title: {name: runs}}`, with the names that tables and figures show.
+
+    If any group has a name twice, every name begins with the folder of its result, as in `folder: name`. A name ends in
+    a dagger if the variant `is_tuned_to_edge`. With `marks_namesakes`, it does so in all groups. Otherwise, a method
+    would have two rows in a table, and two colours in a figure.
     """
-    if "," in key:
-        merged: FlatSettings = {}
-        for single_key in key.split(","):
-            merged |= settings_under(run, single_key.strip())
-        return merged
-    for root in (run.settings, run.facts):
-        value = _look_up(root, key)
-        if value is not None:
-            return {name: leaf for name, leaf in dotted_items({key: value}) if not isinstance(leaf, Mapping)}
-    return {}
+    all_variants = [variant for group in groups.values() for variant in group]
+    names_at_edge = {variant.name for variant in all_variants if variant.is_tuned_to_edge}
+    repeats_a_name = any(len({variant.name for variant in group}) < len(group) for group in groups.values())
+    folder_titles = path_titles([variant.source.folder for variant in all_variants]) if repeats_a_name else {}
 
-
-def _look_up(root: Mapping[str, Any], dotted_key: str) -> Any:
-    """Return the value of a key such as `topology.n` in nested dictionaries, or None."""
-    value: Any = root
-    for part in dotted_key.split("."):
-        value = value.get(part) if isinstance(value, Mapping) else None
-    return value
+    named: dict[str, RunsByVariant] = {title: {} for title in groups}
+    for title, group in groups.items():
+        for variant in group:
+            prefix = f"{folder_titles[variant.source.folder]}: " if repeats_a_name else ""
+            has_dagger = variant.name in names_at_edge if marks_namesakes else variant.is_tuned_to_edge
+            name = prefix + variant.name + (EDGE_MARK if has_dagger else "")
+            named[title].setdefault(name, []).extend(variant.runs)
+    return named
 
 
 def path_titles(folders: Iterable[Path]) -> dict[Path, str]:
@@ -209,26 +158,24 @@ def path_titles(folders: Iterable[Path]) -> dict[Path, str]:
     return titles
 
 
-def _runs_by_name(group: Sequence[_Variant], all_groups: Sequence[Sequence[_Variant]]) -> RunsByVariant:
-    """Return `{name: runs}` for a group of variants, with the names that tables and figures show.
+def settings_under(run: Result, key: str) -> FlatSettings:
+    """Look up a key in the run's scenario, or else in `run.json`, and return the settings there as a flat dictionary.
 
-    If any of `all_groups` has a name twice, every name begins with the folder of its result, as in `folder: name`. A
-    name ends in a dagger if the tuned parameters are at an edge of their grid.
+    For example, "topology" gives `{"topology.kind": "ring", "topology.n": 8}`, and an unknown key gives `{}`. Several
+    keys may be joined by commas.
     """
-    has_duplicate_name = any(map(_repeats_a_name, all_groups))
-    folder_names = {}
-    if has_duplicate_name:
-        folder_names = path_titles([variant.source.folder for members in all_groups for variant in members])
-    by_name: RunsByVariant = {}
-    for variant in group:
-        prefix = f"{folder_names[variant.source.folder]}: " if has_duplicate_name else ""
-        dagger = EDGE_MARK if variant.is_tuned_to_edge else ""
-        by_name.setdefault(prefix + variant.name + dagger, []).extend(variant.runs)
-    return by_name
-
-
-def _repeats_a_name(group: Sequence[_Variant]) -> bool:
-    return len({variant.name for variant in group}) < len(group)
+    if "," in key:
+        merged: FlatSettings = {}
+        for single_key in key.split(","):
+            merged |= settings_under(run, single_key.strip())
+        return merged
+    value: Any
+    for value in (run.settings, run.facts):
+        for part in key.split("."):
+            value = value.get(part) if isinstance(value, Mapping) else None
+        if value is not None:
+            return {name: leaf for name, leaf in dotted_items({key: value}) if not isinstance(leaf, Mapping)}
+    return {}
 
 
 def dotted_items(section: Mapping[str, Any], above: str = "") -> Iterator[tuple[str, Any]]:
@@ -239,48 +186,11 @@ def dotted_items(section: Mapping[str, Any], above: str = "") -> Iterator[tuple[
             yield from dotted_items(value, f"{above}{key}.")
 
 
-def _titles(grouping_key: str, settings_by_folder: Mapping[Path, FlatSettings]) -> dict[Path, str]:
-    """Return the title of each run's group, such as `ring, n = 8`, by the run's folder.
-
-    A title shows the settings that differ between the runs, or all settings if none differs. If this leaves a title
-    empty, it is "no topology" for the `grouping_key` "topology".
-    """
-    titles = distinguishing_titles(list(settings_by_folder.values()), exact_text)
-    return {folder: title or f"no {grouping_key}" for folder, title in zip(settings_by_folder, titles, strict=True)}
-
-
 def exact_text(value: Any) -> str:
     """Return a setting as text. A float has a short form such as `1e+06` if that is exact."""
-    if isinstance(value, float):
-        six_digit_text = f"{value:g}"
-        loses_nothing = float(six_digit_text) == value
-        if loses_nothing:
-            return six_digit_text
+    if isinstance(value, float) and float(f"{value:g}") == value:
+        return f"{value:g}"
     return value_as_text(value)
-
-
-def _shorten_names(
-    groups: Mapping[str, Sequence[_Variant]], values_by_title: Mapping[str, Sequence[str]]
-) -> dict[str, list[_Variant]]:
-    """Remove from the names of variants the parts that only repeat the title of their group.
-
-    In the group `n = 8`, whose values are `["8"]`, the name `EXTRA, n=8` becomes `EXTRA`. It is then the same method as
-    `EXTRA, n=16` in another group.
-    """
-    shorter = {}
-    for title, group in groups.items():
-        # A part that other groups have too belongs to the method, even if it contains this group's value.
-        parts_unique_to_group = _parts_only_in(title, groups)
-        redundant = {part for part in parts_unique_to_group if _mentions(part, values_by_title[title])}
-        shorter[title] = [replace(variant, name=_without_parts(variant.name, redundant)) for variant in group]
-    return shorter
-
-
-def _parts_only_in(title: str, groups: Mapping[str, Sequence[_Variant]]) -> set[str]:
-    """Return the parts that all names in the group `title` share, and that no name in another group has."""
-    shared = set.intersection(*(_name_parts(variant.name) for variant in groups[title]))
-    other_variants = [variant for other, group in groups.items() if other != title for variant in group]
-    return shared.difference(*(_name_parts(variant.name) for variant in other_variants))
 
 
 def _name_parts(name: str) -> set[str]:
