@@ -5,10 +5,9 @@ from __future__ import annotations
 import math
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
@@ -23,7 +22,8 @@ from fedsim.topology.search_path import find
 from fedsim.topology.sections import NetworkFiles
 from fedsim.topology.topology import as_number, largest_part
 
-Pair = tuple[str, str]
+T = TypeVar("T")
+Pair = tuple[str, str]  # sender and receiver
 EARTH_RADIUS = 6371.0  # km
 NOT_MEASURED = (*matrices.NO_LINK, *(error.lower() for error in ERRORS))
 
@@ -67,32 +67,158 @@ def read(section: NetworkFiles, base: Path, section_key: str) -> Network:
         InputError: a file is wrong, a link has no speed or no latency, or the sites are not connected.
     """
     sources = _Sources(section, base, section_key)
-    names = sources.sites()
+    names = sources.sites
     number_of = {name: number for number, name in enumerate(names)}
-    pairs = sorted(sources.pairs(), key=lambda pair: (number_of[pair[0]], number_of[pair[1]]))
-    if not pairs:
+
+    # Every link exists in both directions.
+    distinct_pairs = {pair for a, b in sources.listed_pairs if a != b for pair in ((a, b), (b, a))}
+    if not distinct_pairs:
         raise InputError(f"{section_key}: got no links. Give a table of pairs as file, or a matrix as mbit or rtt_ms")
+    pairs = sorted(distinct_pairs, key=lambda pair: (number_of[pair[0]], number_of[pair[1]]))
     links = np.array([(number_of[sender], number_of[receiver]) for sender, receiver in pairs], np.int64)
-    _refuse_disconnected_sites(names, links, section_key)
-    # The sources give bits per second, and a network has bytes per second.
-    speed = np.array(sources.values(SPEED, pairs)) / 8
-    latency = np.array(sources.values(LATENCY, pairs))
-    notes = [f"{section_key}: {note}" for note in (*sources.notes, *similar_names(names))]
-    return Network(tuple(names), links, speed, latency, tuple(notes))
-
-
-def _refuse_disconnected_sites(names: list[str], links: np.ndarray, section_key: str) -> None:
-    """Raise an error unless the links `[m, 2]`, which are indices into `names`, connect all sites."""
-    is_in_largest_part = largest_part(len(names), links, directed=False)
-    if not is_in_largest_part.all():
-        outside = names[is_in_largest_part.argmin()]
-        inside = names[is_in_largest_part.argmax()]
+    is_connected = largest_part(len(names), links, directed=False)
+    if not is_connected.all():
+        outside, inside = names[is_connected.argmin()], names[is_connected.argmax()]
         raise InputError(
             f"{section_key}: there is no route from {outside} to {inside}. Add a link, or correct the names"
         )
 
+    bytes_per_second = np.array(sources.values(SPEED, pairs)) / 8
+    latency = np.array(sources.values(LATENCY, pairs))
+    notes = [f"{section_key}: {note}" for note in (*sources.notes, *similar_names(names))]
+    return Network(tuple(names), links, bytes_per_second, latency, tuple(notes))
 
-def _first_value_of_link(tables: list[dict[Pair, float]], link: Pair) -> float | None:
+
+class _Sources:
+    """The files and defaults of a network section.
+
+    Attributes:
+        sites: the names of the sites in the graph file, or else those in the matrices as they first occur.
+        listed_pairs: the edges of the graph file in its order, or else the pairs that a matrix has measured.
+        notes: remarks on input that has no effect.
+    """
+
+    def __init__(self, section: NetworkFiles, base: Path, section_key: str) -> None:
+        self._key = section_key
+        self._ms_per_km = section.ms_per_km
+        self._graph: ListedGraph | None = None
+        if section.file is not None:
+            self._graph = _read_file(files.listed, section.file, base, f"{section_key}.file")
+
+        # A setting such as `mbit` is the file name of a matrix, or a default for all links.
+        self._matrices: dict[str, matrices.TextMatrix] = {}
+        self._defaults: dict[str, float] = {}
+        for setting in ("mbit", *LATENCIES):
+            value = field_values(section)[setting]
+            if isinstance(value, str):
+                self._matrices[setting] = _read_file(_named_matrix, value, base, f"{section_key}.{setting}")
+            elif value is not None:
+                self._defaults[setting] = value
+
+        self.notes: list[str] = []
+        if self._graph is None:
+            self.sites = list(dict.fromkeys(name for matrix in self._matrices.values() for name in matrix.names or ()))
+            self.listed_pairs = [pair for matrix in self._matrices.values() for pair in _measurements(matrix)]
+            return
+        self.sites = [str(name) for name in node_names(self._graph)]
+        self.listed_pairs = [(self.sites[first], self.sites[second]) for first, second in self._graph.edges]
+        known = (*SPEEDS, *LATENCIES)
+        used = {column_name(self._graph, name) for name in known}
+        if unused := [name for name in self._graph.attributes if name and name not in used]:
+            self.notes.append(f"fedsim does not use {few(unused)} of {self._graph.file}. It reads {', '.join(known)}")
+
+    def values(self, quantity: Quantity, pairs: list[Pair]) -> list[float]:
+        """Return the speed or latency of each link, in bit/s or seconds. Add notes on settings without an effect."""
+        factors = quantity.factor_by_key
+        matrix_keys = [key for key in self._matrices if key in factors]
+        default_keys = [key for key in self._defaults if key in factors]
+        if quantity is LATENCY and self._ms_per_km:
+            default_keys.append("ms_per_km")
+        columns = [self._of_column(key, quantity) for key in factors]
+        tables = columns + [self._of_matrix(key, quantity) for key in matrix_keys]
+
+        measured = [_first_value(tables, pair) for pair in pairs]
+        values = [
+            self._default(default_keys, quantity, pair) if value is None else value
+            for pair, value in zip(pairs, measured, strict=True)
+        ]
+
+        unused_keys = []
+        if all(_first_value(columns, pair) is not None for pair in pairs):
+            unused_keys += matrix_keys
+        if None not in measured:
+            unused_keys += default_keys
+        self.notes += [f"{key} has no effect, because every link has its own {quantity.name}" for key in unused_keys]
+        return values
+
+    def _of_column(self, key: str, quantity: Quantity) -> dict[Pair, float]:
+        """Return one value for each pair from the graph file's column `key`, if it has this column.
+
+        A pair may be listed several times:
+
+        - Edges that the file declares undirected are parallel links. Their speeds add up, and latencies give a median.
+        - Other edges are measurements of one link, and give their median.
+        """
+        graph = self._graph
+        if graph is None or (column := column_name(graph, key)) is None:
+            return {}
+        measurements = defaultdict[Pair, list[float]](list)
+        parallel_links = defaultdict[Pair, list[float]](list)
+        for edge, (pair, cell) in enumerate(zip(self.listed_pairs, graph.attributes[column], strict=True)):
+            sender, receiver = pair
+            if sender == receiver or str(cell).lower() in NOT_MEASURED:
+                continue
+            line = "" if graph.lines is None else f":{graph.lines[edge]}"
+            value = quantity.checked(
+                cell, f"{self._key}.file: {graph.file}{line}: {column} from {sender} to {receiver}"
+            )
+            is_undirected = graph.directed is False or (graph.two_way is not None and graph.two_way[edge])
+            if is_undirected:
+                parallel_links[min(pair), max(pair)].append(value)
+            else:
+                measurements[pair].append(value)
+        combine_parallel = np.sum if quantity is SPEED else np.median
+        combined = {pair: combine_parallel(values) for pair, values in parallel_links.items()}
+        combined |= {pair: np.median(values) for pair, values in measurements.items()}
+        return {pair: float(value) * quantity.factor_by_key[key] for pair, value in combined.items()}
+
+    def _of_matrix(self, key: str, quantity: Quantity) -> dict[Pair, float]:
+        """Return the values of the matrix that the setting `key` names. Add a note if it has further sites."""
+        matrix = self._matrices[key]
+        if unknown := [name for name in matrix.names or () if name not in self.sites]:
+            self.notes.append(f"the matrix of {key} has sites that the file does not have: {few(unknown)}")
+        values = {}
+        for (sender, receiver), cell in _measurements(matrix).items():
+            where = f"{self._key}.{key}: the value from {sender} to {receiver}"
+            values[sender, receiver] = quantity.checked(cell, where) * quantity.factor_by_key[key]
+        return values
+
+    def _default(self, default_keys: list[str], quantity: Quantity, pair: Pair) -> float:
+        """Return the value of a link that has none in a file. The section allows at most one of `default_keys`."""
+        if not default_keys:
+            keys = list(quantity.factor_by_key)
+            raise InputError(
+                f"{self._key}.{keys[0]}: the link from {pair[0]} to {pair[1]} has no {quantity.name}. Add it to the"
+                f" file ({' or '.join(keys)}), or give a number for such links"
+            )
+        (key,) = default_keys
+        if key != "ms_per_km":
+            return self._defaults[key] * quantity.factor_by_key[key]
+        assert self._ms_per_km is not None
+        return _great_circle_km(*map(self._radians, pair)) * self._ms_per_km / 1e3
+
+    def _radians(self, site: str) -> np.ndarray:
+        """Return the longitude and the latitude of a site."""
+        degrees = None if self._graph is None else self._graph.coordinates.get(self.sites.index(site))
+        if degrees is None or abs(degrees[1]) > 90:
+            raise InputError(
+                f"{self._key}.ms_per_km: site {site} has no valid coordinates. Give its node the attributes"
+                " Longitude and Latitude in degrees, or its links a latency_ms"
+            )
+        return np.radians(degrees)
+
+
+def _first_value(tables: list[dict[Pair, float]], link: Pair) -> float | None:
     """Return a link's value from the first table that has one, or None. The opposite direction is the second choice."""
     sender, receiver = link
     for table in tables:
@@ -102,255 +228,45 @@ def _first_value_of_link(tables: list[dict[Pair, float]], link: Pair) -> float |
     return None
 
 
-class _Sources:
-    """The sources of a network's speeds and latencies: the columns of a graph file, matrices, and defaults.
-
-    A setting of the section, such as `mbit`, gives either the file of a matrix or a default number.
-
-    Attributes:
-        notes: remarks on input that has no effect.
-    """
-
-    def __init__(self, section: NetworkFiles, base: Path, section_key: str) -> None:
-        """Read the files that a network section names. `section_key` is the section's name in messages."""
-        self._section = section
-        self._section_key = section_key
-        self.notes: list[str] = []
-        self._graph: ListedGraph | None = None
-        self._file_links: list[Pair] = []
-        self._matrices: dict[str, matrices.TextMatrix] = {}
-        self._default_by_setting: dict[str, float] = {}
-        if section.file is not None:
-            self._read_graph(section.file, base)
-        self._read_speed_and_latency_settings(base)
-
-    def _read_graph(self, file: str, base: Path) -> None:
-        """Read the file that lists the links, and store the names of the two sites of each."""
-        with _errors_naming(f"{self._section_key}.file"):
-            self._graph = files.listed(_find_or_refuse(file, base))
-        names = self.sites()
-        self._file_links = [(names[first], names[second]) for first, second in self._graph.edges]
-        self._note_unknown_columns(self._graph)
-
-    def _read_speed_and_latency_settings(self, base: Path) -> None:
-        """Store the settings such as `mbit`. Each is the file name of a matrix, a default for all links, or absent."""
-        for setting in ("mbit", *LATENCIES):
-            value = field_values(self._section)[setting]
-            if isinstance(value, str):
-                with _errors_naming(f"{self._section_key}.{setting}"):
-                    self._matrices[setting] = _read_named_matrix(_find_or_refuse(value, base))
-            elif value is not None:
-                self._default_by_setting[setting] = value
-
-    def sites(self) -> list[str]:
-        """Return the names of the sites: those of the graph file, or else those of the matrices as they first occur."""
-        if self._graph is not None:
-            return [str(name) for name in node_names(self._graph)]
-        names_with_repeats = [name for matrix in self._matrices.values() for name in matrix.names or ()]
-        return list(dict.fromkeys(names_with_repeats))
-
-    def pairs(self) -> set[Pair]:
-        """Return the links in both directions: those of the file, or else the pairs that a matrix has measured."""
-        has_graph_file = self._graph is not None
-        if has_graph_file:
-            listed = self._file_links
-        else:
-            listed = [pair for matrix in self._matrices.values() for pair, _ in _measured_pairs(matrix)]
-        links = {(sender, receiver) for sender, receiver in listed if sender != receiver}
-        return links | {(receiver, sender) for sender, receiver in links}
-
-    def values(self, quantity: Quantity, pairs: list[Pair]) -> list[float]:
-        """Return the speed or latency of each link, in bit/s or seconds. Add a note for each setting without an effect.
-
-        Columns of the file have priority over matrices, and these over the section's default.
-        """
-        tables = [*self._values_from_columns(quantity), *self._values_from_matrices(quantity)]
-        values = []
-        needs_default = False
-        for pair in pairs:
-            value = _first_value_of_link(tables, pair)
-            if value is None:
-                value = self._default(quantity, pair)
-                needs_default = True
-            values.append(value)
-        self._note_unused_settings(quantity, pairs, needs_default)
-        return values
-
-    def _note_unused_settings(self, quantity: Quantity, pairs: list[Pair], needs_default: bool) -> None:
-        """Add a note for each setting of the speed or latency that has no effect on the links `pairs`.
-
-        `needs_default` says whether some link has no value in any file, and so uses the default.
-        """
-        unused_keys = self._overridden_matrices(quantity, pairs)
-        if not needs_default:
-            unused_keys += self._default_keys(quantity)[:1]  # Only the first default would ever apply.
-        self.notes += [f"{key} has no effect, because every link has its own {quantity.name}" for key in unused_keys]
-
-    def _overridden_matrices(self, quantity: Quantity, pairs: list[Pair]) -> list[str]:
-        """Return the names of the settings, such as `latency_ms`, whose matrix of this quantity is never used.
-
-        The graph file has priority. So no matrix is used if the file's columns have a value for every link in `pairs`.
-        """
-        links_with_value = {link for value_by_link in self._values_from_columns(quantity) for link in value_by_link}
-        links_with_value |= {(receiver, sender) for sender, receiver in links_with_value}
-        if not links_with_value.issuperset(pairs):
-            return []
-        names_of_quantity = quantity.factor_by_key.keys()  # For latencies, these are `latency_ms` and `rtt_ms`.
-        return [setting for setting in self._matrices if setting in names_of_quantity]
-
-    def _default_keys(self, quantity: Quantity) -> list[str]:
-        """Return the names of the settings, such as `latency_ms`, with which the user has given a default value.
-
-        A default speed or latency applies to the links that have no value in a file.
-        """
-        keys = [key for key in self._default_by_setting if key in quantity.factor_by_key]
-        if quantity is LATENCY and self._section.ms_per_km:
-            keys.append("ms_per_km")
-        return keys
-
-    def _values_from_columns(self, quantity: Quantity) -> Iterator[dict[Pair, float]]:
-        """Yield the values by link, in bit/s or seconds, of each column of the graph file that has this quantity."""
-        if self._graph is None:
-            return
-        for key, unit_factor in quantity.factor_by_key.items():
-            column = column_name(self._graph, key)
-            if column is not None:
-                value_by_link = self._values_of_column(self._graph, column, quantity)
-                yield {link: value * unit_factor for link, value in value_by_link.items()}
-
-    def _values_of_column(self, graph: ListedGraph, column: str, quantity: Quantity) -> dict[Pair, float]:
-        """Return one value of a column for each pair of sites, even if the file lists a pair several times.
-
-        - Edges that the file declares undirected are parallel links. Their speeds add up, and latencies give a median.
-        - Other edges are measurements of one link, and give their median.
-        """
-        measurements = defaultdict[Pair, list[float]](list)
-        parallel_links = defaultdict[Pair, list[float]](list)
-        for edge_index, (pair, cell) in enumerate(zip(self._file_links, graph.attributes[column], strict=True)):
-            sender, receiver = pair
-            if sender == receiver or str(cell).lower() in NOT_MEASURED:
-                continue
-            line = "" if graph.lines is None else f":{graph.lines[edge_index]}"
-            where = f"{self._section_key}.file: {graph.file}{line}: {column} from {sender} to {receiver}"
-            value = quantity.checked(cell, where)
-            if _is_undirected(graph, edge_index):
-                sorted_pair = (min(pair), max(pair))
-                parallel_links[sorted_pair].append(value)
-            else:
-                measurements[pair].append(value)
-        combine_parallel = np.sum if quantity is SPEED else np.median
-        return _aggregated(parallel_links, combine_parallel) | _aggregated(measurements, np.median)
-
-    def _values_from_matrices(self, quantity: Quantity) -> Iterator[dict[Pair, float]]:
-        """Yield the values by link, in bit/s or seconds, of each matrix that the user has given for this quantity.
-
-        This also adds a note if a matrix has sites that the graph file does not have.
-        """
-        for setting, matrix in self._matrices.items():
-            if setting in quantity.factor_by_key:
-                self._note_unknown_sites(setting, matrix)
-                yield self._values_of_matrix(setting, matrix, quantity)
-
-    def _note_unknown_sites(self, setting: str, matrix: matrices.TextMatrix) -> None:
-        unknown = [name for name in matrix.names or () if name not in self.sites()]
-        if unknown:
-            self.notes.append(f"the matrix of {setting} has sites that the file does not have: {few(unknown)}")
-
-    def _values_of_matrix(self, setting: str, matrix: matrices.TextMatrix, quantity: Quantity) -> dict[Pair, float]:
-        """Return the values by link of the matrix that a setting such as `mbit` names, in bit/s or seconds."""
-        unit_factor = quantity.factor_by_key[setting]
-        values = {}
-        for pair, cell in _measured_pairs(matrix):
-            where = f"{self._section_key}.{setting}: the value from {pair[0]} to {pair[1]}"
-            values[pair] = quantity.checked(cell, where) * unit_factor
-        return values
-
-    def _default(self, quantity: Quantity, pair: Pair) -> float:
-        """Return the speed or latency of a link that has no value in a file, in bit/s or seconds."""
-        for key, number in self._default_by_setting.items():
-            if key in quantity.factor_by_key:
-                return number * quantity.factor_by_key[key]
-        if quantity is LATENCY and self._section.ms_per_km:
-            milliseconds = self._kilometres(pair) * self._section.ms_per_km
-            return milliseconds / 1e3
-        possible_keys = list(quantity.factor_by_key)
-        raise InputError(
-            f"{self._section_key}.{possible_keys[0]}: the link from {pair[0]} to {pair[1]} has no {quantity.name}. Add"
-            f" it to the file ({' or '.join(possible_keys)}), or give a number for such links"
-        )
-
-    def _kilometres(self, pair: Pair) -> float:
-        """Return the great-circle distance between two sites, by the haversine formula."""
-        longitude_a, latitude_a = self._position_in_radians(pair[0])
-        longitude_b, latitude_b = self._position_in_radians(pair[1])
-        east_west = np.cos(latitude_a) * np.cos(latitude_b) * np.sin((longitude_b - longitude_a) / 2) ** 2
-        haversine = np.sin((latitude_b - latitude_a) / 2) ** 2 + east_west
-        return float(2 * EARTH_RADIUS * np.arcsin(np.sqrt(min(haversine, 1.0))))
-
-    def _position_in_radians(self, site: str) -> np.ndarray:
-        """Return the longitude and the latitude of a site. Raise an InputError if the file has no valid ones."""
-        if self._graph is not None:
-            node = self.sites().index(site)
-            if node in self._graph.coordinates:
-                longitude, latitude = self._graph.coordinates[node]
-                if abs(latitude) <= 90:
-                    return np.radians((longitude, latitude))
-        raise InputError(
-            f"{self._section_key}.ms_per_km: site {site} has no valid coordinates. Give its node the attributes"
-            " Longitude and Latitude in degrees, or its links a latency_ms"
-        )
-
-    def _note_unknown_columns(self, graph: ListedGraph) -> None:
-        known = (*SPEEDS, *LATENCIES)
-        used = {column_name(graph, name) for name in known}
-        unknown = [name for name in graph.attributes if name and name not in used]
-        if unknown:
-            self.notes.append(f"fedsim does not use {few(unknown)} of {graph.file}. It reads {', '.join(known)}")
+def _great_circle_km(a: np.ndarray, b: np.ndarray) -> float:
+    """Return the distance between two points (longitude, latitude) in radians, by the haversine formula."""
+    (longitude_a, latitude_a), (longitude_b, latitude_b) = a, b
+    east_west = np.cos(latitude_a) * np.cos(latitude_b) * np.sin((longitude_b - longitude_a) / 2) ** 2
+    haversine = np.sin((latitude_b - latitude_a) / 2) ** 2 + east_west
+    return float(2 * EARTH_RADIUS * np.arcsin(np.sqrt(min(haversine, 1.0))))
 
 
-@contextmanager
-def _errors_naming(key: str) -> Iterator[None]:
-    """Let errors in reading a graph file name the setting `key`, instead of the section `topology`.
-
-    For example, "topology 'a.gml': ..." becomes "KEY: 'a.gml': ...".
-    """
+def _read_file(reader: Callable[[Path], T], name: str, base: Path, key: str) -> T:
+    """Find and read the file that the setting `key` names. Errors start with this key, and not with `topology`."""
     try:
-        yield
+        path = find(name, base)
+        if path is None:
+            raise InputError(f"the file {name!r} does not exist. Give a path from the scenario's folder")
+        return reader(path)
     except InputError as error:
         reason = re.sub(r"^topology (?=')", "", str(error))
         raise InputError(f"{key}: {reason}") from None
 
 
-def _is_undirected(graph: ListedGraph, edge_index: int) -> bool:
-    """Return whether a file declares an edge undirected, for the whole graph or for this edge."""
-    return graph.directed is False or (graph.two_way is not None and bool(graph.two_way[edge_index]))
-
-
-def _aggregated(values_by_pair: dict[Pair, list[float]], aggregate: Callable[[list[float]], Any]) -> dict[Pair, float]:
-    """Reduce the values of each pair of sites to one number."""
-    return {pair: float(aggregate(values)) for pair, values in values_by_pair.items()}
-
-
-def _find_or_refuse(name: str, base: Path) -> Path:
-    place = find(name, base)
-    if place is None:
-        raise InputError(f"the file {name!r} does not exist. Give a path from the scenario's folder")
-    return place
-
-
-def _read_named_matrix(path: Path) -> matrices.TextMatrix:
-    """Read a table with the senders in the first column and the receivers in the first row."""
-    file, cells = _read_cells(path)
+def _named_matrix(path: Path) -> matrices.TextMatrix:
+    """Read a spreadsheet or a text table with the senders in the first column and the receivers in the first row."""
+    file, data = decompressed(path.name, path.read_bytes(), path.name)
+    if file.lower().endswith(".xlsx"):
+        table = formats.spreadsheet(file, data)
+    else:
+        table = rows(file, decoded(data, file), keep_empty=True)
+    cells = [row for _, row in table if any(row)]
     if cells:
         # pandas and NumPy may write the site 7 as 7.0, also on one side only.
         spelling = whole_names(name for name in (*cells[0][1:], *(row[0] for row in cells[1:])) if name)
         cells = [[spelling.get(cell, cell) for cell in row] for row in cells]
-    # With `accepts_2x2`, even a tiny table is never taken for a list of edges.
+
     matrix = matrices.find(file, cells, header=True, accepts_2x2=True)
     if matrix is not None and matrix.names is not None:
         # Here, a word such as "x" marks a pair without a measurement, but `find` has taken it for 1. Now that the
-        # names of the sites are known, remove such words and search again.
-        cells = _without_words(cells, site_names=matrix.names)
+        # names of the sites are known, remove all other such words and search again.
+        words = matrices.WORDS.keys() - {name.lower() for name in matrix.names}
+        cells = [["" if cell.lower() in words else cell for cell in row] for row in cells]
         matrix = matrices.find(file, cells, header=True, accepts_2x2=True)
     if matrix is None or matrix.names is None:
         raise InputError(
@@ -360,26 +276,8 @@ def _read_named_matrix(path: Path) -> matrices.TextMatrix:
     return matrix
 
 
-def _read_cells(path: Path) -> tuple[str, matrices.Cells]:
-    """Return the name of a spreadsheet or text table after decompression, and its rows that are not empty."""
-    name_in_errors = path.name
-    file, data = decompressed(path.name, path.read_bytes(), name_in_errors)
-    if file.lower().endswith(".xlsx"):
-        table = formats.spreadsheet(file, data)
-    else:
-        table = rows(file, decoded(data, file), keep_empty=True)
-    return file, [row for _, row in table if any(row)]
-
-
-def _without_words(cells: matrices.Cells, site_names: tuple[str, ...]) -> matrices.Cells:
-    """Return the table with empty cells in place of words such as "x" and "no", unless a site has such a name."""
-    words_to_remove = matrices.WORDS.keys() - {name.lower() for name in site_names}
-    return [["" if cell.lower() in words_to_remove else cell for cell in row] for row in cells]
-
-
-def _measured_pairs(matrix: matrices.TextMatrix) -> Iterator[tuple[Pair, float]]:
-    """Yield the pairs of different sites that have a number."""
+def _measurements(matrix: matrices.TextMatrix) -> dict[Pair, float]:
+    """Return the number of each pair of different sites that has one."""
     names = list(matrix.names or ())
-    for row, column in np.argwhere(np.isfinite(matrix.values)):
-        if row != column:
-            yield (names[row], names[column]), float(matrix.values[row, column])
+    places = np.argwhere(np.isfinite(matrix.values))
+    return {(names[row], names[column]): float(matrix.values[row, column]) for row, column in places if row != column}
