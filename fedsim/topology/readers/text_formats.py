@@ -1,12 +1,14 @@
-"""Readers for special text formats: METIS, Pajek, DIMACS, and those of Cytoscape, Gephi, yEd, UCINET and others."""
+"""Readers for special text formats: METIS, Pajek, DIMACS, and those of Cytoscape, Gephi, yEd, UCINET and others.
+
+Each reader takes the file's name, for messages, and its text. A node without an edge gets into the graph by being a key
+of the argument `titles` of `graph_of_named_edges`.
+"""
 
 from __future__ import annotations
 
 import csv
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -14,8 +16,6 @@ from fedsim.errors import InputError
 from fedsim.formats.text import split_row
 from fedsim.topology.readers.listed import ListedGraph, graph_of_named_edges
 from fedsim.topology.readers.matrices import NO_LINK, of_matrix
-
-Lines = Iterator[tuple[int, list[str]]]
 
 _GDF_QUOTED_CELL = re.compile(
     r"""
@@ -32,241 +32,73 @@ _GDF_QUOTED_CELL = re.compile(
 
 def dimacs(file: str, text: str) -> ListedGraph:
     """Read DIMACS: a line `p KIND nodes edges`, and edges in lines with `e` or `a`. Other lines are ignored."""
-    ends = list[tuple[str, str]]()
-    weights = list[str | None]()
+    edges = list[list[str]]()
     lines = list[int]()
     n_nodes = 0
-    for line_number, line in enumerate(text.split("\n"), start=1):
-        kind, fields = _dimacs_kind_and_fields(line)
+    for number, line in enumerate(text.split("\n"), start=1):
+        words = line.split()
+        if len(words) == 2 and words[0].isdecimal():
+            words.insert(0, "e")  # In files of the PACE challenges, edges have no letter.
+        kind, *fields = words or [""]
         if kind == "p" and len(fields) > 2 and fields[1].isdecimal():
             n_nodes = int(fields[1])
         elif kind in ("e", "a"):
             if len(fields) < 2:
-                raise InputError(f"{file}:{line_number}: two nodes are needed: {line!r}")
-            ends.append((fields[0], fields[1]))
-            weights.append(fields[2] if len(fields) > 2 else None)
-            lines.append(line_number)
-    return graph_of_named_edges(file, ends, n_nodes, attributes=_weight_attribute(weights), lines=lines, form="DIMACS")
-
-
-def _dimacs_kind_and_fields(line: str) -> tuple[str, list[str]]:
-    """Return the letter that starts a line, and the fields after it. An empty line has the kind ""."""
-    words = line.split()
-    if not words:
-        return "", []
-    if len(words) == 2 and words[0].isdecimal():
-        # In files of the PACE challenges, edges have no letter.
-        return "e", words
-    return words[0], words[1:]
-
-
-class _MetisHeader(NamedTuple):
-    """The numbers in the first line of a METIS file. `flags` is None if the line has only two."""
-
-    nodes: int
-    edges: int
-    flags: int | None = None
-    vertex_weights: int = 1
+                raise InputError(f"{file}:{number}: two nodes are needed: {line!r}")
+            edges.append(fields)
+            lines.append(number)
+    return graph_of_named_edges(file, _ends(edges), n_nodes, attributes=_weights(edges), lines=lines, form="DIMACS")
 
 
 def metis(file: str, text: str) -> ListedGraph | None:
-    """Read METIS: a header `nodes edges`, and then one line with the neighbours of each node.
+    """Read METIS: a header `nodes edges [flags [n_vertex_weights]]`, and then one line for each node.
 
-    The header may continue with `flags`, which announce sizes and weights. Return None if the text has another format.
+    Line i belongs to node i, counted from 1: `[size] [vertex weights] neighbour [weight] neighbour [weight] ...`. The
+    three digits of `flags` say whether there are sizes, vertex weights and edge weights. The result is None if the text
+    has another format.
 
     Raises:
         InputError: the text is clearly meant as METIS, but an edge is listed at only one of its ends, or the number of
             edges differs from the header.
     """
-    lines = _metis_lines(text)
-    head = _metis_header(lines)
-    if head is None:
+    # An empty line is a node without neighbours. Such lines may be missing at the end of the file.
+    content = "\n".join(line for line in text.split("\n") if not line.lstrip().startswith("%"))
+    header, *node_lines = (line.split() for line in content.strip().split("\n"))
+    if not 2 <= len(header) <= 4 or not all(field.isdecimal() for field in header):
         return None
-    node_lines = lines[1:]
-    neighbours = _metis_neighbours(node_lines, head)
-    if neighbours is None:
+    n_nodes, n_edges, *optional = map(int, header)
+    flags = optional[0] if optional else 0
+    n_vertex_weights = optional[1] if len(optional) > 1 else 1
+    if not 0 < len(node_lines) <= n_nodes or flags > 111:
         return None
-    pairs, weights = neighbours
-    has_both_directions = {*pairs} == {(v, u) for u, v in pairs}
-    if has_both_directions and len(pairs) == 2 * head.edges:
-        return _metis_graph(file, head.nodes, pairs, weights)
+    n_sizes, has_vertex_weights, has_edge_weights = map(int, f"{flags:03d}")
+    first_neighbour = n_sizes + (n_vertex_weights if has_vertex_weights else 0)
+    stride = 2 if has_edge_weights else 1
 
-    # The edges are faulty. Either of two signs shows that the text is still meant as METIS.
-    header_has_flags = head.flags is not None
-    is_only_edge_count_wrong = has_both_directions and len(node_lines) == head.nodes
-    if header_has_flags or is_only_edge_count_wrong:
+    pairs = list[tuple[int, int]]()
+    edges = list[list[str]]()  # Each edge is taken from the line of its lower node.
+    for node, fields in enumerate(node_lines, start=1):
+        if fields and (len(fields) - first_neighbour) % stride:
+            return None
+        for place in range(first_neighbour, len(fields), stride):
+            name, *weight = fields[place : place + stride]
+            if not (name.isdecimal() and 1 <= (neighbour := int(name)) <= n_nodes):
+                return None
+            pairs.append((node, neighbour))
+            if node <= neighbour:
+                edges.append([str(node), str(neighbour), *weight])
+
+    has_both_directions = set(pairs) == {(v, u) for u, v in pairs}
+    if has_both_directions and len(pairs) == 2 * n_edges:
+        return graph_of_named_edges(
+            file, _ends(edges), n_nodes, attributes=_weights(edges), directed=False, form="METIS"
+        )
+    # The edges are faulty. The text is still meant as METIS if it has flags, or if only the number of edges is wrong.
+    if optional or (has_both_directions and len(node_lines) == n_nodes):
         n_listed = len({frozenset(pair) for pair in pairs})
         why = "METIS counts each edge once" if has_both_directions else "Each edge must be on the lines of both ends"
-        raise InputError(f"{file}: its lines list {n_listed} edges, and the header says {head.edges}. {why}")
+        raise InputError(f"{file}: its lines list {n_listed} edges, and the header says {n_edges}. {why}")
     return None  # The text may be a plain list of edges, whose first edge only looks like a header.
-
-
-def _metis_graph(file: str, n_nodes: int, pairs: list[tuple[int, int]], weights: list[str | None]) -> ListedGraph:
-    """Return the undirected graph of pairs that list each edge in both directions."""
-    ends = [(str(u), str(v)) for u, v in pairs if u <= v]
-    edge_weights = [weight for (u, v), weight in zip(pairs, weights, strict=True) if u <= v]
-    return graph_of_named_edges(
-        file, ends, n_nodes, attributes=_weight_attribute(edge_weights), directed=False, form="METIS"
-    )
-
-
-def _metis_lines(text: str) -> list[list[str]]:
-    """Return the fields of all lines but comments. Empty lines between others belong to nodes without neighbours."""
-    lines = [line.split() for line in text.split("\n") if not line.lstrip().startswith("%")]
-    while lines and not lines[0]:
-        del lines[0]
-    while lines and not lines[-1]:
-        lines.pop()
-    return lines
-
-
-def _metis_header(lines: Sequence[Sequence[str]]) -> _MetisHeader | None:
-    """Read the first line as `nodes edges [flags [n_vertex_weights]]`. Return None if it is no such header.
-
-    At most one line per node may follow. There can be fewer, since a node without neighbours has an empty line, which
-    may be missing at the end of the file.
-    """
-    if not lines:
-        return None
-    first_line, *node_lines = lines
-    if not 2 <= len(first_line) <= 4 or not all(field.isdecimal() for field in first_line):
-        return None
-    head = _MetisHeader(*map(int, first_line))
-    return head if 0 < len(node_lines) <= head.nodes else None
-
-
-def _metis_neighbours(
-    lines: Sequence[Sequence[str]], head: _MetisHeader
-) -> tuple[list[tuple[int, int]], list[str | None]] | None:
-    """Return all pairs (node, neighbour) and their weights, or None if the lines do not fit the header.
-
-    Line i belongs to node i, counted from 1: `[size] [vertex weights] neighbour [weight] neighbour [weight] ...`.
-    """
-    layout = _metis_line_layout(head)
-    if layout is None:
-        return None
-    first_neighbour_place, has_edge_weights = layout
-    fields_per_neighbour = 2 if has_edge_weights else 1
-    pairs = list[tuple[int, int]]()
-    weights = list[str | None]()
-    for node, fields in enumerate(lines, start=1):
-        if not fields:
-            continue  # An empty line is a node without neighbours.
-        n_edge_fields = len(fields) - first_neighbour_place
-        if has_edge_weights and n_edge_fields % 2 == 1:
-            return None  # Neighbours and weights must come in pairs.
-        for place in range(first_neighbour_place, len(fields), fields_per_neighbour):
-            neighbour = fields[place]
-            if not (neighbour.isdecimal() and 1 <= int(neighbour) <= head.nodes):
-                return None
-            pairs.append((node, int(neighbour)))
-            weights.append(fields[place + 1] if has_edge_weights else None)
-    return pairs, weights
-
-
-def _metis_line_layout(head: _MetisHeader) -> tuple[int, bool] | None:
-    """Return the number of fields before a line's first neighbour, and whether a weight follows each neighbour.
-
-    The header's flags are three digits, each 0 or 1: whether the lines have a size, vertex weights and edge weights.
-    Return None for a number above 111.
-    """
-    flags = head.flags or 0
-    if flags > 111:
-        return None
-    size_digit, vertex_weights_digit, edge_weights_digit = map(int, f"{flags:03d}")
-    n_vertex_weights = head.vertex_weights if vertex_weights_digit else 0
-    return size_digit + n_vertex_weights, bool(edge_weights_digit)
-
-
-def _weight_attribute(weights: list[str | None]) -> dict[str, list[str | None]]:
-    """Return the attributes of edges with these weights. A file without any weight has no attribute."""
-    return {"weight": weights} if any(weights) else {}
-
-
-class _Pajek:
-    """The network in the lines of a Pajek file that have been read so far."""
-
-    def __init__(self) -> None:
-        self.section = ""
-        self.n_networks = 0
-        self.n_nodes = 0
-        self.title_by_node = dict[str, str]()
-        self.edges = list[tuple[str, str]]()
-        self.weights = list[str | None]()
-        self.is_two_way = list[bool]()
-        # A project file may also hold data on the nodes, such as partitions. Their line `*Vertices` starts no network.
-        self._is_network = True
-        self._first_column_node = 1  # the node that the first column of a matrix stands for
-        self._matrix_row = 0
-
-    def begin_section(self, fields: list[str]) -> None:
-        """Start the section whose header, such as `*Vertices 12`, has these fields."""
-        self.section = fields[0].lower()
-        if self.section in ("*partition", "*vector", "*permutation", "*cluster", "*hierarchy"):
-            self._is_network = False
-        elif self.section == "*network":
-            self._is_network = True
-        elif self.section == "*vertices" and self._is_network:
-            self.n_networks += 1
-            sizes = [int(field) for field in fields[1:] if field.isdecimal()]
-            self.n_nodes = sizes[0] if sizes else 0
-            # `*Vertices 5 2` is a bipartite network: its matrix has the nodes 1 and 2 as rows, and 3 to 5 as columns.
-            is_bipartite = len(sizes) > 1
-            self._first_column_node = sizes[1] + 1 if is_bipartite else 1
-        elif self.section == "*matrix":
-            self._matrix_row = 0
-
-    def read(self, fields: list[str], where: str, line: str) -> None:
-        """Read the `fields` of a line of the current section. Errors quote its place `where`, and the `line` itself."""
-        if not self._is_network:
-            return
-        if self.section == "*vertices":
-            self.title_by_node[fields[0]] = fields[1] if len(fields) > 1 else fields[0]
-        elif self.section in ("*edges", "*arcs"):
-            self._read_edge(fields, where, line)
-        elif self.section in ("*edgeslist", "*arcslist"):
-            self._read_neighbours(fields)
-        elif self.section == "*matrix":
-            self._read_matrix_row(fields)
-
-    def _read_edge(self, fields: list[str], where: str, line: str) -> None:
-        """Read two nodes and an optional weight. The number of a relation may precede them, as in `1: 4 5`."""
-        if fields[0].endswith(":"):
-            fields = fields[1:]
-        if len(fields) < 2:
-            raise InputError(f"{where}: two nodes are needed: {line!r}")
-        self._add(*fields[:3])
-
-    def _read_neighbours(self, fields: list[str]) -> None:
-        """Read a node and its neighbours. A minus sign means a negative edge, and is not part of a name."""
-        node, *neighbours = (field.removeprefix("-") for field in fields)
-        for neighbour in neighbours:
-            self._add(node, neighbour)
-
-    def _read_matrix_row(self, weights: list[str]) -> None:
-        """Read the next row of an adjacency matrix. Row i has the weights of the edges from node i, counted from 1."""
-        self._matrix_row += 1
-        for target, weight in enumerate(weights, start=self._first_column_node):
-            if float(weight) != 0:
-                self._add(str(self._matrix_row), str(target), weight)
-
-    def _add(self, source: str, target: str, weight: str | None = None) -> None:
-        self.edges.append((source, target))
-        self.weights.append(weight)
-        self.is_two_way.append(self.section.startswith("*edges"))
-
-    def directed(self) -> bool | None:
-        """Return True if all edges are directed, False if all are undirected, and None if the file leaves it open."""
-        # A matrix does not declare directions. If each edge has a reverse, it may stand for either kind of graph.
-        # Only the type of the last section is stored, so the edges of an earlier matrix simply count as directed.
-        ends_with_matrix = self.section == "*matrix"
-        if ends_with_matrix and {(v, u) for u, v in self.edges} == set(self.edges):
-            return None
-        if all(self.is_two_way):
-            return False
-        if any(self.is_two_way):
-            return None  # The file has both directed and undirected edges.
-        return True
 
 
 def pajek(file: str, text: str) -> ListedGraph:
@@ -278,38 +110,88 @@ def pajek(file: str, text: str) -> ListedGraph:
     Raises:
         InputError: the file contains no network, or several ones.
     """
-    network = _read_pajek_lines(file, text)  # raises the error for several networks
-    edges = network.edges
-    if network.n_networks == 0 and not edges:
-        raise InputError(f"{file}: no line *Vertices, so this is no network of Pajek")
-    stated_n_nodes = network.n_nodes or None  # None if the file states no count
-    listed = graph_of_named_edges(
-        file, edges, stated_n_nodes, attributes=_weight_attribute(network.weights), form="Pajek"
-    )
-    node_labels = [network.title_by_node.get(str(name), name) for name in listed.ids]
-    return replace(
-        listed, titles=node_labels, directed=network.directed(), two_way=np.array(network.is_two_way, dtype=bool)
-    )
-
-
-def _read_pajek_lines(file: str, text: str) -> _Pajek:
-    """Read all lines of a Pajek file but its comments. A second network raises an InputError."""
     network = _Pajek()
     for number, line in enumerate(text.split("\n"), start=1):
         content = line.strip()
-        if not content or content.startswith("%"):
-            continue
-        where = f"{file}:{number}"
-        fields = split_row(where, content, delimiter=None)
-        if not fields:
-            continue
+        if content and not content.startswith("%"):
+            where = f"{file}:{number}"
+            if fields := split_row(where, content, delimiter=None):
+                network.read(fields, where, line)
+    if network.n_nodes is None and not network.edges:
+        raise InputError(f"{file}: no line *Vertices, so this is no network of Pajek")
+
+    ends = _ends(network.edges)
+    listed = graph_of_named_edges(file, ends, network.n_nodes or None, attributes=_weights(network.edges), form="Pajek")
+    if network.section == "*matrix" and set(ends) == {(v, u) for u, v in ends}:
+        # A symmetric matrix may stand for either kind of graph. Those in earlier sections simply count as directed.
+        directed = None
+    elif all(network.is_two_way):
+        directed = False
+    else:
+        directed = None if any(network.is_two_way) else True
+    titles = [network.title_by_node.get(str(name), name) for name in listed.ids]
+    return replace(listed, titles=titles, directed=directed, two_way=np.array(network.is_two_way, dtype=bool))
+
+
+class _Pajek:
+    """The network in the lines of a Pajek file that have been read so far."""
+
+    def __init__(self) -> None:
+        self.section = ""
+        self.n_nodes: int | None = None  # None before the line `*Vertices`
+        self.title_by_node = dict[str, str]()
+        self.edges = list[list[str]]()  # source, target and an optional weight
+        self.is_two_way = list[bool]()
+        # A project file may also hold data on the nodes, such as partitions. Their line `*Vertices` starts no network.
+        self._is_network = True
+        self._first_column_node = 1  # the node that the first column of a matrix stands for
+        self._matrix_row = 0
+
+    def read(self, fields: list[str], where: str, line: str) -> None:
+        """Read the `fields` of the next line. Errors quote its place `where`, and the `line` itself."""
         if fields[0].startswith("*"):
-            network.begin_section(fields)
-        else:
-            network.read(fields, where, line)
-        if network.n_networks > 1:
-            raise InputError(f"{where}: the file holds several networks. Save one of them as a .net file")
-    return network
+            self._begin_section(fields, where)
+        elif not self._is_network:
+            return
+        elif self.section == "*vertices":
+            self.title_by_node[fields[0]] = fields[1] if len(fields) > 1 else fields[0]
+        elif self.section in ("*edges", "*arcs"):
+            # The number of a relation may precede the edge, as in `1: 4 5`.
+            edge = fields[1:] if fields[0].endswith(":") else fields
+            if len(edge) < 2:
+                raise InputError(f"{where}: two nodes are needed: {line!r}")
+            self._add(edge[:3])
+        elif self.section in ("*edgeslist", "*arcslist"):
+            # A minus sign means a negative edge, and is not part of a name.
+            node, *neighbours = (field.removeprefix("-") for field in fields)
+            for neighbour in neighbours:
+                self._add([node, neighbour])
+        elif self.section == "*matrix":
+            self._matrix_row += 1
+            for target, weight in enumerate(fields, start=self._first_column_node):
+                if float(weight) != 0:
+                    self._add([str(self._matrix_row), str(target), weight])
+
+    def _begin_section(self, fields: list[str], where: str) -> None:
+        """Start the section whose header, such as `*Vertices 12`, has these fields."""
+        self.section = fields[0].lower()
+        if self.section in ("*partition", "*vector", "*permutation", "*cluster", "*hierarchy"):
+            self._is_network = False
+        elif self.section == "*network":
+            self._is_network = True
+        elif self.section == "*vertices" and self._is_network:
+            if self.n_nodes is not None:
+                raise InputError(f"{where}: the file holds several networks. Save one of them as a .net file")
+            sizes = [int(field) for field in fields[1:] if field.isdecimal()]
+            self.n_nodes = sizes[0] if sizes else 0
+            # `*Vertices 5 2` is a bipartite network: its matrix has the nodes 1 and 2 as rows, and 3 to 5 as columns.
+            self._first_column_node = sizes[1] + 1 if len(sizes) > 1 else 1
+        elif self.section == "*matrix":
+            self._matrix_row = 0
+
+    def _add(self, edge: list[str]) -> None:
+        self.edges.append(edge)
+        self.is_two_way.append(self.section.startswith("*edges"))
 
 
 def tgf(file: str, text: str) -> ListedGraph:
@@ -322,14 +204,8 @@ def tgf(file: str, text: str) -> ListedGraph:
     if not edges or any(len(edge) < 2 for edge in edges):
         raise InputError(f"{file}: two nodes are needed on each line below the line '#'")
     titles = {name: label[0] if label else name for name, *label in nodes}
-    edge_labels = _padded_column(edges, place=2)
-    return graph_of_named_edges(
-        file,
-        [(edge[0], edge[1]) for edge in edges],
-        titles=titles,
-        attributes={"label": edge_labels} if any(edge_labels) else {},
-        form="Trivial Graph Format",
-    )
+    attributes = _weights(edges, name="label")
+    return graph_of_named_edges(file, _ends(edges), titles=titles, attributes=attributes, form="Trivial Graph Format")
 
 
 def sif(file: str, text: str) -> ListedGraph | None:
@@ -343,79 +219,49 @@ def sif(file: str, text: str) -> ListedGraph | None:
         return None
     ends = [(cells[0], other) for cells in lines for other in cells[2:] if other]
     relations = [cells[1] for cells in lines for other in cells[2:] if other]
-    nodes_listed_alone = [cells[0] for cells in lines if len(cells) == 1]
-    return _graph_of_nodes_and_edges(file, nodes_listed_alone, ends, attributes={"interaction": relations}, form="SIF")
-
-
-def _graph_of_nodes_and_edges(
-    file: str, nodes: Iterable[str], ends: Sequence[tuple[str, str]], **more: Any
-) -> ListedGraph:
-    """Return the graph of the edges `ends`. It also contains all `nodes`, even those without an edge.
-
-    `more` has further fields of the result.
-    """
-    # `titles` maps nodes to the names that are displayed. `graph_of_named_edges` adds all its keys to the graph.
-    return graph_of_named_edges(file, ends, titles={name: name for name in nodes}, **more)
+    lone_nodes = {cells[0]: cells[0] for cells in lines if len(cells) == 1}
+    return graph_of_named_edges(file, ends, titles=lone_nodes, attributes={"interaction": relations}, form="SIF")
 
 
 def gdf(file: str, text: str) -> ListedGraph:
-    """Read GDF, the tables of nodes and edges that GUESS and Gephi write."""
-    label_by_node_id, edges = _gdf_tables(text)
-    if not edges or not {"node1", "node2"} <= edges[0].keys():
-        raise InputError(f"{file}: a line 'edgedef>node1,node2' and edges below it are needed")
-    node_pairs = [(edge["node1"], edge["node2"]) for edge in edges]
-    attribute_names = [name for name in edges[0] if name not in ("node1", "node2")]
-    attributes = {name: [edge.get(name) or None for edge in edges] for name in attribute_names}
-    return graph_of_named_edges(file, node_pairs, titles=label_by_node_id, attributes=attributes, form="GDF")
-
-
-def _gdf_tables(text: str) -> tuple[dict[str, str], list[dict[str, str]]]:
-    """Return the two tables of a GDF file: the label of each node by its name, and each edge as `{column: cell}`."""
-    label_by_node = dict[str, str]()
+    """Read GDF of GUESS and Gephi: two tables with headers such as `nodedef>name VARCHAR,label VARCHAR`."""
+    titles = dict[str, str]()
     edges = list[dict[str, str]]()
-    column_names = list[str]()
+    columns = list[str]()
     section = ""
     for cells in _gdf_rows(text):
-        if header := _gdf_header(cells):
-            section, column_names = header
+        if header := re.match(r"(nodedef|edgedef)>\s*", cells[0]):
+            section = header[1]
+            definitions = [cells[0][header.end() :], *cells[1:]]
+            columns = [definition.split()[0].lower() if definition else "" for definition in definitions]
             continue
-        record = dict(zip(column_names, cells, strict=False))
+        record = dict(zip(columns, cells, strict=False))
         if section == "nodedef":
-            node = cells[0]
-            label_by_node[node] = record.get("label") or node
+            titles[cells[0]] = record.get("label") or cells[0]
         else:
             edges.append(record)
-    return label_by_node, edges
+
+    if not edges or not {"node1", "node2"} <= edges[0].keys():
+        raise InputError(f"{file}: a line 'edgedef>node1,node2' and edges below it are needed")
+    ends = [(edge["node1"], edge["node2"]) for edge in edges]
+    attribute_names = [name for name in edges[0] if name not in ("node1", "node2")]
+    attributes = {name: [edge.get(name) or None for edge in edges] for name in attribute_names}
+    return graph_of_named_edges(file, ends, titles=titles, attributes=attributes, form="GDF")
 
 
 def _gdf_rows(text: str) -> list[list[str]]:
     """Return the cells of each row that is not empty, without their quotes. A quoted cell may contain commas."""
+
     # GDF has single and double quotes, but the CSV reader accepts only one kind. So single-quoted cells get double
     # quotes in addition. The reader removes the double quotes, and `strip("'")` then removes the single ones.
-    lines = _GDF_QUOTED_CELL.sub(_in_double_quotes, text).split("\n")
+    def in_double_quotes(cell: re.Match[str]) -> str:
+        if cell["single_quoted"] is None:
+            return cell[0]
+        return '"' + cell["single_quoted"].replace('"', '""') + '"'
+
+    lines = _GDF_QUOTED_CELL.sub(in_double_quotes, text).split("\n")
     rows = ([cell.strip().strip("'") for cell in row] for row in csv.reader(lines, skipinitialspace=True))
     return [cells for cells in rows if any(cells)]
-
-
-def _in_double_quotes(quoted_cell: re.Match[str]) -> str:
-    """Put double quotes around a single-quoted cell: `'a, b'` becomes `"'a, b'"`. A double-quoted cell is unchanged."""
-    text_with_single_quotes = quoted_cell["single_quoted"]
-    if text_with_single_quotes is None:
-        return quoted_cell[0]
-    escaped_text = text_with_single_quotes.replace('"', '""')  # CSV writes a double quote inside a cell twice.
-    return f'"{escaped_text}"'
-
-
-def _gdf_header(cells: list[str]) -> tuple[str, list[str]] | None:
-    """Return the section and the column names if this row starts a table, and otherwise None.
-
-    For example, `nodedef>name VARCHAR,label VARCHAR` gives `("nodedef", ["name", "label"])`.
-    """
-    prefix = re.match(r"(nodedef|edgedef)>\s*", cells[0])
-    if prefix is None:
-        return None
-    definitions = [cells[0][prefix.end() :], *cells[1:]]
-    return prefix[1], [definition.split()[0].lower() if definition else "" for definition in definitions]
 
 
 def vna(file: str, text: str) -> ListedGraph:
@@ -423,21 +269,6 @@ def vna(file: str, text: str) -> ListedGraph:
 
     A tie is an edge. The optional section `*node data` lists nodes, with their names in the first column.
     """
-    sections = _vna_sections(file, text)
-    tie_rows = sections.get("*tie data", [])
-    ties = tie_rows[1:]  # The first row of a section has its column names.
-    if not ties or any(len(tie) < 2 for tie in ties):
-        raise InputError(f"{file}: a line '*tie data' and two nodes on each line below it are needed")
-    column_by_name = {name: _padded_column(ties, place) for place, name in enumerate(tie_rows[0])}
-    attribute_names = list(column_by_name)[2:]  # The first two columns are the nodes.
-    attributes = {name: column_by_name[name] for name in attribute_names}
-    nodes = [row[0] for row in sections.get("*node data", [])[1:]]
-    ends = [(tie[0], tie[1]) for tie in ties]
-    return _graph_of_nodes_and_edges(file, nodes, ends, attributes=attributes, form="VNA")
-
-
-def _vna_sections(file: str, text: str) -> dict[str, list[list[str]]]:
-    """Return the rows of each section of a VNA file, by its heading in lower case, such as `*tie data`."""
     heading = ""
     sections = dict[str, list[list[str]]]()
     for number, line in enumerate(text.split("\n"), start=1):
@@ -445,12 +276,14 @@ def _vna_sections(file: str, text: str) -> dict[str, list[list[str]]]:
             heading = " ".join(line.lower().split())
         elif line.strip():
             sections.setdefault(heading, []).append(split_row(f"{file}:{number}", line.strip(), None))
-    return sections
 
-
-def _padded_column(rows: list[list[str]], place: int) -> list[str | None]:
-    """Return the cell at this place of each row, or None for a row that is too short."""
-    return [row[place] if place < len(row) else None for row in rows]
+    names, *ties = sections.get("*tie data", [[]])
+    if not ties or any(len(tie) < 2 for tie in ties):
+        raise InputError(f"{file}: a line '*tie data' and two nodes on each line below it are needed")
+    columns = {name: _padded_column(ties, place) for place, name in enumerate(names)}
+    attributes = dict(list(columns.items())[2:])
+    nodes = {row[0]: row[0] for row in sections.get("*node data", [])[1:]}
+    return graph_of_named_edges(file, _ends(ties), titles=nodes, attributes=attributes, form="VNA")
 
 
 def dl(file: str, text: str) -> ListedGraph:
@@ -459,86 +292,47 @@ def dl(file: str, text: str) -> ListedGraph:
     Raises:
         InputError: the data have another format than these three.
     """
-    head, data = _dl_head_and_data(text)
+    head, *data = re.split(r"\bdata\s*:", text, maxsplit=1, flags=re.IGNORECASE)
     settings = {key.lower(): value.lower() for key, value in re.findall(r"(\w+)\s*=\s*(\w+)", head)}
     form = settings.get("format", "fullmatrix")
-    n_nodes = int(settings.get("n", "0"))
-    labels_are_in_data = re.search(r"\blabels\s+embedded\b", head, flags=re.IGNORECASE) is not None
-    labels = [] if labels_are_in_data else _dl_labels(head)
-    lines = [split_row(file, line.strip(), delimiter=None) for line in data.split("\n") if line.strip()]
+    n = int(settings.get("n", "0"))
+    are_labels_embedded = re.search(r"\blabels\s+embedded\b", head, flags=re.IGNORECASE)
+    label_list = re.search(r"\blabels\s*:(.*)", head, flags=re.IGNORECASE | re.DOTALL)
+    labels = []
+    if label_list and not are_labels_embedded:
+        labels = [name.strip('"') for name in re.findall(r'"[^"]*"|[^\s,"]+', label_list[1])]
+    lines = [split_row(file, line.strip(), delimiter=None) for line in "".join(data).split("\n") if line.strip()]
 
-    if form in ("edgelist1", "nodelist1"):
-        return _dl_list(file, lines, n_nodes, labels, is_edge_list=form == "edgelist1")
-    if form != "fullmatrix":
-        raise InputError(f"{file}: format={form} of UCINET is not supported. Save the matrix as CSV")
-    if labels_are_in_data:
-        # The first row and the first column have the labels.
-        return _dl_matrix(file, [cells[1:] for cells in lines[1:]], n_nodes, names=lines[0])
-    return _dl_matrix(file, lines, n_nodes, names=labels)
+    if form == "fullmatrix":
+        if are_labels_embedded:  # in the first row and the first column
+            labels = lines[0]
+            lines = [cells[1:] for cells in lines[1:]]
+        cells = [cell for line in lines for cell in line]  # A row may be broken across lines.
+        if not n or len(cells) != n * n:
+            raise InputError(f"{file}: {len(cells)} numbers follow 'data:', and {n} x {n} are needed")
+        numbers = [0.0 if cell.lower() in NO_LINK else float(cell) for cell in cells]
+        return replace(of_matrix(file, np.array(numbers).reshape(n, n)), titles=labels or None, form="UCINET DL")
 
-
-def _dl_head_and_data(text: str) -> tuple[str, str]:
-    """Return the text before and after `data:`. Without this word, all of the text is the head."""
-    marker = re.search(r"\bdata\s*:", text, flags=re.IGNORECASE)
-    if marker is None:
-        return text, ""
-    return text[: marker.start()], text[marker.end() :]
-
-
-def _dl_labels(head: str) -> list[str]:
-    """Return the names after `labels:` in the head of a DL file. They may be quoted, or separated by commas."""
-    labels = re.search(r"\blabels\s*:(.*)", head, flags=re.IGNORECASE | re.DOTALL)
-    if labels is None:
-        return []
-    return [name.strip('"') for name in re.findall(r'"[^"]*"|[^\s,"]+', labels[1])]
-
-
-def _dl_matrix(file: str, lines: list[list[str]], n: int, names: list[str]) -> ListedGraph:
-    """Return the graph of an n x n matrix, whose rows may be broken across lines."""
-    cells = [cell for line in lines for cell in line]
-    if not n or len(cells) != n * n:
-        raise InputError(f"{file}: {len(cells)} numbers follow 'data:', and {n} x {n} are needed")
-    numbers = [0.0 if cell.lower() in NO_LINK else float(cell) for cell in cells]
-    listed = of_matrix(file, np.array(numbers).reshape(n, n))
-    return replace(listed, titles=names or None, form="UCINET DL")
-
-
-def _dl_list(file: str, lines: list[list[str]], n: int, labels: list[str], is_edge_list: bool) -> ListedGraph:
-    """Return the graph of a DL file whose data are lists. Its head gives `n` nodes (0: unknown) and their `labels`.
-
-    In an edge list, each line has two nodes and an optional weight. Otherwise, it has a node and all its neighbours.
-    """
-    if is_edge_list:
-        weight_column = 2
-        weights = _padded_column(lines, weight_column)
-        node_lists = [cells[:weight_column] for cells in lines]
+    if form == "edgelist1":  # two nodes and an optional weight
+        attributes = _weights(lines)
+        lines = [cells[:2] for cells in lines]
+    elif form == "nodelist1":  # a node and all its neighbours
+        attributes = {}
     else:
-        weights = []
-        node_lists = lines
-    edges = [(nodes[0], neighbour) for nodes in node_lists for neighbour in nodes[1:]]
-    label_by_node = _labels_by_reference(labels, edges) if labels else None
-    stated_n_nodes = n or None
-    return graph_of_named_edges(
-        file, edges, stated_n_nodes, titles=label_by_node, attributes=_weight_attribute(weights), form="UCINET DL"
-    )
-
-
-def _labels_by_reference(labels: list[str], ends: list[tuple[str, str]]) -> dict[str, str]:
-    """Map the node names that the edges `ends` use to the `labels`.
-
-    For the labels A and B, this is `{"1": "A", "2": "B"}` if the edges use numbers, and else `{"A": "A", "B": "B"}`.
-    """
-    by_number = {str(number): label for number, label in enumerate(labels, start=1)}
-    uses_numbers = all(end in by_number for pair in ends for end in pair)
-    return by_number if uses_numbers else {label: label for label in labels}
+        raise InputError(f"{file}: format={form} of UCINET is not supported. Save the matrix as CSV")
+    ends = [(nodes[0], neighbour) for nodes in lines for neighbour in nodes[1:]]
+    # The edges name the nodes by their numbers, or by their labels.
+    titles = {str(number): label for number, label in enumerate(labels, start=1)}
+    if not all(end in titles for pair in ends for end in pair):
+        titles = {label: label for label in labels}
+    return graph_of_named_edges(file, ends, n or None, titles=titles, attributes=attributes, form="UCINET DL")
 
 
 def lgl(file: str, text: str) -> ListedGraph:
     """Read LGL of igraph: a line `# node`, and below it the neighbours of this node, optionally with weights."""
     node = ""
     headed_nodes = set[str]()
-    ends = list[tuple[str, str]]()
-    weights = list[str | None]()
+    edges = list[list[str]]()
     for number, line in enumerate(text.split("\n"), start=1):
         fields = line.split()
         if not fields:
@@ -546,14 +340,13 @@ def lgl(file: str, text: str) -> ListedGraph:
         if fields[0] == "#" and len(fields) == 2:
             node = fields[1]
             headed_nodes.add(node)
-        elif node and len(fields) <= 2:  # a neighbour of the latest node, and an optional weight
-            ends.append((node, fields[0]))
-            weights.append(fields[1] if len(fields) > 1 else None)
+        elif node and len(fields) <= 2:
+            edges.append([node, *fields])
         else:
             raise InputError(f"{file}:{number}: a line '# node', or a neighbour and its weight, is needed: {line!r}")
-    nodes_without_edges = headed_nodes.difference(*ends)
-    titles = {name: name for name in nodes_without_edges}  # A title adds its node to the graph.
-    return graph_of_named_edges(file, ends, titles=titles, attributes=_weight_attribute(weights), form="LGL")
+    ends = _ends(edges)
+    lone_nodes = {name: name for name in headed_nodes.difference(*ends)}
+    return graph_of_named_edges(file, ends, titles=lone_nodes, attributes=_weights(edges), form="LGL")
 
 
 def tntp(file: str, text: str) -> ListedGraph:
@@ -565,48 +358,47 @@ def tntp(file: str, text: str) -> ListedGraph:
     _metadata, _, table = text.partition("<END OF METADATA>")
     table = table.replace(";", "")  # ends each line
     table = table.replace("~", "", 1)  # begins the line of column names
-    rows = [line.split() for line in table.split("\n") if line.strip()]
-    names = rows[0] if rows else []
-    links = rows[1:]
+    names, *links = [line.split() for line in table.split("\n") if line.strip()] or [[]]
     # The second column is a link's target, which files call "term_node", "to" or "head".
     has_header = len(names) >= 2 and names[1].lower().startswith(("term", "to", "head"))
     if not has_header or any(len(link) < 2 for link in links):
         raise InputError(f"{file}: no line '~ init_node term_node'. Give the file of the network, NAME_net.tntp")
-    ends = [(link[0], link[1]) for link in links]
-    return graph_of_named_edges(file, ends, attributes=_tntp_attributes(names, links), form="TNTP")
-
-
-def _tntp_attributes(names: list[str], links: list[list[str]]) -> dict[str, list[str]]:
-    """Return the columns after the two nodes, by name.
-
-    Return none of them if the numbers of names and columns differ, as happens when names contain blanks.
-    """
-    if any(len(link) != len(names) for link in links):
-        return {}
-    return {name: [link[place] for link in links] for place, name in enumerate(names[2:], start=2)}
+    attributes = {}
+    # If names contain blanks, there are more names than columns, and they cannot be assigned.
+    if all(len(link) == len(names) for link in links):
+        attributes = {name: _padded_column(links, place) for place, name in enumerate(names[2:], start=2)}
+    return graph_of_named_edges(file, _ends(links), attributes=attributes, form="TNTP")
 
 
 def sndlib(file: str, text: str) -> ListedGraph:
     """Read the nodes and links of the native format of SNDlib, with the coordinates of the nodes."""
-    nodes, links = _sndlib_nodes_and_links(text)
-    if not links:
+    section = r"^\s*(NODES|LINKS)\s*\(\s*\n(.*?)^\s*\)"  # from a line `NODES (` or `LINKS (` to a line `)`
+    number = r"\s*([-+.\deE]+)\s*"
+    node = rf"^\s*(\S+)\s*\({number}{number}\)"  # such as `Berlin ( 13.4 52.5 )`
+    link = r"^\s*\S+\s*\(\s*(\S+)\s+(\S+)\s*\)"  # such as `L1 ( Berlin Hamburg ) ...`
+    without_comments = re.sub(r"#.*", "", text)
+    sections = dict(re.findall(section, without_comments, re.MULTILINE | re.DOTALL))
+    coordinates = {name: (x, y) for name, x, y in re.findall(node, sections.get("NODES", ""), re.MULTILINE)}
+    ends = re.findall(link, sections.get("LINKS", ""), re.MULTILINE)
+    if not ends:
         raise InputError(f"{file}: no links are listed under 'LINKS ('")
-    coordinates: Mapping[str, Sequence[str]] = {name: [x, y] for name, x, y in nodes}
-    ends = [(source, target) for _link_name, source, target in links]
-    graph = _graph_of_nodes_and_edges(file, coordinates.keys(), ends, form="SNDlib")
+    graph = graph_of_named_edges(file, ends, titles={name: name for name in coordinates}, form="SNDlib")
     if not all(str(name) in coordinates for name in graph.ids):
         return graph
     return replace(graph, layout=np.array([coordinates[str(name)] for name in graph.ids], dtype=np.float64))
 
 
-def _sndlib_nodes_and_links(text: str) -> tuple[list[tuple[str, str, str]], list[tuple[str, str, str]]]:
-    """Return the nodes as (name, x, y), and the links as (name, source, target)."""
-    section_pattern = r"^\s*(NODES|LINKS)\s*\(\s*\n(.*?)^\s*\)"  # from a line `NODES (` or `LINKS (` to a line `)`
-    number_pattern = r"\s*([-+.\deE]+)\s*"
-    node_pattern = rf"^\s*(\S+)\s*\({number_pattern}{number_pattern}\)"  # such as `Berlin ( 13.4 52.5 )`
-    link_pattern = r"^\s*(\S+)\s*\(\s*(\S+)\s+(\S+)\s*\)"  # such as `L1 ( Berlin Hamburg ) ...`
-    without_comments = re.sub(r"#.*", "", text)
-    text_by_section = dict(re.findall(section_pattern, without_comments, re.MULTILINE | re.DOTALL))
-    nodes = re.findall(node_pattern, text_by_section.get("NODES", ""), re.MULTILINE)
-    links = re.findall(link_pattern, text_by_section.get("LINKS", ""), re.MULTILINE)
-    return nodes, links
+def _ends(edges: list[list[str]]) -> list[tuple[str, str]]:
+    """Return the two nodes of each row `source target ...`."""
+    return [(edge[0], edge[1]) for edge in edges]
+
+
+def _weights(edges: list[list[str]], name: str = "weight") -> dict[str, list[str | None]]:
+    """Return the attributes of rows `source target [weight]`. If no row has a weight, there is no attribute."""
+    weights = _padded_column(edges, 2)
+    return {name: weights} if any(weights) else {}
+
+
+def _padded_column(rows: list[list[str]], place: int) -> list[str | None]:
+    """Return the cell at this place of each row, or None for a row that is too short."""
+    return [row[place] if place < len(row) else None for row in rows]
