@@ -12,6 +12,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.formats.text import split_row
+from fedsim.topology.readers import headers
+from fedsim.topology.readers.headers import Header
+from fedsim.topology.readers.listed import ListedGraph, check_stated_node_count
 
 SHORTEST = 1 << 18
 """Smallest file size in bytes for this reader. The general reader is fast enough for smaller files.
@@ -36,6 +39,92 @@ class NumberTable:
     above: Sequence[Sequence[str]]
     line: int
     columns: Sequence[NDArray[np.int64]]
+
+
+def edge_list(file: str, data: bytes, header: bool | None) -> ListedGraph | None:
+    """Return the graph of a large list of whole numbers, with the same result as `edge_lists.edge_list`.
+
+    The result is None for other files, and in unclear cases, which the general reader must decide. `header` is the
+    user's setting, or None to detect it.
+    """
+    table = read(data)
+    head = None if table is None else _header(table, header)
+    if table is None or head is None:
+        return None
+    above, first_line, columns = table.above, table.line, table.columns
+    named_columns = headers.node_columns_by_name(head.columns)
+    # The first of three columns may number the edges if the names are unknown, or if it never repeats a value.
+    has_unknown_names = head.columns and not named_columns
+    if len(columns) > 2 and (has_unknown_names or len(np.unique(columns[0])) == len(columns[0])):
+        return None
+
+    # Without a header above the numbers, their first row may be one, such as `10 15` for 10 nodes and 15 edges.
+    n_nodes = head.n_nodes
+    if not above and (header or (header is None and len(columns) == 2 and _begin_with_counts(file, columns))):
+        n_nodes = int(columns[0][0])
+        above = [[str(column[0]) for column in columns]]
+        first_line += 1
+        columns = [column[1:] for column in columns]
+
+    source, target = named_columns or (0, 1)
+    ends = columns[source], columns[target]
+    ids = _distinct_numbers(ends)
+    check_stated_node_count(file, n_nodes, len(ids))
+    if n_nodes is not None:
+        ids = _with_isolated_nodes(ids, n_nodes)
+    # Names are texts, unless each equals its index. A range then saves one string per node.
+    names = range(len(ids)) if ids[0] == 0 and ids[-1] == len(ids) - 1 else list(map(str, ids.tolist()))
+    attribute_places = [place for place in range(len(columns)) if place not in (source, target)]
+    is_konect = data.startswith(b"%")
+    return ListedGraph(
+        file,
+        names,
+        _edges_as_indices(ids, ends),
+        attributes={head.columns[place] if head.columns else "weight": columns[place] for place in attribute_places},
+        usual_cost="cost" if head.columns or is_konect else "weight",
+        lines=range(first_line, first_line + len(columns[0])),
+        notes=headers.header_note(file, above, header),
+        form=headers.describe_format(head.columns, source, target),
+    )
+
+
+def _header(table: NumberTable, setting: bool | None) -> Header | None:
+    """Return the header in the lines above a table's numbers, or None if their meaning is unclear.
+
+    Three forms are accepted: no line; one or two lines with a count each, the first that of the nodes (`10`); or one
+    line that names every column (`source target`), and does not begin with edge ids.
+    """
+    lines = table.above
+    if not lines:
+        return Header()
+    if setting is False or len(lines) > 2:
+        return None
+    if all(map(headers.is_single_count, lines)):
+        return Header(n_rows=len(lines), n_nodes=int(lines[0][0]))
+    names = lines[0]
+    if len(lines) > 1 or len(names) != len(table.columns):
+        return None
+    if names[0].lower() in headers.ID_COLUMN_NAMES or any(map(headers.is_number, names)):
+        return None
+    return Header(n_rows=1, columns=names)
+
+
+def _begin_with_counts(file: str, columns: Sequence[NDArray[np.int64]]) -> bool:
+    """Collect the facts on two columns from which `headers.are_counts` decides."""
+    a, b = (int(column[0]) for column in columns)
+    sources, targets = (column[1:] for column in columns)
+    ids = _distinct_numbers([sources, targets])
+    new_ids = {node for node in (a, b) if node not in ids}
+    span = max(a, b, int(ids[-1])) - min(a, b, int(ids[0])) + 1
+    return headers.are_counts(
+        file,
+        (a, b),
+        n_nodes=len(ids),
+        n_edges=len(sources),
+        pair_occurs_below=bool((((sources == a) & (targets == b)) | ((sources == b) & (targets == a))).any()),
+        would_leave_gap=len(ids) + len(new_ids) < span,
+        both_are_nodes=not new_ids,
+    )
 
 
 def read(data: bytes) -> NumberTable | None:
@@ -184,7 +273,7 @@ def _is_lookup_table_too_long(highest_number: int, n_edges: int) -> bool:
     return highest_number > 8 * n_edges + 1000
 
 
-def distinct_numbers(ends: Sequence[NDArray[np.int64]]) -> NDArray[np.int64]:
+def _distinct_numbers(ends: Sequence[NDArray[np.int64]]) -> NDArray[np.int64]:
     """Return the distinct numbers in some columns, in ascending order."""
     highest = int(max(end.max() for end in ends))
     if _is_lookup_table_too_long(highest, n_edges=len(ends[0])):
@@ -196,7 +285,7 @@ def distinct_numbers(ends: Sequence[NDArray[np.int64]]) -> NDArray[np.int64]:
     return np.flatnonzero(used)
 
 
-def with_isolated_nodes(ids: NDArray[np.int64], n_nodes: int) -> NDArray[np.int64]:
+def _with_isolated_nodes(ids: NDArray[np.int64], n_nodes: int) -> NDArray[np.int64]:
     """Fill up the ascending node numbers `ids` to `n_nodes` numbers, with the lowest unused ones.
 
     Numbers count from 1, unless `ids` has 0. For example, `[2, 5]` and 4 nodes give `[1, 2, 3, 5]`.
@@ -207,7 +296,7 @@ def with_isolated_nodes(ids: NDArray[np.int64], n_nodes: int) -> NDArray[np.int6
     return np.union1d(ids, unused[:n_isolated])
 
 
-def edges_as_indices(ids: NDArray[np.int64], ends: Sequence[NDArray[np.int64]]) -> NDArray[np.int64]:
+def _edges_as_indices(ids: NDArray[np.int64], ends: Sequence[NDArray[np.int64]]) -> NDArray[np.int64]:
     """Return the edges `[m, 2]` as indices into `ids`. The columns of the result are contiguous in memory.
 
     `ids` are the distinct node numbers in ascending order. `ends` are the two columns with the numbers of each edge.
