@@ -14,7 +14,7 @@ from fedsim.errors import InputError, did_you_mean
 from fedsim.formats.compressed import COMPRESSION_SUFFIXES, decompressed
 from fedsim.formats.text import UTF16, Row, decoded, utf8
 from fedsim.topology.generators import generate
-from fedsim.topology.readers import edge_lists, formats, markup, text_formats
+from fedsim.topology.readers import edge_lists, formats, json_graphs, markup, text_formats
 from fedsim.topology.readers.listed import ListedGraph, as_topology
 from fedsim.topology.search_path import find, folders
 from fedsim.topology.sections import GraphFile
@@ -311,7 +311,7 @@ _xml = _reader_without_options(markup.xml, as_utf8=False)  # XML files specify t
 _matrix = _reader_without_options(formats.matrix, as_utf8=False)
 _pajek = _reader_of_text(text_formats.pajek)
 _gml = _reader_without_options(formats.gml)
-_json = _reader_without_options(formats.json_graph)
+_json = _reader_without_options(json_graphs.read)
 _dimacs, _gdf, _vna, _dl = map(
     _reader_of_text, (text_formats.dimacs, text_formats.gdf, text_formats.vna, text_formats.dl)
 )
