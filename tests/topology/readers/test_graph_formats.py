@@ -208,6 +208,13 @@ def test_links_of_sndlib_are_only_directed_on_request(tmp_path, file):
     assert build({"file": file, "directed": True}, tmp_path).arcs.tolist() == [[0, 1], [1, 2], [2, 0]]
 
 
+def test_names_with_equal_values_have_a_fixed_order(tmp_path):
+    """The numbers of such nodes do not depend on the hashes of texts, which differ between processes."""
+    names = ["0" * zeros + "7" for zeros in range(8, -1, -1)]
+    (tmp_path / "zeros.txt").write_bytes(text([f"1 {name}" for name in names]))
+    assert build({"file": "zeros.txt"}, tmp_path).names == ["1", *names]
+
+
 def archive() -> bytes:
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w:gz") as folder:
