@@ -67,11 +67,11 @@ def edge_list(file: str, data: bytes, header: bool | None) -> ListedGraph | None
         columns = [column[1:] for column in columns]
 
     source, target = named_columns or (0, 1)
-    ends = columns[source], columns[target]
-    ids = _distinct_numbers(ends)
+    ids, ends = np.unique(np.concatenate([columns[source], columns[target]]), return_inverse=True)
     check_stated_node_count(file, n_nodes, len(ids))
     if n_nodes is not None:
-        ids = _with_isolated_nodes(ids, n_nodes)
+        linked_ids, ids = ids, _with_isolated_nodes(ids, n_nodes)
+        ends = np.searchsorted(ids, linked_ids)[ends]
     # Names are texts, unless each equals its index. A range then saves one string per node.
     names = range(len(ids)) if ids[0] == 0 and ids[-1] == len(ids) - 1 else list(map(str, ids.tolist()))
     attribute_places = [place for place in range(len(columns)) if place not in (source, target)]
@@ -79,7 +79,7 @@ def edge_list(file: str, data: bytes, header: bool | None) -> ListedGraph | None
     return ListedGraph(
         file,
         names,
-        _edges_as_indices(ids, ends),
+        ends.reshape(2, -1).T,
         attributes={head.columns[place] if head.columns else "weight": columns[place] for place in attribute_places},
         usual_cost="cost" if head.columns or is_konect else "weight",
         lines=range(first_line, first_line + len(columns[0])),
@@ -113,7 +113,8 @@ def _begin_with_counts(file: str, columns: Sequence[NDArray[np.int64]]) -> bool:
     """Collect the facts on two columns from which `headers.are_counts` decides."""
     a, b = (int(column[0]) for column in columns)
     sources, targets = (column[1:] for column in columns)
-    ids = _distinct_numbers([sources, targets])
+    # With counts, NumPy sorts instead of hashing, which is several times as fast here.
+    ids, _ = np.unique(np.concatenate([sources, targets]), return_counts=True)
     new_ids = {node for node in (a, b) if node not in ids}
     span = max(a, b, int(ids[-1])) - min(a, b, int(ids[0])) + 1
     return headers.are_counts(
@@ -268,23 +269,6 @@ def _count_digits(column: NDArray[np.int64]) -> int:
     return len(column) + sum(int(np.count_nonzero(column >= 10**power)) for power in range(1, most_digits))
 
 
-def _is_lookup_table_too_long(highest_number: int, n_edges: int) -> bool:
-    """Return whether an array with an entry for each number up to the highest is far longer than the list of edges."""
-    return highest_number > 8 * n_edges + 1000
-
-
-def _distinct_numbers(ends: Sequence[NDArray[np.int64]]) -> NDArray[np.int64]:
-    """Return the distinct numbers in some columns, in ascending order."""
-    highest = int(max(end.max() for end in ends))
-    if _is_lookup_table_too_long(highest, n_edges=len(ends[0])):
-        return np.unique(np.concatenate(ends))
-    # A lookup table is faster than sorting.
-    used = np.zeros(highest + 1, dtype=bool)
-    for end in ends:
-        used[end] = True
-    return np.flatnonzero(used)
-
-
 def _with_isolated_nodes(ids: NDArray[np.int64], n_nodes: int) -> NDArray[np.int64]:
     """Fill up the ascending node numbers `ids` to `n_nodes` numbers, with the lowest unused ones.
 
@@ -294,22 +278,3 @@ def _with_isolated_nodes(ids: NDArray[np.int64], n_nodes: int) -> NDArray[np.int
     unused = np.setdiff1d(np.arange(first, first + n_nodes), ids)
     n_isolated = n_nodes - len(ids)
     return np.union1d(ids, unused[:n_isolated])
-
-
-def _edges_as_indices(ids: NDArray[np.int64], ends: Sequence[NDArray[np.int64]]) -> NDArray[np.int64]:
-    """Return the edges `[m, 2]` as indices into `ids`. The columns of the result are contiguous in memory.
-
-    `ids` are the distinct node numbers in ascending order. `ends` are the two columns with the numbers of each edge.
-    """
-    highest = int(ids[-1])
-    ids_are_indices = ids[0] == 0 and highest == len(ids) - 1
-    if ids_are_indices:
-        return np.stack(ends).T
-
-    if _is_lookup_table_too_long(highest, n_edges=len(ends[0])):
-        return np.stack([np.searchsorted(ids, end) for end in ends]).T
-
-    # A lookup table is faster than searching.
-    index_of_id = np.zeros(highest + 1, dtype=np.int64)
-    index_of_id[ids] = np.arange(len(ids))
-    return np.stack([index_of_id[end] for end in ends]).T

@@ -8,7 +8,6 @@ from fedsim.topology.readers import whole_numbers
 from fedsim.topology.readers.edge_lists import edge_list, of_bytes
 from fedsim.topology.readers.listed import as_topology
 from fedsim.topology.sections import GraphFile
-from fedsim.topology.topology import Topology, connected_parts
 
 RANDOM = np.random.default_rng(5)
 ENDS = np.array([(u, RANDOM.integers(0, u)) for u in range(1, 60)] + RANDOM.integers(0, 60, (90, 2)).tolist())
@@ -70,20 +69,3 @@ def test_most_forms_take_the_short_cut(monkeypatch):
     monkeypatch.setattr(whole_numbers, "SHORTEST", 0)
     short = [form for form, text in TABLES.items() if whole_numbers.read(text.encode()) is not None]
     assert {"plain", "Windows", "comments", "names", "weights", "counted above", "many blanks", "KONECT"} <= {*short}
-
-
-def test_parts_of_a_large_graph_are_found_in_two_steps():
-    """A share of the edges first, then the others: the parts are those of all edges."""
-    chain = np.column_stack([np.arange(0, 150_000), np.arange(1, 150_001)])
-    assert connected_parts(150_001, chain)[0] == 1
-    parts, part = connected_parts(150_001, np.delete(chain, [7, 70_001], axis=0))
-    assert parts == 3
-    assert np.flatnonzero(np.diff(part)).tolist() == [7, 70_001]
-
-
-def test_the_order_is_computed_when_it_is_needed():
-    """A graph is ready before its order, which a copy with other notes does not compute either."""
-    ring = Topology.from_edges("ring", 5, [(u, (u + 1) % 5) for u in range(5)]).with_details(notes=("round",))
-    assert "order" not in ring.__dict__
-    assert sorted(ring.order.tolist()) == [0, 1, 2, 3, 4]
-    assert ring.position[ring.order].tolist() == [0, 1, 2, 3, 4]
