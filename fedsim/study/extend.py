@@ -29,6 +29,7 @@ from fedsim.study.rank_agreement import on_root
 from fedsim.study.single_run import run_one
 
 if TYPE_CHECKING:
+    from fedsim.api.algorithm import Algorithm
     from fedsim.runtime.play import Progress
     from fedsim.scenario.scenario import Scenario
 
@@ -48,16 +49,7 @@ def longer_scenario(run: Result, objects: Mapping[str, Any], overrides: Mapping[
         raise InputError(f"{others[0]}: a resumed run can only change {HORIZON}. Start a new run with this value")
     old = read_pending_run(run.folder, objects)
     study = load_study(run.folder / SCENARIO, overrides={**objects, **overrides}, base=run.base)
-    # The run has got these fields from its study, and `scenario.yaml` lacks them.
-    new = replace(
-        study.runs[0],
-        variant=old.variant,
-        warnings=old.warnings,
-        reported_as=old.reported_as,
-        weights=old.weights,
-        tuned_on=old.tuned_on,
-        pairs_by_name=old.pairs_by_name,
-    )
+    new = _with_fields_of_study(study.runs[0], old)
     old_horizon = old.schedule["horizon"]
     new_horizon = new.schedule["horizon"]
     if new_horizon == old_horizon:
@@ -72,9 +64,23 @@ def longer_scenario(run: Result, objects: Mapping[str, Any], overrides: Mapping[
     return new
 
 
+def _with_fields_of_study(new: Scenario, old: Scenario) -> Scenario:
+    """Return the new scenario with the fields that the old run got from its study, and that `scenario.yaml` lacks."""
+    return replace(
+        new,
+        variant=old.variant,
+        warnings=old.warnings,
+        reported_as=old.reported_as,
+        weights=old.weights,
+        tuned_on=old.tuned_on,
+        pairs_by_name=old.pairs_by_name,
+    )
+
+
 def _reason_not_to_extend(run: Result, scenario: Scenario) -> str:
     """Return the reason why a run cannot be extended, or an empty text."""
-    if scenario.cell:
+    is_in_sweep = bool(scenario.cell)  # The names of such folders have a hash that covers the horizon.
+    if is_in_sweep:
         return "the folders of a sweep are named by their content, with the horizon. Repeat the sweep with the new one"
     if run.status != "finished":
         return f"this run is {run.outcome}, and only finished runs can be extended. Resume it first, or start a new run"
@@ -90,33 +96,55 @@ def _reason_not_to_extend(run: Result, scenario: Scenario) -> str:
 
 
 def _refuse_other_parameters(run: Result, old_scenario: Scenario, new_scenario: Scenario) -> None:
-    """Raise an error if the finished `run` has used other parameters than the longer one would."""
-    object_cache: dict[str, Any] = {}
-    prepared = prepare(old_scenario, object_cache)
-    old, new = prepared.algorithm, prepare(new_scenario, object_cache).algorithm
+    """Raise an error if the finished `run` has used other parameters than the longer one would.
 
-    # Schedules must not depend on the horizon. An asynchronous one plans one step per unit of time, but a fast node
-    # makes more. The finished run may thus have used any step of the new schedule, so all of them are compared.
-    n_steps = math.ceil((old_scenario if prepared.kind.in_rounds else new_scenario).schedule["horizon"])
-    for name, old_schedule in old._changing.items():
-        for k in range(n_steps):
-            # After the last planned round, the value is held.
-            if old_schedule(min(k, old._rounds_planned - 1)) != new._changing[name](k):
+    Schedules and derived parameters must not depend on the horizon. The parameters must also still equal those that
+    the run has recorded.
+    """
+    object_cache: dict[str, Any] = {}
+    old = prepare(old_scenario, object_cache)
+    new = prepare(new_scenario, object_cache)
+    if old.kind.in_rounds:
+        n_steps_to_compare = math.ceil(old_scenario.schedule["horizon"])
+    else:
+        # An asynchronous schedule plans one step per unit of time, but a fast node makes more. The finished run may
+        # thus have used any step of the new schedule, so all of them are compared.
+        n_steps_to_compare = math.ceil(new_scenario.schedule["horizon"])
+    _check_same_schedules(old.algorithm, new.algorithm, steps=n_steps_to_compare)
+    _check_same_derived_values(old.algorithm, new.algorithm)
+    _check_recorded_parameters(run, old.algorithm)
+
+
+def _check_same_schedules(old: Algorithm, new: Algorithm, steps: int) -> None:
+    """Raise an error if a scheduled parameter differs between the old and the new horizon in the first steps."""
+    for name, old_schedule in old._changing.items():  # `_changing` maps parameters to functions of the round.
+        last_old_round = old._rounds_planned - 1
+        for k in range(steps):
+            old_value = old_schedule(min(k, last_old_round))  # After its last planned round, the value is held.
+            new_value = new._changing[name](k)
+            if old_value != new_value:
                 raise InputError(f"algorithm.{name}: this schedule depends on the horizon. {NEW_RUN_ADVICE}")
 
-    # Nor must the other parameters.
+
+def _check_same_derived_values(old: Algorithm, new: Algorithm) -> None:
+    """Raise an error if a parameter without a schedule differs between the old and the new horizon."""
+    # `_changing` holds the schedules, which are compared separately. `_rounds_planned` follows the horizon itself.
+    allowed_to_differ = ("_changing", "_rounds_planned")
     for name, old_value in vars(old).items():
-        new_value = vars(new).get(name)
-        if name in ("_changing", "_rounds_planned") or old_value is new_value:
+        if name in allowed_to_differ:
             continue
-        if fingerprint(old_value) != fingerprint(new_value):
+        new_value = vars(new).get(name)
+        if old_value is not new_value and fingerprint(old_value) != fingerprint(new_value):
             raise InputError(
                 f"algorithm.{name.lstrip('_')}: {old.called} derives it from the horizon. {NEW_RUN_ADVICE}"
             )
 
-    # They must also still equal those that the run has recorded.
-    parameters = from_json(to_json(parameters_of(old)))
-    if difference := next(_differences(run.facts.get("parameters", {}), parameters), None):
+
+def _check_recorded_parameters(run: Result, algorithm: Algorithm) -> None:
+    """Raise an error if the algorithm now has other parameters than the run has recorded."""
+    parameters = from_json(to_json(parameters_of(algorithm)))
+    difference = next(_differences(run.facts.get("parameters", {}), parameters), None)
+    if difference is not None:
         name, recorded, value = difference
         raise InputError(f"algorithm.{name}: it is now {value}, but the run had {recorded}. {NEW_RUN_ADVICE}")
 
@@ -144,10 +172,15 @@ def extend_run(scenario: Scenario, folder: Path, progress: Progress | None) -> N
     on_root(lambda: _copy_as_interrupted(scenario, folder, copy))
     run_one(scenario, copy, progress=progress, again=True)  # `again` resumes the copy from its last checkpoint.
     on_root(lambda: _swap(folder, copy))
-    # This process caches trained networks by their folders. Building one again may need the scenario's custom code,
-    # which is safe, as the run has just executed it.
-    move_cached_module(copy, folder)
-    allow_rebuilding(folder)
+    _keep_model_available(old_folder=copy, new_folder=folder)
+
+
+def _keep_model_available(old_folder: Path, new_folder: Path) -> None:
+    """Let the user ask for the trained network of a run that this process has simulated, and whose folder has moved."""
+    # This process caches trained networks by the folders of their runs.
+    move_cached_module(old_folder, new_folder)
+    # Building the network again may need the scenario's custom code. This is safe, as the run has just executed it.
+    allow_rebuilding(new_folder)
 
 
 def _copy_as_interrupted(scenario: Scenario, folder: Path, copy: Path) -> None:
@@ -157,24 +190,31 @@ def _copy_as_interrupted(scenario: Scenario, folder: Path, copy: Path) -> None:
     same scenario, that one is kept as it is.
     """
     run = Result(folder)
-    if (copy / RUN).exists() and Result(copy).facts.get("scenario_digest") == scenario.digest():
+    is_already_copied = (copy / RUN).exists() and Result(copy).facts.get("scenario_digest") == scenario.digest()
+    if is_already_copied:
         return
     shutil.rmtree(copy, ignore_errors=True)
     # Two files are not copied: the report would be outdated, and `run.json` is written last to mark a complete copy.
     shutil.copytree(folder, copy, symlinks=True, ignore=shutil.ignore_patterns(RUN, "report.html"))
     files = RunFolder(copy)
-
-    checkpoints = _usable_checkpoints(run, scenario, files)
-    if checkpoints:
-        # A resumed run would restore their "parameters", such as the step sizes up to the old horizon.
-        files.write_manifest([entry | {"scenario": scenario.digest(), "parameters": {}} for entry in checkpoints])
+    usable_checkpoints = _usable_checkpoints(run, scenario, files)
+    if usable_checkpoints:
+        _assign_checkpoints_to(scenario, usable_checkpoints, files)
     else:
         shutil.rmtree(copy / CHECKPOINT, ignore_errors=True)
         print(f"fedsim: {folder} has no suitable checkpoint, so the run is repeated from its start", file=sys.stderr)
     inherited_facts = {name: run.facts[name] for name in ("topology", "problem", "versions")}
     # A run that is repeated from its start is started by this version of fedsim.
-    starting_version = version_of(run.facts) if checkpoints else __version__
+    starting_version = version_of(run.facts) if usable_checkpoints else __version__
     files.write_pending(scenario, **inherited_facts, started_with=starting_version)
+
+
+def _assign_checkpoints_to(scenario: Scenario, checkpoints: list[dict[str, Any]], files: RunFolder) -> None:
+    """Rewrite a folder's list of checkpoints, so that the run with the new horizon accepts them as its own."""
+    # The entry "parameters" has the algorithm's settings, such as the step sizes up to the old horizon. A resumed run
+    # would restore them. They are cleared, so that the longer run computes its own from its scenario.
+    new_entries = {"scenario": scenario.digest(), "parameters": {}}
+    files.write_manifest([checkpoint | new_entries for checkpoint in checkpoints])
 
 
 def _usable_checkpoints(finished: Result, longer: Scenario, files: RunFolder) -> list[dict[str, Any]]:
@@ -183,13 +223,21 @@ def _usable_checkpoints(finished: Result, longer: Scenario, files: RunFolder) ->
     Every run observes its metrics at its horizon. The longer run may have no observation at the old horizon, so
     nothing that depends on this observation can be reused.
     """
-    if longer.keep is not None:
-        # The saved best model may stem from that observation. With `record.intervals`, it may skip some metrics.
-        n_periods = finished.settings["schedule"]["horizon"] / longer.record["every"]
-        if abs(n_periods - round(n_periods)) >= 1e-9 or longer.record.get("intervals"):
-            return []
+    old_horizon = finished.settings["schedule"]["horizon"]
+    keeps_best_model = longer.keep is not None
+    if keeps_best_model and not _observes_at(longer, old_horizon):
+        return []  # The saved best model may stem from an observation that the longer run does not make.
     # `rows` counts the observations before a checkpoint. These must not include the last one, at the old horizon.
     return [checkpoint for checkpoint in files.checkpoints() if checkpoint["rows"] < finished.observations]
+
+
+def _observes_at(scenario: Scenario, time: float) -> bool:
+    """Return whether a run makes a regular observation of all its metrics at this round or time."""
+    n_periods = time / scenario.record["every"]
+    is_regular_observation = abs(n_periods - round(n_periods)) < 1e-9
+    # With `record.intervals`, an observation may skip some metrics.
+    always_records_all_metrics = not scenario.record.get("intervals")
+    return is_regular_observation and always_records_all_metrics
 
 
 def _swap(folder: Path, copy: Path) -> None:
@@ -199,6 +247,7 @@ def _swap(folder: Path, copy: Path) -> None:
     origin = {"horizon": short.settings["schedule"]["horizon"], "digest": short.digest}
     files.write_run({**files.read_run(), "extended_from": origin})
     folder.rename(folder.with_name(folder.name + SHORTER_SUFFIX))
+    # The old run is now set aside. This moves `copy` to `folder`, and then deletes the old run.
     finish_swaps(folder)
 
 
@@ -209,11 +258,28 @@ def finish_swaps(folder: Path) -> None:
     `X.shorter` thus marks an unfinished swap. `folder` is a run, or a study that contains runs.
     """
     folder = folder.resolve()
-    for shorter in (folder.with_name(folder.name + SHORTER_SUFFIX), *folder.glob(f"*{SHORTER_SUFFIX}")):
-        destination = shorter.with_suffix("")
-        longer = destination if destination.exists() else shorter.with_suffix(LONGER_SUFFIX)
-        # Nothing changes unless both the old run and its extension exist.
-        if (shorter / RUN).exists() and (longer / RUN).exists() and "extended_from" in Result(longer).facts:
-            if longer != destination:
-                longer.rename(destination)
-            shutil.rmtree(shorter)
+    old_single_run = folder.with_name(folder.name + SHORTER_SUFFIX)
+    old_runs_of_study = list(folder.glob(f"*{SHORTER_SUFFIX}"))
+    for old_run in (old_single_run, *old_runs_of_study):
+        _finish_swap(old_run)
+
+
+def _finish_swap(old_run: Path) -> None:
+    """Do the remaining steps of a swap, given the path `X.shorter` of the old run.
+
+    Nothing changes unless both the old run and its extended version exist.
+    """
+    destination = old_run.with_suffix("")  # X
+    is_already_in_place = destination.exists()
+    extended_run = destination if is_already_in_place else old_run.with_suffix(LONGER_SUFFIX)  # X or X.longer
+    both_runs_exist = (old_run / RUN).exists() and _is_extended_run(extended_run)
+    if not both_runs_exist:
+        return
+    if not is_already_in_place:
+        extended_run.rename(destination)
+    shutil.rmtree(old_run)
+
+
+def _is_extended_run(folder: Path) -> bool:
+    """Return whether a folder has a run that records from which shorter run it was extended."""
+    return (folder / RUN).exists() and "extended_from" in Result(folder).facts

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -27,8 +27,6 @@ if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
 
 T = TypeVar("T")
-# These keys of the section `data`, with these values, scale by statistics of all records.
-SCALING_BY_STATISTICS = {"normalise": ("columns", "both", "channels"), "target": ("max",)}
 NOTE_ON_CLIENT_TIME = (
     "cluster: a call of algorithm.client lasts as long as one gradient over the samples that it returns, for any"
     " number of steps. Consider this when you compare cluster_seconds"
@@ -43,12 +41,9 @@ def map_variants(study: Study, make: Callable[[Prepared], T], shared: dict[str, 
     Raises:
         InputError: some variants are invalid. The message lists the errors of all variants.
     """
-    first_runs: dict[str | None, Scenario] = {}
-    for run in study.runs:
-        first_runs.setdefault(run.variant, run)
     errors = ValidationErrors()
     results = []
-    for first_run in first_runs.values():
+    for first_run in _first_run_of_each_variant(study):
         with errors.collecting():
             prepared = prepare(first_run, shared)
             # The observer and the runner are only built because this checks their settings.
@@ -57,6 +52,13 @@ def map_variants(study: Study, make: Callable[[Prepared], T], shared: dict[str, 
             results.append(make(prepared))
     errors.raise_if_any()
     return results
+
+
+def _first_run_of_each_variant(study: Study) -> list[Scenario]:
+    first_runs: dict[str | None, Scenario] = {}
+    for run in study.runs:
+        first_runs.setdefault(run.variant, run)
+    return list(first_runs.values())
 
 
 def check_variants_can_run(study: Study, shared: dict[str, Any], with_notes: bool = False) -> list[str]:
@@ -70,18 +72,26 @@ def check_variants_can_run(study: Study, shared: dict[str, Any], with_notes: boo
     Raises:
         InputError: a variant has no valid run. The message has the error in the first cell of each such variant.
     """
-    # In a sweep, `run.variant` also names the cell, and `parent_variant` is the variant that the user wrote.
-    cells_by_variant: dict[str | None, dict[str, Scenario]] = {}
-    for run in study.tuning or study.runs:
-        cells_by_variant.setdefault(run.parent_variant or run.variant, {}).setdefault(repr(run.cell), run)
-
     errors = ValidationErrors()
     all_notes: list[str] = []
-    for first_run_by_cell in cells_by_variant.values():
+    for cells in _one_run_per_cell(study):
         with errors.collecting():
-            all_notes += _try_until_valid(study, list(first_run_by_cell.values()), shared, with_notes)
+            all_notes += _try_until_valid(study, cells, shared, with_notes)
     errors.raise_if_any()
     return all_notes
+
+
+def _one_run_per_cell(study: Study) -> list[list[Scenario]]:
+    """Return a list of runs for each variant: the first run of each of its cells (combinations of swept values).
+
+    In a study that tunes, these are tuning runs.
+    """
+    runs_by_variant: dict[str | None, dict[str, Scenario]] = {}
+    for run in study.tuning or study.runs:
+        # In a sweep, `run.variant` also names the cell, and `parent_variant` is the variant that the user wrote.
+        first_run_by_cell = runs_by_variant.setdefault(run.parent_variant or run.variant, {})
+        first_run_by_cell.setdefault(repr(run.cell), run)
+    return [list(first_run_by_cell.values()) for first_run_by_cell in runs_by_variant.values()]
 
 
 def _try_until_valid(study: Study, cells: list[Scenario], object_cache: dict[str, Any], with_notes: bool) -> list[str]:
@@ -110,65 +120,136 @@ def check_question_is_recorded(study: Study, prepared: Prepared) -> None:
     """Raise an error before the tuning starts if a run would not record what is needed to select the best values."""
     if study.question:
         question = Question.stored(study.question)
-        # A search may have copied its target into `stop`. An error there would name a key that the user never set.
-        without_stop = replace(prepared.scenario, sections={**prepared.scenario.sections, "stop": None})
-        recorded = observer_of(replace(prepared, scenario=without_stop)).names
-        # Only fedsim's own metrics are checked, and not those that an algorithm or a problem adds.
-        if column_of(question.metric).of is not None and question.metric not in recorded:
-            key = "metric" if question.target is None else "to"
-            raise InputError(
-                f"select.{key}: {question.metric} is not recorded. Add it to record.metrics, or use {few(recorded)}"
-            )
-        needed_section = {"cluster_seconds": "cluster", "epsilon": "privacy"}.get(question.cost)
-        if needed_section and prepared.scenario.sections.get(needed_section) is None:
-            raise InputError(f"select: this scenario has no {question.cost}. Add the section {needed_section}")
-    observer_of(prepared)  # Building it checks what the run records.
+        _check_metric_is_recorded(question, prepared)
+        _check_cost_is_recorded(question, prepared)
+    _check_record_settings(prepared)
+
+
+def _check_cost_is_recorded(question: Question, prepared: Prepared) -> None:
+    """Raise an error if the scenario lacks the section that measures the cost `question.cost`."""
+    needed_section = {"cluster_seconds": "cluster", "epsilon": "privacy"}.get(question.cost)
+    if needed_section and prepared.scenario.sections.get(needed_section) is None:
+        raise InputError(f"select: this scenario has no {question.cost}. Add the section {needed_section}")
+
+
+def _check_record_settings(prepared: Prepared) -> None:
+    """Raise an error if the settings of what a run records are invalid. Building the run's observer checks them."""
+    observer_of(prepared)
+
+
+def _recorded_metrics(prepared: Prepared) -> Sequence[str]:
+    """Return the names of the metrics that a run records, without checking its section `stop`.
+
+    A search may have copied its target into `stop`. An error about that would name a key that the user has not written.
+    """
+    without_stop = replace(prepared.scenario, sections={**prepared.scenario.sections, "stop": None})
+    return observer_of(replace(prepared, scenario=without_stop)).names
+
+
+def _check_metric_is_recorded(question: Question, prepared: Prepared) -> None:
+    """Raise an error if the study compares a built-in metric that the run does not record.
+
+    Metrics that an algorithm or a problem adds are not checked.
+    """
+    recorded = _recorded_metrics(prepared)
+    built_in_function = column_of(question.metric).of  # fedsim's function that computes this metric, or None
+    is_built_in = built_in_function is not None
+    if is_built_in and question.metric not in recorded:
+        # The user has named the metric in `select.to` if there is a target value, and otherwise in `select.metric`.
+        key = "metric" if question.target is None else "to"
+        raise InputError(
+            f"select.{key}: {question.metric} is not recorded. Add it to record.metrics, or use {few(recorded)}"
+        )
 
 
 def notes(prepared: Prepared) -> list[str]:
     """Return all notes and warnings on a run: on its scenario, graph, problem and algorithm."""
-    scenario, problem, algorithm, setting = prepared.scenario, prepared.problem, prepared.algorithm, prepared.setting
-    guarantee = algorithm.guarantee(setting)
-    # The results of a custom class may depend on the number of processes. The classes of fedsim are tested.
-    is_built_in = all(type(part).__module__.startswith("fedsim.") for part in (problem, algorithm))
-    note_on_processes = None if is_built_in else block_dependence_warning(prepared)
-
-    lines = []
-    kind = str((scenario.algorithm or {}).get("kind"))
-    if meaning := registry.describe_alias("algorithm", kind):
-        lines.append(f"{kind} is {meaning}")
-    lines += [*scenario.warnings, *unused_keys(prepared), *prepared.topology.notes, *problem.notes]
-    # The score of a tuning may be computed on records that include the test records.
-    if score_in(scenario.tuned_on) and (overlap := overlap_note(scenario.tuned_on, problem.facts())):
-        lines.append(overlap)
-    lines += [*notes_on_pairs(prepared), *algorithm.notes(setting)]
-
-    period = algorithm.restart_period if isinstance(algorithm, DIFF2GD) else None
-    if isinstance(period, int) and period >= 2 and scenario.record["every"] % period == 0:
-        lines.append(
-            f"record.every = {scenario.record['every']:g} always observes the same phase of a restart period of"
-            f" {period}. Use a value that is not a multiple of it"
-        )
-
-    # In a custom method, `traits` may be a parameter with another meaning.
-    if isinstance(algorithm.traits, Traits) and not algorithm.traits.changing and setting.mixing_changes:
-        lines.append(
-            f"{algorithm.called} is made for a fixed mixing matrix, and may not converge with this time-varying one"
-        )
-
-    data = (scenario.problem or {}).get("data")
-    if setting.privacy is not None and isinstance(data, Mapping):
-        lines += [
-            f"epsilon does not cover data.{key}: {data[key]}, which scales by exact statistics of all records. Use"
-            " constants that do not depend on the data, or normalise: rows for features"
-            for key, values in SCALING_BY_STATISTICS.items()
-            if data.get(key) in values
-        ]
-
-    if prepared.platform is not None and isinstance(algorithm, OwnClient):
+    guarantee = prepared.algorithm.guarantee(prepared.setting)
+    note_on_processes = _warning_on_number_of_processes(prepared)
+    lines = [
+        *_meaning_of_alias(prepared),
+        *prepared.scenario.warnings,
+        *unused_keys(prepared),
+        *prepared.topology.notes,
+        *prepared.problem.notes,
+        *_tuning_on_test_records(prepared),
+        *notes_on_pairs(prepared),
+        *prepared.algorithm.notes(prepared.setting),
+        *_warning_on_restart_phase(prepared),
+        *_warning_on_changing_graph(prepared),
+        *_warnings_on_private_scaling(prepared),
+    ]
+    if prepared.platform is not None and isinstance(prepared.algorithm, OwnClient):
         lines.append(NOTE_ON_CLIENT_TIME)
     if guarantee is not None and guarantee.void:
-        lines.append(f"no guarantee: {'; '.join(guarantee.broken)}")
+        failed_assumptions = "; ".join(guarantee.broken)
+        lines.append(f"no guarantee: {failed_assumptions}")
     if note_on_processes:
         lines.append(note_on_processes)
     return lines
+
+
+def _warning_on_number_of_processes(p: Prepared) -> str | None:
+    """Return a warning if the results may depend on the number of processes, even in their last bits."""
+    # The classes of fedsim are tested, so only custom classes are checked.
+    is_built_in = all(type(part).__module__.startswith("fedsim.") for part in (p.problem, p.algorithm))
+    return None if is_built_in else block_dependence_warning(p)
+
+
+def _meaning_of_alias(p: Prepared) -> list[str]:
+    """Return a note with the method and keys that the algorithm's kind stands for, if it is an alias."""
+    kind = str((p.scenario.algorithm or {}).get("kind"))
+    meaning = registry.describe_alias("algorithm", kind)
+    return [f"{kind} is {meaning}"] if meaning else []
+
+
+def _tuning_on_test_records(prepared: Prepared) -> list[str]:
+    """Return a warning if the study is tuned by a score that is computed on records that include the test records."""
+    metric = prepared.scenario.tuned_on
+    is_score = score_in(metric) is not None
+    if not is_score:
+        return []
+    warning = overlap_note(metric, prepared.problem.facts())
+    return [warning] if warning else []
+
+
+def _warning_on_changing_graph(p: Prepared) -> list[str]:
+    """Return a warning if a method that is made for a fixed graph has a time-varying mixing matrix."""
+    traits = p.algorithm.traits
+    # In a custom method, `traits` may be a parameter with another meaning.
+    if not isinstance(traits, Traits):
+        return []
+    supports_changing_mixing = traits.changing
+    if supports_changing_mixing or not p.setting.mixing_changes:
+        return []
+    return [f"{p.algorithm.called} is made for a fixed mixing matrix, and may not converge with this time-varying one"]
+
+
+def _warnings_on_private_scaling(p: Prepared) -> list[str]:
+    """Return a warning if the records of a private run are scaled by statistics of all records."""
+    data = (p.scenario.problem or {}).get("data")
+    if p.setting.privacy is None or not isinstance(data, Mapping):
+        return []
+    # These keys of the `data` section, with these values, scale by statistics of all records.
+    data_dependent_options = {"normalise": ("columns", "both", "channels"), "target": ("max",)}
+    used_options = [f"{key}: {data[key]}" for key, values in data_dependent_options.items() if data.get(key) in values]
+    return [
+        f"epsilon does not cover data.{option}, which scales by exact statistics of all records. Use constants that do"
+        " not depend on the data, or normalise: rows for features"
+        for option in used_options
+    ]
+
+
+def _warning_on_restart_phase(p: Prepared) -> list[str]:
+    """Return a warning if every observation is in the same phase of the algorithm's restarts."""
+    if not isinstance(p.algorithm, DIFF2GD):
+        return []
+    period = p.algorithm.restart_period
+    every = p.scenario.record["every"]
+    has_restarts = isinstance(period, int) and period >= 2
+    if not has_restarts or every % period != 0:
+        return []
+    return [
+        f"record.every = {every:g} always observes the same phase of a restart period of {period}. Use a value that"
+        " is not a multiple of it"
+    ]
