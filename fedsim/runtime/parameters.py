@@ -65,7 +65,10 @@ def as_started(prepared: Prepared, folder: Path) -> tuple[Prepared, Started]:
         return prepared, Started()
     algorithm = _algorithm_as_started(prepared, recorded["parameters"], old_defaults=recorded["defaults"])
     restored = _with_noise_multipliers(replace(prepared, algorithm=algorithm), recorded["multipliers"])
-    restored = replace(restored, noise_seed=recorded["noise_seed"])
+    # Another version may derive the seed of private noise differently, or from a scenario with further defaults.
+    scenario = prepared.scenario
+    if recorded["version"] != __version__ or scenario.digest() != replace(scenario, original_digest=None).digest():
+        restored = replace(restored, noise_seed=recorded["noise_seed"])
     return restored, Started(recorded["version"], tuple(recorded["notes"]))
 
 
@@ -121,7 +124,7 @@ def _read_start_facts(folder: Path) -> dict[str, Any]:
         "parameters": newest_checkpoint.get("parameters") or facts.get("parameters", {}),
         "defaults": _defaults_of_first_version(folder, facts) if version == "0.1.0" else {},
         "multipliers": facts.get("privacy", {}).get("multipliers"),
-        "noise_seed": None if version == __version__ else _recorded_noise_seed(folder),
+        "noise_seed": _recorded_noise_seed(folder),
     }
 
 
