@@ -57,6 +57,8 @@ class Pacer:
         self._length = 1.0 if self._in_rounds else 0.0
         self._done = 0.0
         self._piece_started_at = perf_counter()
+        if runner.seconds_per_unit is not None and not runner.now:
+            runner.write_trace(folder)  # A live run needs a trace even if it stops at its first observation.
 
     def handling_signals(self) -> AbstractContextManager[None]:
         """Return a context in which SIGTERM and Ctrl-C pause the run. A second Ctrl-C ends it at once."""
@@ -112,7 +114,10 @@ class Pacer:
             self.seconds = broadcast_scalar(self.seconds, self._layout)
         if is_live:
             runner.write_trace(self._folder)
-        return None if pause == TIME_UP else pause
+        if pause != TIME_UP:
+            return pause
+        # Rank 0 may have waited for another rank's compilation, which does not count.
+        return self.advance(until) if self.seconds < self._seconds_limit and now < until else None
 
     def _end_piece(self, seconds_of_run: float) -> str | None:
         """Agree with the other ranks on the length of the next piece, and on a reason to pause, which is returned."""

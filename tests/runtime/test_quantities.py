@@ -93,3 +93,21 @@ def test_a_study_tunes_and_draws_a_quantity(tmp_path):
     assert study.facts["select"]["choices"][0]["cell"] == {"algorithm.eta": 0.6}
     (figure,) = study.plot("height", out=tmp_path / "height.svg")
     assert figure.stat().st_size > 0
+
+
+@dataclass(frozen=True)
+class Sampled(Walk):
+    def state_metrics(self, s, f):
+        return {"batch": torch.from_numpy(f.next_draws())}
+
+
+def test_a_quantity_takes_the_next_minibatch_at_each_observation(tmp_path):
+    """Neither the check of its name nor a resume changes this sequence."""
+
+    def interrupt(name, now, horizon, row):
+        if now == 3:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        fedsim.run(**SCENARIO | {"algorithm": Sampled()}, checkpoint={"every": 2}, progress=interrupt, folder=tmp_path)
+    assert fedsim.resume(tmp_path, algorithm=Sampled()).column("batch").tolist() == [0, 1, 2, 3, 4, 5]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import copy
 from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from fedsim.engine.feature import Run
     from fedsim.engine.streams import Streams
 
+OBSERVED_DRAWS = "observations.draws"
 FIRST_OBSERVATION_BATCH = 1 << 30  # number of the first batch that fine-tuning samples, which training never reaches
 
 
@@ -111,6 +112,15 @@ class Outputs:
                 column = columns[0] if len(columns) == 1 else np.concatenate(columns)
                 means[name] = total_of_array(column, layout).item() / layout.n
         return means
+
+    def save(self) -> dict[str, NDArray]:
+        """Return the number of minibatches that observations have sampled, for a checkpoint."""
+        draws = self._oracles[0].draws
+        return {OBSERVED_DRAWS: np.array(draws)} if draws else {}
+
+    def load(self, saved: Mapping[str, NDArray]) -> None:
+        for oracle in self._oracles:
+            oracle.draws = int(saved.get(OBSERVED_DRAWS, 0))
 
     def _undo_changes_to_modules(self) -> None:
         """Undo the changes that an observation's gradients have made to the Python attributes of torch modules."""

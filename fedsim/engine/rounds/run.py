@@ -137,6 +137,7 @@ class Rounds(Runner):
         self._states: list[Any] = []  # one for each block
         self._round = 0
         self._is_checked = False  # whether the states are known to be finite
+        self._own_metrics: dict[int, dict[str, float | None]] = {}  # the algorithm's, by the latest observed round
         self._open_contexts: ExitStack | None = None  # the features' contexts, between `open` and `close`
 
     def start(self) -> None:
@@ -186,7 +187,13 @@ class Rounds(Runner):
         counts_by_round = {}
         divergence = None
         while self._round + 1 <= until and not self.reached_limit:
-            self._next_round()
+            try:
+                self._next_round()
+            except Exception:
+                # A method may fail on values that are not finite. This rank then cannot wait for the others.
+                if divergence:
+                    raise Diverged(divergence[1]) from None
+                raise
             counts_by_round.setdefault(self._round, self.counts.as_dict())
             try:
                 self._check_states()
@@ -345,7 +352,10 @@ class Rounds(Runner):
         for columns in self._hooks.columns:
             metrics.update(columns())
         if self._outputs.has_metrics:
-            metrics |= self._outputs.metrics(self._states, max(0, self._round - 1))
+            # They may sample minibatches, so a second call for the same state must not compute them again.
+            if self._round not in self._own_metrics:
+                self._own_metrics = {self._round: self._outputs.metrics(self._states, max(0, self._round - 1))}
+            metrics |= self._own_metrics[self._round]
         return metrics
 
     def traffic(self) -> NDArray[np.float64]:
@@ -409,6 +419,7 @@ class Rounds(Runner):
         # The entry "round" is a pair: the numbers of rounds and of sampled minibatches (`draws`, equal in all oracles).
         saved["round"] = np.array([self._round, self._oracles[0].draws])
 
+        saved |= self._outputs.save()
         saved |= self._features.save()
         saved |= self.player.save()
         counts_of_all_ranks = reduce_counts(self.counts.as_dict(), self._layout)
@@ -428,6 +439,8 @@ class Rounds(Runner):
             for initial_state, rows in zip(self._states, self._blocks, strict=True)
         ]
         self._is_checked = False
+        self._own_metrics = {}
+        self._outputs.load(saved)
         self._features.load(saved)
         self.player.load(saved)
         # A limit that is used up must prevent the next round. Undoing it would not return its privacy or its queries.
