@@ -267,7 +267,8 @@ class LiveEvents(Events):
         assert self._mesh is not None
         transport = self._layout.transport
         # The measurement works on a copy of the state, so that it cannot change the run.
-        state = kernel.State(*(array.copy() for array in self.moves.state))
+        v, last, gradients, depth = self.moves.state
+        state = kernel.State(v.copy(), last.copy(), gradients.copy(), depth.copy())
         trial = Moves(state, self.moves.table, kernel.scratch(self.state.v), self.moves.messages.copy())
         zeros = np.zeros(self._problem.dim, self.state.v.dtype)
         # Compile the two steps of a gradient now, so that no compilation delays the run.
