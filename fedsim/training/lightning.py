@@ -190,7 +190,7 @@ class FedsimCallback(*(callbacks.Callback for callbacks in _CALLBACKS)):
 
         generators = _generator_states()
         is_epoch_over = n_batches == 0 and not has_noted_epoch and not self._has_new_iterator
-        self._progress = {
+        self._progress: dict[str, Any] = {
             "checkpoint": copy.deepcopy(entries),
             "batches": n_batches,
             "generators": generators,
@@ -202,7 +202,7 @@ class FedsimCallback(*(callbacks.Callback for callbacks in _CALLBACKS)):
 
     def _continue_loader(self, trainer: Trainer) -> None:
         """Create the iterator of the interrupted epoch as it was created before, and skip its used batches."""
-        progress = self._progress
+        progress: dict[str, Any] = self._progress
         self._progress = progress | {"optimizers": [_noted(optimizer) for optimizer in self._optimizers]}
         self._is_between_rounds = True
         self._generators_of_iterator = progress["generators of iterator"]

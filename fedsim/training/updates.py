@@ -86,6 +86,7 @@ class GroupedUpdate:
     ) -> tuple[torch.Tensor, Moments]:
         """Return the point and the moments after step number k. `fields` has the options of each tensor."""
         is_sgd = isinstance(optimiser, SGD)
+        warm_up_steps = getattr(optimiser, "warm_up_steps", 0)
         if is_sgd and moments is None and any(options.get("momentum") for options in fields):
             moments = torch.zeros_like(x)[:, None]  # A scheduler has switched the momentum on.
         is_uniform = all(options == fields[0] for options in fields)
@@ -109,8 +110,8 @@ class GroupedUpdate:
             if is_stepping:
                 places = [place for place, *_ in run]
                 rule = with_fields(optimiser, **options)
-                if not is_sgd:  # The warm-up counts the steps of the method, and not those of a tensor.
-                    rule = with_fields(rule, step=warmed_up(rule.step, rule.warm_up_steps, k, x), warm_up_steps=0)
+                if warm_up_steps:  # The warm-up counts the steps of the method, and not those of a tensor.
+                    rule = with_fields(rule, step=warmed_up(options["step"], warm_up_steps, k, x), warm_up_steps=0)
                 self._step_columns(rule, places[0][0], places[-1][1], x, g, moments, step_number)
         return x, moments
 
