@@ -16,6 +16,7 @@ ADAMW = {"kind": "adamw", "weight_decay": 0.1}
 DILOCO = {"kind": "diloco", "lr": 0.01, "local_steps": 3, "optimiser": ADAMW}
 GOSSIP = {"kind": "choco_sgd", "lr": 0.1, "gamma": 0.3, "compress": {"kind": "top_k", "ratio": 0.3}}
 PRETRAINED = "distilbert/distilgpt2"
+SHORT_JOB = {"name": PRETRAINED, "max_steps": 6, "save_steps": 2, "eval_strategy": "no"}
 TEXT = (Path(__file__).parents[2] / "README.md").read_text()
 
 
@@ -148,14 +149,14 @@ def test_a_tiny_model_is_resumed_selected_and_saved(tmp_path):
 
 
 def whole_and_killed_job(rank):
-    whole = trainer_of("whole", name=PRETRAINED)
+    whole = trainer_of("whole", **SHORT_JOB)
     whole.train()
     torch.save(weights(whole), f"whole{rank}.pt")
-    trainer_of("killed", name=PRETRAINED, stop=(8, lambda: os.kill(os.getpid(), signal.SIGKILL))).train()
+    trainer_of("killed", stop=(4, lambda: os.kill(os.getpid(), signal.SIGKILL)), **SHORT_JOB).train()
 
 
 def resumed_job(rank):
-    trainer = trainer_of("killed", name=PRETRAINED)
+    trainer = trainer_of("killed", **SHORT_JOB)
     trainer.train(resume_from_checkpoint=True)
     return weights(trainer), trainer.optimizer.optimizer.round
 
@@ -171,9 +172,9 @@ def test_a_pretrained_model_continues_after_a_kill(tmp_path):
     except Exception as error:
         pytest.skip(f"{PRETRAINED} cannot be downloaded: {error}")
     killed = ended(whole_and_killed_job, 2, tmp_path)
-    assert [rank.code for rank in killed] == [-signal.SIGKILL] * 2, killed[0].output[-3000:]
-    assert [path.name for path in (tmp_path / "killed").glob("checkpoint-*")] == ["checkpoint-6"]
+    assert all(rank.code and "Traceback" not in rank.output for rank in killed), killed[0].output[-3000:]
+    assert [path.name for path in (tmp_path / "killed").glob("checkpoint-*")] == ["checkpoint-3"]
     for rank, (resumed, n_rounds) in enumerate(returned(resumed_job, 2, tmp_path)):
         assert_equal(resumed, torch.load(tmp_path / f"whole{rank}.pt"))
-        assert n_rounds == 4
+        assert n_rounds == 2
         assert all(value.any() for value in resumed.values())

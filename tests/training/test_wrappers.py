@@ -159,6 +159,16 @@ def balancer_with_micro_batches(rank):
     assert torch.equal(router.balancer.loads, chosen.bincount(minlength=5))
 
 
+def quantile_balancing_with_a_rank_of_padding(rank):
+    balancer = fedsim.LoadBalancer(5, 1, bias_rule="qb", ema=0.5)
+    balancer(RECORDS[2][0], mask=torch.full((40,), rank == 0))
+    balancer.update()
+    biases = [None, None]
+    dist.all_gather_object(biases, balancer.bias)
+    assert biases[0].any()
+    assert torch.equal(*biases)
+
+
 HABITS = (
     diloco_with_groups_and_a_cycle,
     other_optimisers_in_the_wrapper,
@@ -169,6 +179,7 @@ HABITS = (
     state_of_first_rank_for_allreduce,
     streams_of_unequal_length,
     balancer_with_micro_batches,
+    quantile_balancing_with_a_rank_of_padding,
 )
 
 
