@@ -16,6 +16,8 @@ from fedsim.errors import Diverged
 from fedsim.parallel.collectives import reduce_counts
 from fedsim.problems.black_boxes.base import BlackBox
 from fedsim.problems.regularised import Regularised
+from fedsim.runtime.observing.gauge import Gauge, observer_of
+from fedsim.runtime.observing.quantities import Quantities
 from fedsim.runtime.start import start_rows
 
 if TYPE_CHECKING:
@@ -44,12 +46,16 @@ def rehearse(p: Prepared) -> None:
     """
     if _is_too_large(p) or not p.kind.has_models:
         return
-    p = replace(p, problem=_aborting_if_black_box(p.problem))
+    trial = replace(p, problem=_aborting_if_black_box(p.problem))
     with suppress(Diverged, _BlackBoxQueried):
-        if p.kind.in_rounds:
-            _try_until_first_active_round(p)
-        else:
-            _try_first_gradient(p)
+        if not p.kind.in_rounds:
+            _try_first_gradient(trial)
+            return
+        runner = trial.runner()
+        runner.start()
+        if Quantities(p.algorithm).exist:
+            Gauge(p, runner, observer_of(p)).confirm_quantities()
+        _try_until_first_active_round(runner, p)
 
 
 def _is_too_large(p: Prepared) -> bool:
@@ -59,13 +65,11 @@ def _is_too_large(p: Prepared) -> bool:
     return p.topology.n > MOST_NODES or numbers_per_round > MOST_NUMBERS
 
 
-def _try_until_first_active_round(p: Prepared) -> None:
+def _try_until_first_active_round(runner: Runner, p: Prepared) -> None:
     """Simulate rounds until some node has computed or sent something, but at most `MOST_ROUNDS`.
 
     The first rounds may have no participants, and then test nothing.
     """
-    runner = p.runner()
-    runner.start()
     at_start = work_count(runner, p.layout)
     for k in range(min(MOST_ROUNDS, p.setting.rounds)):
         runner.advance(k + 1)
