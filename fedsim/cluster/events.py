@@ -26,7 +26,7 @@ from fedsim.engine.events.clocks import NO_PEER, REMOTE, Batch
 from fedsim.engine.events.run import Events
 from fedsim.errors import Unsupported
 from fedsim.live.gossip import starts
-from fedsim.live.node_events import ACCEPT, APPLY, OFFER
+from fedsim.live.node_events import ACCEPT, ANSWER, APPLY, OFFER
 from fedsim.live.replay import MoveTable, Underway, passes, play, play_on
 from fedsim.parallel.transport import as_bytes
 
@@ -136,15 +136,20 @@ class ClusterEvents(Events):
         last_time = float(events.time[-1])
         if not self._budget:
             return events, last_time
-        # Only applied gradients and accepted exchanges have costs. The budget skips those of other ranks' nodes, whose
-        # rows are negative. It takes every event with a second row other than `NO_PEER` for an exchange.
-        costly = events.part((events.kind == APPLY) | (events.kind == ACCEPT))
-        second_row = np.where(costly.kind == APPLY, NO_PEER, REMOTE)
-        batch = Batch(costly.time, self._row_of_node[costly.node], second_row, costly.edge)
-        _, allowed_time = self._within_budget(batch, last_time)
+        _, allowed_time = self._within_budget(self._with_costs(events), last_time)
         # Keep all events up to that time, also those without costs.
         n_allowed = int(np.searchsorted(events.time, allowed_time, side="right"))
         return events.part(slice(n_allowed)), allowed_time
+
+    def _with_costs(self, events: Entries) -> Batch:
+        """Return the events that have costs: applied gradients, and accepted exchanges.
+
+        Those of other ranks' nodes have negative rows. Every event with a second row other than `NO_PEER` counts as an
+        exchange.
+        """
+        costly = events.part((events.kind == APPLY) | (events.kind == ACCEPT))
+        second_row = np.where(costly.kind == APPLY, NO_PEER, REMOTE)
+        return Batch(costly.time, self._row_of_node[costly.node], second_row, costly.edge)
 
     def _play_entries(self, events: Entries) -> None:
         """Simulate the scheduled events of this rank's nodes, and count their costs.
@@ -152,24 +157,40 @@ class ClusterEvents(Events):
         Raises:
             Diverged: an event gives a value that is not finite. The costs are counted up to that event.
         """
+        before = self._tally()
+        message_depths = [self._buffer(name)[: self._layout.rows].copy() for name in ("offered", "answered")]
         if self._layout.size == 1:
             played, first_diverged = events, self._play_in_order(events)
         else:
             played, first_diverged = self._play_in_passes(events)
+        if first_diverged >= 0:
+            events = events.part(slice(first_diverged + 1))
+            longest_chain = self._longest_chain_of_messages(events, before.depth, *message_depths)
+            counted = self._with_costs(events).counted_here()
+            raise self._divergence(float(events.time[-1]), int(events.node[-1]), before, counted, longest_chain)
 
         # A gradient counts when it is applied, and an exchange when its offer is accepted.
-        counted = played.part(slice(first_diverged + 1)) if first_diverged >= 0 else played
-        exchange_edges = counted.edge[counted.kind == ACCEPT]
-        n_gradients = int(np.count_nonzero(counted.kind == APPLY))
+        exchange_edges = played.edge[played.kind == ACCEPT]
+        n_gradients = int(np.count_nonzero(played.kind == APPLY))
         self._count_exchanges(exchange_edges)
         self.counts.gradients += n_gradients
         self.counts.samples += int(self._underway.n_records_applied[0])  # The compiled code has added them up.
         self._underway.n_records_applied[0] = 0
         self._n_events += n_gradients + len(exchange_edges)
 
-        # A `Batch` has room for both nodes of an exchange. Here, only one node acts at a time, so it is given twice.
-        rows = self._row_of_node[played.node]
-        self._refuse_divergence(Batch(played.time, rows, rows, played.edge), first_diverged)
+    def _longest_chain_of_messages(self, events: Entries, *depths_before: Ints) -> int:
+        """Return the longest chain of exchanges after `events`, from the depths of the rows, offers and answers."""
+        depth, offered, answered = map(self._by_node, depths_before)
+        for node, kind, edge in zip(events.node.tolist(), events.kind.tolist(), events.edge.tolist(), strict=True):
+            if kind == OFFER:
+                offered[node] = depth[node]
+            elif kind == ACCEPT:
+                starter = int(self._starter_of_edge[edge])
+                answered[starter] = depth[node]
+                depth[node] = max(depth[node], offered[starter]) + 1
+            elif kind == ANSWER:
+                depth[node] = max(depth[node], answered[node]) + 1
+        return max(depth.values())
 
     def _play_in_order(self, events: Entries) -> int:
         """Simulate events of this rank's nodes. Return the index of the first with a non-finite value, or -1."""
@@ -212,7 +233,7 @@ class ClusterEvents(Events):
         """Simulate this rank's share of all nodes' events, and exchange messages with other ranks after each pass.
 
         Returns:
-            This rank's events in the order of simulation, and the index of the first with a non-finite value, or -1.
+            This rank's events in the order of simulation, and the first of all `events` with a non-finite value, or -1.
         """
         # An event that needs a message from another rank waits for a later pass than the one that sends it.
         scratch = np.zeros(self._layout.n, np.int64), np.zeros(len(self._starter_of_edge), np.int64)
@@ -235,14 +256,15 @@ class ClusterEvents(Events):
         messages = messages.part(crosses_ranks)
         pass_of_message = pass_of_event[is_sending][crosses_ranks]
 
-        first_diverged = -1
+        diverged_events = []
         for number, (begin, end) in enumerate(pairwise(pass_begins.tolist())):
             diverged = self._play_in_order(played.part(slice(begin, end)))
             # A rank continues after a divergence, because the others wait for its messages.
-            if first_diverged < 0 and diverged >= 0:
-                first_diverged = begin + diverged
+            if diverged >= 0:
+                diverged_events.append(order[begin + diverged])
             self._exchange_between_ranks(messages.part(pass_of_message == number))
-        return played, first_diverged
+        of_all_ranks = np.concatenate(self._layout.transport.gather(np.array(diverged_events, np.int64)))
+        return played, int(min(of_all_ranks, default=-1))
 
     def _exchange_between_ranks(self, messages: _Messages) -> None:
         """Send and receive this rank's part of some messages. Every rank knows all of them from the schedule."""

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Mapping
 from functools import cached_property, partial
 from inspect import signature
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
 import torch
@@ -43,6 +43,14 @@ Ints = NDArray[np.int64]
 
 START_CHUNK_BYTES = 1 << 26  # bytes of the state that are set to their initial values together
 START_GRADIENTS = ("gradient", "mean_gradient")  # gradients that `start` may request after x0
+
+
+class Tally(NamedTuple):
+    """The counts of a rank between two batches, and each row's number of gradients and longest chain of exchanges."""
+
+    counts: dict[str, int]
+    gradients: Ints
+    depth: Ints
 
 
 class Events(Runner):
@@ -342,13 +350,21 @@ class Events(Runner):
         self._clocks.until(self._now)
 
     def _play(self, batch: Batch) -> None:
-        """Run a batch and count its exchanges, up to the first event with a non-finite value, which raises Diverged."""
+        """Run a batch and count its exchanges.
+
+        Raises:
+            Diverged: on every rank, if a value of any rank is not finite. The costs are those up to the first such
+                event.
+        """
+        before = self._tally()
         first_non_finite = self._player(batch)
-        played = batch if first_non_finite < 0 else batch.part(0, first_non_finite + 1)
         # Two ranks may share an exchange. To count it once, a rank only counts events whose first node it holds.
-        is_counted = played.first_row != REMOTE
-        self._count_exchanges(played.edge[is_counted & (played.second_row != NO_PEER)])
-        self._refuse_divergence(batch, first_non_finite)
+        is_counted = batch.first_row != REMOTE
+        time, node = self._earliest_of_all_ranks(batch, first_non_finite)
+        if time < math.inf:
+            counted = batch.part(0, int(np.searchsorted(batch.time, time, side="right"))).counted_here()
+            raise self._divergence(time, node, before, counted, self._longest_chain(before.depth, counted))
+        self._count_exchanges(batch.edge[is_counted & (batch.second_row != NO_PEER)])
         self._n_events += int(np.count_nonzero(is_counted))
 
     def _count_exchanges(self, edges: Ints) -> None:
@@ -366,28 +382,54 @@ class Events(Runner):
     def _message_bytes(self) -> int:
         return self._n_sent_coordinates * self.state.v.itemsize
 
-    def _refuse_divergence(self, batch: Batch, first_non_finite: int) -> None:
-        """Raise Diverged, on every rank, if an event of any rank has produced a value that is not finite.
+    # Divergence. Waves and other ranks run beyond the first event that is not finite. So the costs of its batch are
+    # computed again from the schedule, which does not depend on them.
 
-        `first_non_finite` is the index of this rank's first such event in the batch, or -1 if there is none.
-        """
+    def _tally(self) -> Tally:
+        return Tally(self.counts.as_dict(), self.state.gradients.copy(), self.state.depth.copy())
+
+    def _earliest_of_all_ranks(self, batch: Batch, event: int) -> tuple[float, int]:
+        """Return the time and a node of the earliest of the ranks' events. -1 is no event, whose time is infinite."""
         time, node = math.inf, -1
-        if first_non_finite >= 0:
-            time = float(batch.time[first_non_finite])
+        if event >= 0:
+            time = float(batch.time[event])
             # If both ends are on this rank, the one in the higher row is reported. Other ends have negative rows.
-            node = int(self._layout.nodes[max(batch.first_row[first_non_finite], batch.second_row[first_non_finite])])
-        number = self._n_events + first_non_finite
+            node = int(self._layout.nodes[max(batch.first_row[event], batch.second_row[event])])
+        if self._layout.size == 1:
+            return time, node
+        return min((float(t), int(i)) for t, i in self._layout.transport.gather(np.array([time, float(node)])))
 
-        if self._layout.size > 1:
-            # The earliest event of all ranks is reported. Its number is that of the events of all ranks before it.
-            gather = self._layout.transport.gather
-            time, node = min((float(t), int(i)) for t, i in gather(np.array([time, float(node)])))
-            if time < math.inf:
-                n_own_earlier = self._n_events + np.count_nonzero((batch.first_row >= 0) & (batch.time < time))
-                number = int(np.sum(gather(np.array([n_own_earlier], np.int64))))
-        if time < math.inf:
-            label = self._layout.topology.label(node)
-            raise Diverged(f"event {number} at time {time:g}, node {label!r}: a value is not finite")
+    def _longest_chain(self, depth_before: Ints, counted: Batch) -> int:
+        """Return the longest chain of exchanges after the `counted` events of all ranks."""
+        is_exchange = counted.second_row != NO_PEER
+        times = self._of_all_ranks(counted.time[is_exchange])
+        edges = self._of_all_ranks(counted.edge[is_exchange])
+        depth = self._by_node(depth_before)
+        for a, b in self._ends[edges[np.argsort(times, kind="stable")]].tolist():
+            depth[a] = depth[b] = max(depth[a], depth[b]) + 1
+        return max(depth.values())
+
+    def _of_all_ranks(self, values: NDArray) -> NDArray:
+        return np.concatenate(self._layout.transport.gather_objects(values))
+
+    def _by_node(self, of_rows: Ints) -> dict[int, int]:
+        """Return the values of the rows of all ranks, by node number."""
+        nodes = self._of_all_ranks(self._layout.nodes)
+        return dict(zip(nodes.tolist(), self._of_all_ranks(of_rows).tolist(), strict=True))
+
+    def _divergence(self, time: float, node: int, before: Tally, counted: Batch, longest_chain: int) -> Diverged:
+        """Set the counts to those `before` a batch plus the costs of its `counted` events, and return the error."""
+        self.counts.restore(before.counts)
+        self.state.gradients[:] = before.gradients
+        costs = self._costs(counted, samples_of=self._exact_samples)
+        self.counts.charge(**{name: int(cost.sum()) for name, cost in costs.items()})
+        self.counts.exchanges = longest_chain
+
+        number = sum(self._layout.transport.gather_objects(self._n_events + len(counted.time))) - 1
+        label = self._layout.topology.label(node)
+        error = Diverged(f"event {number} at time {time:g}, node {label!r}: a value is not finite")
+        error.on_all_ranks = True
+        return error
 
     # The budget
 
@@ -398,10 +440,11 @@ class Events(Runner):
         """
         counted = batch.counted_here()  # An exchange between two ranks is paid for by only one of them.
         # Exact costs may need the minibatches, so they are only computed if their upper bound comes near the budget.
-        costs = self._costs(counted, samples_of=self._gradients.most_samples)
+        has_samples = "samples" in self._budget.bounds
+        costs = self._costs(counted, samples_of=self._gradients.most_samples if has_samples else None)
         if not self._budget.could_be_reached(self.counts, {name: int(cost.sum()) for name, cost in costs.items()}):
             return batch, end
-        costs = self._costs(counted, samples_of=self._exact_samples)
+        costs = self._costs(counted, samples_of=self._exact_samples if has_samples else None)
         end_of_budget = self._budget.last_allowed(self.counts, counted.time, costs)
         if end_of_budget is None:
             return batch, end
@@ -410,11 +453,11 @@ class Events(Runner):
         # `last_time` is -inf if the budget was already used up, but the time must not go back.
         return batch.part(0, n_allowed), max(last_time, self._now)
 
-    def _costs(self, events: Batch, samples_of: Callable[[Ints], Ints]) -> dict[str, Any]:
+    def _costs(self, events: Batch, samples_of: Callable[[Ints], Ints] | None) -> dict[str, Any]:
         """Return the cost of each event, as an array `[events]` for each count that can have a budget.
 
-        `samples_of(rows)` returns the number of records in a gradient of each of these rows. It is only called if
-        samples have a budget. Otherwise their costs stay 0.
+        `samples_of(rows)` returns the number of records in a gradient of each of these rows. Without it, the costs
+        in samples stay 0.
         """
         is_gradient = events.second_row == NO_PEER
         is_exchange = ~is_gradient
@@ -424,7 +467,7 @@ class Events(Runner):
         costs["communications"] = is_exchange.astype(np.int64)
         costs["messages"] = 2 * is_exchange
         costs["bytes"] = 2 * self._message_bytes * is_exchange
-        if "samples" in self._budget.bounds:
+        if samples_of:
             costs["samples"][is_gradient] = samples_of(events.first_row[is_gradient])
         return costs
 
