@@ -19,7 +19,7 @@ from fedsim.components import user_code
 from fedsim.data.record_lists import RecordLists
 from fedsim.data.records import Data
 from fedsim.data.sparse_features import is_sparse
-from fedsim.runtime.parameters import parameters_of
+from fedsim.runtime.description import description
 from fedsim.scenario.scenario import files_of_section, hashes_of_user_modules
 
 if TYPE_CHECKING:
@@ -72,19 +72,26 @@ def _without_paths(value: Any, hashes: Mapping[str, str]) -> Any:
 def _content_of_objects(p: Prepared) -> Iterator[Any]:
     """Yield the settings and the data of a script's objects, of which the digest only has the names.
 
-    The pickles of whole objects would not repeat a run: they may contain paths, or a model's random initial weights.
-    Records that are read on demand only contribute their labels, and of a model, only the size is known.
+    Records that are read on demand only contribute their labels.
     """
-    if p.scenario.provided.algorithm is not None:
-        yield parameters_of(p.scenario.provided.algorithm)
-    if "topology" in p.scenario.objects:
-        yield p.topology.n
-    if "problem" not in p.scenario.objects:
+    provided = p.scenario.provided
+    if provided.algorithm is not None:
+        yield description(provided.algorithm)
+    if provided.topology is not None:
+        graph = p.topology
+        yield description([graph.n, graph.edges, graph.arcs, graph.costs, graph.link_speeds, graph.link_latencies])
+    if provided.problem is None:
         return
+    from fedsim.problems.network import Network
+
     section = p.scenario.given["problem"]
     if isinstance(section, Mapping):  # Only its data are objects: arrays, or a frame.
         yield {**section, "data": section["data"].fingerprint}
         return
+    if isinstance(provided.problem, Network):
+        yield description([type(provided.problem), provided.problem._settings()])
+    else:
+        yield description(provided.problem)
     problem = p.problem
     yield [problem.kind, problem.dim, getattr(problem, "l2", None)]
     yield from (problem.shares, problem.records)

@@ -72,7 +72,7 @@ class _HashingPickler(pickle.Pickler):
 def _function_content(function: FunctionType) -> Any:
     """Return the values that identify a function in a hash. For a user's function: its code and the values it uses."""
     closure = [cell.cell_contents for cell in function.__closure__ or ()]
-    if _is_installed(function.__module__):
+    if is_installed(function.__module__):
         return _installed_function_content(function, closure)
     global_values = function.__globals__
     used_globals = {name: global_values[name] for name in _used_names(function.__code__) if name in global_values}
@@ -131,7 +131,7 @@ def _of_code(code: CodeType) -> tuple[Any, ...]:
 
 def _of_class(cls: type) -> tuple[Any, ...] | None:
     """Return the name, the bases and the attributes of a user's class, or None for an installed one."""
-    if _is_installed(cls.__module__):
+    if is_installed(cls.__module__):
         return None
     attributes = {name: value for name, value in vars(cls).items() if name not in DERIVED_ATTRIBUTES}
     return cls.__qualname__, cls.__bases__, attributes
@@ -139,7 +139,7 @@ def _of_class(cls: type) -> tuple[Any, ...] | None:
 
 def _of_wrapper(obj: Any) -> tuple[Any, ...] | None:
     """Return the content of a property, static or class method, cached function or read-only mapping, or else None."""
-    if isinstance(obj, CACHED_FUNCTION) and not _is_installed(obj.__module__):
+    if isinstance(obj, CACHED_FUNCTION) and not is_installed(obj.__module__):
         return (obj.__wrapped__,)
     if isinstance(obj, property):
         return obj.fget, obj.fset
@@ -189,6 +189,6 @@ def _cached_names(cls: type) -> set[str]:
     return {name for base in cls.__mro__ for name, value in vars(base).items() if isinstance(value, cached_property)}
 
 
-def _is_installed(module: str | None) -> bool:
+def is_installed(module: str | None) -> bool:
     """Return whether a module is imported, and is neither the main script nor a file of the user."""
     return module is not None and module != "__main__" and module in sys.modules and user_code.own_file(module) is None

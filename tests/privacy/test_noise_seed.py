@@ -1,5 +1,6 @@
 """Reproducible noise depends on the settings and on the content of the data, but not on the place of a file."""
 
+import networkx as nx
 import numpy as np
 import pytest
 import torch
@@ -9,6 +10,7 @@ from fedsim.algorithms.private_sgd import DPGD
 from fedsim.results.folder import RunFolder
 from fedsim.runtime import noise_seed
 from fedsim.runtime.build import prepare
+from fedsim.runtime.description import description
 from fedsim.scenario.load import load_study
 
 TABLE = "a,y\n1.5,0\n2.5,1\n0.5,0\n4,1\n"
@@ -83,6 +85,73 @@ def test_objects_count_by_their_data_and_settings(problem):
     ]
     assert len(set(seeds)) == 5
     assert seed_of(problem(X.copy(), 0.1)) == seeds[0]
+
+
+def smoothed(amount):
+    return lambda model, batch: torch.nn.functional.cross_entropy(model(batch[0]), batch[1], label_smoothing=amount)
+
+
+def networks():
+    nn = torch.nn
+
+    def network(activation=nn.ReLU, **keys):
+        return fedsim.Network(nn.Sequential(nn.Linear(2, 3), activation(), nn.Linear(3, 2)), (X, Y), **keys)
+
+    return [
+        network(),
+        network(nn.Tanh),
+        network(nn.LeakyReLU),
+        network(lambda: nn.LeakyReLU(0.2)),
+        network(penalise_bias=False),
+        network(loss=nn.CrossEntropyLoss(label_smoothing=0.1)),
+        network(loss=nn.CrossEntropyLoss(label_smoothing=0.2)),
+        network(loss=lambda scores, labels: nn.functional.cross_entropy(scores, labels) * 2),
+        network(loss=lambda scores, labels: nn.functional.cross_entropy(scores, labels) / 2),
+    ]
+
+
+def test_a_network_counts_by_its_architecture_and_its_functions():
+    """Its random initial weights do not count, and a run leaves no trace in it."""
+    first = networks()
+    seeds = [seed_of(network) for network in first]
+    assert len(set(seeds)) == len(seeds)
+    assert seed_of(first[0]) == seed_of(networks()[0]) == seeds[0]
+
+
+class Shifted(fedsim.Problem):
+    n, dim, records = 2, 1, np.array([2, 2])
+
+    def __init__(self, shift, file=None):
+        self._shift, self.file, self.itself = shift, file, self
+
+    def gradient(self, x, nodes, batch=None):
+        return x - self._shift
+
+    def loss(self, x, nodes):
+        return (x - self._shift).square().sum(1) / 2
+
+
+def test_custom_objects_are_described_by_their_fields_and_code(tmp_path):
+    """A file counts by its content, and a function by the constants around it."""
+    for name, text in {"a": "1", "b": "1", "c": "2"}.items():
+        (tmp_path / name).write_text(text)
+
+    def objects(file):
+        problems = Shifted(1.0), Shifted(2.0), Shifted(torch.ones(1)), Shifted(torch.zeros(1)), Shifted(1.0, file)
+        weighted = [torch.nn.CrossEntropyLoss(torch.tensor([1.0, weight])) for weight in (1, 2)]
+        return [*problems, Shifted(1.0, tmp_path / "c"), smoothed(0.1), smoothed(0.2), *weighted]
+
+    described = [str(description(one)) for one in objects(tmp_path / "a")]
+    assert len(set(described)) == len(described)
+    assert [str(description(one)) for one in objects(tmp_path / "b")] == described
+
+
+def test_a_graph_counts_by_its_edges():
+    def seed_on(graph):
+        scenario = {"problem": {"kind": "quadratic", "dim": 2}, "algorithm": {"kind": "extra"}, "topology": graph}
+        return noise_seed.noise_seed(prepare(load_study({**scenario, "schedule": {"horizon": 1}}).runs[0]))
+
+    assert seed_on(nx.path_graph(4)) == seed_on(nx.path_graph(4)) != seed_on(nx.star_graph(3))
 
 
 @pytest.mark.parametrize("version", ["0.4.0", fedsim.__version__])
