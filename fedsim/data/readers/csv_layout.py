@@ -179,8 +179,12 @@ def _names_and_first_record(file: str, rows: Rows, header: bool | None, label: s
     """Return the names of the columns, and the index of the first record among the rows."""
     # The first row with the usual width and several filled cells is the header or the first record.
     widths = Counter(len(row) for row in rows if any(row))
+    if not widths and len(rows) < ROWS:
+        raise InputError(f"{file}: the file has no records")
     usual_width = max(widths, key=widths.__getitem__, default=0)
-    top = next((index for index, row in enumerate(rows) if len(row) == usual_width and sum(map(bool, row)) > 1), 0)
+    full_rows = (index for index, row in enumerate(rows) if len(row) == usual_width and sum(map(bool, row)) > 1)
+    # In a single column, no row has several filled cells.
+    top = next(full_rows, next((index for index, row in enumerate(rows) if any(row)), 0))
     first = rows[top]
     below = [row for row in rows[top + 1 :] if len(row) == len(first) and any(row)]
     numbers_as_names = tuple(map(str, range(len(first))))

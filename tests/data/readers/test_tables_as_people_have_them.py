@@ -299,3 +299,17 @@ def test_bytes_in_an_array_are_read_as_utf_8(tmp_path: Path) -> None:
     """NumPy alone would only decode ASCII."""
     np.save(tmp_path / "t.npy", np.array([("Zürich".encode(), 1.0), (b"Bern", 2.0)], [("city", "S8"), ("y", "f8")]))
     assert table_columns(tmp_path / "t.npy")["city"].tolist() == ["Zürich", "Bern"]
+
+
+def test_a_single_column_may_follow_empty_lines() -> None:
+    """A file that has nothing but empty cells is an error."""
+    assert csv_columns(b"\n\ny\n1\n2\n", label="y")["y"].tolist() == [1, 2]
+    for text in (b'\n""\n', b"\n,\n,\n"):
+        with pytest.raises(InputError, match="no records"):
+            csv_columns(text)
+
+
+def test_text_labels_of_images_are_no_regression_targets(tmp_path: Path) -> None:
+    np.savez(tmp_path / "images.npz", X=np.arange(16.0).reshape(4, 2, 2), y=np.array(list("abab")))
+    with pytest.raises(InputError, match="its labels are text, and task: regression needs numbers"):
+        load({"kind": "npz", "file": "images.npz", "task": "regression"}, tmp_path)
