@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from fedsim.columns import column_of
 from fedsim.errors import printable, quoted
 from fedsim.scenario.apps import complete_flower_app
 from fedsim.scenario.defaults import weighs_samples, with_weights
@@ -92,6 +93,9 @@ def resolve(
         check = partial(_checked_section, key, section or {}, default, errors, base)
         checked[key] = shared.once(key, (section, default), check)
 
+    algorithm = provided.algorithm or (checked["algorithm"].component if "algorithm" in checked else None)
+    check_stop(written.get("stop"), errors, partial(_may_be_custom_metric, algorithm, checked["record"].values))
+
     sections = {key: section.values for key, section in checked.items()}
     if "schedule" in sections:
         sections["schedule"] = dict(sections["schedule"])  # Other runs share the checked one.
@@ -114,6 +118,15 @@ def resolve(
         origin=errors.origin,
         weights=weights,
     )
+
+
+def _may_be_custom_metric(algorithm: Any, record: Mapping[str, Any], name: str) -> bool:
+    """Return whether the section `record` names a metric, or the algorithm has quantities that might include it."""
+    from fedsim.api.algorithm import has_state_metrics
+
+    listings = record.get("metrics"), record.get("scores")
+    is_listed = any(isinstance(listing, list | tuple | Mapping) and name in listing for listing in listings)
+    return column_of(name).kind == "metric" and (is_listed or has_state_metrics(algorithm))
 
 
 def _provided_objects(merged: dict[str, Any], errors: ValidationErrors, base: Path) -> ProvidedObjects:
@@ -148,7 +161,6 @@ def _checked_section(
     elif key in CLASS_BY_SECTION:
         values, component = complete(key, CLASS_BY_SECTION[key], section, errors)
     elif key == "stop":
-        check_stop(section, errors)
         values, component = dict(section), None
     else:
         values, component = dict(section), checked_component(key, section, base, errors)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -376,11 +377,15 @@ def check_start(values: Mapping[str, Any] | None, errors: ValidationErrors) -> N
         )
 
 
-def check_stop(values: Mapping[str, Any] | None, errors: ValidationErrors) -> None:
-    """Check the conditions' names and bounds."""
+def check_stop(values: Mapping[str, Any] | None, errors: ValidationErrors, is_custom: Callable[[str], bool]) -> None:
+    """Check the conditions' names and bounds. The run checks the names for which `is_custom` holds when it starts."""
     for name, bound in (values or {}).items():
-        if name not in CONDITIONS and not score_in(str(name)):
+        is_number = isinstance(bound, int | float) and not isinstance(bound, bool)
+        if name in CONDITIONS or score_in(str(name)):
+            if not is_number or not bound > 0:
+                errors.add(("stop", str(name)), f"got {bound!r}. Use a number above 0")
+        elif not is_custom(str(name)):
             hint = did_you_mean(str(name), CONDITIONS)
             errors.add(("stop", str(name)), f"unknown condition{hint}; known: {', '.join(CONDITIONS)}")
-        elif isinstance(bound, bool) or not isinstance(bound, int | float) or not bound > 0:
-            errors.add(("stop", str(name)), f"got {bound!r}. Use a number above 0")
+        elif not is_number or not math.isfinite(bound):
+            errors.add(("stop", str(name)), f"got {bound!r}. Use a number")

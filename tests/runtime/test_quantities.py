@@ -57,9 +57,18 @@ def test_the_best_model_follows_the_declared_direction(tmp_path, record, best):
     assert has_note == (not record)
 
 
+@pytest.mark.parametrize(("record", "bound", "last_round"), [(HIGHEST, -2, 2), (HIGHEST, 0, 3), ({}, -8, 0)])
+def test_a_run_stops_when_a_quantity_reaches_its_target(tmp_path, record, bound, last_round):
+    """The target may have any sign. Without a declaration, the run waits for a lower value, and a note says so."""
+    result = fedsim.run(**SCENARIO, record=record, stop={"height": bound}, folder=tmp_path)
+    assert result.last("round") == last_round
+    assert any("lowest value of height" in note for note in result.facts.get("notes", ())) == (not record)
+
+
 @pytest.mark.parametrize(
     ("sections", "message"),
     [
+        ({"stop": {"hight": 1}}, "stop.hight: this run does not record it.*The method records height"),
         ({"record": {"metrics": ["hight"]}}, "record.metrics: 'hight' is unknown.*The method records height"),
         ({"keep": {"best": "hight"}}, "keep.best: 'hight' is not recorded.*The method records height"),
         ({"record": {"scores": {"hight": {"best": "highest"}}}}, "record.scores.hight: no recorded metric"),

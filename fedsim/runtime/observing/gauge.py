@@ -113,7 +113,7 @@ class Gauge:
     def _reason_to_stop(self, row: dict[str, Any]) -> str | None:
         """Return why the run must end at this row, such as "loss <= 0.1", or None."""
         for name, column, stops_above, bound in self._conditions:
-            value = row[column]
+            value = row.get(column)
             if value is not None and (value >= bound if stops_above else value <= bound):
                 return f"{name} {'>=' if stops_above else '<='} {bound:g}"
         budget = self._runner.reached_limit
@@ -197,7 +197,7 @@ def observer_of(p: Prepared) -> Observer:
         recorded.append("cluster_seconds")
     for name in scenario.stop or {}:
         if name not in recorded:
-            with scenario.origin.with_source_location("stop"):
+            with observer.quantities.may_provide(name), scenario.origin.with_source_location("stop"):
                 raise InputError(f"stop.{name}: this run does not record it. Use one of {', '.join(recorded)}")
     if best is not None and best not in observer.names:
         with observer.quantities.may_provide(best), scenario.origin.with_source_location("keep"):

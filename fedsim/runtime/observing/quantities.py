@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from fedsim.api.algorithm import SyncAlgorithm
+from fedsim.api.algorithm import has_state_metrics
 from fedsim.columns import column_of
 from fedsim.errors import InputError, few
 from fedsim.scenario.selection import OF_COLUMN, score_directions
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class Quantities:
-    """The names in `record` and `keep` that only the algorithm's `state_metrics` can provide.
+    """The names in `record`, `keep` and `stop` that only the algorithm's `state_metrics` can provide.
 
     Attributes:
         exist: whether the algorithm has this method.
@@ -29,9 +29,7 @@ class Quantities:
     """
 
     def __init__(self, algorithm: Algorithm | None = None) -> None:
-        self.exist = (
-            isinstance(algorithm, SyncAlgorithm) and type(algorithm).state_metrics is not SyncAlgorithm.state_metrics
-        )
+        self.exist = has_state_metrics(algorithm)
         self.names: list[str] = []
         self.notes: list[str] = []
         self._error_by_name: dict[str, InputError] = {}
@@ -60,7 +58,7 @@ class Quantities:
                     raise error
 
         declared = score_directions(scenario.record)
-        deciding = ((scenario.keep or {}).get("best"), scenario.tuned_on)
+        deciding = ((scenario.keep or {}).get("best"), scenario.tuned_on, *(scenario.stop or {}))
         for name in self.names:
             if name in deciding and OF_COLUMN + name not in declared:
                 best = "highest" if scenario.higher_is_better(name) else "lowest"
