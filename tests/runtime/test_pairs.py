@@ -263,3 +263,11 @@ def test_a_run_of_an_earlier_version_keeps_its_pairs(tmp_path):
     p = prepare(read_pending_run(tmp_path / "old"))
     assert p.topology.edges.tolist() == build({"file": "graph.gml"}).edges.tolist()
     assert sum("started with clients and nodes paired by position" in note for note in notes(p)) == 1
+
+
+def test_codes_with_leading_zeros_are_paired_although_the_table_reads_them_as_numbers():
+    codes = {"Rome": "007", "Athens": "000", "Paris": "120", "Bern": "003"}
+    pd.read_csv("data.csv").replace({"site": codes}).to_csv("data.csv", index=False)
+    result = fedsim.run(**SCENARIO | {"topology": nx.relabel_nodes(GRAPH, codes)}, folder="run")
+    for site, code in codes.items():
+        assert result.model(code)[0] == pytest.approx(EXPECTED[site])
