@@ -222,6 +222,9 @@ class LoopModel:
         for name, parameter in self._frozen:
             if parameter.requires_grad:
                 raise InputError(f"model: {name} was frozen, and is now trained. {START_AGAIN}")
+        for name in self.layout.buffer_names:
+            if self.layout.tensor(name) is None:
+                raise InputError(f"model: {name} was removed. Do this before you create the optimiser")
         are_changed = self.differences()
         if any(are_changed):
             raise InputError(

@@ -18,6 +18,7 @@ from fedsim.api.algorithm import Algorithm, SyncAlgorithm
 from fedsim.errors import InputError, quoted
 from fedsim.system.generators import repeater
 from fedsim.topology.topology import Topology
+from fedsim.training import moments
 from fedsim.training.driver import Driver, averaged
 from fedsim.training.groups import Groups
 from fedsim.training.job import UNEQUAL_LOADERS, joined
@@ -35,8 +36,6 @@ CALLBACK_BY_TRAINER = {
     "lightning.pytorch.loops.fit_loop": "fedsim.training.lightning",
     "pytorch_lightning.loops.fit_loop": "fedsim.training.lightning",
 }
-# This entry of `optimizer.state` shows whether the script has cleared it.
-_STATE_MARK = {"fedsim": True}
 
 
 class Optimizer(torch.optim.Optimizer):
@@ -97,12 +96,17 @@ class Optimizer(torch.optim.Optimizer):
             super().__init__(module.parameters() if groups is None else groups, {})
         elif groups is None:
             super().__init__(model, {})
-            module = torch.nn.ParameterList(self._grouped_parameters())
+            # A ParameterList would replace plain tensors by new parameters, which get no gradient.
+            module = torch.nn.Module()
+            vars(module)["_parameters"] = {str(k): tensor for k, tensor in enumerate(self._grouped_parameters())}
         else:
             raise InputError("groups: model already lists the parameters. Pass the module as model")
         grouped_ids = {id(parameter) for parameter in self._grouped_parameters() if parameter.requires_grad}
         if grouped_ids != {id(parameter) for parameter in module.parameters() if parameter.requires_grad}:
-            raise InputError("groups: they differ from the trained parameters of the model. List each, or freeze it")
+            raise InputError(
+                "groups: they differ from the trained parameters of the model. List each, or freeze it. Add further"
+                " parameters, such as those of a loss, to the module"
+            )
         self._frozen = [parameter for parameter in self._grouped_parameters() if not parameter.requires_grad]
 
         self._job = joined(timeout)
@@ -170,6 +174,12 @@ class Optimizer(torch.optim.Optimizer):
         # The closure may add to these gradients, or clear them. That only matters if it must run again.
         accumulated = None if closure is None else next((p for p in trained if _has_gradient(p)), None)
         loss = _called(closure)
+        if self.steps == 0 and all(parameter.grad is None for parameter in trained):
+            warnings.warn(
+                "optimizer.step: no parameter has a gradient. Unlike in torch, this counts as a step of the method."
+                " Remove calls before the first backward pass",
+                stacklevel=3,
+            )
         # A GradScaler sets `found_inf` on the optimiser if the gradients have overflowed.
         is_skipped = bool(getattr(self, "found_inf", 0))
         while self._pass_gradient(is_skipped):
@@ -190,7 +200,7 @@ class Optimizer(torch.optim.Optimizer):
         self._n_skipped_steps += is_skipped
 
         if self._groups.has_moments and not self._has_marked_state:
-            self.state.update({parameter: dict(_STATE_MARK) for parameter in trained})
+            moments.mark(self.state, trained)
             self._has_marked_state = True
         return loss
 
@@ -201,8 +211,7 @@ class Optimizer(torch.optim.Optimizer):
             raise InputError(
                 "optimizer.step: the model is in evaluation. Call optimizer.train() before the forward pass"
             )
-        if self._has_marked_state and not all(self.state.get(parameter) for parameter in self._model.layout.trained):
-            raise InputError(f"optimizer.state: it was cleared, but the method keeps its moments itself. {START_AGAIN}")
+        moments.refuse_edits(self.state, self._model.layout.trained, self._has_marked_state)
         if self.steps == 0 and not self._has_callback and (module := _callback_of_calling_trainer()):
             warnings.warn(
                 "optimizer: the trainer would save the point of rank 0 instead of the trained model, and cannot resume"
@@ -263,8 +272,20 @@ class Optimizer(torch.optim.Optimizer):
         """
         call = "optimizer.eval(own=True)" if own else "optimizer.eval()"
         # Wait for all ranks. If one makes a different call, the error shows this label, with advice on the usual cause.
-        self._job.meet(f"{call} ({UNEQUAL_LOADERS})")
+        lrs = self._job.meet(f"{call} ({UNEQUAL_LOADERS})", [float(group["lr"]) for group in self.param_groups])
+        if self._has_one_state and any(other != lrs[0] for other in lrs):
+            warnings.warn(
+                f"lr: the ranks have {[lr[0] for lr in lrs]}, so their models drift apart. Step the scheduler alike on"
+                " all ranks, also after an overflow",
+                stacklevel=2,
+            )
         self._model.begin_evaluation(self._driver.output() if own else self._common_model())
+
+    @property
+    def _has_one_state(self) -> bool:
+        """Whether all ranks take the same steps, and so have the same state."""
+        algorithm = self._method.algorithm
+        return type(algorithm) is AllReduceSGD and algorithm.order == "mean_first" and not self._model.layout.local_dim
 
     def _common_model(self) -> torch.Tensor:
         """Return the server's model if there is one, or else the mean of the nodes' models. All ranks call this."""
@@ -312,7 +333,10 @@ class Optimizer(torch.optim.Optimizer):
             "skipped": self._n_skipped_steps,
             "wire_bytes": self._driver.wire_bytes,
         }
-        return super().state_dict() | {"fedsim": state}
+        of_torch = super().state_dict()
+        # `torch.load` only accepts plain dictionaries.
+        entries = {number: dict(entry) for number, entry in of_torch["state"].items()}
+        return of_torch | {"state": entries, "fedsim": state}
 
     def _collect_states(self, own_state: dict[str, Any], saves: bool) -> None:
         """Let `state_dict` return the states of all ranks on those that save it, until the next step.
@@ -363,6 +387,13 @@ class Optimizer(torch.optim.Optimizer):
         self._check_states_of_all_ranks(state)
         assert state is not None
         has_weights_of_script = any(self._model.differences())
+        # Scripts load such a state to reset the moments, which in torch keeps the weights.
+        if state["steps"] == 0 < self.steps and not has_weights_of_script:
+            warnings.warn(
+                "optimizer.load_state_dict: this state also returns the model to its initial weights. To reset only the"
+                f" moments: {START_AGAIN}",
+                stacklevel=2,
+            )
 
         super().load_state_dict({key: state_dict[key] for key in ("state", "param_groups")})
         self._groups.read(self.param_groups)
@@ -375,6 +406,7 @@ class Optimizer(torch.optim.Optimizer):
         self._n_skipped_steps = state["skipped"]
         self._driver.wire_bytes = state["wire_bytes"]
         self._has_marked_state = state.get("has marked state", False)
+        moments.renew_marks(self.state)
         self._collected_states = None
         self._loaded_trainer_state = state_dict.get("trainer")
 
@@ -421,13 +453,12 @@ class Optimizer(torch.optim.Optimizer):
     def _why_unloadable(self, state: dict[str, Any] | None) -> str | None:
         """Return the reason why this rank cannot load a state, or None."""
         if state is None:
-            return "the state does not come from fedsim.Optimizer"
+            return "the state does not come from fedsim.Optimizer, or has lost its entry fedsim"
         if state["format"] > FORMAT:
             return "the state comes from a later version of fedsim"
         identity = self._identity()
-        algorithm = self._method.algorithm
-        if type(algorithm) is AllReduceSGD and algorithm.order == "mean_first" and not self._model.layout.local_dim:
-            del identity["rank"]  # All ranks have the same state.
+        if self._has_one_state:
+            del identity["rank"]
         for name, value in identity.items():
             # Stored states may lack a name that was added later.
             if state.get(name, value) != value:

@@ -56,7 +56,7 @@ class Wrappers:
             others = {name: p for name, p in module.named_parameters() if id(p) not in self._parameter_ids}
             self._wrappers[wrapper] = others
             # Trainers switch the averaging on again, for example after they have accumulated gradients.
-            self._hooks.append(wrapper.register_forward_pre_hook(_switch_off_averaging))
+            self._hooks.append(wrapper.register_forward_pre_hook(_before_forward))
 
     def before_step(self) -> None:
         """Switch the averaging off, since the hooks do not run if a script calls `forward` directly.
@@ -126,7 +126,23 @@ def _instances(cls: type) -> Iterator[Any]:
         yield from _instances(subclass)
 
 
-def _switch_off_averaging(wrapper: Any, _inputs: Any = None) -> None:
+class _Off:
+    """A value that is false, but whose copies are True. So the copy of a wrapper averages its own gradients."""
+
+    def __bool__(self) -> bool:
+        return False
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return bool, (True,)
+
+
+def _before_forward(wrapper: Any, _inputs: Any) -> None:
+    """Switch the averaging off, unless this is a copy of the wrapper, which has inherited the hook."""
+    if any(wrapper in other._wrappers for other in _open):
+        _switch_off_averaging(wrapper)
+
+
+def _switch_off_averaging(wrapper: Any) -> None:
     """Stop a wrapper from averaging gradients, or raise an error if one of its options forbids that."""
     if wrapper.static_graph or wrapper._delay_all_reduce_params or not hasattr(wrapper, "require_backward_grad_sync"):
         raise InputError(
@@ -139,5 +155,5 @@ def _switch_off_averaging(wrapper: Any, _inputs: Any = None) -> None:
             " the hook, and choose a method with the option compress"
         )
     # These are the attributes that `no_sync` sets. The second one also stops the broadcast of buffers.
-    wrapper.require_backward_grad_sync = False
+    wrapper.require_backward_grad_sync = _Off()
     wrapper.require_forward_param_sync = False

@@ -246,3 +246,61 @@ def test_pruning_during_the_training_works_as_in_torch():
         prune.l1_unstructured(trained[0], "weight", 0.5)
         step(trained, optimizer, BATCHES[1])
     torch.testing.assert_close(flat(model), flat(twin), rtol=0, atol=1e-15)
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_moments_cannot_be_edited_unnoticed(is_resumed):
+    """Looking for them, assigning them and setting all tensors to 0 each say how to reset them."""
+    model, optimizer = in_second_round()
+    step(model, optimizer, BATCHES[3])
+    if is_resumed:
+        optimizer.load_state_dict(through_file(optimizer.state_dict()))
+    entry = optimizer.state[model[0].weight]
+    with pytest.raises(KeyError, match="create a new optimiser"):
+        entry["exp_avg"].zero_()
+    with pytest.warns(UserWarning, match="has no exp_avg"):
+        assert entry.get("exp_avg") is None
+    entry["exp_avg"] = torch.zeros(4, 5)
+    with pytest.raises(fedsim.InputError, match="was given moments"):
+        step(model, optimizer, BATCHES[0])
+    del entry["exp_avg"]
+    for tensor in entry.values():
+        tensor.zero_()
+    with pytest.raises(fedsim.InputError, match="was cleared"):
+        step(model, optimizer, BATCHES[0])
+
+
+def test_the_initial_state_warns_that_it_resets_the_model():
+    """It does not warn if the script has returned to the initial weights itself, as a search for the lr does."""
+    model = network()
+    optimizer = fedsim.Optimizer(model, FEDAVG, "server")
+    weights, state = through_file((model.state_dict(), optimizer.state_dict()))
+    step(model, optimizer, BATCHES[0])
+    model.load_state_dict(weights)
+    optimizer.load_state_dict(state)
+    step(model, optimizer, BATCHES[0])
+    with pytest.warns(UserWarning, match="initial weights"):
+        optimizer.load_state_dict(state)
+
+
+def test_a_step_before_the_first_gradient_warns():
+    """Scripts take it to silence a scheduler, and torch ignores it."""
+    with pytest.warns(UserWarning, match="counts as a step"):
+        fedsim.Optimizer(network(), FEDAVG, "server").step()
+
+
+def test_plain_tensors_are_trained():
+    """They need not be parameters."""
+    x = torch.tensor([1.0, -2.0], requires_grad=True)
+    optimizer = fedsim.Optimizer([x], SGD)
+    x.square().sum().backward()
+    optimizer.step()
+    assert x.tolist() == pytest.approx([0.8, -1.6])
+
+
+def test_removed_running_statistics_are_rejected():
+    """Scripts remove them to normalise with each batch."""
+    model, optimizer = in_second_round()
+    model[1].running_mean = model[1].running_var = None
+    with pytest.raises(fedsim.InputError, match="running_mean was removed"):
+        step(model, optimizer, BATCHES[0])

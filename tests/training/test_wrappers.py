@@ -1,5 +1,6 @@
 """Habits of scripts on two processes, compared with torch's optimisers and DistributedDataParallel."""
 
+import copy
 import gc
 
 import pytest
@@ -85,6 +86,26 @@ def a_later_optimiser_of_torch(rank):
     train(wrapped, rank, theirs.step)
     train(DistributedDataParallel(twin), rank, torch.optim.SGD(twin.parameters(), 0.1).step)
     assert_close(model, twin)
+
+
+def a_copy_of_the_wrapper(rank):
+    wrapped, twin = DistributedDataParallel(network()), DistributedDataParallel(network())
+    ours = fedsim.Optimizer(wrapped, ALLREDUCE)
+    train(wrapped, rank, ours.step)
+    train(twin, rank, torch.optim.SGD(twin.parameters(), 0.1).step)
+    copies = copy.deepcopy(wrapped), copy.deepcopy(twin)
+    for model in copies:
+        train(model, rank, torch.optim.SGD(model.parameters(), 0.1).step)
+    assert_close(*copies)
+
+
+def a_scheduler_that_one_rank_skips(rank):
+    model = network()
+    optimizer = fedsim.Optimizer(model, ALLREDUCE)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
+    train(model, rank, optimizer.step, *[scheduler.step] * rank)
+    with pytest.warns(UserWarning, match="drift apart"):
+        optimizer.eval()
 
 
 def a_communication_hook(rank):
@@ -174,6 +195,8 @@ HABITS = (
     other_optimisers_in_the_wrapper,
     two_optimisers_or_an_untrained_layer,
     a_later_optimiser_of_torch,
+    a_copy_of_the_wrapper,
+    a_scheduler_that_one_rank_skips,
     a_communication_hook,
     buffers_of_first_rank,
     state_of_first_rank_for_allreduce,
