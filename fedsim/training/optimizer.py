@@ -387,11 +387,11 @@ class Optimizer(torch.optim.Optimizer):
         self._check_states_of_all_ranks(state)
         assert state is not None
         has_weights_of_script = any(self._model.differences())
-        # Scripts load such a state to reset the moments, which in torch keeps the weights.
-        if state["steps"] == 0 < self.steps and not has_weights_of_script:
+        # Scripts load an earlier state to reset the moments, which in torch keeps the weights.
+        if state["steps"] < self.steps and not has_weights_of_script:
             warnings.warn(
-                "optimizer.load_state_dict: this state also returns the model to its initial weights. To reset only the"
-                f" moments: {START_AGAIN}",
+                f"optimizer.load_state_dict: this also returns the model to its weights of step {state['steps']}. If"
+                f" you want that, load the model first. To reset only the moments: {START_AGAIN}",
                 stacklevel=2,
             )
 

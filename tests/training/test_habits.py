@@ -270,16 +270,19 @@ def test_moments_cannot_be_edited_unnoticed(is_resumed):
         step(model, optimizer, BATCHES[0])
 
 
-def test_the_initial_state_warns_that_it_resets_the_model():
-    """It does not warn if the script has returned to the initial weights itself, as a search for the lr does."""
+@pytest.mark.parametrize("n_steps", [0, 2])
+def test_an_earlier_state_warns_that_it_resets_the_model(n_steps):
+    """It does not warn if the script has returned to these weights itself, as a search for the lr does."""
     model = network()
     optimizer = fedsim.Optimizer(model, FEDAVG, "server")
+    for batch in BATCHES[:n_steps]:
+        step(model, optimizer, batch)
     weights, state = through_file((model.state_dict(), optimizer.state_dict()))
     step(model, optimizer, BATCHES[0])
     model.load_state_dict(weights)
     optimizer.load_state_dict(state)
     step(model, optimizer, BATCHES[0])
-    with pytest.warns(UserWarning, match="initial weights"):
+    with pytest.warns(UserWarning, match=f"weights of step {n_steps}"):
         optimizer.load_state_dict(state)
 
 
