@@ -216,7 +216,10 @@ class Groups:
         fields_by_group = []
         for values, decay in zip(self._values_of_round(takes_lr), self._decays, strict=True):
             fields = {name: getattr(values, name) for name in names if name not in vars(optimiser)}
-            fields["step"] = values.step if takes_lr else optimiser.step if step is None else step
+            if takes_lr:
+                fields["step"] = values.step
+            else:
+                fields["step"] = optimiser.step if step is None else step
             fields["weight_decay"] = optimiser.weight_decay if decay == self.defaults["weight_decay"] else decay
             fields_by_group.append(fields)
         return [fields_by_group[group] for group in self._group_of_tensor]
