@@ -25,18 +25,27 @@ WITH_WEIGHTS = {
     "dane": {"mu": 0.5},
     "fednl": {},
     "allreduce_sgd": {"eta": 0.2},
+    "dp_gd": {"eta": 0.2},
+    "diff2_gd": {"eta": 0.2, "restart_period": 2},
     **{kind: {"eta": 0.2, "compress": {"kind": "identity"}} for kind in ("ef21", "diana")},
+}
+HIDDEN = {"model": "mlp", "hidden": [4]}
+WITH_LAYERS = {
+    "moon": (SGD, HIDDEN),
+    "heterofl": ({**SGD, "rates": [0.5]}, HIDDEN),
+    **dict.fromkeys(("fedper", "fedrep"), (SGD, {**HIDDEN, "local": ["2.bias"]})),
 }
 WEIGHTS = [[3, 1, 2], [0, 1, 1], [1, 3, 0]]
 
 
-def models(kind, options, weights, owners=(0, 1, 2), network=False):
+def models(kind, options, weights, owners=(0, 1, 2), network=False, **keys):
     """Return the models after three rounds, if client i has the records number `owners[i]`."""
     rng = np.random.default_rng(0)
     features, labels = rng.normal(size=(3, 4, 2)), np.array([[0, 1, 1, 1], [1, 0, 0, 1], [0, 0, 1, 0]])
     data = features[list(owners)].reshape(-1, 2), labels[list(owners)].ravel()
     problem = {"kind": "module", "model": "softmax"} if network else {"kind": "logistic"}
     problem |= {"l2": 0.1, "data": data, "partition": np.arange(len(data[1])).reshape(-1, 4), "weights": weights}
+    problem |= keys
     *_, last = fedsim.steps(
         topology={"kind": "server", "n": len(owners)},
         problem=problem,
@@ -69,6 +78,15 @@ def test_a_weight_counts_like_as_many_equal_clients(kind, options):
     for weights in WEIGHTS[:1] if options == {"mu": 0} else WEIGHTS:
         expected = models(kind, options, "uniform", owners=np.repeat(range(3), weights)).x[0]
         assert_close(models(kind, options, weights).x[0], expected)
+
+
+@pytest.mark.parametrize("kind", WITH_LAYERS)
+def test_a_weight_counts_like_equal_clients_in_methods_for_networks(kind):
+    """The models of the last client are compared, since personal layers differ."""
+    options, keys = WITH_LAYERS[kind]
+    for weights in WEIGHTS[:2]:
+        expected = models(kind, options, "uniform", np.repeat(range(3), weights), network=True, **keys).x[-1]
+        assert_close(models(kind, options, weights, network=True, **keys).x[-1], expected)
 
 
 def test_a_client_of_weight_0_trains_its_personal_model():
