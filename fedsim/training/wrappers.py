@@ -12,6 +12,7 @@ from __future__ import annotations
 import gc
 import weakref
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -57,9 +58,12 @@ class Wrappers:
             self._wrappers[wrapper] = others
             # Trainers switch the averaging on again, for example after they have accumulated gradients.
             self._hooks.append(wrapper.register_forward_pre_hook(_before_forward))
+            # No hook runs if a script calls `forward` directly, but `forward` starts with this method. A hook on the
+            # inner module would stay in the copies that a script makes of its model.
+            wrapper._pre_forward = partial(_before_direct_forward, wrapper)
 
     def before_step(self) -> None:
-        """Switch the averaging off, since the hooks do not run if a script calls `forward` directly.
+        """Switch the averaging off, and check that no other parameter depends on it.
 
         Raises:
             InputError: a wrapper averages in any case, or the script trains other parameters in it.
@@ -91,7 +95,9 @@ class Wrappers:
         for hook in self._hooks:
             hook.remove()
         for wrapper in self._wrappers:
-            wrapper.require_backward_grad_sync = not any(wrapper in other._wrappers for other in _open)
+            wrapper.require_backward_grad_sync = not _is_watched(wrapper)
+            if not _is_watched(wrapper):
+                vars(wrapper).pop("_pre_forward", None)
 
 
 def checksum(tensor: torch.Tensor) -> int:
@@ -136,10 +142,23 @@ class _Off:
         return bool, (True,)
 
 
+def _is_watched(wrapper: Any) -> bool:
+    """Return whether an open optimiser needs a wrapper's gradients. None needs those of a copy, which has the hooks."""
+    return any(wrapper in other._wrappers for other in _open)
+
+
 def _before_forward(wrapper: Any, _inputs: Any) -> None:
-    """Switch the averaging off, unless this is a copy of the wrapper, which has inherited the hook."""
-    if any(wrapper in other._wrappers for other in _open):
+    """Switch the averaging off. This script runs the hooks, so the wrapper gets its own `_pre_forward` back."""
+    vars(wrapper).pop("_pre_forward", None)
+    if _is_watched(wrapper):
         _switch_off_averaging(wrapper)
+
+
+def _before_direct_forward(wrapper: Any, /, *inputs: Any, **kwargs: Any) -> Any:
+    """Switch the averaging off, and continue with the wrapper's own `_pre_forward`."""
+    if _is_watched(wrapper):
+        _switch_off_averaging(wrapper)
+    return type(wrapper)._pre_forward(wrapper, *inputs, **kwargs)
 
 
 def _switch_off_averaging(wrapper: Any) -> None:

@@ -2,6 +2,7 @@
 
 import copy
 import gc
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -97,6 +98,19 @@ def a_copy_of_the_wrapper(rank):
     for model in copies:
         train(model, rank, torch.optim.SGD(model.parameters(), 0.1).step)
     assert_close(*copies)
+
+
+def forward_of_a_later_wrapper(rank):
+    for first_pass in (lambda _: nullcontext(), DistributedDataParallel.no_sync):
+        model, twin = network(), network()
+        optimizer = fedsim.Optimizer(model, ALLREDUCE)
+        wrapped = DistributedDataParallel(model)
+        with first_pass(wrapped):
+            loss_of(wrapped.forward, RECORDS[rank]).backward()
+        loss_of(wrapped.forward, RECORDS[rank]).backward()
+        (2 * loss_of(twin, RECORDS[rank])).backward()
+        torch.testing.assert_close([p.grad for p in model.parameters()], [p.grad for p in twin.parameters()])
+        optimizer.step()
 
 
 def a_scheduler_that_one_rank_skips(rank):
@@ -196,6 +210,7 @@ HABITS = (
     two_optimisers_or_an_untrained_layer,
     a_later_optimiser_of_torch,
     a_copy_of_the_wrapper,
+    forward_of_a_later_wrapper,
     a_scheduler_that_one_rank_skips,
     a_communication_hook,
     buffers_of_first_rank,
