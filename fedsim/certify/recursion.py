@@ -102,7 +102,7 @@ def extract(
         Unsupported: the rounds are not a linear recursion, or use an operation without a known inequality. The message
             names it.
     """
-    algorithm = _with_recording_compressors(algorithm)
+    algorithm = _with_recording_compressors(algorithm, problem.dim)
     # The length of the unit vectors doubles until there is a coordinate for each unknown.
     width = _FIRST_WIDTH
     while True:
@@ -482,9 +482,11 @@ class _RecordingCompressor(Compressor):
     """Replacement for a compressor, which adds a new vector as the error."""
 
     kind = "certified"
+    _is_symbolic = True
 
-    def __init__(self, real: Compressor) -> None:
+    def __init__(self, real: Compressor, model_length: int) -> None:
         self._real = real
+        self._model_length = model_length
 
     def quality(self, sizes: Sequence[int]) -> Quality:
         return self._real.quality(sizes)
@@ -494,14 +496,15 @@ class _RecordingCompressor(Compressor):
 
         delta is the compressor's contraction factor, or 1 minus its relative variance if it is unbiased.
         """
-        delta, relative_variance = self.quality(sizes)
+        tape: _Tape = rng.tape  # `rng` is a stand-in, which knows the tape that records the round.
+        # The quality depends on the length that the message has in a real run.
+        delta, relative_variance = self.quality(sizes or (tape.count_vectors(v) * self._model_length,))
         if delta is None and relative_variance is not None:
             delta = 1.0 - relative_variance
         if delta is None or delta <= 0:
             raise Unsupported("its compressor is no contraction. Use more levels, or scaled: true")
         if delta == 1.0:  # the compressor is exact
             return DensePacket(v, v)
-        tape: _Tape = rng.tape  # `rng` is a stand-in, which knows the tape that records the round.
         # A message may consist of several vectors, and each gets a separate error.
         unknown_error = tape.new_unknowns(tape.count_vectors(v))
         tape.record_operator("error", argument=v, value=unknown_error, delta=delta)
@@ -509,9 +512,9 @@ class _RecordingCompressor(Compressor):
         return DensePacket(received, v)  # the second argument only gives the size of the message
 
 
-def _with_recording_compressors(algorithm: SyncAlgorithm) -> SyncAlgorithm:
+def _with_recording_compressors(algorithm: SyncAlgorithm, model_length: int) -> SyncAlgorithm:
     """Return the algorithm with compressors that record a bound on their error instead of compressing."""
     values = field_values(algorithm)
     return algorithm.derived(
-        **{name: _RecordingCompressor(v) for name, v in values.items() if isinstance(v, Compressor)}
+        **{name: _RecordingCompressor(v, model_length) for name, v in values.items() if isinstance(v, Compressor)}
     )

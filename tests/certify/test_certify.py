@@ -12,8 +12,10 @@ from fedsim import Mix, Rows, SyncAlgorithm
 from fedsim.certify.answer import certify, write
 from fedsim.certify.case import read
 from fedsim.certify.certificate import proves
-from fedsim.certify.scenarios import Constants, cases, from_numbers
+from fedsim.certify.recursion import extract
+from fedsim.certify.scenarios import Constants, cases, from_numbers, quadratics
 from fedsim.certify.tuning import tuned, with_gap
+from fedsim.compression import Compression, compressed
 from fedsim.errors import InputError
 from fedsim.runtime.build import prepare
 from fedsim.scenario.load import load_study
@@ -149,6 +151,42 @@ def test_compressed_messages():
     answer = certify(case("beer", span=(0, 0.5), eta=0.005, gamma=0.5, compress={"kind": "natural"}))
     assert (1 - answer.speed) == pytest.approx(0.995, abs=1e-5)
     assert "messages that keep delta = 0.875" in answer.text()
+
+
+def compression_errors(algorithm, dim):
+    """Return the argument, the value and delta of each compression in a later round."""
+    scenario = quadratics(algorithm, [1, 10, 10], np.full((3, 3), 1 / 3), dim)
+    run = prepare(load_study(scenario).runs[0])
+    _, later = extract(run.algorithm, run.problem)
+    return [(o.argument.tolist(), o.value.tolist(), o.delta) for o in later.operators if o.kind == "error"]
+
+
+@pytest.mark.parametrize("kind", ["lead", "beer"])
+def test_a_short_model_is_compressed_like_a_long_one(kind):
+    """The natural compressor keeps 7/8 of any vector, so the recursion does not depend on the dimension."""
+    algorithm = {"kind": kind, "eta": 0.01, "gamma": 0.5, "compress": {"kind": "natural"}}
+    errors = compression_errors(algorithm, dim=3)
+    assert errors == compression_errors(algorithm, dim=100)
+    assert {delta for _, _, delta in errors} == {0.875}
+
+
+@dataclass(frozen=True)
+class CompressedGradients(SyncAlgorithm):
+    """A method that leaves out the sizes of the tensors when it compresses."""
+
+    compress: Compression
+
+    async def start(self, x0, f, rng):
+        return TwoRows(x0, 0 * x0)
+
+    async def round(self, s, k, f, rng):
+        return TwoRows(await Mix(s.x) - 0.1 * compressed(self.compress, f.gradient(s.x), rng).dense, s.w)
+
+
+def test_the_quality_of_a_compressor_is_that_for_the_real_model():
+    """A compressor that keeps 20 of 200 entries has delta = 0.1, also if the method does not pass the sizes."""
+    algorithm = {"kind": f"{__file__}:CompressedGradients", "compress": {"kind": "top_k", "k": 20}}
+    assert [delta for _, _, delta in compression_errors(algorithm, dim=200)] == [0.1]
 
 
 def test_another_gap_replaces_a_single_eigenvalue():
