@@ -273,8 +273,8 @@ def _kind_of_first_row(first: Sequence[str], below: Rows) -> RowKind:
     if any(text_recurs) or len(set(first)) < len(first) or any(pattern is DATE for _, pattern in above_values):
         return "record"
 
-    # Numbers may still be names, but only if they are whole and increase.
-    if not all(re.fullmatch(r"\d+(\.0)?", cell) for cell, _ in above_values):
+    # Numbers may still be names, but only if they are whole and increase. More digits would overflow a float.
+    if not all(re.fullmatch(r"\d{1,308}(\.0)?", cell) for cell, _ in above_values):
         return "record"
     numbers = [int(float(cell)) for cell, _ in above_values]
     steps = {right - left for left, right in pairwise(numbers)}

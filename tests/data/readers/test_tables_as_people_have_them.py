@@ -102,6 +102,17 @@ def test_names_of_64_bits_stay_different(tmp_path: Path) -> None:
     assert list(csv_columns(tmp_path / "t.csv")["client"]) == [str(2**60 + 1), None]
 
 
+@pytest.mark.parametrize("separator", [",", " "])
+@pytest.mark.parametrize("header", ["", "0 1\n"])
+@pytest.mark.parametrize("row", [0, 1])
+def test_integers_beyond_the_largest_float_keep_their_digits(separator: str, header: str, row: int) -> None:
+    """A cell with 400 digits is read as text, also in the first line, which might be a header."""
+    names = ["7", "5", "3"]
+    names[row] = "9" * 400
+    text = header + "".join(f"{name} 1\n" for name in names)
+    assert list(csv_columns(text.replace(" ", separator).encode())["0"]) == names
+
+
 def test_a_large_file_is_read_as_pandas_reads_it(tmp_path: Path) -> None:
     """Line breaks in quotes, gaps, and columns whose type changes far below the beginning do not move any cell."""
     n = 40_000
