@@ -40,7 +40,8 @@ def schema() -> dict[str, Any]:
     properties["stop"] = {
         "type": "object",
         "properties": {name: {"type": "number", "exclusiveMinimum": 0} for name in CONDITIONS},
-        "additionalProperties": False,
+        # Only the run knows the names of custom quantities. Their bounds may have any sign.
+        "additionalProperties": {"type": "number", "description": "a score, a custom metric, or a method's quantity"},
     }
 
     # The sections refer to the `definitions` of their nested classes, and of parts such as "data" and "compressor".

@@ -444,11 +444,21 @@ def test_the_schema_accepts_all_that_is_shipped_and_rejects_typos():
         {"problem": {"kind": "least_squares", "l2": 1, "data": {"kind": "diabetes"}}},
         {"problem": {"kind": "ridge", "l2": 1, "data": {"kind": "diabetes", "normalize": "rows"}}},
         {"schedule": {"horizn": 3}},
-        {"stop": {"distanc": 1}},
         {"variants": {"a": {"algoritm.gamma": 1}}},
         {"short": {"schedul.horizon": 1}},
     ):
         assert not schema.is_valid(good | change), change
+
+
+def test_the_schema_accepts_custom_quantities_in_stop():
+    """Custom quantities may have any number as their bound, whereas known conditions need a positive one."""
+    jsonschema = pytest.importorskip("jsonschema")
+    from fedsim.scenario.schema import FILE
+
+    stop = jsonschema.Draft202012Validator(json.loads(FILE.read_text())["properties"]["stop"])
+    assert stop.is_valid({"distance": 1e-6, "tracking_error": 1e-3, "metrics.py:margin": -2, "test_f1": 0.9})
+    assert not stop.is_valid({"tracking_error": "small"})
+    assert not stop.is_valid({"distance": 0})
 
 
 @pytest.mark.parametrize("file", SCENARIOS, ids=lambda f: f.stem)
