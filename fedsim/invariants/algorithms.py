@@ -124,7 +124,7 @@ def check_algorithm(load: Load, length: int, starts: Sequence[str | None]) -> Re
     return report
 
 
-def check_rounds(algorithm: SyncAlgorithm, problem: Problem, rounds: int, blocks: Sequence[int] = BLOCKS[:3]) -> None:
+def check_rounds(algorithm: SyncAlgorithm, problem: Problem, rounds: int, blocks: Sequence[int]) -> None:
     """Check that some rounds give identical results in blocks of these sizes."""
     from fedsim.scenario.load import load_study
 

@@ -1,6 +1,6 @@
 """Short check of custom classes before a run: are results independent of the number of rows in a call?
 
-It computes the same rows in blocks of 1, 2, 3 and all rows. Classes that fail, for example because of gelu or float32
+It computes the same rows in small blocks, and all together. Classes that fail, for example because of gelu or float32
 convolutions, still run, and the result contains a note. `fedsim.testing.check` is more thorough.
 """
 
@@ -34,6 +34,7 @@ ROWS = 7
 POINTS = 4
 SEEDS = 32
 ROUNDS = 4
+BLOCKS = (1, 3)  # The default problem has 11 nodes, so its last block has 2 rows.
 LATE_ROUNDS = (16, 64, 256, 1000)  # lengths of the longer trials
 LATE_SECONDS = 4.0  # a longer trial only starts if the last one predicts less time than this
 GRADIENTS_PER_POINT = 4  # of each row
@@ -163,7 +164,7 @@ def _finding_in_rounds(algorithm: SyncAlgorithm, problems: list[Problem]) -> str
     from fedsim.invariants.algorithms import check_rounds
 
     for problem in problems:
-        finding = _failure_message(partial(check_rounds, algorithm, problem, ROUNDS))
+        finding = _failure_message(partial(check_rounds, algorithm, problem, ROUNDS, BLOCKS))
         if finding:
             return finding
     return None

@@ -180,9 +180,10 @@ class CheckedPlayer(Player):
         for tensor in by_block[:1] if is_common else by_block:
             if tensor.is_inference():  # torch does not count the changes of such a tensor.
                 continue
-            # A detached tensor shares the version counter, and still does after it has dropped the numbers.
-            handle = tensor.detach()
+            handle = tensor
             if tensor.numel() > self._most_kept_numbers:
+                # A detached tensor shares the version counter, and still does after it has dropped the numbers.
+                handle = tensor.detach()
                 handle.data = tensor.new_empty(0)
             self._watched.append((name, handle, handle._version, is_common))
 
