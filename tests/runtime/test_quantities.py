@@ -120,3 +120,18 @@ def test_a_quantity_takes_the_next_minibatch_at_each_observation(tmp_path):
     with pytest.raises(KeyboardInterrupt):
         fedsim.run(**SCENARIO | {"algorithm": Sampled()}, checkpoint={"every": 2}, progress=interrupt, folder=tmp_path)
     assert fedsim.resume(tmp_path, algorithm=Sampled()).column("batch").tolist() == [0, 1, 2, 3, 4, 5]
+
+
+@dataclass(frozen=True)
+class Late(Walk):
+    """Node 0 has no value before it has reached 2."""
+
+    def state_metrics(self, s, f):
+        return {"position": None if 0 in f.nodes and s.x[0, 0] < 1.5 else s.x[:, 0]}
+
+
+@pytest.mark.parametrize("block", [1, 3, "auto"])
+def test_a_quantity_has_no_mean_while_a_node_has_no_value(tmp_path, block):
+    """This holds however the nodes are divided."""
+    result = fedsim.run(**SCENARIO | {"algorithm": Late()}, engine={"block": block}, folder=tmp_path)
+    np.testing.assert_allclose(result.column("position"), [np.nan, np.nan, 2, 3, 4, 5])

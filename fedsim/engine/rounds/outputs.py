@@ -95,22 +95,24 @@ class Outputs:
         return models
 
     def metrics(self, blocks: Sequence[Any], k: int) -> dict[str, float | None]:
-        """Return the means over all nodes of the algorithm's own metrics, with the step sizes of round k."""
+        """Return the means over all nodes of the algorithm's own metrics, with the step sizes of round k.
+
+        A mean is None if any node has no value.
+        """
         layout = self._run.layout
         by_block = list(map(self._run.algorithm.in_round(k).state_metrics, self._readable(blocks), self._oracles))
         self._undo_changes_to_modules()
-        means: dict[str, float | None] = dict.fromkeys(by_block[0])
-        for name in means:
-            columns = []
-            for metrics, oracle in zip(by_block, self._oracles, strict=True):
-                if (value := metrics[name]) is not None:
-                    column = np.empty((len(oracle.nodes), 1))
+        means = {}
+        for name in by_block[0]:
+            table = np.zeros((layout.rows, 2))  # each node's value, and whether it has none
+            for metrics, rows in zip(by_block, self._run.network.blocks, strict=True):
+                if (value := metrics[name]) is None:
+                    table[rows, 1] = 1
+                else:
                     numbers = value if value.dtype is torch.float64 else value.cpu().double()
-                    column[:, 0] = numbers.numpy(force=True).reshape(-1)  # A shared number is repeated.
-                    columns.append(column)
-            if columns:
-                column = columns[0] if len(columns) == 1 else np.concatenate(columns)
-                means[name] = total_of_array(column, layout).item() / layout.n
+                    table[rows, 0] = numbers.numpy(force=True).reshape(-1)  # A shared number is repeated.
+            total, n_missing = total_of_array(table, layout).tolist()
+            means[name] = None if n_missing else total / layout.n
         return means
 
     def save(self) -> dict[str, NDArray]:
