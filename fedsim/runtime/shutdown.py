@@ -52,7 +52,7 @@ class Pacer:
         self._in_rounds = p.kind.in_rounds
         self._seconds_limit = float((p.scenario.stop or {}).get("seconds", math.inf))
         self._is_checkpoint_due = is_checkpoint_due
-        self._has_signal = False
+        self._signal = 0  # the number of a signal that has arrived
         # The planned rounds or units of time of the current piece, and those that it has simulated so far.
         self._length = 1.0 if self._in_rounds else 0.0
         self._done = 0.0
@@ -64,11 +64,16 @@ class Pacer:
         """Return a context in which SIGTERM and Ctrl-C pause the run. A second Ctrl-C ends it at once."""
 
         def remember(number: int, frame: object) -> None:
-            if self._has_signal and number == signal.SIGINT:
+            if self._signal and number == signal.SIGINT:
                 raise KeyboardInterrupt
-            self._has_signal = True
+            self._signal = number
 
         return handled_by(remember, *ending_signals(), signal.SIGINT)
+
+    def pass_on_signal(self) -> None:
+        """Repeat a signal that came too late to pause the run. It must still end the study or the script."""
+        if self._signal:
+            signal.raise_signal(self._signal)
 
     def advance(self, until: float) -> str | None:
         """Simulate up to the round or time `until`, as far as the budgets of the run allow.
@@ -98,7 +103,7 @@ class Pacer:
             self._done += now - before
             # Observations may take much longer than the rounds between them, so a piece may be overdue at `until`.
             # Several ranks could judge that differently, so they always check there.
-            is_urgent = self._has_signal or clock - self._piece_started_at > PIECE_SECONDS or is_live or not is_alone
+            is_urgent = self._signal or clock - self._piece_started_at > PIECE_SECONDS or is_live or not is_alone
             if self._done >= self._length * (1 - 1e-9) or (now >= until and is_urgent):
                 pause = self._end_piece(self.seconds + clock - started - (COMPILATION.seconds - compiled_before))
             if now <= before:  # A budget is used up.
@@ -128,7 +133,7 @@ class Pacer:
             length = max(1, math.floor(length))
 
         is_time_up = seconds_of_run >= self._seconds_limit
-        message = np.array([self._has_signal, length, is_time_up, self._is_checkpoint_due()], np.float64)
+        message = np.array([self._signal, length, is_time_up, self._is_checkpoint_due()], np.float64)
         messages = [part.view(np.float64).tolist() for part in self._layout.transport.all_gather(as_bytes(message))]
         _, self._length, is_time_up, is_checkpoint_due = messages[0]
         self._done = 0.0

@@ -38,3 +38,15 @@ def test_a_signal_is_seen_before_the_next_observation(tmp_path):
     with pytest.raises(Stopped):
         fedsim.run(ring, schedule={"horizon": 40}, record={"every": 2}, folder=tmp_path, progress=interrupt)
     assert fedsim.load(tmp_path).metrics["round"].tolist() == [0, 2, 4, 6]
+
+
+def test_a_signal_at_the_last_observation_is_passed_on(tmp_path):
+    """The run finishes, and the caller still gets the Ctrl-C, so that a loop over many runs ends."""
+
+    def interrupt(run, now, horizon, row):
+        if now == horizon:
+            signal.raise_signal(signal.SIGINT)
+
+    with pytest.raises(KeyboardInterrupt):
+        fedsim.run(TINY, folder=tmp_path, progress=interrupt)
+    assert fedsim.load(tmp_path).facts["status"] == "finished"
