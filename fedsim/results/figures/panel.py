@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
@@ -218,7 +220,7 @@ def _marked_points(n_points: int, look: Look) -> tuple[int, int]:
     """Return the first point of a line that gets a marker, and the number of points from one marker to the next."""
     spacing = 1 if n_points <= MAX_FULLY_MARKED_POINTS else n_points // N_MARKERS
     # The first marker depends on the variant, so that markers alternate if lines coincide.
-    shift_per_variant = 3  # in points of the line
+    shift_per_variant = next(points for points in itertools.count(3) if math.gcd(points, spacing) == 1)
     first_point = (look.index * shift_per_variant) % spacing
     return first_point, spacing
 

@@ -115,6 +115,13 @@ def test_lines_are_told_apart_by_more_than_colour(many, tmp_path):
     assert len({colour for colour, _, _ in looks[:8]}) == len({mark for _, mark, _ in looks[:8]}) == 8
 
 
+def test_equal_curves_have_their_markers_at_different_points(tmp_path):
+    """Otherwise, the later one would hide the other completely. Here, every third point has a marker."""
+    equal = study(tmp_path, [(name, 0, [9 / (1 + k) for k in range(26)]) for name in "ABC"])
+    lines = equal.plot(metric="loss", against="bytes", out=tmp_path / "a.svg").figure.axes[0].get_lines()
+    assert sorted(line.get_markevery() for line in lines) == [(0, 3), (1, 3), (2, 3)]
+
+
 def test_bands_are_what_the_caption_says(tmp_path):
     """Quartiles from three runs on, both runs of two, none of one."""
     for count, said in ((4, "bands: quartiles"), (2, "bands: both runs"), (1, None)):
