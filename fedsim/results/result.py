@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import os
 import platform
 from collections.abc import Callable, Iterable, Sequence
@@ -465,8 +466,11 @@ def load(folder: Folder) -> Result | StudyResult:
         return StudyResult(path)
     if (path / RUN).exists():
         return Result(path)
+    # The runs of sweeps and tunings have a hash after their name.
+    longer_names = sorted(str(file.parent) for file in path.parent.glob(f"{glob.escape(path.name)}-*/{RUN}"))
+    example = f", such as {longer_names[0]}" if longer_names else ""
     raise InputError(
-        f"{path}: this is neither a run ({RUN}) nor a study ({STUDY}). Give a folder that `fedsim run` created"
+        f"{path}: this is neither a run ({RUN}) nor a study ({STUDY}). Give a folder that `fedsim run` created{example}"
     )
 
 

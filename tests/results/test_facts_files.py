@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+import fedsim
 from fedsim.errors import InputError
 from fedsim.results.folder import read_facts, write_facts
 
@@ -48,3 +49,11 @@ def test_keys_with_the_same_text_are_no_damage(file: Path) -> None:
     """A file stays readable if two keys become the same text, so that parsing drops one of them."""
     write_facts(file, {"rates": {1: 0.1, "1": 0.2}})
     assert read_facts(file, ())["rates"] == {"1": 0.2}
+
+
+def test_a_name_without_its_hash_gets_the_whole_name_as_advice(tmp_path: Path) -> None:
+    """The folders of tuned runs end in a hash, which users leave out."""
+    (tmp_path / "mine-seed0-0848c7").mkdir()
+    write_facts(tmp_path / "mine-seed0-0848c7" / "run.json", FACTS)
+    with pytest.raises(InputError, match=r"neither a run .* such as .*mine-seed0-0848c7$"):
+        fedsim.load(tmp_path / "mine-seed0")
