@@ -90,7 +90,9 @@ class BoundedStep(GradientMethod):
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the step size and its theoretical bound."""
         largest = self.largest_step(setting)
-        step = Constant("eta", self.step, "by default half of the largest step size from theory")
+        is_default = largest is not None and self.step == largest / 2
+        origin = "by default half of the largest step size from theory" if is_default else "from the scenario"
+        step = Constant("eta", self.step, origin)
         if largest is None:
             return (step,)
         return step, Constant("largest eta from theory", largest, self.bound)

@@ -289,3 +289,11 @@ def test_the_dual_step_of_lead_is_the_largest_that_its_theorem_allows(eta):
     q = mu * eta * (2 - mu * eta)
     setting = SimpleNamespace(mu=mu, mixing_eigenvalues=(1 - beta, 0.9))
     assert stable_gamma(C, eta, setting) == pytest.approx(min(2 / ((3 * C + 1) * beta), 2 * q / ((2 - q) * C * beta)))
+
+
+@pytest.mark.parametrize(("eta", "origin"), [("auto", "by default half"), (0.0123, "from the scenario")])
+def test_check_says_where_a_step_size_comes_from(eta, origin):
+    """A given step size is not called half of the bound from theory."""
+    ring = {"topology": {"kind": "ring", "n": 4}, "problem": {"kind": "quadratic"}, "schedule": {"horizon": 1}}
+    (facts,) = fedsim.check(ring, algorithm={"kind": "extra", "eta": eta})
+    assert origin in str(facts["constants"][0])
