@@ -1,11 +1,11 @@
-"""Tables in other formats than CSV: Excel, Stata, SAS, JSON, ARFF, Arrow and NumPy."""
+"""Reads a table by its file extension: Excel, Stata, SAS, SPSS, JSON, ARFF, Arrow, NumPy, or else CSV."""
 
 from __future__ import annotations
 
 import io
 import json
 import re
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -15,6 +15,7 @@ import pyarrow
 import pyarrow.json
 from numpy.typing import NDArray
 
+from fedsim.data.readers.arff import arff_columns
 from fedsim.data.readers.arrow import arrow_columns, frame_columns
 from fedsim.data.readers.columns import with_text_as_objects
 from fedsim.data.readers.csv_table import csv_columns
@@ -55,24 +56,6 @@ CONVERSIONS = {
 }
 """Commands that convert files in unsupported formats, by file extension."""
 
-ATTRIBUTE = re.compile(r"""@attribute\s+('(?:[^'\\]|\\.)*'|"[^"]*"|\S+)\s*(.*)""", re.IGNORECASE)
-
-WEIGHT = re.compile(r",[ \t]*\{[^{}'\"\n]*\}[ \t]*$", re.MULTILINE)
-"""The weight of a record, at the end of its line in an ARFF file."""
-
-_ARFF_QUOTED_VALUE_OR_COMMENT = re.compile(
-    r"""
-    (?<![^,\n]) [ \t]*  # the start of a value
-    (?P<quoted>  # Quotes in the text are escaped or doubled. The text may end in a backslash, as a path does.
-        ' (?: [^'\\] | \\. | '' )* \\? '
-        | " (?: [^"\\] | \\. | "" )* \\? "
-    )
-    [ \t]* (?: %.* )? (?![^,\n])  # the end of the value, or of the record with its comment
-    | (?<![ \t]) [ \t]+ %.*  # a comment after a value without quotes. The space tells it from a value such as 50%.
-    """,
-    re.VERBOSE,
-)
-
 
 def table_columns(
     path: Path, *, header: bool | None = None, label: str = "", drop: Collection[str] = (), texts: Collection[str] = ()
@@ -91,66 +74,31 @@ def table_columns(
     Raises:
         InputError: the table cannot be read. If a command can convert it, the message contains this command.
     """
-    ending = _format_suffix(path)
+    # The ending of `table.CSV.gz` is `.csv`.
+    suffixes = [suffix.lower() for suffix in path.suffixes]
+    ending = next((suffix for suffix in reversed(suffixes) if suffix not in COMPRESSION_SUFFIXES), "")
     where = f"data.file: {path}"
     _refuse_other_formats(path, ending, where)
+
     if ending in (".json", ".jsonl", ".ndjson"):
         return _of_json(path, where, lines=ending != ".json")
     if ending == ".npy":
         return _of_array(path, where)
     if ending == ".arff":
-        return _of_arff(path, where)
-    if ending in EXCEL:
-        # Excel sheets may have titles and empty rows, which the CSV reader handles.
-        rows = _read_frame(path, where, reader_name="read_excel", arguments={})
-        content = rows.to_csv(index=False, header=False).encode()
-        return csv_columns(content, name=where, header=header, label=label, drop=drop, texts=texts)
+        return arff_columns(path, where)
     if ending in ARROW:
         return read_by_arrow(path, ending)
     if ending in FRAMES:
-        return _of_statistics_file(path, where, ending)
+        frame = _read_by_pandas(path, ending, where)
+        if ending == ".dta" and frame.columns[0] == "index":
+            frame = _without_row_numbers(frame)
+        return frame_columns(frame.rename(columns=str))
+    if ending in EXCEL:
+        # Excel sheets may have titles and empty rows, which the CSV reader handles.
+        rows = _read_by_pandas(path, ending, where)
+        content = rows.to_csv(index=False, header=False).encode()
+        return csv_columns(content, name=where, header=header, label=label, drop=drop, texts=texts)
     return csv_columns(path, header=header, label=label, drop=drop, texts=texts)
-
-
-def _format_suffix(path: Path) -> str:
-    """Return the last suffix that is not one of compression, in lower case: `.csv` for `table.CSV.gz`."""
-    suffixes = [suffix.lower() for suffix in path.suffixes]
-    return next((suffix for suffix in reversed(suffixes) if suffix not in COMPRESSION_SUFFIXES), "")
-
-
-def _refuse_other_formats(path: Path, ending: str, where: str) -> None:
-    """Raise an error if a file needs another `data.kind`, or a conversion. The message says which."""
-    if ending in (".npz", ".svm", ".libsvm", ".svmlight"):
-        raise InputError(f"{where} is not a CSV file. Set data.kind: {'npz' if ending == '.npz' else 'libsvm'}.")
-    if ending not in CONVERSIONS:
-        return
-    # The command quotes the file's name both for the shell and for Python or R, and no escaping suits all of them. So
-    # the user is asked to rename a file whose name has special characters.
-    has_plain_name = re.fullmatch(r"\w[\w .,+()-]*", path.name)
-    if has_plain_name:
-        file = path
-        advice = "Convert it"
-    else:
-        file = Path(f"table{ending}")
-        advice = f"Name it table{ending}, and run"
-    command = CONVERSIONS[ending].format(file=file.name, stem=file.stem)
-    raise InputError(f"{where}: fedsim does not read {ending} files. {advice}:\n  {command}")
-
-
-def _of_statistics_file(path: Path, where: str, ending: str) -> Columns:
-    """Return the columns of a file of Stata, SAS or SPSS."""
-    reader_name, arguments = FRAMES[ending]
-    frame = _read_frame(path, where, reader_name, arguments)
-    if ending == ".dta" and frame.columns[0] == "index":
-        frame = _without_row_numbers(frame)
-    return frame_columns(frame.rename(columns=str))
-
-
-def _without_row_numbers(frame: Any) -> Any:
-    """Remove the column `index` if it only counts the rows. pandas adds it when it saves some formats."""
-    if "index" in frame and list(frame["index"]) == list(range(len(frame))):
-        return frame.drop(columns="index")
-    return frame
 
 
 def read_by_arrow(path: Path, ending: str) -> Columns:
@@ -176,10 +124,39 @@ def read_by_arrow(path: Path, ending: str) -> Columns:
         raise InputError(f"data.file: {path} is not a readable {ending} file: {error}") from None
 
 
-def _read_frame(path: Path, where: str, reader_name: str, arguments: dict[str, Any]) -> Any:
-    """Read a file with a function of pandas, and turn its failures into an InputError with advice."""
+def _refuse_other_formats(path: Path, ending: str, where: str) -> None:
+    """Raise an error if a file needs another `data.kind`, or a conversion. The message says which."""
+    if ending in (".npz", ".svm", ".libsvm", ".svmlight"):
+        raise InputError(f"{where} is not a CSV file. Set data.kind: {'npz' if ending == '.npz' else 'libsvm'}.")
+    if ending not in CONVERSIONS:
+        return
+    # The command quotes the file's name both for the shell and for Python or R, and no escaping suits all of them. So
+    # the user is asked to rename a file whose name has special characters.
+    has_plain_name = re.fullmatch(r"\w[\w .,+()-]*", path.name)
+    if has_plain_name:
+        file = path
+        advice = "Convert it"
+    else:
+        file = Path(f"table{ending}")
+        advice = f"Name it table{ending}, and run"
+    command = CONVERSIONS[ending].format(file=file.name, stem=file.stem)
+    raise InputError(f"{where}: fedsim does not read {ending} files. {advice}:\n  {command}")
+
+
+def _read_by_pandas(path: Path, ending: str, where: str) -> Any:
+    """Return a file of `EXCEL` or `FRAMES` as a frame, and turn failures into an InputError with advice."""
+    import pandas as pd
+
     try:
-        return _read_by_pandas(path, where, reader_name, arguments)
+        if ending in EXCEL:
+            with opened(path, where) as file:
+                return first_sheet(file.read(), where)
+        reader_name, arguments = FRAMES[ending]
+        read = getattr(pd, reader_name)
+        if path.suffix.lower() in COMPRESSION_SUFFIXES:
+            with opened(path, where) as file:
+                return read(io.BytesIO(file.read()), **arguments)
+        return read(path, **arguments)
     except ImportError as error:
         # pandas quotes the missing package in its message, as in 'xlrd' or `Import xlrd`.
         mention = re.search(r"['`](?:Import )?(\w+)['`]", str(error))
@@ -194,20 +171,6 @@ def _read_frame(path: Path, where: str, reader_name: str, arguments: dict[str, A
         raise InputError(f"{where} is not a readable {path.suffix} file: {error}") from None
 
 
-def _read_by_pandas(path: Path, where: str, reader_name: str, arguments: dict[str, Any]) -> Any:
-    """Read a file with a function of pandas, such as `read_stata`. A compressed file is unpacked first."""
-    import pandas as pd
-
-    if reader_name == "read_excel":
-        with opened(path, where) as file:
-            return first_sheet(file.read(), where)
-    read: Callable[..., Any] = getattr(pd, reader_name)
-    if path.suffix.lower() in COMPRESSION_SUFFIXES:
-        with opened(path, where) as file:
-            return read(io.BytesIO(file.read()), **arguments)
-    return read(path, **arguments)
-
-
 def _of_json(path: Path, where: str, lines: bool) -> Columns:
     """Return the columns of JSON records: one record per line, a list of records, or a table that pandas has saved."""
     with opened(path, where) as file:
@@ -215,9 +178,9 @@ def _of_json(path: Path, where: str, lines: bool) -> Columns:
             if lines:
                 return arrow_columns(pyarrow.json.read_json(file))
             return frame_columns(_frame_of_json(json.load(file)))
+        except InputError:
+            raise
         except (pyarrow.ArrowException, ValueError, TypeError, AttributeError) as error:
-            if isinstance(error, InputError):
-                raise
             raise InputError(f"{where} is no table of JSON records, such as [{{...}}, {{...}}]: {error}") from None
 
 
@@ -253,95 +216,8 @@ def _of_array(path: Path, where: str) -> Columns:
     return {name: with_text_as_objects(column) for name, column in columns.items()}
 
 
-def _as_declared_categories(values: NDArray, declaration: str) -> NDArray:
-    """Return the values of a nominal attribute of ARFF as text, even if the CSV reader has made numbers of them.
-
-    The declaration gives the spelling: with `{01, 02}`, the number 1 becomes "01". Missing cells become None.
-    """
-    if values.dtype.kind not in "fiu":
-        return values
-    declared_levels = re.findall(r"[-+.\w]+", declaration)
-    spelling_by_number = {_as_read_from_csv(level): level for level in declared_levels}
-    texts = [None if np.isnan(value) else spelling_by_number.get(float(value), f"{value:g}") for value in values]
-    return np.array(texts, dtype=object)
-
-
-def _of_arff(path: Path, where: str) -> Columns:
-    """Return the columns of an ARFF file, the format of Weka and OpenML. Nominal attributes become text."""
-    with opened(path, where) as file:
-        text = file.read().decode("utf-8-sig", "replace")
-    head, body = _arff_head_and_body(text)
-    # An attribute is a line such as `@attribute colour {red, blue}`: a name and a type. `%` starts a comment line.
-    attributes = [match.groups() for line in head.splitlines() if (match := ATTRIBUTE.match(line.strip()))]
-    rows = [line for line in body.splitlines() if line.strip() and not line.lstrip().startswith("%")]
-    if not attributes or not rows:
-        raise InputError(f"{where} is not a readable ARFF file: it needs lines with @attribute and @data.")
-    arrays = _arff_arrays(rows, len(attributes), where)
-    columns = Columns()
-    for values, (quoted_name, declared_type) in zip(arrays, attributes, strict=True):
-        name = quoted_name.strip("'\"").replace("\\'", "'")
-        is_nominal = declared_type.startswith("{")
-        columns[name] = _as_declared_categories(values, declared_type) if is_nominal else values
-    return columns
-
-
-def _arff_head_and_body(text: str) -> tuple[str, str]:
-    """Return the text above the line `@data`, and the records below it. Without this line, the body is empty."""
-    head, *after_head = re.split(r"(?im)^\s*@data.*$", text, maxsplit=1)
-    return head, "".join(after_head)
-
-
-def _arff_arrays(rows: list[str], n_attributes: int, where: str) -> list[NDArray[Any]]:
-    """Read the records of an ARFF file as CSV, and return the values of each attribute."""
-    if rows[0].lstrip().startswith("{"):
-        raise InputError(f"{where}: the records are sparse. Save the table as LIBSVM or CSV.")
-    records = _as_csv("\n".join(rows))
-    if WEIGHT.search(records):
-        raise InputError(f"{where}: the records have weights in braces, which fedsim does not use. Remove them.")
-    neutral_names = [f"column {number}" for number in range(n_attributes)]
-    content = f"{','.join(neutral_names)}\n{records}".encode()
-    table = csv_columns(content, name=where, header=True, quote='"')
-    if any(name not in table for name in neutral_names):
-        raise InputError(f"{where}: it has {n_attributes} attributes, but other numbers of values. Correct the file.")
-    return [table[name] for name in neutral_names]
-
-
-def _as_csv(records: str) -> str:
-    """Return ARFF records without comments, and with double quotes only. ARFF may mix both kinds of quotes."""
-    if not any(sign in records for sign in "'\"%"):  # This test is much faster than the pattern.
-        return records
-    return _ARFF_QUOTED_VALUE_OR_COMMENT.sub(_csv_replacement, records)
-
-
-def _csv_replacement(match: re.Match[str]) -> str:
-    """Return the CSV text for a match of `_ARFF_QUOTED_VALUE_OR_COMMENT`: nothing for a comment, or else the value."""
-    quoted = match["quoted"]  # the value with its quotes, such as 'New York', or None for a comment
-    if quoted is None:
-        return ""
-    quote = quoted[0]
-    text = quoted[1:-1]
-    if "\\" in text or quote in text:
-        text = _unescaped(text, quote)
-    # CSV puts double quotes around a value, and doubles those inside it.
-    return '"' + text.replace('"', '""') + '"'
-
-
-def _unescaped(text: str, quote: str) -> str:
-    r"""Return the text of an ARFF value without its escapes. `quote` is the quotation mark around the value.
-
-    Each escape is a pair of characters that stands for the second one: `it\'s` and `it''s` both become `it's`.
-    """
-    backslash_pair = r"""\\['"\\]"""  # a backslash, and then a quote or another backslash
-    doubled_quote = quote + quote
-    return re.sub(f"{backslash_pair}|{doubled_quote}", lambda pair: pair.group()[1], text)
-
-
-def _as_read_from_csv(text: str) -> float | None:
-    """Return the number that the CSV reader makes of a category's text, or None if it stays text."""
-    # Words must not reach `float`, which would accept "nan" and "inf".
-    if text.isalpha():
-        return {"true": 1.0, "false": 0.0}.get(text.lower())
-    try:
-        return float(text)
-    except ValueError:
-        return None
+def _without_row_numbers(frame: Any) -> Any:
+    """Remove the column `index` if it only counts the rows. pandas adds it when it saves some formats."""
+    if "index" in frame and list(frame["index"]) == list(range(len(frame))):
+        return frame.drop(columns="index")
+    return frame
