@@ -90,25 +90,17 @@ def with_changes(data: Data, parts: Parts, seed: int) -> Data:
         raise InputError(
             f"{changes.scenario_key}: the inputs of {data.name!r} are no dense array in memory. Give them as one array"
         )
-    extra_test_sets = _further_test_sets(data, changes, seed)
-    if changes.attack is None:
-        return replace(data, further=extra_test_sets)
-    features, labels = _attacked_records(data, parts, changes, seed)
-    # `data.room` lists a buffer that contains the old features, which a problem may reuse. The new ones have none.
-    return replace(data, features=features, labels=labels, room=[], further=extra_test_sets)
 
-
-def _further_test_sets(data: Data, changes: Changes, seed: int) -> dict[str, Data]:
-    """Return the changed test sets by name. A backdoor attack adds one in which all records have the trigger."""
+    # A backdoor attack adds a test set in which all records have the trigger.
+    attack = changes.attack
     tests = dict(changes.tests)
-    if changes.attack is not None and changes.attack.kind == "backdoor" and data.tests:
-        tests.setdefault("backdoor", replace(changes.attack, share=1.0))
-    return {name: _changed_test_set(data, name, change, changes.base, seed) for name, change in tests.items()}
+    if attack is not None and attack.kind == "backdoor" and data.tests:
+        tests.setdefault("backdoor", replace(attack, share=1.0))
+    test_sets = {name: _changed_test_set(data, name, change, changes.base, seed) for name, change in tests.items()}
+    if attack is None:
+        return replace(data, further=test_sets)
 
-
-def _attacked_records(data: Data, parts: Parts, changes: Changes, seed: int) -> Records:
-    """Return copies of all features and labels, in which the Byzantine nodes have changed their records."""
-    assert changes.attack is not None
+    # The Byzantine nodes change their own records in a copy of the data.
     features = data.features.copy()
     labels = data.labels.copy()
     for node in changes.nodes:
@@ -116,9 +108,10 @@ def _attacked_records(data: Data, parts: Parts, changes: Changes, seed: int) -> 
         rng = generator(seed, f"records of node {node}")
         node_data = select_records(data, indices)
         features[indices], labels[indices] = _change_random_share(
-            data, node_data, changes.attack, changes.base, rng, key="adversary.records", is_test_set=False
+            data, node_data, attack, changes.base, rng, key="adversary.records", is_test_set=False
         )
-    return features, labels
+    # `data.room` lists a buffer that contains the old features, which a problem may reuse. The new ones have none.
+    return replace(data, features=features, labels=labels, room=[], further=test_sets)
 
 
 def _changed_test_set(data: Data, name: str, change: RecordChange, base: Path, seed: int) -> Data:
@@ -131,31 +124,17 @@ def _changed_test_set(data: Data, name: str, change: RecordChange, base: Path, s
     table, records = data.records_for("test", None)
     if not isinstance(table.features, np.ndarray):
         raise InputError(f"{key}: the test inputs are no dense array in memory. Give them as one array")
+
     if change.kind == "backdoor":
-        records = _outside_target_class(table.labels, records, change)
+        if table.labels.ndim == 1:  # Records of the target class cannot show whether the trigger works.
+            records = records[table.labels[records] != change.target]
         if not change.share:  # By default, every test record gets the trigger.
             change = replace(change, share=1.0)
     test_records = select_records(table, records)
     rng = generator(seed, f"test set {name}")
     features, labels = _change_random_share(data, test_records, change, base, rng, key=key, is_test_set=True)
-    return _with_other_records(test_records, features, labels)
-
-
-def _outside_target_class(
-    labels: NDArray[Any], records: NDArray[np.int64], backdoor: RecordChange
-) -> NDArray[np.int64]:
-    """Return the record numbers among `records` that do not have a backdoor's target label already.
-
-    Records with several labels each are all kept.
-    """
-    if labels.ndim != 1:
-        return records
-    return records[labels[records] != backdoor.target]
-
-
-def _with_other_records(data: Data, features: NDArray[Any], labels: NDArray[Any]) -> Data:
-    """Return data with new features and labels, and without the fields that only fit the old ones."""
-    return replace(data, features=features, labels=labels, columns={}, gaps=(), room=[])
+    # The fields `columns`, `gaps` and `room` only fit the old records.
+    return replace(test_records, features=features, labels=labels, columns={}, gaps=(), room=[])
 
 
 def _change_random_share(
@@ -170,40 +149,25 @@ def _change_random_share(
         key: the scenario key that error messages name.
         is_test_set: whether `subset` is a test set. A custom function that gets all of it may change its size.
     """
-    share = _changed_share(change)
+    default_share = 0.5 if change.kind == "backdoor" else 1.0
+    share = change.share or default_share
     count = max(1, round(share * len(subset)))
     chosen = np.sort(rng.permutation(len(subset))[:count])
     old_records = subset.features[chosen], subset.labels[chosen]
-    is_custom_function = ":" in change.kind  # as in `file.py:function`
-    if is_custom_function:
+
+    if ":" in change.kind:  # a custom function, as in `file.py:function`
         function = registry.find(key, change.kind, base)
         is_whole_test_set = is_test_set and share == 1
-        new_records = _apply_custom_change(function, old_records, rng, key, may_resize=is_whole_test_set)
-        _check_classes_are_known(data, old_records, new_records, key)
+        new_records = _apply_custom_change(data, old_records, function, rng, key, may_resize=is_whole_test_set)
         if is_whole_test_set:  # All records were replaced, so there are no unchanged ones to merge them with.
             return new_records
     else:
         new_records = _apply_built_in_change(data, old_records, change, key)
+
     features = subset.features.copy()
     labels = subset.labels.copy()
     features[chosen], labels[chosen] = new_records
     return features, labels
-
-
-def _changed_share(change: RecordChange) -> float:
-    """Return the share of the records to change. By default, it is half for a backdoor, and all otherwise."""
-    if change.share:
-        return change.share
-    return 0.5 if change.kind == "backdoor" else 1.0
-
-
-def _check_classes_are_known(data: Data, old_records: Records, new_records: Records, key: str) -> None:
-    """Raise an error if a custom function returned a label that is neither a class nor one of the old labels."""
-    _, old_labels = old_records
-    _, new_labels = new_records
-    known_classes = (*range(len(data.classes)), *np.unique(old_labels))
-    if data.task != "regression" and not np.isin(new_labels, known_classes).all():
-        raise InputError(f"{key}: the function returns unknown classes. Use 0 to {len(data.classes) - 1}")
 
 
 def _apply_built_in_change(data: Data, records: Records, change: RecordChange, key: str) -> Records:
@@ -213,36 +177,26 @@ def _apply_built_in_change(data: Data, records: Records, change: RecordChange, k
         raise InputError(f"{key}: {change.kind} needs one class for each record. Use a function, as file.py:function")
     if change.kind == "flip_labels":
         return inputs, _flipped_labels(data, labels)
-    return _with_backdoor(data, records, change, key)
+
+    last_class = len(data.classes) - 1
+    if change.target > last_class:
+        raise InputError(f"{key}.target: got {change.target}. Use a class from 0 to {last_class}")
+    trigger_value = data.features.max() if change.value is None else change.value
+    is_trigger = _trigger_mask(change, inputs.shape[1:], key)
+    return np.where(is_trigger, trigger_value, inputs), np.full_like(labels, change.target)
 
 
 def _flipped_labels(data: Data, labels: NDArray[Any]) -> NDArray[np.int64]:
-    """Return the labels with the classes in reverse order: of C classes, c becomes C - 1 - c. Ignored labels stay."""
-    counted_classes = _counted_classes(data)
+    """Return the labels with the classes in reverse order: of C classes, c becomes C - 1 - c."""
+    # The label that the loss ignores may have a class. It is not counted, and stays as it is.
+    counted_classes = np.arange(len(data.classes))
+    if data.label_values is not None:  # The data come from a frame, and class c stands for `label_values[c]`.
+        counted_classes = counted_classes[data.label_values != IGNORED]
+    elif data.has_ignored_class:  # It is the last class.
+        counted_classes = counted_classes[:-1]
     new_class_by_old = np.arange(len(data.classes))
     new_class_by_old[counted_classes] = counted_classes[::-1]
     return new_class_by_old[labels]
-
-
-def _with_backdoor(data: Data, records: Records, backdoor: RecordChange, key: str) -> Records:
-    """Return the records with the trigger in their inputs, and with the target class as their label."""
-    inputs, labels = records
-    last_class = len(data.classes) - 1
-    if backdoor.target > last_class:
-        raise InputError(f"{key}.target: got {backdoor.target}. Use a class from 0 to {last_class}")
-    trigger_value = data.features.max() if backdoor.value is None else backdoor.value
-    is_trigger = _trigger_mask(backdoor, inputs.shape[1:], key)
-    return np.where(is_trigger, trigger_value, inputs), np.full_like(labels, backdoor.target)
-
-
-def _counted_classes(data: Data) -> NDArray[np.int64]:
-    """Return the numbers of the real classes. The label that the loss ignores may have a class, which is left out."""
-    numbers = np.arange(len(data.classes))
-    if data.label_values is not None:  # The data come from a frame, and class c stands for `label_values[c]`.
-        return numbers[data.label_values != IGNORED]
-    if data.has_ignored_class:  # It is the last class.
-        return numbers[:-1]
-    return numbers
 
 
 def _trigger_mask(change: RecordChange, shape: tuple[int, ...], key: str) -> NDArray[np.bool_]:
@@ -260,10 +214,13 @@ def _trigger_mask(change: RecordChange, shape: tuple[int, ...], key: str) -> NDA
     return mask
 
 
-def _apply_custom_change(function: Any, old: Records, rng: np.random.Generator, key: str, may_resize: bool) -> Records:
+def _apply_custom_change(
+    data: Data, old: Records, function: Any, rng: np.random.Generator, key: str, may_resize: bool
+) -> Records:
     """Call the user's `function(inputs, labels, rng)`, and return its inputs and labels in the old data types.
 
-    They must have the old shapes. If `may_resize` is set, the number of records may change.
+    They must have the old shapes, but with `may_resize`, the number of records may change. In a classification, each
+    label must be a class of `data` or one of the old labels.
     """
     old_inputs, old_labels = old
     try:
@@ -273,6 +230,7 @@ def _apply_custom_change(function: Any, old: Records, rng: np.random.Generator, 
             f"{key}: {type(error).__name__}: {error} ({own_line(error)}). The function gets inputs, labels and a "
             "random generator, and returns inputs and labels"
         ) from error
+
     count = len(np.atleast_1d(labels)) if may_resize else len(old_labels)
     expected_shapes = [(count, *array.shape[1:]) for array in old]
     if count == 0 or [inputs.shape, labels.shape] != expected_shapes:
@@ -280,4 +238,10 @@ def _apply_custom_change(function: Any, old: Records, rng: np.random.Generator, 
             f"{key}: the function returns inputs {list(inputs.shape)} and labels {list(labels.shape)}. Return the "
             f"shapes that it gets, {list(old_inputs.shape)} and {list(old_labels.shape)}"
         )
-    return inputs.astype(old_inputs.dtype), labels.astype(old_labels.dtype)
+    inputs = inputs.astype(old_inputs.dtype)
+    labels = labels.astype(old_labels.dtype)
+
+    known_classes = (*range(len(data.classes)), *np.unique(old_labels))
+    if data.task != "regression" and not np.isin(labels, known_classes).all():
+        raise InputError(f"{key}: the function returns unknown classes. Use 0 to {len(data.classes) - 1}")
+    return inputs, labels
