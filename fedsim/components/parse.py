@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import yaml
 
@@ -84,12 +84,8 @@ def read_yaml(
         InputError: there is no such file, it cannot be read, it is too long, not UTF-8, not YAML, or not a mapping.
     """
     text = _read_text(file)
-    lines = KeyLines()
-    max_entries_by_section = most or {}
-    # The exact check parses the text an extra time, which is only fast enough with libyaml, the parser in C.
-    if _may_be_too_long(text, max_entries_by_section) and yaml.__with_libyaml__:
-        _refuse_long(text, str(file), max_entries_by_section)
-    content = _parse_and_record_lines(text, str(file), lines)
+    _refuse_long(text, str(file), most or {})
+    content, lines = _parse(text, str(file))
     if not isinstance(content, dict):
         raise InputError(f"{file}: {otherwise}")
     return content, lines
@@ -102,9 +98,8 @@ def read_written_yaml(file: Path) -> dict[str, Any]:
         InputError: as `read_yaml`.
     """
     text = _read_text(file)
-    is_too_short_for_deep_nesting = len(text) < 4000  # Deep nesting would crash the quick parser in C.
-    may_have_aliases = "*" in text  # Aliases need the checks of `read_yaml`.
-    if is_too_short_for_deep_nesting and not may_have_aliases:
+    # A long text may be nested deeply enough to crash the parser in C, and aliases need the checks of `read_yaml`.
+    if len(text) < 4000 and "*" not in text:
         with suppress(Exception):  # `read_yaml` below reports any error with a better message.
             loaded = yaml.load(text, _QuickLoader)
             if isinstance(loaded, dict):
@@ -113,12 +108,24 @@ def read_written_yaml(file: Path) -> dict[str, Any]:
     return content
 
 
-def _may_be_too_long(text: str, max_entries_by_section: Mapping[str, int]) -> bool:
-    """Return whether a YAML text may exceed a limit of `_refuse_long`. This estimate is much faster than parsing."""
-    # Each of these marks starts at most one value.
-    estimated_values = sum(text.count(mark) for mark in ",:[{\n")
-    lowest_limit = min([MAX_VALUES_PER_FILE, *max_entries_by_section.values()])
-    return estimated_values > lowest_limit
+def read_value(text: str) -> Any:
+    """Return the value of one YAML scalar or flow collection, as on the command line (`0.1`, `[1, 2]`, `null`)."""
+    name_in_errors = repr(text) if len(text) < MAX_DIGITS else f"{text[:MAX_DIGITS]}..."
+    value, _ = _parse(text, name_in_errors)
+    return value
+
+
+def _read_text(file: Path) -> str:
+    """Return the text of a file, or raise an InputError if it cannot be read."""
+    try:
+        if not file.exists():
+            raise InputError(f"{file}: there is no such file. Give the path of a scenario (.yaml)")
+        if file.is_dir():
+            raise InputError(f"{file}: this is a folder. Give the path of a scenario (.yaml)")
+        content = file.read_bytes()
+    except OSError as error:
+        raise InputError(f"{file}: cannot be read: {error.strerror}") from None
+    return decoded(content, str(file)).replace("\xa0", " ")  # as in text copied from a web page
 
 
 def _refuse_long(text: str, name: str, max_entries_by_section: Mapping[str, int]) -> None:
@@ -127,55 +134,40 @@ def _refuse_long(text: str, name: str, max_entries_by_section: Mapping[str, int]
     Entries are the direct children of one top-level section. Values are all keys and values in the file, at any depth.
     The parser in C reads a million values in a few seconds. Making Python objects of them takes a minute.
     """
+    # The check parses the text an extra time. It is skipped without the parser in C, and for texts that are clearly
+    # short: each of these marks starts at most one value.
+    estimated_values = sum(text.count(mark) for mark in ",:[{\n")
+    lowest_limit = min([MAX_VALUES_PER_FILE, *max_entries_by_section.values()])
+    if estimated_values <= lowest_limit or not yaml.__with_libyaml__:
+        return
+
+    section = ""
+    n_children = 0
+    children_per_entry = 1
+    follows_name = False
     with suppress(yaml.YAMLError):  # It is reported with better words when the file is read.
-        for n_values, (event, section, n_entries) in enumerate(_values_in(text), 1):
+        for n_values, (event, depth) in enumerate(_nodes_in(text), 1):
+            # In `seeds: [0, 1]`, the section's name and its list have depth 1. The numbers are children, at depth 2.
+            is_name = depth == 1 and not follows_name
+            follows_name = is_name
+            if is_name:
+                section = event.value if isinstance(event, yaml.ScalarEvent) else ""
+                n_children = 0
+            elif depth == 1:
+                # An entry of a mapping is a key and a value. An entry of a list is a single node.
+                children_per_entry = 2 if isinstance(event, yaml.MappingStartEvent) else 1
+            elif depth == 2:
+                n_children += 1
+
+            line = event.start_mark.line + 1
             limit = max_entries_by_section.get(section, MAX_VALUES_PER_FILE)
-            if n_entries > limit:
-                line = event.start_mark.line + 1
+            if n_children > limit * children_per_entry:
                 raise InputError(f"{name}:{line}: {section}: more than {limit:,} entries. Use several scenarios")
             if n_values > MAX_VALUES_PER_FILE:
-                line = event.start_mark.line + 1
                 raise InputError(
                     f"{name}:{line}: {section}: more than {MAX_VALUES_PER_FILE:,} values in this file. "
                     "Put long lists into other files (.npy, .csv)"
                 )
-
-
-def _values_in(text: str) -> Iterator[tuple[Any, str, float]]:
-    """Yield for each node of a YAML text: its parser event, its top-level section, and the section's entries so far.
-
-    Every key and every value is a node. The section `sweep: {a: 1, b: 3}` has four child nodes, which are two entries.
-    """
-    section = ""
-    n_children = 0
-    children_per_entry = 1
-    for event, role in _nodes_with_roles(text):
-        if role == "name":
-            section = event.value if isinstance(event, yaml.ScalarEvent) else ""
-            n_children = 0
-        elif role == "body":
-            # An entry of a mapping is a key and a value. An entry of a list is a single node.
-            children_per_entry = 2 if isinstance(event, yaml.MappingStartEvent) else 1
-        elif role == "child":
-            n_children += 1
-        yield event, section, n_children / children_per_entry
-
-
-def _nodes_with_roles(text: str) -> Iterator[tuple[Any, Literal["name", "body", "child", "other"]]]:
-    """Yield the parser event of each node of a YAML text, with the node's role in its top-level section.
-
-    In `seeds: [0, 1]`, the key `seeds` is the name, the list is the body, and each number is a child.
-    """
-    previous_role = "other"
-    for event, depth in _nodes_in(text):
-        if depth == 1:  # At the top level, each name is followed by its body.
-            role = "body" if previous_role == "name" else "name"
-        elif depth == 2:
-            role = "child"
-        else:
-            role = "other"
-        yield event, role
-        previous_role = role
 
 
 def _nodes_in(text: str) -> Iterator[tuple[Any, int]]:
@@ -190,19 +182,23 @@ def _nodes_in(text: str) -> Iterator[tuple[Any, int]]:
             depth -= 1
 
 
-def read_value(text: str) -> Any:
-    """Return the value of one YAML scalar or flow collection, as on the command line (`0.1`, `[1, 2]`, `null`)."""
-    name_in_errors = repr(text) if len(text) < MAX_DIGITS else f"{text[:MAX_DIGITS]}..."
-    return _parse_and_record_lines(text, name_in_errors, KeyLines())
-
-
-def _parse_and_record_lines(text: str, name: str, lines: KeyLines) -> Any:
-    """Return the value of a YAML text, and enter the line of every key in `lines`.
+def _parse(text: str, name: str) -> tuple[Any, KeyLines]:
+    """Return the value of a YAML text, or None if it is empty, and the lines of its keys.
 
     Any parsing error becomes an InputError that begins with `name`.
     """
+    lines = KeyLines()
     try:
-        return _construct(text, name, lines)
+        loader = _Loader(text)
+        try:
+            root = loader.get_single_node()
+            if root is None:
+                return None, lines
+            # This also rejects a tree with too many values, before Python objects are made of them.
+            _record_lines(root, path=(), lines=lines, file_name=name, enclosing_ids=())
+            return loader.construct_document(root), lines
+        finally:
+            loader.dispose()
     except InputError:
         raise
     except yaml.YAMLError as error:
@@ -215,31 +211,43 @@ def _parse_and_record_lines(text: str, name: str, lines: KeyLines) -> Any:
         raise InputError(f"{name}: not readable as YAML: {error}") from None
 
 
-def _construct(text: str, name: str, lines: KeyLines) -> Any:
-    """Return the value of a YAML text, or None if it is empty. Also enter the line number of every key in `lines`."""
-    loader = _Loader(text)
-    try:
-        root = loader.get_single_node()  # the syntax tree of the text
-        if root is None:
-            return None
-        # This also raises an InputError if the tree has too many values, before Python objects are made of them.
-        _record_lines(root, path=(), lines=lines, file_name=name, enclosing_ids=())
-        return loader.construct_document(root)
-    finally:
-        loader.dispose()
+def _record_lines(
+    node: yaml.Node, path: tuple[str, ...], lines: KeyLines, file_name: str, enclosing_ids: tuple[int, ...]
+) -> None:
+    """Enter the line of every key below a YAML node in `lines`, and count the values.
 
+    `path` has the keys that lead to the node, and `enclosing_ids` the ids of the nodes around it.
 
-def _read_text(file: Path) -> str:
-    """Return the text of a file, or raise an InputError if it cannot be read."""
-    try:
-        if not file.exists():
-            raise InputError(f"{file}: there is no such file. Give the path of a scenario (.yaml)")
-        if file.is_dir():
-            raise InputError(f"{file}: this is a folder. Give the path of a scenario (.yaml)")
-        content = file.read_bytes()
-    except OSError as error:
-        raise InputError(f"{file}: cannot be read: {error.strerror}") from None
-    return decoded(content, str(file)).replace("\xa0", " ")  # as in text copied from a web page
+    Raises:
+        InputError: an alias contains itself, or the file has too many values.
+    """
+    if id(node) in enclosing_ids:
+        # PyYAML does not store the name of a node's anchor, such as "x" in `&x {b: 1}`.
+        start = node.start_mark
+        anchor = re.findall(r"&([-\w]+)", str(start.buffer)[start.pointer :])[0]
+        raise InputError(f"{file_name}:{start.line + 1}: {'.'.join(path)} contains itself. Remove the alias *{anchor}")
+
+    # The values of an alias count at every use, so that exponential growth is detected.
+    lines.n_values += 1
+    if lines.n_values > MAX_VALUES_PER_FILE:
+        line_of_section = lines.nearest(path[:1]) or 1
+        raise InputError(
+            f"{file_name}:{line_of_section}: {path[0]}: more than {MAX_VALUES_PER_FILE:,} values in this file. "
+            "Check for nested anchors"
+        )
+
+    if isinstance(node, yaml.MappingNode):
+        for key, value in node.value:
+            key_path = (*path, str(key.value))
+            line = key.start_mark.line + 1
+            if key_path in lines.line_by_path:
+                lines.repeated_keys.append((key_path, line))
+            else:
+                lines.line_by_path[key_path] = line
+            _record_lines(value, key_path, lines, file_name, (*enclosing_ids, id(node)))
+    elif isinstance(node, yaml.SequenceNode):
+        for index, value in enumerate(node.value):
+            _record_lines(value, (*path, str(index)), lines, file_name, (*enclosing_ids, id(node)))
 
 
 def _line_of_error(error: yaml.YAMLError, text: str) -> int:
@@ -264,55 +272,3 @@ def _error_message(error: yaml.YAMLError) -> str:
     if r"'\t'" in message:
         return f"{message}. Indent with spaces, not with tabs"
     return message
-
-
-def _record_lines(
-    node: yaml.Node, path: tuple[str, ...], lines: KeyLines, file_name: str, enclosing_ids: tuple[int, ...]
-) -> None:
-    """Enter the line of every key below a YAML node in `lines`, and count the values.
-
-    `path` has the keys that lead to the node, and `enclosing_ids` the ids of the nodes around it.
-
-    Raises:
-        InputError: an alias contains itself, or the file has too many values.
-    """
-    if id(node) in enclosing_ids:
-        place = f"{file_name}:{node.start_mark.line + 1}"
-        raise InputError(f"{place}: {'.'.join(path)} contains itself. Remove the alias *{_anchor_name(node)}")
-    _count_value(path, lines, file_name)
-    if isinstance(node, yaml.MappingNode):
-        for key, value in node.value:
-            key_path = (*path, str(key.value))
-            _record_key(key_path, key.start_mark.line + 1, lines)
-            _record_lines(value, key_path, lines, file_name, (*enclosing_ids, id(node)))
-    elif isinstance(node, yaml.SequenceNode):
-        for index, value in enumerate(node.value):
-            _record_lines(value, (*path, str(index)), lines, file_name, (*enclosing_ids, id(node)))
-
-
-def _anchor_name(node: yaml.Node) -> str:
-    """Return the name of a node's anchor, such as "x" for `&x {b: 1}`. PyYAML does not store it in the node."""
-    text_from_node_on = str(node.start_mark.buffer)[node.start_mark.pointer :]
-    return re.findall(r"&([-\w]+)", text_from_node_on)[0]
-
-
-def _count_value(path: tuple[str, ...], lines: KeyLines, file_name: str) -> None:
-    """Count the value at `path` in `lines`, and raise an InputError if the file has too many.
-
-    The values of an alias count at every use, so that exponential growth is detected.
-    """
-    lines.n_values += 1
-    if lines.n_values > MAX_VALUES_PER_FILE:
-        line_of_section = lines.nearest(path[:1]) or 1
-        raise InputError(
-            f"{file_name}:{line_of_section}: {path[0]}: more than {MAX_VALUES_PER_FILE:,} values in this file. "
-            "Check for nested anchors"
-        )
-
-
-def _record_key(path: tuple[str, ...], line: int, lines: KeyLines) -> None:
-    """Enter the line of a key in `lines`. If the key has occurred before, enter it as a repeated key."""
-    if path in lines.line_by_path:
-        lines.repeated_keys.append((path, line))
-    else:
-        lines.line_by_path[path] = line

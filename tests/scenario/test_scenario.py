@@ -380,7 +380,7 @@ def test_studies_beyond_the_limits_are_refused_before_they_are_built(tmp_path, m
 def test_the_values_of_a_file_are_counted_before_they_become_objects(tmp_path, monkeypatch):
     """With a limit of 1,000 values, a longer list is an error that names its section and line."""
     monkeypatch.setattr("fedsim.components.parse.MAX_VALUES_PER_FILE", 1000)
-    monkeypatch.setattr("fedsim.components.parse._construct", None)
+    monkeypatch.setattr("fedsim.components.parse._Loader", None)
     text = "start: {value: [" + "1," * 1000 + "]}"
     assert "s.yaml:8: start: more than 1,000 values in this file" in mistakes(tmp_path, GOOD + text)
 
