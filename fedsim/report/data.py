@@ -15,6 +15,7 @@ from fedsim.columns import CLOCKS, COSTS, MAIN, column_of
 from fedsim.report.parts import setting_text
 from fedsim.report.sweeps import cell_runs, label_of, method_of
 from fedsim.results.answer import Answer
+from fedsim.results.comparison.caveats import without_edge_mark
 from fedsim.results.comparison.choices import variants_of_user
 from fedsim.results.comparison.curves import (
     Quartiles,
@@ -25,7 +26,6 @@ from fedsim.results.comparison.curves import (
     has_log_axis,
     is_maximised,
     observed,
-    without_edge_mark,
 )
 from fedsim.results.comparison.question import Question
 from fedsim.results.comparison.tables import texts

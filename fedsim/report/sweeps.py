@@ -6,7 +6,8 @@ from typing import Any
 
 from fedsim.columns import column_of
 from fedsim.report.parts import Table, setting_text, text_of
-from fedsim.results.comparison.curves import EDGE_MARK, edge_notes, outcome_summary, tie_note
+from fedsim.results.comparison.caveats import EDGE_MARK, edge_notes, tie_note
+from fedsim.results.comparison.curves import outcome_summary
 from fedsim.results.comparison.question import Question
 from fedsim.results.result import Result, StudyResult, Subset
 

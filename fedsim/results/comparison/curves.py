@@ -6,20 +6,18 @@ import math
 import operator
 from collections.abc import Iterable, Sequence
 from statistics import median_low
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.columns import column_of, recorded_as
 from fedsim.errors import InputError, did_you_mean
-from fedsim.scenario.grid import UNSETTLED_CAVEAT
 from fedsim.scenario.selection import higher_is_better
 
 if TYPE_CHECKING:
     from fedsim.results.result import Result, StudyResult
 
-EDGE_MARK = "\N{DAGGER}"
 CONDITIONING_FACTOR = 1e4  # factor by which an ill-conditioned problem may amplify rounding errors
 SUM_ROUNDING_FACTOR = 100  # by which the rounding error of a sum over all records may exceed that of one operation
 EPSILON = float(np.finfo(float).eps)
@@ -82,6 +80,36 @@ def outcome_summary(runs: Sequence[Result]) -> str:
     return ", ".join(f"{states.count(state)} {state}" for state in dict.fromkeys(states))
 
 
+def broke_off(run: Result) -> bool:
+    """Return whether a run diverged, failed or was killed, so that its last values must not be extrapolated."""
+    if run.status in ("failed", "killed"):
+        return True
+    # A run with the status "finished" may still count as diverged, for example if its nodes' models have drifted apart.
+    # Only `outcome` shows this.
+    return run.outcome == "diverged"
+
+
+def refuse_missing(command: str, runs: Sequence[Result], column: str) -> None:
+    """Raise an error if one of the runs did not record this column."""
+    for run in runs:
+        if not run.has(column):
+            names = run.columns
+            hint = did_you_mean(str(column), names)
+            if column in PER_EXPERT_METRICS:
+                hint = f" (to record it, add '{column}.*' to record.metrics)"
+            raise InputError(f"{command}: {run.folder} did not record {column!r}{hint}. It has {', '.join(names)}")
+
+
+def has_log_axis(runs: Sequence[Result], metric: str) -> bool:
+    """Return whether a metric is drawn on a logarithmic axis.
+
+    It is if lower values are better, and each run has a positive value and no negative one.
+    """
+    if is_maximised(runs, metric):
+        return False
+    return all((run.column(metric) > 0).any() and not (run.column(metric) < 0).any() for run in runs)
+
+
 def band(runs: Sequence[Result], metric: str, cost: str, logarithmic: bool) -> tuple[NDArray[np.float64], ...] | None:
     """Return the curve of a metric over several runs as four arrays: `(costs, lower, median, upper)`.
 
@@ -91,55 +119,35 @@ def band(runs: Sequence[Result], metric: str, cost: str, logarithmic: bool) -> t
     runs = [run for run in runs if len(known_values(run, metric))]
     if not runs:
         return None
-    costs_and_curves = [_drawable_curve(run, metric, cost, logarithmic) for run in runs]
-    costs_by_run = [costs for costs, _ in costs_and_curves]
-    curves = [curve for _, curve in costs_and_curves]
+
+    # Only finite values can be drawn, and on a logarithmic axis only positive ones.
+    lowest = 1 / MAX_DRAWN_VALUE if logarithmic else -MAX_DRAWN_VALUE
+    costs_by_run = []
+    curves = []
+    for run in runs:
+        values = run.column(metric)
+        has_value = ~np.isnan(values)
+        costs_by_run.append(run.column(cost)[has_value])
+        curves.append(np.clip(values[has_value], lowest, MAX_DRAWN_VALUE))
     if len(runs) == 1:
         return costs_by_run[0], curves[0], curves[0], curves[0]
-    if not logarithmic:
-        grid, quantiles = _quantile_curves(runs, metric, costs_by_run, curves)
-        return grid, *quantiles
-    grid, log_quantiles = _quantile_curves(runs, metric, costs_by_run, [np.log(curve) for curve in curves])
-    return grid, *np.exp(log_quantiles)
+    if logarithmic:
+        curves = [np.log(curve) for curve in curves]
 
-
-def _quantile_curves(
-    runs: Sequence[Result],
-    metric: str,
-    costs_by_run: Sequence[NDArray[np.float64]],
-    curves: Sequence[NDArray[np.float64]],
-) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-    """Return common costs `[points]` for the runs' curves, and the lower, median and upper curve `[3, points]`."""
+    # If the runs were observed at different costs, the grid has all of them, as far as the median is known.
     grid = costs_by_run[0]
-    # Runs that were observed at different costs need a common grid.
     if not all(np.array_equal(grid, costs) for costs in costs_by_run):
-        grid = _common_grid(runs, metric, costs_by_run)
+        begin = max(costs[0] for costs in costs_by_run)
+        end = _common_end(runs, metric, [costs[-1] for costs in costs_by_run])
+        grid = np.unique(np.concatenate(costs_by_run))
+        grid = grid[(grid >= begin) & (grid <= end)]
         curves = [_resampled(metric, costs, curve, grid) for costs, curve in zip(costs_by_run, curves, strict=True)]
+
     levels = [0.25, 0.5, 0.75] if len(runs) > 2 else [0.0, 0.5, 1.0]
-    return grid, np.quantile(curves, levels, axis=0)
-
-
-def _drawable_curve(
-    run: Result, metric: str, cost: str, logarithmic: bool
-) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-    """Return the costs and the values of the observations that have the metric.
-
-    The values are clipped to a range that can be drawn: finite, and positive on a logarithmic axis.
-    """
-    values = run.column(metric)
-    has_value = ~np.isnan(values)
-    lowest = 1 / MAX_DRAWN_VALUE if logarithmic else -MAX_DRAWN_VALUE
-    return run.column(cost)[has_value], np.clip(values[has_value], lowest, MAX_DRAWN_VALUE)
-
-
-def _common_grid(
-    runs: Sequence[Result], metric: str, costs_by_run: Sequence[NDArray[np.float64]]
-) -> NDArray[np.float64]:
-    """Return the costs at which any run was observed, within the range in which the median of the runs is known."""
-    begin = max(costs[0] for costs in costs_by_run)
-    end = _common_end(runs, metric, [costs[-1] for costs in costs_by_run])
-    grid = np.unique(np.concatenate(costs_by_run))
-    return grid[(grid >= begin) & (grid <= end)]
+    quantiles = np.quantile(curves, levels, axis=0)
+    if logarithmic:
+        quantiles = np.exp(quantiles)
+    return grid, *quantiles
 
 
 def _resampled(
@@ -161,16 +169,13 @@ def _common_end(runs: Sequence[Result], metric: str, last_costs: Sequence[float]
     2. Half of all runs have ended. Until then, runs that stopped at the goal do no harm: they are among the better half
        of the runs, and the median does not depend on their exact values.
     """
-    ends_without_goal = [
-        cost for run, cost in zip(runs, last_costs, strict=True) if not _stopped_at_goal_of(metric, run)
-    ]
+    ends_without_goal = []
+    for run, cost in zip(runs, last_costs, strict=True):
+        has_stopped_at_goal = str(run.facts.get("stopped_by")).startswith((f"{metric} <= ", f"{metric} >= "))
+        if not has_stopped_at_goal:
+            ends_without_goal.append(cost)
     cost_when_half_have_ended = median_low(last_costs)
     return min([cost_when_half_have_ended, *ends_without_goal])
-
-
-def _stopped_at_goal_of(metric: str, run: Result) -> bool:
-    """Return whether a run has ended because this metric reached the value in the scenario's section `stop`."""
-    return str(run.facts.get("stopped_by")).startswith((f"{metric} <= ", f"{metric} >= "))
 
 
 def reached_condition(run: Result) -> tuple[str, str, str] | None:
@@ -266,119 +271,12 @@ def rounding_level(run: Result, metric: str) -> float:
     return float(level)
 
 
-def broke_off(run: Result) -> bool:
-    """Return whether a run diverged, failed or was killed, so that its last values must not be extrapolated."""
-    if run.status in ("failed", "killed"):
-        return True
-    # A run with the status "finished" may still count as diverged, for example if its nodes' models have drifted apart.
-    # Only `outcome` shows this.
-    return run.outcome == "diverged"
-
-
 def last_trained_row(run: Result, cost: str, amount: float) -> int | None:
     """Return the row of the last observation up to this cost, or None if only the start was observed by then."""
-    is_after_start = _progress(run) > 0
-    rows = np.flatnonzero(is_after_start & (run.column(cost) <= amount))
+    clock = next(filter(run.has, ("round", "time")), None)
+    progress = run.column(clock) if clock else np.arange(run.observations)
+    rows = np.flatnonzero((progress > 0) & (run.column(cost) <= amount))
     return int(rows[-1]) if len(rows) else None
-
-
-def _progress(run: Result) -> NDArray[Any]:
-    """Return the round of each observation. A run without rounds gives its time, or else the index of the row."""
-    for clock in ("round", "time"):
-        if run.has(clock):
-            return run.column(clock)
-    return np.arange(run.observations)
-
-
-def grid_edges_by_variant(result: Result | StudyResult) -> dict[str, list[str]]:
-    """Return the tuned variants whose selected cell is at an edge of the grid, with a description of the edges.
-
-    A search that had not settled counts too. Its list then contains the text `UNSETTLED_CAVEAT`.
-    """
-    choices: list[dict[str, Any]] = result.facts.get("select", {}).get("choices", [])
-    return {choice["variant"]: choice["edges"] for choice in choices if choice["edges"]}
-
-
-def without_edge_mark(name: str) -> str:
-    """Return a variant's name without the dagger that refers to a footnote on its tuning."""
-    return name.removesuffix(EDGE_MARK)
-
-
-def edge_notes(result: Result | StudyResult) -> list[str]:
-    """Return footnotes on the tuned variants whose best parameters may lie outside those that were tried.
-
-    A method gets a note if a selected value is at an end of the tried range. One further note lists all methods whose
-    search had not settled when it ended.
-    """
-    # A search with `trials` samples from a range. Any other tuning tries all values of a grid.
-    space = "range" if result.facts.get("select", {}).get("trials") else "grid"
-    notes = []
-    unsettled = []
-    for doubt, panel_titles in _panels_by_doubt(result).items():
-        label = f"{doubt.method} ({'; '.join(panel_titles)})" if any(panel_titles) else doubt.method
-        if doubt.is_unsettled:
-            unsettled.append(label)
-        if doubt.edges:
-            notes.append(f"{EDGE_MARK} {label}: {', '.join(doubt.edges)} of its {space}; the best may lie beyond")
-    if unsettled:
-        notes.append(
-            f"{EDGE_MARK} {', '.join(unsettled)}: {UNSETTLED_CAVEAT}; more select.trials may find a better cell"
-        )
-    return notes
-
-
-class _TuningDoubt(NamedTuple):
-    """The reasons why a method may have better parameters than those that its tuning has selected.
-
-    Attributes:
-        method: the name of the method.
-        edges: a text for each parameter whose selected value is at an end of those tried.
-        is_unsettled: whether a search had not settled when it ended.
-    """
-
-    method: str
-    edges: tuple[str, ...]
-    is_unsettled: bool
-
-
-def _panels_by_doubt(result: Result | StudyResult) -> dict[_TuningDoubt, list[str]]:
-    """Return for each doubt about a tuning the titles of the panels that it concerns, such as `n = 8`.
-
-    In a study without panels, the only title is empty.
-    """
-    run_by_variant = {run.variant: run for run in result.runs}
-    panel_titles: dict[_TuningDoubt, list[str]] = {}
-    for variant, reasons in grid_edges_by_variant(result).items():
-        method, panel_title = _method_and_panel_title(variant, run_by_variant.get(variant))
-        # Each reason describes an edge of the grid, except for the fixed text that marks an unsettled search.
-        edges = tuple(reason for reason in reasons if reason != UNSETTLED_CAVEAT)
-        doubt = _TuningDoubt(method, edges, is_unsettled=UNSETTLED_CAVEAT in reasons)
-        panel_titles.setdefault(doubt, []).append(panel_title)
-    return panel_titles
-
-
-def _method_and_panel_title(variant: str, run: Result | None) -> tuple[str, str]:
-    """Return the method of a variant and the title of its panel, such as `("EXTRA", "n = 8")`, from one of its runs.
-
-    Without a run, or in a study without panels, the method is the variant itself, and the title is empty.
-    """
-    reported_as = None if run is None else run.facts.get("reported_as")
-    if not reported_as:
-        return variant, ""
-    return reported_as["method"], reported_as["value"]
-
-
-def tie_note(choice: dict[str, Any]) -> str:
-    """Return a note on the parameters that were as good as those that a tuning selected, or an empty text.
-
-    An example is `SGD: step=0.1; step=0.2 gave the same value; mean over seeds decided`.
-    """
-    tied_parameters = choice.get("ties", ())
-    tie_texts = [", ".join(f"{key}={value}" for key, value in parameters.items()) for parameters in tied_parameters]
-    if not tie_texts:
-        return ""
-    tie_breaker = choice["decided"]
-    return f"{choice['variant']}: {'; '.join(tie_texts)} gave the same value; {tie_breaker} decided"
 
 
 def default_goal(runs: list[Result], metric: str) -> float | None:
@@ -394,31 +292,23 @@ def default_goal(runs: list[Result], metric: str) -> float | None:
         return None
     starts = [values[0] for values in improving]
     ends = [values[-1] for values in improving]
+
+    # A score is rounded to whole percent. It is no goal if a run already starts there.
     if is_score:
-        return _score_goal(best_start=max(starts), worst_end=min(ends))
-    return _error_goal(runs, metric, best_start=min(starts), worst_end=max(ends))
+        goal = float(np.floor(100 * min(ends)) / 100)
+        return goal if goal > max(starts) else None
 
-
-def _score_goal(best_start: float, worst_end: float) -> float | None:
-    """Return the worst final score, rounded down to whole percent, or None if a run already starts there or higher."""
-    goal = float(np.floor(100 * worst_end) / 100)
-    return goal if goal > best_start else None
-
-
-def _error_goal(runs: list[Result], metric: str, best_start: float, worst_end: float) -> float | None:
-    """Return a goal for a minimised metric, at or above `worst_end`. Return None unless that is positive and finite.
-
-    `worst_end` is the largest final value of the improving runs, and `best_start` their smallest initial value. With
-    `worst_end = 0.0342`, the goal is 0.1, or 0.035 if some run already starts at or below 0.1.
-    """
+    # An error is rounded to a power of ten, as from 0.0342 to 0.1. It must not be within the floating-point noise.
+    worst_end = max(ends)
     if not 0 < worst_end < np.inf:
         return None
-    # Below these levels, the metric only shows floating-point noise, so the power of ten must not be smaller.
     noise_levels = [rounding_level(run, metric) for run in observed(runs)]
     next_power_of_ten = 10.0 ** np.ceil(np.log10(max(worst_end, *noise_levels)))
-    if next_power_of_ten < best_start:
+    if next_power_of_ten < min(starts):
         return float(next_power_of_ten)
-    # This fallback is not checked: it may be within the noise, and some run may reach it from its start.
+
+    # Some run already starts there, so 0.0342 becomes 0.035. This fallback is not checked: it may be within the noise,
+    # and some run may reach it from its start.
     return _up_to_two_digits(worst_end)
 
 
@@ -427,24 +317,3 @@ def _up_to_two_digits(value: float) -> float:
     unit_of_second_digit = 10.0 ** (np.floor(np.log10(value)) - 1)
     rounded = np.ceil(value / unit_of_second_digit) * unit_of_second_digit
     return float(f"{rounded:.1e}")  # removes the floating-point error of the product
-
-
-def refuse_missing(command: str, runs: Sequence[Result], column: str) -> None:
-    """Raise an error if one of the runs did not record this column."""
-    for run in runs:
-        if not run.has(column):
-            names = run.columns
-            hint = did_you_mean(str(column), names)
-            if column in PER_EXPERT_METRICS:
-                hint = f" (to record it, add '{column}.*' to record.metrics)"
-            raise InputError(f"{command}: {run.folder} did not record {column!r}{hint}. It has {', '.join(names)}")
-
-
-def has_log_axis(runs: Sequence[Result], metric: str) -> bool:
-    """Return whether a metric is drawn on a logarithmic axis.
-
-    It is if lower values are better, and each run has a positive value and no negative one.
-    """
-    if is_maximised(runs, metric):
-        return False
-    return all((run.column(metric) > 0).any() and not (run.column(metric) < 0).any() for run in runs)

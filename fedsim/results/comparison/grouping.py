@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.errors import InputError, did_you_mean
-from fedsim.results.comparison.curves import EDGE_MARK, grid_edges_by_variant, variants
+from fedsim.results.comparison.caveats import EDGE_MARK, grid_edges_by_variant
+from fedsim.results.comparison.curves import variants
 from fedsim.scenario.grid import distinguishing_titles, value_as_text
 
 if TYPE_CHECKING:

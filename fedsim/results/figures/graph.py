@@ -12,7 +12,7 @@ import numpy as np
 
 from fedsim.errors import InputError, did_you_mean
 from fedsim.files import writing
-from fedsim.results.comparison.curves import without_edge_mark
+from fedsim.results.comparison.caveats import without_edge_mark
 from fedsim.results.comparison.grouping import ungrouped
 from fedsim.results.figures.figure import FORMATS, Drawing, Width, as_label, inches_of, panels, save
 from fedsim.results.frames import Frames, read_frames
