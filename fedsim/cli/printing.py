@@ -122,8 +122,8 @@ def _note_lines(result: Any, further: Iterable[str]) -> list[str]:
     """Return the notes of a result that this command has not printed yet, and then its privacy guarantee."""
     from fedsim.privacy.statement import statement
     from fedsim.results.compare import identical_seed_notes
-    from fedsim.results.comparison.choices import notes_of, overlap_notes
     from fedsim.results.comparison.curves import variants
+    from fedsim.results.comparison.notes import notes_of, overlap_notes
     from fedsim.results.versions import notes_on_versions
     from fedsim.study.plan import ANNOUNCED
 

@@ -22,9 +22,9 @@ from fedsim.report.data import page_data
 from fedsim.report.parts import Table
 from fedsim.report.runs import all_finished, subject
 from fedsim.results.answer import Answer, answer
-from fedsim.results.comparison.choices import notes_of, overlap_notes
 from fedsim.results.comparison.curves import final_quartiles, outcome_summary
 from fedsim.results.comparison.grouping import RunsByVariant
+from fedsim.results.comparison.notes import notes_of, overlap_notes
 from fedsim.results.comparison.question import Question
 from fedsim.results.comparison.tables import spread_text, texts
 from fedsim.results.folder import write_whole

@@ -11,7 +11,7 @@ from fedsim.cli.terminal import print_last
 from fedsim.report import runs, sources, sweeps
 from fedsim.report.page import _headlines
 from fedsim.results import clients
-from fedsim.results.comparison.choices import privacy_notes
+from fedsim.results.comparison.notes import privacy_notes
 from fedsim.results.comparison.tables import swept_values_text
 from fedsim.study.check import _guarantee_lines
 

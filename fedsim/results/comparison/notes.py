@@ -1,0 +1,108 @@
+"""Notes below a comparison: the warnings of its runs, and the ways in which its tuning may mislead."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import isfinite, isnan
+
+import numpy as np
+
+from fedsim.columns import rounded_up
+from fedsim.errors import few
+from fedsim.results.comparison.choices import stated_question
+from fedsim.results.comparison.curves import variants
+from fedsim.results.comparison.question import Question
+from fedsim.results.result import ENDED_STATUSES, Result, StudyResult
+from fedsim.scenario.selection import overlap_note
+
+DEGRADATION_FACTOR = 2  # factor between the tuned and the reported value from which a tuning has not carried over
+
+
+def notes_of(result: Result | StudyResult) -> list[str]:
+    """Return the warnings of a study and the notes of its runs, each once."""
+    return [*dict.fromkeys(note for part in (result, *result.runs) for note in part.facts.get("notes", ()))]
+
+
+def privacy_notes(result: Result | StudyResult) -> list[str]:
+    """Return a note if private runs were tuned."""
+    if "select" not in result.facts or not any(run.facts.get("privacy") for run in result.runs):
+        return []
+    note = "The tuning has spent privacy, too, which the epsilon of a single run does not cover."
+    total = result.facts.get("privacy")
+    if total and "runs" in total:
+        pair = f"({rounded_up(total['epsilon_of_private_runs']):g}, {total['delta']:g})-DP"
+        note += f" All {total['runs']} private runs together are {pair}."
+    return [note]
+
+
+def overlap_notes(result: Result | StudyResult) -> list[str]:
+    """Return a note if the tuning of a study has seen the test records that the study reports.
+
+    This can happen in two ways, which `overlap_note` checks. The tuned metric may itself use the test records. Or the
+    tuning may have another data seed, and so hold out other records than the reported runs.
+    """
+    runs = [run for run in result.runs if run.facts.get("problem")]
+    tuned_metric = (result.facts.get("select") or {}).get("metric")
+    if not (tuned_metric and runs):
+        return []
+    reported_run = runs[0]
+    # All variants have the same seeds, so one run of the tuning is enough to tell.
+    tuning_runs = result.tuning.runs if result.tuning else ()
+    reported_seed = reported_run.settings.get("data_seed")
+    n_data_seeds = 2 if tuning_runs and tuning_runs[0].settings.get("data_seed") != reported_seed else 1
+    note = overlap_note(tuned_metric, reported_run.facts["problem"], n_data_seeds)
+    return [note] if note else []
+
+
+def transfer_notes(result: Result | StudyResult) -> list[str]:
+    """Return a note on the variants whose tuned parameters do much worse on the reported seeds than in the tuning."""
+    question = stated_question([result])
+    select = result.facts.get("select", {})
+    if not question or not select.get("choices"):
+        return []
+    if any(run.status not in ENDED_STATUSES for run in result.runs):
+        return []
+
+    # A score is the median of the compared metric or cost over the seeds. Only variants with a finite score in the
+    # tuning count, and only if they have reached the target there.
+    runs_by_variant = variants(result)
+    tuning_scores: dict[str, float] = {}
+    reported_scores: dict[str, float] = {}
+    for choice in select["choices"]:
+        if question.target is not None:
+            # Parameters that reach the target are judged by a cost, as in "bytes to loss = 0.1". If none reach it, the
+            # metric itself is the judge, or the entry is missing.
+            has_missed_target = "judged" not in choice or choice["judged"] == select["metric"]
+            if has_missed_target:
+                continue
+        name, score = choice["variant"], choice["value"]
+        if score is not None and isfinite(score) and name in runs_by_variant:
+            tuning_scores[name] = score
+            reported_scores[name] = float(np.median([question.value(run) for run in runs_by_variant[name]]))
+
+    degraded = [name for name in reported_scores if _has_degraded(name, question, tuning_scores, reported_scores)]
+    if degraded and question.budget is not None:
+        # Tuning runs end at the budget, and are observed there. Reported runs may only look worse for lack of this.
+        rarely_observed = question.rarely_observed(runs_by_variant)
+        degraded = [name for name in degraded if name not in rarely_observed]
+    if not degraded:
+        return []
+    return [f"The tuned values of {few(degraded)} do much worse on the reported seeds. Increase select.seeds."]
+
+
+def _has_degraded(
+    name: str, question: Question, tuning_scores: Mapping[str, float], reported_scores: Mapping[str, float]
+) -> bool:
+    """Return whether the tuned parameters of a variant do much worse on the reported seeds than in the tuning.
+
+    This is so if the variant has no score there (NaN). It is also so if a positive error or cost has grown by more than
+    `DEGRADATION_FACTOR`, and a variant that was behind in the tuning is now ahead.
+    """
+    tuned, reported = tuning_scores[name], reported_scores[name]
+    if isnan(reported):
+        return True
+    lower_is_better = question.sign > 0
+    is_much_worse = lower_is_better and tuned > 0 and reported > DEGRADATION_FACTOR * tuned
+    behind_in_tuning = [other for other in reported_scores if tuning_scores[other] > tuned]
+    is_overtaken = any(reported_scores[other] < reported for other in behind_in_tuning)
+    return is_much_worse and is_overtaken
