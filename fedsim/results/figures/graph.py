@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -17,13 +16,14 @@ from fedsim.results.comparison.grouping import ungrouped
 from fedsim.results.figures.figure import FORMATS, Drawing, Width, as_label, inches_of, panels, save
 from fedsim.results.frames import Frames, read_frames
 from fedsim.results.ownership import refuse_unsafe_folder
-from fedsim.results.result import Folder, Result, several
+from fedsim.results.result import Folder, several
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 MAX_DEFAULT_VARIANTS = 4  # variants in a figure by default
 COLOUR_MAP = "RdYlBu_r"
+FRAMES_PER_SECOND = 8
 _END_OF_RUN = np.inf  # as a round or time, it selects the last frame of every run
 
 
@@ -77,6 +77,33 @@ def plot_graph(
     return Drawing([path for drawing in drawings for path in drawing], drawings[0].figure)
 
 
+def _recordings(results: Sequence[Any], variants: Sequence[str] | None) -> dict[str, _Recording]:
+    """Return the recordings of the requested variants, or by default of the first few variants that have one.
+
+    A recording is the sequence of a run's frames. A frame is a snapshot of the nodes' errors and the edges' traffic.
+    """
+    first_runs = {without_edge_mark(name): runs[0] for name, runs in ungrouped("plot", results).items()}
+    requested = variants or ()
+    for name in requested:
+        if name not in first_runs:
+            hint = did_you_mean(name, first_runs)
+            raise InputError(f"plot: there is no variant {name!r}{hint}. Use one of {', '.join(first_runs)}")
+
+    recordings = {}
+    for name in requested or first_runs:
+        run = first_runs[name]
+        if frames := read_frames(run.folder):
+            recordings[name] = _Recording(frames, "round" if run.has("round") else "time")
+        if not requested and len(recordings) == MAX_DEFAULT_VARIANTS:
+            break
+    if not recordings or any(name not in recordings for name in requested):
+        raise InputError(
+            f"plot: {results[0].folder} has no frames of nodes and edges. Runs record them since version 0.3, unless"
+            " they have a server, a privacy guarantee, engine.frames: false, or over 80,000 nodes and edges"
+        )
+    return recordings
+
+
 def _write_picture(
     graphs: dict[str, _Recording], at: Sequence[float] | None, width: Width | None, file: Path
 ) -> Drawing:
@@ -86,47 +113,27 @@ def _write_picture(
 
 
 def _write_film(graphs: dict[str, _Recording], width: Width | None, file: Path) -> Drawing:
-    """Write an animation of the graphs. The figure is laid out for the end of the runs, and redrawn for each frame."""
+    """Write a GIF with all frames of the run that ends last. It pauses at its end."""
+    from matplotlib.animation import PillowWriter
+
+    from fedsim.results.figures.fonts import use_fonts, without_glyph_warnings
+
+    frame_times = max((graph.frames.clock for graph in graphs.values()), key=lambda times: times[-1])
+    pause_of_one_second = [frame_times[-1]] * FRAMES_PER_SECOND
+
+    # The figure is laid out for the end of the runs, and redrawn for each frame.
     with _figure_of_graphs(graphs, [_END_OF_RUN], width) as (figure, show):
-        return _animate(figure, show, graphs, file)
-
-
-def _recordings(results: Sequence[Any], variants: Sequence[str] | None) -> dict[str, _Recording]:
-    """Return the recordings of the requested variants, or by default of the first few variants that have one.
-
-    A recording is the sequence of a run's frames. A frame is a snapshot of the nodes' errors and the edges' traffic.
-    """
-    first_runs = _first_runs(results)
-    if variants:
-        for name in variants:
-            if name not in first_runs:
-                hint = did_you_mean(name, first_runs)
-                raise InputError(f"plot: there is no variant {name!r}{hint}. Use one of {', '.join(first_runs)}")
-        recordings = dict(_with_frames(variants, first_runs))
-        lacks_frames = any(name not in recordings for name in variants)
-    else:
-        all_variants = first_runs.keys()
-        recordings = dict(islice(_with_frames(all_variants, first_runs), MAX_DEFAULT_VARIANTS))
-        lacks_frames = not recordings
-    if lacks_frames:
-        raise InputError(
-            f"plot: {results[0].folder} has no frames of nodes and edges. Runs record them since version 0.3, unless"
-            " they have a server, a privacy guarantee, engine.frames: false, or over 80,000 nodes and edges"
-        )
-    return recordings
-
-
-def _first_runs(results: Sequence[Any]) -> dict[str, Result]:
-    """Return the first run of each variant, by its name."""
-    return {without_edge_mark(name): runs[0] for name, runs in ungrouped("plot", results).items()}
-
-
-def _with_frames(names: Iterable[str], run_by_name: dict[str, Result]) -> Iterator[tuple[str, _Recording]]:
-    """Yield the name and the recording of each named run that has frames."""
-    for name in names:
-        run = run_by_name[name]
-        if frames := read_frames(run.folder):
-            yield name, _Recording(frames, "round" if run.has("round") else "time")
+        writer = PillowWriter(fps=FRAMES_PER_SECOND)
+        use_fonts(figure)
+        with writing(file), without_glyph_warnings():
+            file.parent.mkdir(parents=True, exist_ok=True)
+            figure.draw_without_rendering()
+            figure.set_layout_engine("none")  # The panels must not move between frames.
+            with writer.saving(figure, file, dpi=110):
+                for frame_time in [*frame_times, *pause_of_one_second]:
+                    show([frame_time])
+                    writer.grab_frame()
+    return Drawing([file], figure)
 
 
 @contextmanager
@@ -140,6 +147,8 @@ def _figure_of_graphs(
         times: the times to show, in this unit, or `_END_OF_RUN`.
         width: the width for a paper, or None for the screen.
     """
+    from matplotlib.cm import ScalarMappable
+
     # Each variant has a row of panels. For a single time, the variants are side by side instead.
     is_one_row = len(times) == 1
     rows, columns = (1, len(graphs)) if is_one_row else (len(graphs), len(times))
@@ -159,12 +168,53 @@ def _figure_of_graphs(
             for time_index, shown_time in enumerate(shown_times):
                 widest_bytes = _bytes_of_widest_edge(all_frames, shown_time)
                 for redraws in redraws_by_variant:
-                    redraw_panel = redraws[time_index]
-                    redraw_panel(shown_time, widest_bytes)
+                    redraws[time_index](shown_time, widest_bytes)
 
         show(times)
-        _add_colour_bar(figure, axes, scale, all_frames)
+        label = " or ".join(dict.fromkeys(frames.label for frames in all_frames))
+        bar = figure.colorbar(ScalarMappable(scale, COLOUR_MAP), ax=axes, shrink=0.8, aspect=25 * rows, label=label)
+        bar.outline.set_visible(False)
         yield figure, show
+
+
+def _draw_updatable_panel(
+    axis: Axes, name: str, frames: Frames, unit: str, scale: Any, inches: float
+) -> Callable[[float, float], None]:
+    """Draw a graph, and return a function `show(clock, widest_bytes)` that updates it to a round or time.
+
+    `unit` is "round" or "time", for the title. `scale` maps errors to colours. `inches` is the width of the panel.
+    """
+    from matplotlib.collections import LineCollection
+    from matplotlib.ticker import EngFormatter
+
+    positions = frames.layout()  # `[n, 2]`
+    node_diameter = _node_diameter(len(positions), inches)
+
+    # The edges get their widths in `show`, and the nodes their colours.
+    edge_lines = LineCollection(list(positions[frames.edges]), colors="#566274", alpha=0.6, capstyle="round")
+    axis.add_collection(edge_lines)
+    outline: dict[str, Any] = {"edgecolors": "#2b3440", "linewidths": node_diameter / 20, "zorder": 2}
+    placeholder_errors = np.ones(len(positions))
+    dots = axis.scatter(*positions.T, s=node_diameter**2, c=placeholder_errors, cmap=COLOUR_MAP, norm=scale, **outline)
+
+    # Crosses cover the Byzantine nodes.
+    byzantine = positions[frames.byzantine]
+    axis.scatter(*byzantine.T, s=(1.5 * node_diameter) ** 2, marker="X", c="black", edgecolors="white", zorder=3)
+    axis.set_aspect("equal", adjustable="datalim")
+    axis.axis("off")
+
+    def show(clock: float, widest_bytes: float) -> None:
+        """Show the frame at a round or time. An edge that has carried `widest_bytes` gets the largest width."""
+        frame = frames.at(clock)
+        dots.set_array(_errors_within(scale, frames.log_error[frame]))
+        bytes_by_edge = frames.bytes[frame]
+        idle_width = 0.08  # points, for an edge without traffic
+        largest_extra_width = 0.45 * node_diameter  # points
+        edge_lines.set_linewidth(list(idle_width + largest_extra_width * bytes_by_edge / max(widest_bytes, 1)))
+        total_bytes_text = EngFormatter("B", places=1)(float(bytes_by_edge.sum(dtype=float)))
+        axis.set_title(f"{as_label(name)}\n{unit} {frames.clock[frame]:g}, {total_bytes_text} on edges")
+
+    return show
 
 
 def _sizes(rows: int, columns: int, width: Width | None) -> tuple[tuple[float, float], float]:
@@ -204,67 +254,6 @@ def _bytes_of_widest_edge(all_frames: Sequence[Frames], clock: float) -> float:
     )
 
 
-def _add_colour_bar(figure: Any, axes: Any, scale: Any, all_frames: Sequence[Frames]) -> None:
-    """Explain the colours of the nodes with a bar beside `axes [rows, columns]`."""
-    from matplotlib.cm import ScalarMappable
-
-    label = " or ".join(dict.fromkeys(frames.label for frames in all_frames))
-    bar = figure.colorbar(ScalarMappable(scale, COLOUR_MAP), ax=axes, shrink=0.8, aspect=25 * len(axes), label=label)
-    bar.outline.set_visible(False)
-
-
-def _draw_updatable_panel(
-    axis: Axes, name: str, frames: Frames, unit: str, scale: Any, inches: float
-) -> Callable[[float, float], None]:
-    """Draw a graph, and return a function `show(clock, widest_bytes)` that updates it to a round or time.
-
-    `unit` is "round" or "time", for the title. `scale` maps errors to colours. `inches` is the width of the panel.
-    """
-    from matplotlib.ticker import EngFormatter
-
-    positions = frames.layout()
-    node_diameter = _node_diameter(len(positions), inches)
-    edge_lines = _draw_edges(axis, positions, frames.edges)
-    dots = _draw_nodes(axis, positions, node_diameter, scale)
-    _draw_crosses(axis, positions[frames.byzantine], node_diameter)
-    axis.set_aspect("equal", adjustable="datalim")
-    axis.axis("off")
-
-    def show(clock: float, widest_bytes: float) -> None:
-        """Show the frame at a round or time. An edge that has carried `widest_bytes` gets the largest width."""
-        frame = frames.at(clock)
-        dots.set_array(_errors_within(scale, frames.log_error[frame]))
-        bytes_by_edge = frames.bytes[frame]
-        idle_width = 0.08  # points, for an edge without traffic
-        largest_extra_width = 0.45 * node_diameter  # points
-        edge_lines.set_linewidth(list(idle_width + largest_extra_width * bytes_by_edge / max(widest_bytes, 1)))
-        total_bytes_text = EngFormatter("B", places=1)(float(bytes_by_edge.sum(dtype=float)))
-        axis.set_title(f"{as_label(name)}\n{unit} {frames.clock[frame]:g}, {total_bytes_text} on edges")
-
-    return show
-
-
-def _draw_edges(axis: Axes, positions: np.ndarray, edges: np.ndarray) -> Any:
-    """Draw the `edges [m, 2]` between the nodes at `positions [n, 2]`, and return the lines."""
-    from matplotlib.collections import LineCollection
-
-    lines = LineCollection(list(positions[edges]), colors="#566274", alpha=0.6, capstyle="round")
-    axis.add_collection(lines)
-    return lines
-
-
-def _draw_nodes(axis: Axes, positions: np.ndarray, diameter: float, scale: Any) -> Any:
-    """Draw a dot at each of the `positions [n, 2]`, and return the dots. The caller colours them by their errors."""
-    style = {"edgecolors": "#2b3440", "linewidths": diameter / 20, "zorder": 2}
-    placeholder_errors = np.ones(len(positions))
-    return axis.scatter(*positions.T, s=diameter**2, c=placeholder_errors, cmap=COLOUR_MAP, norm=scale, **style)
-
-
-def _draw_crosses(axis: Axes, positions: np.ndarray, node_diameter: float) -> None:
-    """Cover the nodes at `positions [k, 2]` with black crosses."""
-    axis.scatter(*positions.T, s=(1.5 * node_diameter) ** 2, marker="X", c="black", edgecolors="white", zorder=3)
-
-
 def _node_diameter(n_nodes: int, panel_inches: float) -> float:
     """Return the diameter of a node in points. It falls as 1 / sqrt(n), like the distance of evenly spread nodes."""
     diameter_of_single_node = panel_inches * 19  # This is about a quarter of the panel, since an inch has 72 points.
@@ -277,26 +266,3 @@ def _errors_within(colour_scale: Any, log_errors: np.ndarray) -> np.ndarray:
     """Return the errors with these decimal logarithms, clipped to a colour scale. NaN counts as the largest error."""
     without_nan = np.nan_to_num(log_errors.astype(float), nan=np.inf)
     return 10 ** np.clip(without_nan, np.log10(colour_scale.vmin), np.log10(colour_scale.vmax))
-
-
-def _animate(figure: Any, show: Callable[..., None], graphs: dict[str, _Recording], file: Path) -> Drawing:
-    """Write all frames of the longest run as a GIF that pauses at its end."""
-    from matplotlib.animation import PillowWriter
-
-    from fedsim.results.figures.fonts import use_fonts, without_glyph_warnings
-
-    times_by_run = [graph.frames.clock for graph in graphs.values()]
-    frame_times = max(times_by_run, key=lambda times: times[-1])  # those of the run that ends last
-    frames_per_second = 8
-    pause_of_one_second = [frame_times[-1]] * frames_per_second
-    writer = PillowWriter(fps=frames_per_second)
-    use_fonts(figure)
-    with writing(file), without_glyph_warnings():
-        file.parent.mkdir(parents=True, exist_ok=True)
-        figure.draw_without_rendering()
-        figure.set_layout_engine("none")  # The panels must not move between frames.
-        with writer.saving(figure, file, dpi=110):
-            for frame_time in [*frame_times, *pause_of_one_second]:
-                show([frame_time])
-                writer.grab_frame()
-    return Drawing([file], figure)
