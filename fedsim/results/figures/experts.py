@@ -55,16 +55,23 @@ def draw(result: Result | StudyResult, metric: str, out: Path | None, width: Wid
     """
     groups = {name: runs for name, runs in variants(result).items() if can_draw(runs[0], metric)}
     for_paper = width is not None
-    inches = _screen_inches(len(groups)) if width is None else inches_of("plot", width)
-    rows, columns, height = _arrangement(len(groups), inches)
+    rows, columns, inches, height = _arrangement(len(groups), width)
     shares_y = metric != "lagrangian"
     with panels(rows, columns, (inches, height), for_paper, sharex=True, sharey=shares_y) as (figure, axes):
         heat_map = None
         for axis, (name, runs) in zip(axes.flat, groups.items(), strict=False):
             axis.set_title(as_label(name))
-            heat_map = _draw_panel(axis, runs, metric)
+            if metric == "load":
+                heat_map = _draw_heat_map(axis, runs[0].metrics)
+            elif metric == "lagrangian":
+                _draw_lagrangian_terms(axis, runs[0].metrics)
+            elif metric == "regret":
+                _draw_regret(axis, runs)
+            else:
+                _draw_line_per_expert(axis, runs[0].metrics, metric)
         _label_outer_panels(axes, len(groups), metric)
-        # Only loads are drawn as heat maps. All have one colour scale, so the last one serves for the colour bar.
+
+        # All heat maps have one colour scale, so the last one serves for the colour bar.
         if heat_map is not None:
             figure.colorbar(heat_map, ax=axes, label="load / mean load", extend="max")
         if metric in ("lagrangian", "regret"):
@@ -74,40 +81,22 @@ def draw(result: Result | StudyResult, metric: str, out: Path | None, width: Wid
         return save(figure, out or result.folder / "plots" / metric, FORMATS)
 
 
-def _screen_inches(n_panels: int) -> float:
-    """Return the width of a figure for the screen, which has at most three panels in a row."""
-    panel_inches, margin_inches = 3.3, 0.5
-    return panel_inches * min(3, n_panels) + margin_inches
-
-
-def _arrangement(n_panels: int, inches: float) -> tuple[int, int, float]:
-    """Return the rows, the columns (at most three) and the height of a figure that is `inches` wide."""
-    # These lengths are in inches.
+def _arrangement(n_panels: int, width: Width | None) -> tuple[int, int, float, float]:
+    """Return the rows and columns (at most three) of a figure, and its width and height in inches."""
+    screen_panel_width = 3.3
+    screen_margin = 0.5
     side_margin = 0.4
     vertical_margin = 0.5
     least_panel_height = 1.3
     height_per_width = 0.72
+
+    most_columns = min(3, n_panels)
+    inches = screen_panel_width * most_columns + screen_margin if width is None else inches_of("plot", width)
     room = inches - side_margin
-    columns = max(1, min(3, n_panels, int(room / MIN_PANEL_INCHES)))
+    columns = max(1, min(most_columns, int(room / MIN_PANEL_INCHES)))
     rows = math.ceil(n_panels / columns)
     panel_height = max(least_panel_height, height_per_width * room / columns)
-    return rows, columns, panel_height * rows + vertical_margin
-
-
-def _draw_panel(axis: Axes, runs: list[Result], metric: str) -> Any:
-    """Draw the panel of a variant. Return the heat map if the metric is `load`, and otherwise None.
-
-    A metric without a special plot is a family of columns with a common prefix, such as the bias of each expert.
-    """
-    if metric == "load":
-        return _draw_heat_map(axis, runs[0].metrics)
-    if metric == "lagrangian":
-        _draw_lagrangian_terms(axis, runs[0].metrics)
-    elif metric == "regret":
-        _draw_regret(axis, runs)
-    else:
-        _draw_line_per_expert(axis, runs[0].metrics, metric)
-    return None
+    return rows, columns, inches, panel_height * rows + vertical_margin
 
 
 def _label_outer_panels(axes: Any, n_panels: int, metric: str) -> None:
@@ -129,18 +118,18 @@ def _label_outer_panels(axes: Any, n_panels: int, metric: str) -> None:
         axis.set_visible(False)
 
 
-def _expert_columns(frame: pd.DataFrame, name: str) -> pd.DataFrame:
-    """Return the columns `NAME.*` of a metric that has one value for each expert."""
-    return frame.loc[:, [str(c).startswith(f"{name}.") for c in frame]]
-
-
 def _draw_heat_map(axis: Axes, frame: pd.DataFrame) -> Any:
-    """Plot loads relative to their mean, with time on the horizontal axis and one row per expert. White is the mean."""
+    """Plot the loads over time, relative to the mean of their layer, with one row per expert. White is the mean."""
     from matplotlib.colors import TwoSlopeNorm
 
     loads = _expert_columns(frame, "load")
     layers = [column.split(".")[1] for column in loads]  # The columns are called `load.LAYER.EXPERT`.
-    values = _relative_loads(loads, layers)
+    values = loads.to_numpy(float).T.copy()  # `[experts, observations]`
+    for layer in set(layers):
+        in_layer = np.array([name == layer for name in layers])
+        mean_loads = values[in_layer].mean(axis=0)
+        values[in_layer] /= np.maximum(mean_loads, 1e-12)  # The floor avoids a division by zero.
+
     time = frame["round"].to_numpy(float)
     expert_rows = np.arange(len(values))
     colour_scale = TwoSlopeNorm(vcenter=1.0, vmin=0.0, vmax=3.0)  # in multiples of the mean load
@@ -153,17 +142,15 @@ def _draw_heat_map(axis: Axes, frame: pd.DataFrame) -> Any:
     return heat_map
 
 
-def _relative_loads(loads: pd.DataFrame, layers: list[str]) -> np.ndarray:
-    """Return the loads `[experts, observations]`, each divided by the mean load of its layer at that observation.
-
-    `loads` has one column for each expert, and `layers` names the layer of each column.
-    """
-    values = loads.to_numpy(float).T.copy()
-    for layer in set(layers):
-        in_layer = np.array([name == layer for name in layers])
-        mean_loads = values[in_layer].mean(axis=0)
-        values[in_layer] /= np.maximum(mean_loads, 1e-12)  # The floor avoids a division by zero.
-    return values
+def _draw_lagrangian_terms(axis: Axes, frame: pd.DataFrame) -> None:
+    """Plot the terms of the Lagrangian on a logarithmic axis, without the start."""
+    later = frame.iloc[1:]
+    for place, (column, title) in enumerate(TERMS.items()):
+        if column in later:
+            seen = later[column].where(later[column] > 1e-9)  # Smaller values are rounding errors.
+            axis.plot(later["round"], seen, color=COLOURS[place], label=as_label(title), linewidth=1.1)
+    axis.set_yscale("log")
+    axis.grid(True, alpha=0.25, linewidth=0.6)
 
 
 def _draw_line_per_expert(axis: Axes, frame: pd.DataFrame, name: str) -> None:
@@ -179,6 +166,11 @@ def _draw_line_per_expert(axis: Axes, frame: pd.DataFrame, name: str) -> None:
     axis.grid(True, alpha=0.25, linewidth=0.6)
 
 
+def _expert_columns(frame: pd.DataFrame, name: str) -> pd.DataFrame:
+    """Return the columns `NAME.*` of a metric that has one value for each expert."""
+    return frame.loc[:, [str(c).startswith(f"{name}.") for c in frame]]
+
+
 def _draw_regret(axis: Axes, runs: list[Result]) -> None:
     """Plot the median and the range of the regret over seeds, and the growth that theory predicts.
 
@@ -186,12 +178,16 @@ def _draw_regret(axis: Axes, runs: list[Result]) -> None:
     first tenth of the observations.
     """
     runs = observed(runs)
-    rounds, regrets = _regrets_at_common_rounds(runs)
+    rounds = reduce(np.intersect1d, [run.column("round") for run in runs])
+    rows_by_run = [np.searchsorted(run.column("round"), rounds) for run in runs]
+    regrets = np.array([run.column("regret")[rows] for run, rows in zip(runs, rows_by_run, strict=True)])
+
     steps = rounds + 1  # A logarithmic axis cannot show round 0.
     median = np.median(regrets, axis=0)
     axis.plot(steps, median, color=COLOURS[0], label="measured (median, range over seeds)")
     if len(runs) > 1:
         axis.fill_between(steps, regrets.min(axis=0), regrets.max(axis=0), color=COLOURS[0], alpha=0.18, linewidth=0)
+
     growth_law = next((constant for constant in runs[0].constants if constant["name"] == "regret"), None)
     if growth_law:
         anchor_row = len(steps) // 10
@@ -200,14 +196,6 @@ def _draw_regret(axis: Axes, runs: list[Result]) -> None:
     axis.set_ylabel("regret")
     axis.set_xscale("log")
     axis.grid(True, alpha=0.25, linewidth=0.6)
-
-
-def _regrets_at_common_rounds(runs: list[Result]) -> tuple[np.ndarray, np.ndarray]:
-    """Return the rounds that all runs have observed, and the regrets `[runs, rounds]` in these rounds."""
-    rounds = reduce(np.intersect1d, [run.column("round") for run in runs])
-    rows_by_run = [np.searchsorted(run.column("round"), rounds) for run in runs]
-    regrets = np.array([run.column("regret")[rows] for run, rows in zip(runs, rows_by_run, strict=True)])
-    return rounds, regrets
 
 
 def predicted_regret_curve(law: dict[str, Any], steps: np.ndarray, start: float) -> np.ndarray:
@@ -224,14 +212,3 @@ def predicted_regret_curve(law: dict[str, Any], steps: np.ndarray, start: float)
     function_by_shape = {"ln N": np.log, "sqrt N": np.sqrt, "N": np.asarray}  # The last one is the identity.
     shape_values = function_by_shape[shape](steps)
     return start + factor * (shape_values - shape_values[0])
-
-
-def _draw_lagrangian_terms(axis: Axes, frame: pd.DataFrame) -> None:
-    """Plot the terms of the Lagrangian on a logarithmic axis, without the start."""
-    later = frame.iloc[1:]
-    for place, (column, title) in enumerate(TERMS.items()):
-        if column in later:
-            seen = later[column].where(later[column] > 1e-9)  # Smaller values are rounding errors.
-            axis.plot(later["round"], seen, color=COLOURS[place], label=as_label(title), linewidth=1.1)
-    axis.set_yscale("log")
-    axis.grid(True, alpha=0.25, linewidth=0.6)
