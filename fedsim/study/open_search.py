@@ -64,105 +64,47 @@ def open_search(
         The tuned study, and each variant's choice of a cell. The study has all runs of the search in its field
         `tuning`, and the runs of the chosen cells in its field `runs`.
     """
-    tunings = {variant: _VariantSearch(axes) for variant, axes in study.axes.items()}
-    search = _Search(study, folder, tunings, step_keys_to_reduce(study), on_unused_trials)
-    while cells := search.propose_cells():
-        new_runs = search.add_runs(cells)
-        on_root(partial(create_folders, search.study))
-        simulate_runs(new_runs)
-        search.record_scores(cells, new_runs)
-    tuned_study = replace(study, tuning=search.study.tuning, runs=_runs_of_chosen_cells(study, search.choices))
-    return tuned_study, [search.choices[variant] for variant in tunings]
+    select = study.select
+    assert select
+    assert select.trials
+    searches = {variant: _VariantSearch(axes) for variant, axes in study.axes.items()}
+    step_key_by_variant = step_keys_to_reduce(study)
+    choices: dict[str | None, Choice] = {}  # of the variants whose search has ended
 
-
-def _runs_of_chosen_cells(study: Study, choices: Mapping[str | None, Choice]) -> tuple[Scenario, ...]:
-    """Return the runs whose results are reported: those with the values that were chosen for each variant."""
-    chosen_cells = {variant: [choice.cell] for variant, choice in choices.items()}
-    # A study creates its runs when it is loaded, so it is loaded again.
-    return load_study(**study.source, cells=chosen_cells).runs
-
-
-@dataclass
-class _Search:
-    """The open search of all variants.
-
-    Attributes:
-        study: the study with the tuning runs so far.
-        folder: folder of these runs.
-        step_key_by_variant: for some variants, the key of the step size that is reduced after the tuning.
-        on_unused_trials: called with the number of cells that a converged search does not need.
-        choices: the selected cells of the variants whose search has ended.
-    """
-
-    study: Study
-    folder: Path
-    tunings: dict[str | None, _VariantSearch]
-    step_key_by_variant: dict[str | None, str]
-    on_unused_trials: Callable[[int], None]
-    choices: dict[str | None, Choice] = field(default_factory=dict)
-
-    @property
-    def select(self) -> Select:
-        assert self.study.select
-        return self.study.select
-
-    def propose_cells(self) -> dict[str | None, Cell]:
-        """Return the next swept values to try for each variant whose search continues.
-
-        A variant's search ends here if it has converged, or has no trials left.
-        """
-        assert self.select.trials
+    while True:
+        # Each variant proposes its next cell, or ends here if it has converged or has no trials left.
         cells = {}
-        for variant, tuning in self.tunings.items():
-            has_ended = variant in self.choices
-            if has_ended:
+        for variant, search in searches.items():
+            if variant in choices:
                 continue
-            cell = next_cell(tuning.axes, tuning.history)
-            if cell is not None and len(tuning.history) < self.select.trials:
+            cell = next_cell(search.axes, search.history)
+            if cell is not None and len(search.history) < select.trials:
                 cells[variant] = cell
-            else:
-                self._end_variant(variant, has_converged=cell is None)
-        return cells
+                continue
+            # Only rank 0 reads the results. It sends the choice to the others as plain data.
+            name = variant or study.name
+            best = Choice(**on_root(partial(_choice_fields, select, name, search, folder, has_converged=cell is None)))
+            choices[variant] = _with_smaller_step(best, step_key_by_variant.get(variant))
+            on_unused_trials(select.n_cells_tried(search.axes) - len(search.history))
+            say("tuned", f"{len(choices)} of {len(searches)}: {name} in {best.cells} cells: {_as_text(best.cell)}")
+        if not cells:
+            break
 
-    def _end_variant(self, variant: str | None, has_converged: bool) -> None:
-        """Select the best values that the search has found for a variant, and tell the user."""
-        tuning = self.tunings[variant]
-        name = variant or self.study.name
-        # Only rank 0 reads the results. It sends the choice to the others as plain data.
-        choice_fields = on_root(partial(_choice_fields, self.select, name, tuning, self.folder, has_converged))
-        best_trial = Choice(**choice_fields)
-        # A tuned step size may diverge on other data. The variants with this risk are in `step_key_by_variant`, and
-        # their final runs get a smaller one. For the others, the key is None, and nothing changes.
-        step_key = self.step_key_by_variant.get(variant)
-        self.choices[variant] = _with_smaller_step(best_trial, step_key)
-        max_trials = self.select.n_cells_tried(tuning.axes)  # the number that was planned
-        n_trials_made = len(tuning.history)
-        self.on_unused_trials(max_trials - n_trials_made)
-        # The user is told the values as they were tried.
-        self._report_end(name, best_values=best_trial.cell, n_compared_cells=best_trial.cells)
-
-    def _report_end(self, name: str, best_values: Mapping[str, Any], n_compared_cells: int) -> None:
-        """Print a line on a variant whose search has ended, such as "2 of 5: fedavg in 14 cells: lr=0.1"."""
-        values_as_text = ", ".join(
-            f"{key.removeprefix('algorithm.')}={value_as_text(value)}" for key, value in best_values.items()
-        )
-        progress = f"{len(self.choices)} of {len(self.tunings)}"
-        say("tuned", f"{progress}: {name} in {n_compared_cells} cells: {values_as_text or 'no keys'}")
-
-    def add_runs(self, cells: Mapping[str | None, Cell]) -> list[Scenario]:
-        """Add the tuning runs of each variant's new cell to the study, and return them."""
-        new_runs = list(_tuning_runs(self.study, cells))
+        # The proposed cells are simulated together, and their scores extend the histories.
+        new_runs = list(_tuning_runs(study, cells))
         for run in new_runs:
-            self.tunings[run.parent_variant].runs.append(run)
-        all_runs = tuple(run for tuning in self.tunings.values() for run in tuning.runs)
-        self.study = replace(self.study, tuning=all_runs)
-        return new_runs
-
-    def record_scores(self, cells: Mapping[str | None, Cell], runs: Sequence[Scenario]) -> None:
-        """Add each variant's new cell to its history, with the score of its finished runs."""
-        scores = on_root(partial(_scores, self.select, self.folder, cells, runs))
+            searches[run.parent_variant].runs.append(run)
+        study = replace(study, tuning=tuple(run for search in searches.values() for run in search.runs))
+        on_root(partial(create_folders, study))
+        simulate_runs(new_runs)
+        scores = on_root(partial(_scores, select, folder, cells, new_runs))
         for (variant, cell), score in zip(cells.items(), scores, strict=True):
-            self.tunings[variant].history.append((cell, score))
+            searches[variant].history.append((cell, score))
+
+    # A study creates its runs when it is loaded, so it is loaded again with the chosen cells.
+    chosen_cells = {variant: [choice.cell] for variant, choice in choices.items()}
+    reported_runs = load_study(**study.source, cells=chosen_cells).runs
+    return replace(study, runs=reported_runs), [choices[variant] for variant in searches]
 
 
 def _tuning_runs(study: Study, cells: Mapping[str | None, Cell]) -> Iterator[Scenario]:
@@ -171,8 +113,7 @@ def _tuning_runs(study: Study, cells: Mapping[str | None, Cell]) -> Iterator[Sce
     try:
         yield from load_study(**study.source, cells=proposals).tuning
     except InputError:
-        is_single_variant = len(cells) <= 1
-        if is_single_variant:
+        if len(cells) <= 1:
             return  # Its method has rejected the values, so they get no runs.
         # The error does not say whose values were rejected, so each variant is loaded alone.
         for variant, cell in cells.items():
@@ -195,90 +136,61 @@ def _scores(
 
 
 def _choice_fields(
-    select: Select, name: str, tuning: _VariantSearch, folder: Path, has_converged: bool
+    select: Select, name: str, search: _VariantSearch, folder: Path, has_converged: bool
 ) -> dict[str, Any]:
-    """Return a variant's `Choice` as plain data, with a caveat if its search has run out of trials too early."""
-    choice = _best_cell_as_choice(select, name, tuning, folder)
-    if not has_converged and _needs_more_trials(tuning):
+    """Return the `Choice` of a variant's best cell as plain data, with a caveat if its trials ran out too early."""
+    runs = [(dict(run.cell), Result(folder / run.folder)) for run in search.runs]
+    try:
+        (choice,) = choose(select, {name: runs}, {name: search.axes})
+    except RunError:  # No cell has a result, so the first one is chosen, without a value.
+        first_cell, _ = runs[0]
+        choice = Choice(
+            variant=name,
+            cell=first_cell,
+            value=math.nan,
+            cells=len(search.history),
+            failed=sum(broke_off(run) for _, run in runs),
+            edges=[],
+            ties=[],
+            decided="",
+            judged=select.compared_metric,
+        )
+    if not has_converged and _needs_more_trials(search):
         # The field `edges` holds all reasons why better values may exist: the edges of ranges, and also this caveat.
-        reasons_for_doubt = [*choice.edges, UNSETTLED_CAVEAT]
-        choice = replace(choice, edges=reasons_for_doubt)
+        choice = replace(choice, edges=[*choice.edges, UNSETTLED_CAVEAT])
     # A search tries many similar cells near the optimum, so ties are normal, and a note on them would only distract.
     # `decided` names the criterion that has broken a tie.
-    without_ties = replace(choice, ties=[], decided="")
-    return asdict(without_ties)
+    return asdict(replace(choice, ties=[], decided=""))
 
 
-def _best_cell_as_choice(select: Select, name: str, tuning: _VariantSearch, folder: Path) -> Choice:
-    """Return the best cell of the variant `name`, or its first one if all trials have failed."""
-    runs = [(dict(run.cell), Result(folder / run.folder)) for run in tuning.runs]
-    try:
-        (choice,) = choose(select, {name: runs}, {name: tuning.axes})
-    except RunError:  # No cell has a result.
-        return _first_cell_as_choice(select, name, runs, n_cells=len(tuning.history))
-    return choice
-
-
-def _first_cell_as_choice(select: Select, name: str, runs: Sequence[tuple[Cell, Result]], n_cells: int) -> Choice:
-    """Return the choice of a variant in which no cell has a result: its first cell, without a value."""
-    first_cell, _ = runs[0]
-    n_failed = sum(broke_off(run) for _, run in runs)
-    return Choice(
-        variant=name,
-        cell=first_cell,
-        value=math.nan,
-        cells=n_cells,
-        failed=n_failed,
-        edges=[],
-        ties=[],
-        decided="",
-        judged=select.compared_metric,
-    )
-
-
-def _needs_more_trials(tuning: _VariantSearch) -> bool:
-    """Return whether a search has not yet changed every key, or has clearly improved in its last trials."""
-    return _has_unvaried_key(tuning) or _still_gains([score for _, score in tuning.history])
-
-
-def _has_unvaried_key(tuning: _VariantSearch) -> bool:
-    """Return whether a key with several possible values has had the same one in all trials."""
-    for key, axis in tuning.axes.items():
-        tried_values = {repr(cell[key]) for cell, _ in tuning.history}
-        if count_values(axis) > 1 and len(tried_values) <= 1:
-            return True
-    return False
-
-
-def _still_gains(scores: Sequence[list[float]]) -> bool:
-    """Return whether the last quarter of the trials has clearly improved the best score.
+def _needs_more_trials(search: _VariantSearch) -> bool:
+    """Return whether a search has not yet changed every key, or has clearly improved in its last quarter of trials.
 
     A score is `[metric]`, or, if there is a target, `[seeds that miss it, cost to reach it, metric]`. Scores compare
     entry by entry, and lower is better.
     """
+    for key, axis in search.axes.items():
+        tried_values = {repr(cell[key]) for cell, _ in search.history}
+        if count_values(axis) > 1 and len(tried_values) <= 1:
+            return True
+
+    scores = [score for _, score in search.history]
     n_recent_trials = len(scores) // 4
     if n_recent_trials == 0:
         return True  # There are too few trials to tell.
     earlier_best = min(scores[:-n_recent_trials])
     best = min(scores)
+
     has_target = len(best) > 1
     if has_target:
-        return _is_clear_gain_towards_target(earlier_best, best)
+        earlier_misses, earlier_cost, _ = earlier_best
+        misses, cost, _ = best
+        if misses < earlier_misses:
+            return True
+        if math.isfinite(cost):
+            return _is_clear_gain(earlier_cost, cost)
+    # Without a target, or while its cost is infinite, the metric decides.
     return _is_clear_gain(earlier_best[-1], best[-1])
-
-
-def _is_clear_gain_towards_target(earlier_score: list[float], score: list[float]) -> bool:
-    """Return whether fewer seeds miss the target, or the cost to reach it has clearly fallen.
-
-    While this cost is infinite, the metric is compared instead.
-    """
-    earlier_misses, earlier_cost, earlier_metric = earlier_score
-    misses, cost, metric = score
-    if misses < earlier_misses:
-        return True
-    if math.isfinite(cost):
-        return _is_clear_gain(earlier_cost, cost)
-    return _is_clear_gain(earlier_metric, metric)
 
 
 def _is_clear_gain(before: float, now: float) -> bool:
@@ -290,9 +202,16 @@ def _is_clear_gain(before: float, now: float) -> bool:
 def _with_smaller_step(choice: Choice, key: str | None) -> Choice:
     """Return the choice with its step size, the value of `key`, multiplied by `STEP_SAFETY_FACTOR`.
 
-    The field `tuned` keeps the cell as it was tuned. Without a key, the choice is returned unchanged.
+    A tuned step size may diverge on other data. Only the variants with this risk have a key, and other choices are
+    returned unchanged. The field `tuned` keeps the cell as it was tuned.
     """
     if key is None:
         return choice
     smaller_step = float(f"{STEP_SAFETY_FACTOR * choice.cell[key]:.3g}")  # rounded to three digits
     return replace(choice, cell={**choice.cell, key: smaller_step}, tuned=choice.cell)
+
+
+def _as_text(cell: Cell) -> str:
+    """Return the values of a cell for the line of progress, such as `lr=0.1, momentum=0.9`."""
+    texts = [f"{key.removeprefix('algorithm.')}={value_as_text(value)}" for key, value in cell.items()]
+    return ", ".join(texts) or "no keys"
