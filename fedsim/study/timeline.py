@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
@@ -63,43 +62,43 @@ def timeline(
     scenario = saved_scenario(run)
     if scenario.cluster is None:
         raise InputError(f"{folder}: the scenario has no cluster section, so there are no times to draw")
+
     if scenario.schedule["kind"] == "rounds":
         spans, plot_end = _spans_of_rounds(run, scenario, end)
     else:
-        spans, plot_end = _spans_of_events(scenario, end)
+        prepared = prepare(scenario)
+        spans_of_events = _spans_of_server if prepared.gossip is None else _spans_of_gossip
+        spans, plot_end = spans_of_events(prepared, end)
     if not begin < plot_end:
         raise InputError(
             f"timeline: got the period from {begin:g} s to {plot_end:g} s. The end must be later than the start"
         )
-    shown = _clipped_to_period(spans, begin, plot_end)
+
+    shown = [
+        span._replace(start=max(span.start, begin), stop=min(span.stop, plot_end))
+        for span in spans
+        if span.stop > begin and span.start < plot_end
+    ]
     return _draw(shown, begin, plot_end, out or run.folder / "plots" / "timeline", width)
 
 
-def _clipped_to_period(spans: list[Span], begin: float, end: float) -> list[Span]:
-    """Return the parts of the spans between `begin` and `end`."""
-    return [
-        span._replace(start=max(span.start, begin), stop=min(span.stop, end))
-        for span in spans
-        if span.stop > begin and span.start < end
-    ]
-
-
 def _spans_of_rounds(run: Result, scenario: Scenario, end: float | None) -> tuple[list[Span], float]:
-    """Return the activities of a run in rounds, and the end of the plot in simulated seconds."""
+    """Replay the recorded rounds until they cover the plot. Return their activities, and the end of the plot.
+
+    By default, the plot covers `DEFAULT_ROUNDS` rounds, or the whole run of a method that pools all records.
+    """
+    # A method that pools all records computes at the fastest node, without a pause.
     if run.status == "finished" and scenario.make_algorithm().pools_records:
-        return _spans_of_pooled_records(run, prepare(scenario), end)
+        prepared = prepare(scenario)
+        assert prepared.platform is not None
+        fastest_node = prepared.platform.fastest_node(prepared.problem.records)
+        run_seconds = run.last("cluster_seconds")
+        return [Span("computing", fastest_node, start=0.0, stop=run_seconds)], run_seconds if end is None else end
+
     if not (run.folder / ACTIVITY).exists():
         raise InputError(
             f"{run.folder}: there is no {ACTIVITY}. Only finished runs on a cluster have it, unless they are very large"
         )
-    return _spans_of_replay(run, scenario, end)
-
-
-def _spans_of_replay(run: Result, scenario: Scenario, end: float | None) -> tuple[list[Span], float]:
-    """Replay the recorded rounds until they cover the plot. Return their activities, and the end of the plot.
-
-    By default, the plot covers `DEFAULT_ROUNDS` rounds.
-    """
     spans, append_to_spans = _span_recorder()
     elapsed_seconds = 0.0
     # The replay fills `spans`. It first yields the clocks after the initialisation, which is round 0.
@@ -112,36 +111,7 @@ def _spans_of_replay(run: Result, scenario: Scenario, end: float | None) -> tupl
             covers_plot = clocks.now.min() > end  # The clock of every node has passed the end.
         if covers_plot:
             break
-    plot_end = elapsed_seconds if end is None else end
-    return spans, plot_end
-
-
-def _spans_of_pooled_records(run: Result, prepared: Prepared, end: float | None) -> tuple[list[Span], float]:
-    """Return the activities of a run that trains on all records at the fastest node, and the end of the plot.
-
-    That node computes without a pause. By default, the plot ends with the run.
-    """
-    assert prepared.platform is not None
-    fastest_node = prepared.platform.fastest_node(prepared.problem.records)
-    run_seconds = run.last("cluster_seconds")
-    plot_end = run_seconds if end is None else end
-    return [Span("computing", fastest_node, start=0.0, stop=run_seconds)], plot_end
-
-
-def _spans_of_events(scenario: Scenario, end: float | None) -> tuple[list[Span], float]:
-    """Return the activities of an asynchronous run, and the end of the plot in simulated seconds.
-
-    By default, the plot covers `DEFAULT_UNITS` units of the method's time.
-    """
-    prepared = prepare(scenario)
-    timing = prepared.gossip  # the speeds and rates with which the nodes compute and communicate
-    if timing is None:  # The nodes communicate with a server, and not with each other.
-        return _spans_of_server(prepared, end)
-    seconds_per_unit = timing.unit
-    end_seconds = DEFAULT_UNITS * seconds_per_unit if end is None else end
-    end_in_units = end_seconds / seconds_per_unit
-    simulation = timing.gossip()  # This method starts a new simulation of the events at these speeds.
-    return list(_spans_of_gossip(simulation, until=end_in_units, unit=seconds_per_unit)), end_seconds
+    return spans, elapsed_seconds if end is None else end
 
 
 def _spans_of_server(prepared: Prepared, end: float | None) -> tuple[list[Span], float]:
@@ -152,11 +122,44 @@ def _spans_of_server(prepared: Prepared, end: float | None) -> tuple[list[Span],
     runner = replace(prepared, problem=without_gradients(prepared.problem)).runner()
     assert isinstance(runner, ServerEvents)
     spans, append_to_spans = _span_recorder()
-    runner.watch = append_to_spans  # The runner calls this function for every activity.
-    seconds_per_unit = runner.unit
-    end_seconds = DEFAULT_UNITS * seconds_per_unit if end is None else end
+    runner.watch = append_to_spans
+    end_seconds = DEFAULT_UNITS * runner.unit if end is None else end
     runner.start()
     runner.advance(end_seconds / runner.unit)
+    return spans, end_seconds
+
+
+def _spans_of_gossip(prepared: Prepared, end: float | None) -> tuple[list[Span], float]:
+    """Simulate the events of asynchronous gossip again. Return its activities, and the end of the plot in seconds.
+
+    By default, the plot covers `DEFAULT_UNITS` units of the method's own time. A gradient lasts from the event READ to
+    APPLY. An exchange lasts from OFFER to ANSWER, at the node that started it.
+    """
+    timing = prepared.gossip  # the speeds and rates with which the nodes compute and communicate
+    assert timing is not None
+    unit = timing.unit  # Events are in the method's time, of which one unit lasts this many seconds.
+    end_seconds = DEFAULT_UNITS * unit if end is None else end
+    until = end_seconds / unit
+
+    simulation = timing.gossip()
+    spans = []
+    start_times: dict[tuple[int, int], float] = {}  # of open activities, by (node, READ) or (node, OFFER)
+    while True:
+        batch = simulation.until(until)  # the next events, with one array for each of node, kind, time and edge
+        if not len(batch.time):
+            break
+        columns = [column.tolist() for column in batch]
+        for node, kind, t, _edge in zip(*columns, strict=True):
+            if kind in (READ, OFFER):
+                start_times[node, kind] = t
+            elif kind == APPLY:
+                spans.append(Span("computing", node, start_times.pop((node, READ)) * unit, t * unit))
+            elif kind == ANSWER:
+                spans.append(Span("communicating", node, start_times.pop((node, OFFER)) * unit, t * unit))
+
+    # Activities that are still open last until the end.
+    for (node, kind), t in start_times.items():
+        spans.append(Span("computing" if kind == READ else "communicating", node, t * unit, until * unit))
     return spans, end_seconds
 
 
@@ -171,31 +174,6 @@ def _span_recorder() -> tuple[list[Span], Watch]:
     return spans, watch
 
 
-def _spans_of_gossip(gossip, until: float, unit: float) -> Iterator[Span]:
-    """Simulate the gossip up to the time `until`, and yield the activities of all nodes, in seconds.
-
-    `until` and the times of events are in the method's time, of which one unit lasts `unit` seconds. A gradient lasts
-    from the event READ to APPLY. An exchange lasts from OFFER to ANSWER, at the node that started it.
-    """
-    # The start of each activity that has not ended, by (node, READ) or (node, OFFER).
-    start_times: dict[tuple[int, int], float] = {}
-    while True:
-        batch = gossip.until(until)  # the next events, with one array for each of node, kind, time and edge
-        if not len(batch.time):
-            break
-        columns = [column.tolist() for column in batch]
-        for node, kind, t, _edge in zip(*columns, strict=True):
-            if kind in (READ, OFFER):
-                start_times[node, kind] = t
-            elif kind == APPLY:
-                yield Span("computing", node, start_times.pop((node, READ)) * unit, t * unit)
-            elif kind == ANSWER:
-                yield Span("communicating", node, start_times.pop((node, OFFER)) * unit, t * unit)
-    # Activities that are still open last until the end.
-    for (node, kind), t in start_times.items():
-        yield Span("computing" if kind == READ else "communicating", node, t * unit, until * unit)
-
-
 def _draw(spans: list[Span], begin: float, end: float, out: Path, width: Width | None) -> list[Path]:
     """Save a figure with a row of bars for each node, and return its files."""
     from matplotlib.ticker import MaxNLocator
@@ -203,24 +181,19 @@ def _draw(spans: list[Span], begin: float, end: float, out: Path, width: Width |
     n_nodes = max((span.node for span in spans), default=0) + 1
     width_inches = 7.0 if width is None else inches_of("timeline", width)
     height_inches = min(12.0, 1.2 + 0.14 * n_nodes)  # a margin, and one row for each node
-    is_for_paper = width is not None
-    with panels(1, 1, (width_inches, height_inches), is_for_paper) as (figure, axes):
+    with panels(1, 1, (width_inches, height_inches), paper=width is not None) as (figure, axes):
         axis = axes[0, 0]
-        for kind in BAR_STYLES:
-            _draw_bars(axis, spans, kind)
+        for kind, (colour, height) in BAR_STYLES.items():
+            shown = [span for span in spans if SHOWN_AS.get(span.activity, span.activity) == kind]
+            nodes = [span.node for span in shown]
+            starts = [span.start for span in shown]
+            lengths = [span.stop - span.start for span in shown]
+            axis.barh(
+                nodes, lengths, left=starts, label=kind, height=height, color=colour, edgecolor="white", linewidth=0.3
+            )
         axis.barh(0, 0, color="white", edgecolor="grey", linewidth=0.5, label="waiting")  # only for the legend
         # The vertical axis is reversed, so that node 0 is at the top.
         axis.set(xlim=(begin, end), ylim=(n_nodes - 0.4, -0.6), xlabel="cluster time (s)", ylabel="node")
         axis.yaxis.set_major_locator(MaxNLocator(integer=True))
         figure.legend(loc="outside upper center", ncols=3)
         return save(figure, out, FORMATS)
-
-
-def _draw_bars(axis: Any, spans: list[Span], kind: str) -> None:
-    """Draw a horizontal bar for each span that is shown as this kind of activity."""
-    colour, height = BAR_STYLES[kind]
-    shown = [span for span in spans if SHOWN_AS.get(span.activity, span.activity) == kind]
-    nodes = [span.node for span in shown]
-    starts = [span.start for span in shown]
-    lengths = [span.stop - span.start for span in shown]
-    axis.barh(nodes, lengths, left=starts, label=kind, height=height, color=colour, edgecolor="white", linewidth=0.3)
