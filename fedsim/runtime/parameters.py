@@ -42,6 +42,39 @@ def parameters_of(algorithm: Algorithm) -> dict[str, Any]:
     return plain
 
 
+def _as_json_data(value: Any) -> Any:
+    """Convert a value to data for JSON, or return `_UNCONVERTIBLE` if that is impossible.
+
+    A dataclass becomes a dictionary of its fields, with the name of its class under the key `CLASS`. A field is left
+    out if it is not set, or contains anything that cannot be converted.
+    """
+    if value is None or isinstance(value, bool | int | float | str):
+        return value
+    if isinstance(value, Mapping):
+        return {str(key): _as_json_data(inner) for key, inner in value.items()}
+    if isinstance(value, list | tuple):
+        return [_as_json_data(inner) for inner in value]
+    if not is_dataclass(value) or isinstance(value, type):  # `is_dataclass` also accepts the class itself.
+        return _UNCONVERTIBLE
+    converted = {field.name: _as_json_data(getattr(value, field.name, _UNCONVERTIBLE)) for field in fields(value)}
+    usable_fields = {name: plain for name, plain in converted.items() if not _has_unconvertible(plain)}
+    return {CLASS: _class_name(value), **usable_fields}
+
+
+def _has_unconvertible(plain: Any) -> bool:
+    """Return whether a result of `_as_json_data` is `_UNCONVERTIBLE`, or contains it at any depth."""
+    if isinstance(plain, Mapping):
+        return any(map(_has_unconvertible, plain.values()))
+    if isinstance(plain, list):
+        return any(map(_has_unconvertible, plain))
+    return plain is _UNCONVERTIBLE
+
+
+def _class_name(value: Any) -> str:
+    """Return the name of a value's class as it is saved: "module:Class"."""
+    return f"{type(value).__module__}:{type(value).__qualname__}"
+
+
 @dataclass(frozen=True)
 class Started:
     """The start of a run that is resumed.
@@ -64,44 +97,18 @@ def as_started(prepared: Prepared, folder: Path) -> tuple[Prepared, Started]:
     if not recorded:
         return prepared, Started()
     algorithm = _algorithm_as_started(prepared, recorded["parameters"], old_defaults=recorded["defaults"])
-    restored = _with_noise_multipliers(replace(prepared, algorithm=algorithm), recorded["multipliers"])
+    restored = replace(prepared, algorithm=algorithm)
+
+    privacy = restored.setting.privacy
+    if privacy is not None and recorded["multipliers"]:
+        privacy = replace(privacy, multipliers=recorded["multipliers"])
+        restored = replace(restored, setting=replace(restored.setting, privacy=privacy))
+
     # Another version may derive the seed of private noise differently, or from a scenario with further defaults.
     scenario = prepared.scenario
     if recorded["version"] != __version__ or scenario.digest() != replace(scenario, original_digest=None).digest():
         restored = replace(restored, noise_seed=recorded["noise_seed"])
     return restored, Started(recorded["version"], tuple(recorded["notes"]))
-
-
-def _algorithm_as_started(
-    prepared: Prepared, recorded_parameters: Mapping[str, Any], old_defaults: Mapping[str, Any]
-) -> Algorithm:
-    """Return the run's algorithm with the parameters that were recorded at its start.
-
-    A recorded value comes first, then a value in the scenario, and last the default of the version that started the
-    run (`old_defaults`).
-    """
-    section = prepared.scenario.algorithm or {}
-    parameters = {name: value for name, value in old_defaults.items() if name not in section}
-    parameters.update(_with_numbers_decoded(recorded_parameters))
-    algorithm = prepared.algorithm
-    if not parameters or not is_dataclass(algorithm):  # Only the fields of a dataclass can be restored.
-        return algorithm
-    scheduled_values = parameters.get("_changing", {})  # the value of each scheduled parameter in every round
-    return _with_schedule(_restored(algorithm, parameters), scheduled_values)
-
-
-def _with_numbers_decoded(recorded: Mapping[str, Any]) -> Any:
-    """Turn recorded texts such as "inf" back into numbers, which `from_json` does while it reads."""
-    return from_json(to_json(recorded))
-
-
-def _with_noise_multipliers(prepared: Prepared, multipliers: Any) -> Prepared:
-    """Return a private run with these noise multipliers. Without privacy or multipliers, nothing changes."""
-    privacy = prepared.setting.privacy
-    if privacy is None or not multipliers:
-        return prepared
-    setting = replace(prepared.setting, privacy=replace(privacy, multipliers=multipliers))
-    return replace(prepared, setting=setting)
 
 
 def _read_start_facts(folder: Path) -> dict[str, Any]:
@@ -122,7 +129,7 @@ def _read_start_facts(folder: Path) -> dict[str, Any]:
         "version": version,
         "notes": notes_on_continuation(facts),
         "parameters": newest_checkpoint.get("parameters") or facts.get("parameters", {}),
-        "defaults": _defaults_of_first_version(folder, facts) if version == "0.1.0" else {},
+        "defaults": first_defaults(read_yaml(folder / SCENARIO)[0], facts) if version == "0.1.0" else {},
         "multipliers": facts.get("privacy", {}).get("multipliers"),
         "noise_seed": _recorded_noise_seed(folder),
     }
@@ -142,43 +149,67 @@ def _recorded_noise_seed(folder: Path) -> int | None:
         return None
 
 
-def _defaults_of_first_version(folder: Path, facts: dict[str, Any]) -> Mapping[str, Any]:
-    """Return the default parameters that version 0.1.0 gave to the algorithm of the run in this folder."""
-    scenario_content = read_yaml(folder / SCENARIO)[0]
-    return first_defaults(scenario_content, facts)
+def _algorithm_as_started(
+    prepared: Prepared, recorded_parameters: Mapping[str, Any], old_defaults: Mapping[str, Any]
+) -> Algorithm:
+    """Return the run's algorithm with the parameters that were recorded at its start.
 
-
-def _as_json_data(value: Any) -> Any:
-    """Convert a value to data for JSON, or return `_UNCONVERTIBLE` if that is impossible.
-
-    A dataclass becomes a dictionary of its fields, with the name of its class under the key `CLASS`. A field is left
-    out if it is not set, or contains anything that cannot be converted.
+    A recorded value comes first, then a value in the scenario, and last the default of the version that started the
+    run (`old_defaults`).
     """
-    if value is None or isinstance(value, bool | int | float | str):
-        return value
-    if isinstance(value, Mapping):
-        return {str(key): _as_json_data(inner) for key, inner in value.items()}
-    if isinstance(value, list | tuple):
-        return [_as_json_data(inner) for inner in value]
-    if not is_dataclass(value) or isinstance(value, type):  # `is_dataclass` also accepts the class itself.
-        return _UNCONVERTIBLE
-    converted = {field.name: _as_json_data(getattr(value, field.name, _UNCONVERTIBLE)) for field in fields(value)}
-    usable_fields = {name: plain for name, plain in converted.items() if not _has_unconvertible(plain)}
-    return {CLASS: _class_name(value), **usable_fields}
+    section = prepared.scenario.algorithm or {}
+    parameters = {name: value for name, value in old_defaults.items() if name not in section}
+    # `from_json` turns recorded texts such as "inf" back into numbers.
+    parameters.update(from_json(to_json(recorded_parameters)))
+    algorithm = prepared.algorithm
+    if not parameters or not is_dataclass(algorithm):  # Only the fields of a dataclass can be restored.
+        return algorithm
+    algorithm = _restored(algorithm, parameters)
+
+    # A scheduled parameter was recorded as its value in every round. The algorithm needs a function of the round.
+    scheduled = parameters.get("_changing")
+    if not scheduled:
+        return algorithm
+    schedules = {name: _saved_schedule(values, algorithm._changing.get(name)) for name, values in scheduled.items()}
+    return algorithm.derived(_changing=schedules)
 
 
-def _class_name(value: Any) -> str:
-    """Return the name of a value's class as it is saved: "module:Class"."""
-    return f"{type(value).__module__}:{type(value).__qualname__}"
+def _saved_schedule(values: Sequence[Any], current_schedule: Any) -> Any:
+    """Return a function that gives a parameter's saved value in round k, or the last one in later rounds.
+
+    `values` were read from JSON when the run was resumed, so they have lost types such as tuples. Each is cast back to
+    the type of `current_schedule(k)`, if there is such a schedule.
+    """
+
+    def in_round(k: int) -> Any:
+        example_of_type = current_schedule(k) if current_schedule else None
+        return _restored(example_of_type, values[min(k, len(values) - 1)])
+
+    return in_round
 
 
-def _has_unconvertible(plain: Any) -> bool:
-    """Return whether a result of `_as_json_data` is `_UNCONVERTIBLE`, or contains it at any depth."""
-    if isinstance(plain, Mapping):
-        return any(map(_has_unconvertible, plain.values()))
-    if isinstance(plain, list):
-        return any(map(_has_unconvertible, plain))
-    return plain is _UNCONVERTIBLE
+def _restored(present: Any, saved: Any) -> Any:
+    """Convert `saved`, a value read from JSON, back to the type of `present`, the value that it replaces."""
+    if isinstance(saved, list):
+        return _restored_list(present, saved)
+    if not isinstance(saved, Mapping):
+        return saved
+    is_present_dataclass = is_dataclass(present) and not isinstance(present, type)
+    if not is_present_dataclass and CLASS not in saved:
+        return _restored_dict(present, saved)
+
+    # A dataclass was saved. It has another class than `present` if an update of fedsim has changed a default.
+    if is_present_dataclass and saved.get(CLASS) == _class_name(present):
+        instance: Any = present
+    elif (empty_instance := _empty_instance_of(saved.get(CLASS))) is not None:
+        instance = empty_instance
+    elif is_present_dataclass:  # The saved class is not available, so only the fields of the same names are restored.
+        instance = present
+    else:
+        return present
+    saved_names = {field.name for field in fields(instance)} & saved.keys()
+    values = {name: _restored(getattr(instance, name, None), saved[name]) for name in saved_names}
+    return with_fields(instance, **values)
 
 
 def _restored_list(present: Any, saved: list[Any]) -> Any:
@@ -190,46 +221,6 @@ def _restored_list(present: Any, saved: list[Any]) -> Any:
         return values
     is_named_tuple = hasattr(present, "_fields")
     return type(present)(*values) if is_named_tuple else tuple(values)
-
-
-def _restored(present: Any, saved: Any) -> Any:
-    """Convert `saved`, a value read from JSON, back to the type of `present`, the value that it replaces."""
-    if isinstance(saved, list):
-        return _restored_list(present, saved)
-    if not isinstance(saved, Mapping):
-        return saved
-    if is_dataclass(present) and not isinstance(present, type):
-        return _with_saved_fields(_instance_to_fill(present, saved.get(CLASS)), saved)
-    if CLASS not in saved:
-        return _restored_dict(present, saved)
-    # A dataclass was saved, with the name of its class under `CLASS`, but `present` is not a dataclass.
-    empty_instance = _empty_instance_of(saved[CLASS])
-    if empty_instance is None:  # The class is not available.
-        return present
-    return _with_saved_fields(empty_instance, saved)
-
-
-def _with_saved_fields(instance: Any, saved: Mapping[str, Any]) -> Any:
-    """Return a copy of a dataclass in which the fields named in `saved` have their saved values."""
-    saved_names = {field.name for field in fields(instance)} & saved.keys()
-    values = {}
-    for name in saved_names:
-        present_value = getattr(instance, name, None)  # The instance may be empty, without any field set.
-        values[name] = _restored(present_value, saved[name])
-    return with_fields(instance, **values)
-
-
-def _instance_to_fill(present: Any, saved_class: str | None) -> Any:
-    """Return an empty instance of the saved class, or `present` if it has that class or the class is not available.
-
-    The saved class differs from that of `present` if an update of fedsim has changed a default.
-    """
-    if saved_class == _class_name(present):
-        return present
-    empty_instance = _empty_instance_of(saved_class)
-    if empty_instance is None:  # The class is not available.
-        return present
-    return empty_instance
 
 
 def _restored_dict(present: Any, saved: Mapping[str, Any]) -> dict[Any, Any]:
@@ -258,28 +249,3 @@ def _empty_instance_of(class_name: str | None) -> Any:
     if isinstance(cls, type) and is_dataclass(cls):
         return object.__new__(cls)  # `__init__` is not called, so no field is set.
     return None
-
-
-def _with_schedule(algorithm: Any, saved: Mapping[str, Any]) -> Any:
-    """Return the algorithm with the saved step sizes of every round.
-
-    `algorithm._changing` has a schedule for each parameter that varies, which is a function of the round.
-    """
-    if not saved:
-        return algorithm
-    schedules = {name: _saved_schedule(values, algorithm._changing.get(name)) for name, values in saved.items()}
-    return algorithm.derived(_changing=schedules)
-
-
-def _saved_schedule(values: Sequence[Any], current_schedule: Any) -> Any:
-    """Return a function that gives a parameter's saved value in round k, or the last one in later rounds.
-
-    `values` were read from JSON when the run was resumed, so they have lost types such as tuples. Each is cast back to
-    the type of `current_schedule(k)`, if there is such a schedule.
-    """
-
-    def in_round(k: int) -> Any:
-        example_of_type = current_schedule(k) if current_schedule else None
-        return _restored(example_of_type, values[min(k, len(values) - 1)])
-
-    return in_round
