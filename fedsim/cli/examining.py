@@ -83,17 +83,23 @@ def certify(
     varied_key = tune or (step_size_key if plot else "")  # the parameter that is tuned or plotted, if any
     constants = Constants(L, mu, sigma, eigenvalues, composite)
     all_cases = cases(what, constants, changing=changing, short=short, free=varied_key)
+
     for case in all_cases:
         if tune:
             case, _speed = tuned(case, tune)
         answer = fedsim.certify.answer.certify(case)
         case_name = answer.case.name if len(all_cases) > 1 else None
         worst_file = write_worst_instance(answer, _worst_instance_file(out, case_name))  # None if there is none
-        tuned_values = {tune: case.value(tune)} if tune else {}
         if as_json:
-            _print_certificate_as_json(answer, worst_file, tuned_values)
+            tuning = {"tuned": {tune: case.value(tune)}} if tune else {}
+            print(to_json(answer.as_dict(worst_file) | tuning))
         else:
-            _print_certificate(answer, worst_file, tuned_values, heading=case_name)
+            if case_name is not None:
+                print(case_name)
+            print(answer.text(worst_file))
+            if tune:
+                print(f"Best {tune}: {case.value(tune):.3g}")
+
     if plot:
         from fedsim.certify.pictures import draw
 
@@ -101,36 +107,17 @@ def certify(
             print(f"figure   {figure_file}", file=sys.stderr if as_json else sys.stdout)
 
 
-def _print_certificate_as_json(answer: Any, worst_instance_file: Path | None, tuned_values: dict[str, float]) -> None:
-    """Print the answer of `certify` for one method as JSON, with the key "tuned" if a parameter was tuned."""
-    tuning = {"tuned": tuned_values} if tuned_values else {}
-    print(to_json(answer.as_dict(worst_instance_file) | tuning))
-
-
-def _print_certificate(
-    answer: Any, worst_instance_file: Path | None, tuned_values: dict[str, float], heading: str | None
-) -> None:
-    """Print the answer of `certify` for one method, with its heading and its tuned parameter if it has them."""
-    if heading is not None:
-        print(heading)
-    print(answer.text(worst_instance_file))
-    for key, value in tuned_values.items():
-        print(f"Best {key}: {value:.3g}")
-
-
 def _worst_instance_file(out: Path | None, case_name: str | None) -> Path:
     """Return the file for the worst instance that was found. `case_name` tells the files of several cases apart.
 
-    Only a file that the user names with `--out` may be overwritten.
+    Only a file that the user names with `--out` may be overwritten. Otherwise, the result is the first of `worst.yaml`,
+    `worst-2.yaml`, ... that does not exist yet.
     """
     file = out or Path("worst.yaml")
     if case_name is not None:
         file = file.with_stem(f"{file.stem}-{case_name}")
-    return file if out else _unused_file(file)
-
-
-def _unused_file(file: Path) -> Path:
-    """Return the first of `worst.yaml`, `worst-2.yaml`, ... that does not exist yet."""
+    if out:
+        return file
     numbered = (file.with_stem(f"{file.stem}-{number}") for number in count(2))
     return next(place for place in chain([file], numbered) if not place.exists())
 
@@ -214,47 +201,32 @@ def rates(
 
     graph = build(topology, Path.cwd())
     if graph.n > _MAX_NODES_WITHOUT_PROGRESS and not as_json:
-        _show_solver_progress()
+        import logging
+
+        logging.basicConfig(format="rates    %(message)s (Ctrl-C takes the best so far)", level=logging.INFO)
     table = rates_table(graph, set_, prune, caps, solver)  # type: ignore[arg-type]
     if as_json and out is None:  # With --json, the rates are only written to a file that the user names.
         print(to_json(table.as_dict()))
         return
-    file = out or _default_rates_file(graph.name)
-    best_rates = table.schemes[table.best].rates
-    write_rates(file, graph, best_rates)
+
+    # The default name has no special characters, so that a YAML scenario can name the file without quotes.
+    plain_name = re.sub(r"[^\w.-]+", "-", graph.name).strip("-")
+    file = out or Path(f"{plain_name}-rates.csv")
+    write_rates(file, graph, table.schemes[table.best].rates)
     if as_json:
         print(to_json({**table.as_dict(), "file": str(file)}))
-    else:
-        _present_rates(table, file)
+        return
 
-
-def _present_rates(table: RatesTable, rates_file: Path) -> None:
-    """Print the table of rates, draw the best ones next to their file, and print the names of all files."""
     _print_rates(table)
-    figure_files = _draw_best_rates(table, rates_file.with_suffix(""))
-    print(f"\nrates    {rates_file}   (use it: rates: {{file: {rates_file.name}}})")
+    figure_files = []
+    if graph.n <= _MAX_NODES_IN_FIGURE:
+        from fedsim.results.figures.draw import draw_rates
+
+        rates_by_scheme = {name: table.schemes[name].rates for name in ("uniform", table.best)}
+        figure_files = draw_rates(table.topology, rates_by_scheme, file.with_suffix(""))
+    print(f"\nrates    {file}   (use it: rates: {{file: {file.name}}})")
     for figure_file in figure_files:
         print(f"figure   {figure_file}")
-
-
-def _show_solver_progress() -> None:
-    """Print the log messages of the solver that optimises the rates."""
-    import logging
-
-    logging.basicConfig(format="rates    %(message)s (Ctrl-C takes the best so far)", level=logging.INFO)
-
-
-def _default_rates_file(graph_name: str) -> Path:
-    """Return `NAME-rates.csv` without special characters, so that a YAML scenario can name the file without quotes."""
-    return Path(re.sub(r"[^\w.-]+", "-", graph_name).strip("-") + "-rates.csv")
-
-
-def _draw_best_rates(table: RatesTable, out: Path) -> list[Path]:
-    """Draw the uniform and the best rates, and return the files. A very large graph gets no figure."""
-    from fedsim.results.figures.draw import draw_rates
-
-    rates_by_scheme = {name: table.schemes[name].rates for name in ("uniform", table.best)}
-    return draw_rates(table.topology, rates_by_scheme, out) if table.topology.n <= _MAX_NODES_IN_FIGURE else []
 
 
 def _print_rates(table: RatesTable) -> None:
