@@ -54,14 +54,16 @@ def keys_of_section(cls: type) -> list[Key]:
     if not is_dataclass(cls):
         return []
     types = get_type_hints(cls, include_extras=True)
-    key_fields = _fields_to_list(cls, types)
-    meanings = _inherited_meanings(cls, [field.name for field in key_fields])
+    meanings = _meanings(cls)
+    has_one_kind = len(get_args(types.get("kind"))) == 1  # as in `kind: Literal["sgd"]`
+
     keys = []
-    for field in key_fields:
+    for field in fields(cls):
+        if not field.init or (field.name == "kind" and has_one_kind):
+            continue
         meaning = meanings.get(field.name, "")
         # A method that inherits a key but does not support it says so in the key's description.
-        is_unsupported = meaning.startswith("not available")
-        if is_unsupported:
+        if meaning.startswith("not available"):
             continue
         name = _name_in_scenarios(field.name, types[field.name])
         keys.append(Key(name, default_of(field), values_of(types[field.name]), meaning))
@@ -70,21 +72,19 @@ def keys_of_section(cls: type) -> list[Key]:
     return required + optional
 
 
-def _fields_to_list(cls: type, types: dict[str, Any]) -> list[Field[Any]]:
-    """Return the fields that a scenario can set, without a `kind` that has only one value."""
-    key_fields = [field for field in fields(cls) if field.init]
-    has_one_kind = len(get_args(types.get("kind"))) == 1  # as in `kind: Literal["sgd"]`
-    if has_one_kind:
-        return [field for field in key_fields if field.name != "kind"]
-    return key_fields
+def _meanings(cls: type) -> dict[str, str]:
+    """Return `{name: description}` from `Attributes:` in the docstrings of a class and its bases. A subclass wins.
 
-
-def _inherited_meanings(cls: type, names: list[str]) -> dict[str, str]:
-    """Return the descriptions of these attributes in a class and its bases. That of a subclass wins."""
+    An entry can describe several attributes, as in `low, high: the bounds.`
+    """
     meanings = {}
-    for base in reversed(cls.__mro__):
-        if is_dataclass(base):
-            meanings |= _meanings(base, names)
+    for base in filter(is_dataclass, reversed(cls.__mro__)):
+        docstring = inspect.cleandoc(base.__doc__ or "")
+        after_heading = docstring.partition("Attributes:\n")[2]
+        attributes_section = after_heading.partition("\n\n")[0]
+        for entry in _ATTRIBUTE_ENTRY.finditer(attributes_section):
+            for name in entry["names"].split(", "):
+                meanings[name] = " ".join(entry["meaning"].split()).rstrip(";.")
     return meanings
 
 
@@ -106,34 +106,32 @@ def text_of(documented: Any) -> str:
     return DOCSTRING_SECTIONS.sub("", (inspect.getdoc(documented) or "") + "\n").strip()
 
 
-def _meanings(cls: type, names: list[str]) -> dict[str, str]:
-    """Return `{name: description}` for those of the `names` that the class's docstring lists under `Attributes:`.
-
-    An entry can describe several attributes, as in `low, high: the bounds.`
-    """
-    meanings = {}
-    for names_of_entry, meaning in _attribute_entries(cls):
-        for name in names_of_entry.split(", "):
-            if name in names:
-                meanings[name] = " ".join(meaning.split()).rstrip(";.")
-    return meanings
-
-
-def _attribute_entries(cls: type) -> list[tuple[str, str]]:
-    """Return the entries under `Attributes:` in a class's docstring, such as `("low, high", "the bounds.")`."""
-    docstring = inspect.cleandoc(cls.__doc__ or "")
-    after_heading = docstring.partition("Attributes:\n")[2]
-    attributes_section = after_heading.partition("\n\n")[0]
-    return [(entry["names"], entry["meaning"]) for entry in _ATTRIBUTE_ENTRY.finditer(attributes_section)]
-
-
 def values_of(type_: Any) -> str:
     """Describe the values that a key accepts, such as `number > 0 or auto`."""
     type_ = _resolve_alias(type_)
     if members := _union_members(type_):
         return _union_text(members)
-    if origin := get_origin(type_):
-        return _values_of_generic(origin, get_args(type_))
+
+    origin = get_origin(type_)
+    arguments = get_args(type_)
+    if origin is Annotated:
+        inner, *marks = arguments
+        if sections := [mark.section for mark in marks if isinstance(mark, Registered)]:
+            return f"see `fedsim list {sections[0]}`"
+        bounds = _bounds(marks)
+        return f"{values_of(inner)} {bounds}" if bounds else values_of(inner)
+    if origin is Literal:
+        return " | ".join(map(str, arguments))
+    if origin in (list, tuple, Sequence):
+        # Lists of lists, at any depth, are a "nested list of number".
+        entries = values_of(arguments[0])
+        is_nested = entries.startswith(("list", "nested"))
+        return f"nested {entries.removeprefix('nested ')}" if is_nested else f"list of {entries}"
+    if origin is dict:
+        return "section"
+    if origin:
+        return "function"  # The remaining generic type is `Callable[...]`.
+
     if is_dataclass(type_) and isinstance(type_, type):
         kind_names = kinds_of(type_)
         return _kinds_text(kind_names) if kind_names else "section"
@@ -144,31 +142,6 @@ def values_of(type_: Any) -> str:
 def _resolve_alias(type_: Any) -> Any:
     """Return the type behind an alias that a `type` statement has defined. Other types are returned unchanged."""
     return getattr(type_, "__value__", type_)
-
-
-def _values_of_generic(origin: Any, arguments: tuple[Any, ...]) -> str:
-    """Describe the values of the type `origin[arguments]`, such as `list[int]`."""
-    if origin is Annotated:
-        inner, *marks = arguments
-        if sections := [mark.section for mark in marks if isinstance(mark, Registered)]:
-            return f"see `fedsim list {sections[0]}`"
-        return " ".join([values_of(inner), *_bounds(marks)])
-    if origin is Literal:
-        return " | ".join(map(str, arguments))
-    if origin in (list, tuple, Sequence):
-        return _list_of(values_of(arguments[0]))
-    if origin is dict:
-        return "section"
-    return "function"  # The remaining generic type is `Callable[...]`.
-
-
-def _list_of(entries: str) -> str:
-    """Describe a list, given the description of its entries.
-
-    "number" gives "list of number". Both "list of number" and "nested list of number" give "nested list of number".
-    """
-    is_nested = entries.startswith(("list", "nested"))
-    return f"nested {entries.removeprefix('nested ')}" if is_nested else f"list of {entries}"
 
 
 def _union_members(type_: Any) -> list[Any]:
@@ -217,11 +190,10 @@ def _kinds_text(kind_names: Sequence[str]) -> str:
     return f"{{kind: {' | '.join(kind_names)}}}"
 
 
-def _bounds(marks: list[Any]) -> list[str]:
-    """Return the bounds of a number, such as `>= 1, < 10`, as a list with at most one text.
+def _bounds(marks: list[Any]) -> str:
+    """Return the bounds of a number, such as `>= 1, < 10`, or an empty text.
 
-    `marks` are the extras of an `Annotated` type: constraints, or pydantic fields that contain some. Bounds from
-    `LARGEST_BOUND` upwards only prevent overflows, and are left out.
+    `marks` are the extras of an `Annotated` type: constraints, or pydantic fields that contain some.
     """
     constraints = []
     for mark in marks:
@@ -231,7 +203,7 @@ def _bounds(marks: list[Any]) -> list[str]:
         for constraint in constraints:
             if hasattr(constraint, name) and getattr(constraint, name) < LARGEST_BOUND:
                 texts.append(f"{sign} {getattr(constraint, name):g}")
-    return [", ".join(texts)] if texts else []
+    return ", ".join(texts)
 
 
 def default_of(field: Field[Any]) -> str:
