@@ -19,34 +19,36 @@ from typing import Any, NamedTuple
 
 from fedsim.errors import FedsimError, InputError
 from fedsim.report.page import details_of, live_data, no_data, page_of
-from fedsim.results.answer import Answer, answer
+from fedsim.results.answer import answer
 from fedsim.results.folder import FRAMES, RUN
 from fedsim.results.recorder import PARQUET, STREAM
-from fedsim.results.result import ENDED_STATUSES, STUDY, Folder, Result, StudyResult, load, with_runs
+from fedsim.results.result import ENDED_STATUSES, STUDY, Folder, Result, load, with_runs
 
-SECONDS_BETWEEN_UPDATES = 2.0  # seconds between two updates
+SECONDS_BETWEEN_UPDATES = 2.0
 HOST = "127.0.0.1"
-
-
 NO_RESULTS = ()  # the state of a folder that has neither a run nor a study
 
 
-class _CachedRun(NamedTuple):
-    """A run that was read, with the name, time and size of each of its files and its status at that moment."""
+def watch(folder: Folder, port: int | None = None) -> Watch:
+    """Show the page of a run or a study, and update it every two seconds. The call returns at once.
 
-    result: Result
-    files: list[tuple[str, int, int]]
-    status: str
+    In Jupyter, the page appears below the cell, and is updated until all runs have ended. Elsewhere, a server on
+    127.0.0.1 shows it at the `url` of the returned object, until you call its method `close`.
 
+    Args:
+        folder: the folder of the results. It need not exist yet.
+        port: the port of the server (default: any free one). With a port, a notebook also gets a server.
 
-def _file_stamps(folder: Path) -> list[tuple[str, int, int]]:
-    """Return the name, the time of the last change and the size of each file of a run that the page reads."""
-    stamps = []
-    for name in (RUN, STREAM, PARQUET, FRAMES):
-        with suppress(FileNotFoundError):
-            stat = (folder / name).stat()
-            stamps.append((name, stat.st_mtime_ns, stat.st_size))
-    return stamps
+    Raises:
+        InputError: the folder is damaged, or the port cannot be used.
+    """
+    page = Watch(folder)
+    ipython = sys.modules.get("IPython")
+    if port is None and ipython and "ipykernel" in sys.modules and ipython.get_ipython():
+        page.display()
+    else:
+        page.serve(port or 0)
+    return page
 
 
 class Watch:
@@ -84,52 +86,48 @@ class Watch:
         while not self._closed.wait(1.0):  # Windows handles Ctrl-C between two waits only.
             pass
 
+    def data(self) -> dict[str, Any]:
+        """Return the data of the page. They are only computed again if files have changed."""
+        with self._lock:
+            try:
+                self._update()
+            except (FedsimError, OSError):
+                # A run may have replaced a file while it was read. The next call sees the new one.
+                self._run_cache.clear()
+                if not self._page_data:
+                    raise
+            return self._page_data
+
     def _update(self) -> None:
         """Read the folder, and compute `_page_data` again if a file or the status of a run has changed."""
         if not any((self.folder / name).exists() for name in (RUN, STUDY)):
-            self._show_no_results()
+            if self._folder_snapshot != NO_RESULTS:
+                self._page_data = no_data(self.folder)
+                self._folder_snapshot = NO_RESULTS
+                self._statuses = None
             return
-        result, runs, snapshot = self._read_folder()
-        statuses = [run.status for run in runs]
-        if snapshot == self._folder_snapshot:
-            return
-        study_answer = answer(result)
-        details_html = self._details(study_answer, statuses)
-        self._page_data = live_data(study_answer, details_html)
-        # The next update compares the folder with these values, and may reuse the HTML of the details.
-        self._folder_snapshot = snapshot
-        self._details_html = details_html
-        self._statuses = statuses
 
-    def _read_folder(self) -> tuple[Result | StudyResult, list[Result], Any]:
-        """Return the folder's result, all its runs, and a snapshot that changes when a file or a status changes."""
         result = with_runs(load(self.folder), choose=self._refresh_cache_entry)
         runs = [*result.runs, *(result.tuning.runs if result.tuning else ())]
         cache_entries = [self._run_cache[run.folder] for run in runs]
-        file_stamps_and_statuses = [(entry.files, entry.status) for entry in cache_entries]
-        snapshot = (result.facts, file_stamps_and_statuses)
-        return result, runs, snapshot
+        snapshot = (result.facts, [(entry.files, entry.status) for entry in cache_entries])
+        statuses = [run.status for run in runs]
+        if snapshot == self._folder_snapshot:
+            return
 
-    def _show_no_results(self) -> None:
-        """Let the page say that the folder has no results, unless it already does."""
-        if self._folder_snapshot != NO_RESULTS:
-            self._page_data = no_data(self.folder)
-            self._folder_snapshot = NO_RESULTS
-            self._statuses = None
-
-    def _details(self, study_answer: Answer, statuses: list[str]) -> str:
-        """Return the HTML of the sections that the page shows on request, given the current status of each run.
-
-        Writing this HTML is slow, so it only gets figures when all runs have ended. Until then, the previous HTML is
-        reused if no status has changed. The caller stores that HTML in `_details_html`, and its statuses in
-        `_statuses`.
-        """
+        # The details are the sections that the page shows on request. Their HTML is slow to write, so it only gets
+        # figures when all runs have ended. Until then, it is reused as long as no status changes.
+        study_answer = answer(result)
         has_ended = all(status in ENDED_STATUSES for status in statuses)
-        if has_ended:
-            return details_of(study_answer, with_figures=True)
-        if statuses == self._statuses:
-            return self._details_html
-        return details_of(study_answer, with_figures=False)
+        details_html = self._details_html
+        if has_ended or statuses != self._statuses:
+            details_html = details_of(study_answer, with_figures=has_ended)
+        self._page_data = live_data(study_answer, details_html)
+
+        # These values are stored last, so that an update that has failed is repeated.
+        self._folder_snapshot = snapshot
+        self._details_html = details_html
+        self._statuses = statuses
 
     def _refresh_cache_entry(self, run: Result) -> Result:
         """Update the cache entry of a newly loaded run, and return the result to use.
@@ -144,18 +142,6 @@ class Watch:
         # notices that its run was killed, which changes no file.
         self._run_cache[run.folder] = _CachedRun(current, files, current.status)
         return current
-
-    def data(self) -> dict[str, Any]:
-        """Return the data of the page. They are only computed again if files have changed."""
-        with self._lock:
-            try:
-                self._update()
-            except (FedsimError, OSError):
-                # A run may have replaced a file while it was read. The next call sees the new one.
-                self._run_cache.clear()
-                if not self._page_data:
-                    raise
-            return self._page_data
 
     def serve(self, port: int) -> None:
         """Start the server in a thread.
@@ -202,6 +188,24 @@ class Watch:
             if latest is not shown:
                 shown = latest
                 script_output.update(Javascript(_sending_script(frame_id, latest)))
+
+
+class _CachedRun(NamedTuple):
+    """A run that was read, with the name, time and size of each of its files and its status at that moment."""
+
+    result: Result
+    files: list[tuple[str, int, int]]
+    status: str
+
+
+def _file_stamps(folder: Path) -> list[tuple[str, int, int]]:
+    """Return the name, the time of the last change and the size of each file of a run that the page reads."""
+    stamps = []
+    for name in (RUN, STREAM, PARQUET, FRAMES):
+        with suppress(FileNotFoundError):
+            stat = (folder / name).stat()
+            stamps.append((name, stat.st_mtime_ns, stat.st_size))
+    return stamps
 
 
 def _iframe(frame_id: str, page_html: str) -> str:
@@ -260,25 +264,3 @@ class _Handler(BaseHTTPRequestHandler):
 
     def log_message(self, format: str, *args: Any) -> None:
         """Write no log, which would contain the token."""
-
-
-def watch(folder: Folder, port: int | None = None) -> Watch:
-    """Show the page of a run or a study, and update it every two seconds. The call returns at once.
-
-    In Jupyter, the page appears below the cell, and is updated until all runs have ended. Elsewhere, a server on
-    127.0.0.1 shows it at the `url` of the returned object, until you call its method `close`.
-
-    Args:
-        folder: the folder of the results. It need not exist yet.
-        port: the port of the server (default: any free one). With a port, a notebook also gets a server.
-
-    Raises:
-        InputError: the folder is damaged, or the port cannot be used.
-    """
-    page = Watch(folder)
-    ipython = sys.modules.get("IPython")
-    if port is None and ipython and "ipykernel" in sys.modules and ipython.get_ipython():
-        page.display()
-    else:
-        page.serve(port or 0)
-    return page
