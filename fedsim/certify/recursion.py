@@ -102,7 +102,9 @@ def extract(
         Unsupported: the rounds are not a linear recursion, or use an operation without a known inequality. The message
             names it.
     """
-    algorithm = _with_recording_compressors(algorithm, problem.dim)
+    compressors = {name: v for name, v in field_values(algorithm).items() if isinstance(v, Compressor)}
+    algorithm = algorithm.derived(**{name: _RecordingCompressor(v, problem.dim) for name, v in compressors.items()})
+
     # The length of the unit vectors doubles until there is a coordinate for each unknown.
     width = _FIRST_WIDTH
     while True:
@@ -126,89 +128,55 @@ def extract(
 def _extract_at_width(
     algorithm: SyncAlgorithm, problem: Problem, other_nodes: Sequence[int], common_start: bool, width: int
 ) -> tuple[Recursion, Recursion]:
-    """Return two recursions: one for the start and the first `N_FIRST_ROUNDS` rounds, and one for a later round.
-
-    A tape stands in for both the oracle and the network of node 0, and records their use on vectors of length `width`.
-    The later round is then checked with random vectors, also on `other_nodes`, which might compute differently.
-    `common_start` says whether all nodes start from the same point x0.
-    """
+    """Do the work of `extract` with vectors of length `width`, or raise `_TooNarrow`."""
+    # The start and the first rounds. Their only initial state is x0.
     tape: Any = _Tape(width, problem)
     x0 = tape.new_unknowns(1)
-    oracle, rng = tape, tape.draws
-    state = tape.run_coroutine(algorithm.start(x0, oracle, rng))
+    state = tape.run(algorithm.start(x0, tape, tape.draws))
     for k in range(N_FIRST_ROUNDS):
-        state = tape.run_coroutine(algorithm.round(state, k, oracle, rng))
-    # `is_shared` says for each part of the initial state whether it is equal on all nodes. Here, the only part is x0.
+        state = tape.run(algorithm.round(state, k, tape, tape.draws))
     first = tape.recursion(algorithm, state, is_shared=np.array([common_start]))
 
-    later = _recorded_round(algorithm, state, k=N_FIRST_ROUNDS, tape=_Tape(width, problem))
-    _check_on_random_vectors(later, algorithm, state, problem, other_nodes, width)
-    return first, later
+    later = _recorded_round(algorithm, state, N_FIRST_ROUNDS, _Tape(width, problem))
 
+    # The later round must predict what further rounds, and other nodes, compute from random vectors.
+    def predicts(k: int, scale: float, node: int) -> bool:
+        check = _Tape(width, problem, random_scale=scale, node=node)
+        simulated = _recorded_round(algorithm, state, k, check)
+        return _predicts_simulation(later, simulated, random_inputs=torch.cat(check.issued_vectors).numpy())
 
-def _check_on_random_vectors(
-    recursion: Recursion, algorithm: SyncAlgorithm, state: Any, problem: Problem, other_nodes: Sequence[int], width: int
-) -> None:
-    """Raise `Unsupported` unless `recursion` predicts several later rounds of node 0, and one of each other node."""
-
-    def predicts(k: int, magnitude: float, node: int = 0) -> bool:
-        """Return whether the recursion predicts round k of a node, on random vectors of this magnitude."""
-        tape = _Tape(width, problem, random_scale=magnitude, node=node)
-        simulated = _recorded_round(algorithm, state, k, tape)
-        return _predicts_simulation(recursion, simulated, random_inputs=torch.cat(tape.issued_vectors).numpy())
-
-    for k, magnitude in CHECK_SCALE_BY_ROUND.items():
-        if not predicts(k, magnitude):
-            raise Unsupported(
-                "its rounds are not one linear recursion. Remove decaying steps, clipping, Adam and similar settings"
-            )
-    if not all(predicts(k=N_FIRST_ROUNDS, magnitude=1.0, node=node) for node in other_nodes):
+    if not all(predicts(k, scale, node=0) for k, scale in CHECK_SCALE_BY_ROUND.items()):
+        raise Unsupported(
+            "its rounds are not one linear recursion. Remove decaying steps, clipping, Adam and similar settings"
+        )
+    if not all(predicts(N_FIRST_ROUNDS, 1.0, node) for node in other_nodes):
         raise Unsupported(
             "it depends on the number of neighbours, which differs between the nodes. Use a regular "
             "graph, such as a ring"
         )
+    return first, later
 
 
 def _recorded_round(algorithm: SyncAlgorithm, state: Any, k: int, tape: Any) -> Recursion:
-    """Run round k from an unknown state, and return the linear recursion that the tape has recorded.
+    """Run round k on a copy of `state` whose vectors are unknowns, and return what the tape has recorded."""
+    if algorithm.plays_in_cohorts and tape.run(algorithm.cohort(k, tape.n, tape.draws)) is not None:
+        raise Unsupported("only some nodes take part in a round. Certificates need all nodes")
 
-    The tape creates the unknown vectors, and stands in for the oracle and the network.
-    """
-    _check_all_nodes_take_part(algorithm, k, tape)
-    unknown_state, is_shared = _with_unknown_vectors(state, tape)
-    new_state = tape.run_coroutine(algorithm.round(unknown_state, k, tape, tape.draws))
-    _check_coefficients_stay(state, new_state)
-    return tape.recursion(algorithm, new_state, is_shared)
-
-
-def _with_unknown_vectors(state: Any, tape: _Tape) -> tuple[Any, NDArray[np.bool_]]:
-    """Return a copy of the state in which each vector is a new unknown, and the mask `is_shared`.
-
-    A field of the state may hold several vectors. The mask says for each vector whether it is equal on all nodes.
-    """
+    # A field of the state may hold several vectors, and `is_shared` has an entry for each.
     unknowns_by_field = {}
     is_shared = []
     for name, value, is_per_node in parts_of(state):
         if isinstance(value, torch.Tensor) and value.numel():
             unknowns_by_field[name] = tape.new_unknowns_like(value)
             is_shared += [not is_per_node] * tape.count_vectors(value)
-    return dataclasses.replace(state, **unknowns_by_field), np.array(is_shared)
+    unknown_state = dataclasses.replace(state, **unknowns_by_field)
+    new_state = tape.run(algorithm.round(unknown_state, k, tape, tape.draws))
 
-
-def _check_all_nodes_take_part(algorithm: SyncAlgorithm, k: int, tape: Any) -> None:
-    """Raise `Unsupported` if the algorithm selects participants (a cohort) for round k."""
-    if not algorithm.plays_in_cohorts:
-        return
-    participants = tape.run_coroutine(algorithm.cohort(k, tape.n, tape.draws))  # None stands for all nodes
-    if participants is not None:
-        raise Unsupported("only some nodes take part in a round. Certificates need all nodes")
-
-
-def _check_coefficients_stay(old_state: Any, new_state: Any) -> None:
-    """Raise `Unsupported` if a round has changed a field that is no tensor, and so is a coefficient."""
-    for (name, old, _), (_, new, _) in zip(parts_of(old_state), parts_of(new_state), strict=True):
+    # A field that is no tensor acts as a coefficient.
+    for (name, old, _), (_, new, _) in zip(parts_of(state), parts_of(new_state), strict=True):
         if not isinstance(old, torch.Tensor) and old != new:
             raise Unsupported(f"{name} changes from round to round. Certificates need constant coefficients")
+    return tape.recursion(algorithm, new_state, np.array(is_shared))
 
 
 def _predicts_simulation(recursion: Recursion, simulated: Recursion, random_inputs: Matrix) -> bool:
@@ -256,29 +224,24 @@ class _NoDraws:
 
 
 class _Tape:
-    """Oracle and network for one simulated node. They return new vectors and record all operators.
+    """Oracle and network for one simulated node. They answer with new vectors, and record all operators.
 
-    The new vectors are the unit vectors, in order, or random vectors with `random_scale`. `issued_vectors` contains
-    all of them, with the shape `[1, width]` each.
+    By default, the new vectors are the unit vectors of length `width`, in order, so a computed vector shows how it
+    combines the answers. With `random_scale`, they are random with that standard deviation, to check the result.
+
+    Attributes:
+        issued_vectors: all new vectors so far, `[1, width]` each.
     """
 
     def __init__(self, width: int, problem: Problem, random_scale: float | None = None, node: int = 0) -> None:
-        """Set up a stand-in for one node's oracle and network, which records what an algorithm computes.
-
-        It answers each request with a new vector of length `width`. By default, these are unit vectors, so a computed
-        vector shows how it combines the answers. With `random_scale`, they are random with that standard deviation, to
-        check those combinations.
-        """
         self.width = width
         self.draws = _NoDraws(self)
-        self.issued_vectors: list[torch.Tensor] = []  # all vectors that the tape has handed out
+        self.issued_vectors: list[torch.Tensor] = []
         self._random_scale = random_scale
         self._rng = np.random.default_rng(0)
         self._operators: list[Operator] = []
-        self._imitate_oracle(problem, node)
 
-    def _imitate_oracle(self, problem: Problem, node: int) -> None:
-        """Set the attributes that algorithms read from an oracle, for a single node without special features."""
+        # Algorithms read these attributes of an oracle. They describe a single node without special features.
         self.n = problem.n
         self.dim = self.width
         self.has_composite = problem.has_composite
@@ -292,13 +255,11 @@ class _Tape:
         self.has_custom_problem = False
         # An oracle has `weights = None` if all nodes have equal shares. Certificates do not support other weights. So
         # the attribute is then missing on purpose, and reading it raises `Unsupported` in `__getattr__`.
-        has_equal_shares = np.ptp(problem.shares) < 1e-12
-        if has_equal_shares:
+        if np.ptp(problem.shares) < 1e-12:
             self.weights = None
         # One tape extracts the coefficients, and another one checks them on random vectors. The two report different
         # numbers of records, so the check fails if the coefficients depend on that number.
-        is_check = self._random_scale is not None
-        self.records = np.array([problem.records.max() if is_check else problem.records.min()])
+        self.records = np.array([problem.records.min() if random_scale is None else problem.records.max()])
 
     def __getattr__(self, name: str) -> Any:
         raise Unsupported(f"it uses {name} of its oracle, which has no known inequality")
@@ -307,7 +268,13 @@ class _Tape:
         """Return `count` new vectors side by side, `[1, count * width]`, and add them to `issued_vectors`."""
         n_earlier = len(self.issued_vectors)
         for _ in range(count):
-            self.issued_vectors.append(torch.from_numpy(self._next_vector()))
+            if self._random_scale is not None:
+                vector = self._random_scale * self._rng.standard_normal((1, self.width))
+            elif len(self.issued_vectors) < self.width:
+                vector = np.eye(1, self.width, k=len(self.issued_vectors))
+            else:
+                raise _TooNarrow
+            self.issued_vectors.append(torch.from_numpy(vector))
         return torch.cat(self.issued_vectors[n_earlier:], dim=1)
 
     def new_unknowns_like(self, tensor: torch.Tensor) -> torch.Tensor:
@@ -317,15 +284,6 @@ class _Tape:
     def count_vectors(self, tensor: torch.Tensor) -> int:
         """Return how many vectors of length `width` lie side by side in a tensor."""
         return tensor.numel() // self.width
-
-    def _next_vector(self) -> Matrix:
-        """Return a random vector `[1, width]` if the tape has a `_random_scale`, and else the next unit vector."""
-        if self._random_scale is not None:
-            return self._random_scale * self._rng.standard_normal((1, self.width))
-        n_issued = len(self.issued_vectors)
-        if n_issued >= self.width:
-            raise _TooNarrow
-        return np.eye(1, self.width, k=n_issued)
 
     def record_operator(
         self, kind: OperatorKind, argument: torch.Tensor, value: torch.Tensor, delta: float = 1.0
@@ -343,7 +301,8 @@ class _Tape:
 
         `is_shared` marks the parts of the initial state that are equal on all nodes.
         """
-        n_used = self._count_used_entries()  # The rest of each vector is padding, and is cut off.
+        # Each unit vector fills one entry, and the rest is padding: with x and g, `x - 0.1 g` is `[1, -0.1, 0, ...]`.
+        n_used = len(self.issued_vectors) if self._random_scale is None else self.width
         tensors = [value for _name, value, _is_per_node in parts_of(state) if isinstance(value, torch.Tensor)]
         state_vectors = torch.cat([tensor.reshape(-1, self.width) for tensor in tensors if tensor.numel()])
         oracle: Any = self  # The tape stands in for the node's oracle.
@@ -356,16 +315,46 @@ class _Tape:
         output = model.numpy()[0, :n_used]
         return Recursion(is_shared, transition, output, operators)
 
-    def _count_used_entries(self) -> int:
-        """Return how many of the first entries of a computed vector can differ from 0.
+    # The network
 
-        Random vectors fill all `width` entries, and each unit vector fills one. For example, if the tape has issued
-        the two unit vectors x and g, then `x - 0.1 g` is `[1, -0.1, 0, 0, ...]`.
-        """
-        has_random_vectors = self._random_scale is not None
-        return self.width if has_random_vectors else len(self.issued_vectors)
+    def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        """Run the start or a round of an algorithm to its end, and return its result."""
+        reply = None
+        try:
+            while True:
+                request = coroutine.send(reply)
+                reply = self._answer(request)
+        except StopIteration as end:
+            return end.value
 
-    # The following methods replace those that algorithms call.
+    def _answer(self, request: Any) -> Any:
+        """Answer a communication request with new unknowns, and record that they are its result."""
+        if not isinstance(request, Mix | Sum | Mean):
+            raise Unsupported(f"it uses {type(request).__name__}. Certificates support Mix, Sum and Mean")
+        message: Any = request.v
+        if isinstance(message, tuple):
+            return tuple(self._answer(dataclasses.replace(request, v=part)) for part in message)
+
+        if isinstance(request, Mix):
+            # With compressed messages, the nodes mix public copies of their vectors, and not the messages themselves.
+            sent = dense(message if request.copies is None else request.copies)
+            if request.matrix not in ("W", "laplacian"):
+                raise Unsupported(f"it mixes with {request.matrix!r}. Certificates support W and laplacian")
+            kind = request.matrix
+        else:
+            if request.weight is not None or request.rows is not None:
+                raise Unsupported("its server selects or weights nodes. Certificates need equal means over all nodes")
+            sent = dense(message)
+            kind = "mean"
+        if sent.numel() % self.width:
+            raise Unsupported("it sends single numbers in addition to vectors, which certificates do not support")
+
+        result = self.new_unknowns_like(sent)
+        self.record_operator(kind, sent, result)
+        # A sum is n times the recorded mean.
+        return self.n * result if isinstance(request, Sum) else result
+
+    # The oracle
 
     def gradient(self, x: torch.Tensor, batch: Sampling | None = None, rng: Any = None, rows: Any = None) -> Any:
         """Return a fresh unknown vector in place of the gradient, and record that it is the gradient at x."""
@@ -431,52 +420,6 @@ class _Tape:
         """Return the sampling unchanged. `gradient` rejects it if it is not None."""
         return sampling
 
-    def run_coroutine(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
-        """Run the start or a round of an algorithm to its end, and return its result."""
-        reply = None
-        try:
-            while True:
-                request = coroutine.send(reply)  # the coroutine runs until it next communicates
-                reply = self.answer(request)
-        except StopIteration as end:
-            return end.value
-
-    def answer(self, request: Any) -> Any:
-        """Answer a communication request with new unknowns, and record that they are its result."""
-        message: Any = getattr(request, "v", None)
-        if isinstance(request, Mix | Sum | Mean) and isinstance(message, tuple):
-            # Each part of the message is answered as a request of its own.
-            return tuple(self.answer(dataclasses.replace(request, v=part)) for part in message)
-        kind, sent = _operator_of(request)  # The kind is "W" or "laplacian" for a `Mix`, and "mean" otherwise.
-        has_only_whole_vectors = sent.numel() % self.width == 0
-        if not has_only_whole_vectors:
-            raise Unsupported("it sends single numbers in addition to vectors, which certificates do not support")
-        result = self.new_unknowns_like(sent)
-        self.record_operator(kind, sent, result)
-        if isinstance(request, Sum):
-            return self.n * result  # `result` stands for the mean over the n nodes.
-        return result
-
-
-def _operator_of(request: Any) -> tuple[OperatorKind, torch.Tensor]:
-    """Return the kind of operator that a communication request applies, and the vectors that it sends.
-
-    Raises:
-        Unsupported: no inequality is known for this request.
-    """
-    message: Any = getattr(request, "v", None)
-    if isinstance(request, Mix):
-        # With compressed messages, the nodes mix public copies of their vectors, and not the messages themselves.
-        sent = dense(message if request.copies is None else request.copies)
-        if request.matrix not in ("W", "laplacian"):
-            raise Unsupported(f"it mixes with {request.matrix!r}. Certificates support W and laplacian")
-        return request.matrix, sent
-    if not isinstance(request, Sum | Mean):
-        raise Unsupported(f"it uses {type(request).__name__}. Certificates support Mix, Sum and Mean")
-    if request.weight is not None or request.rows is not None:
-        raise Unsupported("its server selects or weights nodes. Certificates need equal means over all nodes")
-    return "mean", dense(message)
-
 
 class _RecordingCompressor(Compressor):
     """Replacement for a compressor, which adds a new vector as the error."""
@@ -510,11 +453,3 @@ class _RecordingCompressor(Compressor):
         tape.record_operator("error", argument=v, value=unknown_error, delta=delta)
         received = v + unknown_error
         return DensePacket(received, v)  # the second argument only gives the size of the message
-
-
-def _with_recording_compressors(algorithm: SyncAlgorithm, model_length: int) -> SyncAlgorithm:
-    """Return the algorithm with compressors that record a bound on their error instead of compressing."""
-    values = field_values(algorithm)
-    return algorithm.derived(
-        **{name: _RecordingCompressor(v, model_length) for name, v in values.items() if isinstance(v, Compressor)}
-    )
