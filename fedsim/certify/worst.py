@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -63,200 +62,31 @@ def worst(
     assumptions = assumptions.in_floats()
     rng = np.random.default_rng(seed)
     fewest_nodes, *larger_node_counts = NODE_COUNTS
-    largest_factor, slowest = _slowest_with(fewest_nodes, assumptions, mean, disagreement, rng)
+    largest_factor, slowest = _slowest_instance(_JointRound(mean, disagreement, fewest_nodes), assumptions, rng)
     for n in larger_node_counts:
-        factor, instance = _slowest_with(n, assumptions, mean, disagreement, rng)
-        # In a near tie, the instance with fewer nodes stays.
-        is_clearly_slower = factor > largest_factor * _MIN_SLOWDOWN
-        if is_clearly_slower:
+        factor, instance = _slowest_instance(_JointRound(mean, disagreement, n), assumptions, rng)
+        if factor > largest_factor * _MIN_SLOWDOWN:
             largest_factor, slowest = factor, instance
     return largest_factor, slowest
 
 
-def _slowest_with(
-    n: int, assumptions: Assumptions, mean: ExactRecursion, disagreement: ExactRecursion, rng: np.random.Generator
+def _slowest_instance(
+    joint: _JointRound, assumptions: Assumptions, rng: np.random.Generator
 ) -> tuple[float, Instances]:
-    """Search for the slowest problem and network with n nodes. Return `(rate, instance)`.
+    """Search among the instances with `joint.n` nodes, and return `(factor, instance)`.
 
-    `mean` and `disagreement` are the method's recursions for the nodes' mean and for their disagreement. Each step
-    keeps the `N_KEPT` slowest instances, and tries `N_KEPT` random neighbours of each.
+    Each step keeps the `N_KEPT` slowest instances, and tries `N_KEPT` random neighbours of each.
     """
-    instances = _random_instances(assumptions, n, rng)
-    rates = spectral_radii(mean, disagreement, instances)
+    instances = _random_instances(assumptions, joint.n, rng)
+    factors = joint.spectral_radii(instances)
     for climb in range(N_CLIMBS):
-        slowest = np.argsort(-rates)[:N_KEPT]
-        radius = _RADIUS_DECAY**climb
-        origin_of_neighbour = np.repeat(slowest, N_KEPT)
-        neighbours = _random_neighbours(assumptions, instances[origin_of_neighbour], radius, rng)
+        slowest = np.argsort(-factors)[:N_KEPT]
+        centres = instances[np.repeat(slowest, N_KEPT)]
+        neighbours = _random_neighbours(assumptions, centres, _RADIUS_DECAY**climb, rng)
         instances = instances[slowest].followed_by(neighbours)
-        rates = np.concatenate([rates[slowest], spectral_radii(mean, disagreement, neighbours)])
-    top = int(rates.argmax())
-    return float(rates[top]), instances[top : top + 1]
-
-
-def spectral_radii(mean: ExactRecursion, disagreement: ExactRecursion, instances: Instances) -> Array:
-    """Return the spectral radius `[count]` of a round for each instance (a quadratic problem with a network).
-
-    `mean` and `disagreement` are the method's linear recursions for the nodes' mean and for their disagreement.
-    """
-    n_nodes = instances.curvature.shape[1]
-    joint = _joint_round(mean, disagreement, n_nodes)
-    round_matrix = _round_matrix(joint, instances)
-    # Some methods keep two variables tied by `v = W u`. States that violate this never occur, and must not count.
-    for tied_pair in joint.tied_pairs:
-        round_matrix = _with_violations_removed(round_matrix, tied_pair, instances)
-    return np.abs(np.linalg.eigvals(round_matrix)).max(axis=1)
-
-
-class _JointRound(NamedTuple):
-    """One round of a method on all n nodes, in the basis of the eigenvectors of the mixing matrix W.
-
-    Its variables are `[states, inputs]`, where inputs are the results of operators, such as gradients. Every quantity
-    is a row of coefficients over these variables. An operator's `argument` and `value` have a row for each eigenvector.
-
-    Attributes:
-        transition: `[states, variables]`, the states after the round.
-        gradients: the gradients of the round, with n rows.
-        subgradients: the subgradients of the composite term, with n rows.
-        mixings: the products with W. They have n - 1 rows, because W leaves the constant eigenvector unchanged.
-        tied_pairs: pairs of states with `value = W argument` in every run, also with n - 1 rows.
-    """
-
-    transition: Array
-    gradients: list[Operator]
-    subgradients: list[Operator]
-    mixings: list[Operator]
-    tied_pairs: list[Operator]
-
-
-def _joint_round(mean: ExactRecursion, disagreement: ExactRecursion, n: int) -> _JointRound:
-    """Combine the recursions of the nodes' mean and of their disagreement into one round on n nodes.
-
-    The mean lies along the first eigenvector of the mixing matrix W. Each of the other n - 1 eigenvectors gets a copy
-    of the recursion of the disagreement.
-    """
-    recursions = [mean] + [disagreement] * (n - 1)
-    selectors = _selectors(recursions)  # `row @ selector` pads a row of one recursion to the variables of all.
-
-    def along_all_eigenvectors(kind: str) -> list[Operator]:
-        pairs = zip(_operators_of_kind(mean, kind), _operators_of_kind(disagreement, kind), strict=True)
-        return [_stacked([of_mean] + [of_disagreement] * (n - 1), selectors) for of_mean, of_disagreement in pairs]
-
-    def along_disagreement(operators: Sequence[Operator]) -> list[Operator]:
-        return [_stacked([operator] * (n - 1), selectors[1:]) for operator in operators]
-
-    transitions = [
-        recursion.transition.astype(float) @ selector for recursion, selector in zip(recursions, selectors, strict=True)
-    ]
-    return _JointRound(
-        transition=np.concatenate(transitions),
-        gradients=along_all_eigenvectors("gradient"),
-        subgradients=along_all_eigenvectors("subgradient"),
-        mixings=along_disagreement(_operators_of_kind(disagreement, "W")),
-        tied_pairs=along_disagreement(disagreement.tied_pairs),
-    )
-
-
-def _selectors(recursions: list[ExactRecursion]) -> list[Array]:
-    """Return for each recursion the 0/1 matrix that picks its own variables from a joint vector.
-
-    The joint vector is `[states of recursion 0, of 1, ... | inputs of recursion 0, of 1, ...]`. Inputs are the results
-    of operators, such as gradients.
-    """
-    state_counts = [recursion.n_states for recursion in recursions]
-    input_counts = [recursion.n_inputs for recursion in recursions]
-    state_offsets = np.cumsum([0, *state_counts])
-    input_offsets = state_offsets[-1] + np.cumsum([0, *input_counts])
-    unit_rows = np.eye(input_offsets[-1])
-    selectors = []
-    for k in range(len(recursions)):
-        state_rows = unit_rows[state_offsets[k] : state_offsets[k + 1]]
-        input_rows = unit_rows[input_offsets[k] : input_offsets[k + 1]]
-        selectors.append(np.vstack([state_rows, input_rows]))
-    return selectors
-
-
-def _operators_of_kind(recursion: ExactRecursion, kind: str) -> list[Operator]:
-    return [operator for operator in recursion.operators if operator.kind == kind]
-
-
-def _stacked(operators: list[Operator], selectors: list[Array]) -> Operator:
-    """Join operators of one kind into one, whose `argument` and `value` have a row of coefficients for each of them.
-
-    Each operator only has coefficients for some of the variables. Its selector is a 0/1 matrix that inserts zeros for
-    the other variables. For example, `[1, -2]` may become `[0, 1, 0, -2]`.
-    """
-    padded = [
-        operator.in_floats().in_coordinates(selector) for operator, selector in zip(operators, selectors, strict=True)
-    ]
-    arguments = np.stack([operator.argument for operator in padded])
-    values = np.stack([operator.value for operator in padded])
-    return Operator(operators[0].kind, arguments, values)
-
-
-def _round_matrix(joint: _JointRound, instances: Instances) -> Array:
-    """Return the matrix that maps the states before a round to those after it, `[instances, states, states]`.
-
-    The next states depend on the states and on the inputs, such as gradients. For a quadratic problem, the inputs are
-    linear in the states, and can be eliminated.
-    """
-    n_states = len(joint.transition)
-    # The operators give the equations `C states + D inputs = 0`, so `inputs = -D^-1 C states`.
-    C, D = np.split(_equations(joint, instances), [n_states], axis=2)
-    # The method gives `next states = A states + B inputs`.
-    A, B = np.split(joint.transition, [n_states], axis=1)
-    return A - B @ np.linalg.solve(D, C)
-
-
-def _equations(joint: _JointRound, instances: Instances) -> Array:
-    """Return the linear equations that determine the inputs of a round (gradients and mixed vectors) from its states.
-
-    The result is `[instances, equations, variables]`, and each row means `row @ [states, inputs] = 0`. All vectors are
-    written in the basis of the eigenvectors of the mixing matrix W.
-    """
-    # The problem is quadratic: `gradient = hessian @ point`, with `hessian = basis' diag(curvature) basis`.
-    diagonal_times_basis = instances.curvature[:, :, None] * instances.basis
-    hessian = np.swapaxes(instances.basis, 1, 2) @ diagonal_times_basis  # [instances, n, n]
-    # It has no composite term: `subgradient = 0 @ point`.
-    zero_matrix = 0 * hessian
-    # In this basis, W is diagonal: `mixed vector = diag(eigenvalues) @ message`.
-    n_eigenvalues = instances.eigenvalues.shape[1]
-    diagonal_w = instances.eigenvalues[:, :, None] * np.eye(n_eigenvalues)
-    equations = [
-        *(_equations_of_operator(gradient, hessian) for gradient in joint.gradients),
-        *(_equations_of_operator(subgradient, zero_matrix) for subgradient in joint.subgradients),
-        *(_equations_of_operator(mixing, diagonal_w) for mixing in joint.mixings),
-    ]
-    return np.concatenate(equations, axis=1)
-
-
-def _equations_of_operator(operator: Operator, matrix: Array) -> Array:
-    """Return the coefficients of the equations `operator.value - matrix @ operator.argument = 0`.
-
-    `value` and `argument` are `[k, variables]`, with a row of coefficients for each of their k components. `matrix` is
-    `[instances, k, k]`, and the result is `[instances, at most k, variables]`.
-    """
-    equations = operator.value - matrix @ operator.argument
-    # If both rows of a component are 0, its value is known to be 0. It is then no variable, and needs no equation.
-    has_variable = operator.argument.any(axis=1) | operator.value.any(axis=1)
-    return equations[:, has_variable]
-
-
-def _with_violations_removed(round_matrix: Array, tied_pair: Operator, instances: Instances) -> Array:
-    """Return the matrix of a round, changed so that its results always satisfy `v = W u` for a tied pair (u, v).
-
-    Every real run satisfies this relation. For any other state, a round keeps the violation `v - W u` unchanged. That
-    would be a false eigenvalue 1, which hides convergence. The returned matrix has the eigenvalue 0 in its place.
-    """
-    n_states = round_matrix.shape[-1]
-    u, v = tied_pair.argument, tied_pair.value  # Each has a row of coefficients for each eigenvector of W.
-    w_times_u = instances.eigenvalues[:, :, None] * u
-    # `violation @ x` is `v - W u` in the state x. The remaining columns belong to inputs, and are 0.
-    violation = (v - w_times_u)[..., :n_states]  # [instances, eigenvectors, states]
-    # `violating_part @ x` is the shortest vector with the same violation as x. It is 0 for the states of a real run.
-    violating_part = np.linalg.pinv(violation) @ violation  # [instances, states, states]
-    # `round_matrix @ x` has this violation too, so the difference has none.
-    return round_matrix - violating_part
+        factors = np.concatenate([factors[slowest], joint.spectral_radii(neighbours)])
+    top = int(factors.argmax())
+    return float(factors[top]), instances[top : top + 1]
 
 
 def _random_instances(assumptions: Assumptions, n: int, rng: np.random.Generator) -> Instances:
@@ -301,3 +131,117 @@ def _bases_with_constant_vector(columns: Array) -> Array:
     columns = columns.copy()
     columns[:, :, 0] = 1.0
     return np.linalg.qr(columns)[0]
+
+
+class _JointRound:
+    """One round of a method on all n nodes, in the basis of the eigenvectors of the mixing matrix W.
+
+    The nodes' mean lies along the first eigenvector. Each of the other n - 1 gets a copy of the recursion of the
+    disagreement. The variables are `[states, inputs]`, where inputs are the results of operators, such as gradients.
+    Every quantity is a row of coefficients over these variables. An operator's `argument` and `value` have a row for
+    each eigenvector.
+
+    Attributes:
+        transition: `[states, variables]`, the states after the round.
+        gradients: the gradients of the round, with n rows.
+        subgradients: the subgradients of the composite term, with n rows.
+        mixings: the products with W. They have n - 1 rows, because W leaves the constant eigenvector unchanged.
+        tied_pairs: pairs of states with `value = W argument` in every run, also with n - 1 rows.
+    """
+
+    def __init__(self, mean: ExactRecursion, disagreement: ExactRecursion, n: int) -> None:
+        recursions = [mean] + [disagreement] * (n - 1)
+        selectors = _selectors(recursions)
+
+        def along_all_eigenvectors(kind: str) -> list[Operator]:
+            pairs = zip(_operators_of_kind(mean, kind), _operators_of_kind(disagreement, kind), strict=True)
+            return [_stacked([of_mean] + [of_disagreement] * (n - 1), selectors) for of_mean, of_disagreement in pairs]
+
+        def along_disagreement(operators: Sequence[Operator]) -> list[Operator]:
+            return [_stacked([operator] * (n - 1), selectors[1:]) for operator in operators]
+
+        self.n = n
+        pairs = zip(recursions, selectors, strict=True)
+        self.transition = np.concatenate([part.transition.astype(float) @ selector for part, selector in pairs])
+        self.gradients = along_all_eigenvectors("gradient")
+        self.subgradients = along_all_eigenvectors("subgradient")
+        self.mixings = along_disagreement(_operators_of_kind(disagreement, "W"))
+        self.tied_pairs = along_disagreement(disagreement.tied_pairs)
+
+    def spectral_radii(self, instances: Instances) -> Array:
+        """Return the spectral radius of the round on each instance, `[count]`."""
+        n_states = len(self.transition)
+
+        # On an instance, every operator is a matrix. The functions are quadratic, there is no composite term, and W is
+        # diagonal in this basis.
+        hessian = np.swapaxes(instances.basis, 1, 2) @ (instances.curvature[:, :, None] * instances.basis)
+        diagonal_w = instances.eigenvalues[:, :, None] * np.eye(self.n - 1)
+        equations = [
+            *(_equations_of_operator(gradient, hessian) for gradient in self.gradients),
+            *(_equations_of_operator(subgradient, 0 * hessian) for subgradient in self.subgradients),
+            *(_equations_of_operator(mixing, diagonal_w) for mixing in self.mixings),
+        ]
+
+        # The equations are `C states + D inputs = 0`, which eliminates the inputs from `next = A states + B inputs`.
+        C, D = np.split(np.concatenate(equations, axis=1), [n_states], axis=2)
+        A, B = np.split(self.transition, [n_states], axis=1)
+        round_matrix = A - B @ np.linalg.solve(D, C)  # [count, states, states]
+
+        # Every real run satisfies `v = W u` for a tied pair. In any other state, a round keeps the violation `v - W u`.
+        # That is a false eigenvalue 1, which would hide convergence, so it is replaced by 0.
+        for pair in self.tied_pairs:
+            # The remaining columns belong to inputs, and are 0.
+            violation = (pair.value - instances.eigenvalues[:, :, None] * pair.argument)[..., :n_states]
+            # `violating_part @ x` is the shortest vector with the same violation as x, and as `round_matrix @ x`.
+            violating_part = np.linalg.pinv(violation) @ violation
+            round_matrix = round_matrix - violating_part
+        return np.abs(np.linalg.eigvals(round_matrix)).max(axis=1)
+
+
+def _selectors(recursions: list[ExactRecursion]) -> list[Array]:
+    """Return for each recursion the 0/1 matrix that picks its own variables from a joint vector.
+
+    The joint vector is `[states of recursion 0, of 1, ... | inputs of recursion 0, of 1, ...]`. Inputs are the results
+    of operators, such as gradients.
+    """
+    state_counts = [recursion.n_states for recursion in recursions]
+    input_counts = [recursion.n_inputs for recursion in recursions]
+    state_offsets = np.cumsum([0, *state_counts])
+    input_offsets = state_offsets[-1] + np.cumsum([0, *input_counts])
+    unit_rows = np.eye(input_offsets[-1])
+    selectors = []
+    for k in range(len(recursions)):
+        state_rows = unit_rows[state_offsets[k] : state_offsets[k + 1]]
+        input_rows = unit_rows[input_offsets[k] : input_offsets[k + 1]]
+        selectors.append(np.vstack([state_rows, input_rows]))
+    return selectors
+
+
+def _operators_of_kind(recursion: ExactRecursion, kind: str) -> list[Operator]:
+    return [operator for operator in recursion.operators if operator.kind == kind]
+
+
+def _stacked(operators: list[Operator], selectors: list[Array]) -> Operator:
+    """Join operators of one kind into one, whose `argument` and `value` have a row of coefficients for each of them.
+
+    Each operator only has coefficients for some of the variables. Its selector is a 0/1 matrix that inserts zeros for
+    the other variables. For example, `[1, -2]` may become `[0, 1, 0, -2]`.
+    """
+    padded = [
+        operator.in_floats().in_coordinates(selector) for operator, selector in zip(operators, selectors, strict=True)
+    ]
+    arguments = np.stack([operator.argument for operator in padded])
+    values = np.stack([operator.value for operator in padded])
+    return Operator(operators[0].kind, arguments, values)
+
+
+def _equations_of_operator(operator: Operator, matrix: Array) -> Array:
+    """Return the coefficients of the equations `operator.value - matrix @ operator.argument = 0`.
+
+    `value` and `argument` are `[k, variables]`, with a row of coefficients for each of their k components. `matrix` is
+    `[instances, k, k]`, and the result is `[instances, at most k, variables]`.
+    """
+    equations = operator.value - matrix @ operator.argument
+    # If both rows of a component are 0, its value is known to be 0. It is then no variable, and needs no equation.
+    has_variable = operator.argument.any(axis=1) | operator.value.any(axis=1)
+    return equations[:, has_variable]
