@@ -101,7 +101,9 @@ class Unrolled:
         for k in range(rounds):
             state_and_inputs = np.vstack([states[k], inputs[k]])
             states.append(recursion.transition @ state_and_inputs)
-            operators = _operators_of_round(recursion, k)
+            # A tied pair of the state always satisfies `v = W u`, so it has the form of an operator W. The proof only
+            # needs this fact for the first state. For later states, it follows from the recursion.
+            operators = (*recursion.operators, *recursion.tied_pairs) if k == 0 else recursion.operators
             operators_by_round.append(tuple(operator.in_coordinates(state_and_inputs) for operator in operators))
 
         # The Lyapunov function V depends on a state and the inputs that follow it. `after` is one round later.
@@ -131,17 +133,6 @@ class Unrolled:
         return Unrolled(self.before.astype(float), self.after.astype(float), rounds)
 
 
-def _operators_of_round(recursion: ExactRecursion, k: int) -> tuple[Operator, ...]:
-    """Return the operators that the proof uses in round k. In round 0, they include the tied pairs.
-
-    A tied pair is two parts u and v of the state that always satisfy `v = W u`, so it has the form of an operator W.
-    The proof only needs this fact for the first state. For later states, it follows from the recursion.
-    """
-    if k == 0:
-        return (*recursion.operators, *recursion.tied_pairs)
-    return recursion.operators
-
-
 # The numbers of the four inequalities: the decrease of `V` and its lower bound, for the mean and the disagreement.
 _ALL_INEQUALITIES = range(4)
 _MEAN_DECREASE, _DISAGREEMENT_DECREASE, _MEAN_BOUND, _DISAGREEMENT_BOUND = _ALL_INEQUALITIES
@@ -157,8 +148,7 @@ class RoundInequalities:
 
     Attributes:
         assumptions: the problems and networks.
-        unrolled_rounds: the rounds of the mean and of the disagreement, first with the current round and then without
-            it.
+        unrolled_rounds: the rounds of each inequality, by its number, such as `_MEAN_DECREASE`.
     """
 
     limit: ClassVar[float] = 1.0
@@ -171,13 +161,9 @@ class RoundInequalities:
     ) -> RoundInequalities:
         """Return the inequalities for a Lyapunov function V that depends on `memory` past rounds."""
         # The decrease compares V before and after a round, so it spans one round more than the lower bound of V.
-        unrolled_by_inequality = {
-            _MEAN_DECREASE: Unrolled.of(mean, rounds=memory + 1),
-            _DISAGREEMENT_DECREASE: Unrolled.of(disagreement, rounds=memory + 1),
-            _MEAN_BOUND: Unrolled.of(mean, rounds=memory),
-            _DISAGREEMENT_BOUND: Unrolled.of(disagreement, rounds=memory),
-        }
-        return cls(assumptions, tuple(unrolled_by_inequality[inequality] for inequality in _ALL_INEQUALITIES))
+        decreases = Unrolled.of(mean, rounds=memory + 1), Unrolled.of(disagreement, rounds=memory + 1)
+        bounds = Unrolled.of(mean, rounds=memory), Unrolled.of(disagreement, rounds=memory)
+        return cls(assumptions, (*decreases, *bounds))
 
     @property
     def sizes(self) -> tuple[int, ...]:
@@ -195,95 +181,56 @@ class RoundInequalities:
         They are the coefficients of the Lyapunov function V, and the weights with which the proof uses known facts.
         """
         rho_squared = (1 - speed) ** 2
-        yield from self._lyapunov_matrices(rho_squared)
+        unrolled = self.unrolled_rounds
 
-        # The weights of convexity also cover the function values in V, so they depend on the rate, too.
+        # The matrix P of `V = s' P s`, where s stacks a state and the results after it. P is free, because the bound
+        # keeps V positive.
+        for decrease, bound in ((_MEAN_DECREASE, _MEAN_BOUND), (_DISAGREEMENT_DECREASE, _DISAGREEMENT_BOUND)):
+            forms = {decrease: _decrease_form(unrolled[decrease], rho_squared), bound: lambda P: P}
+            yield Multiplier(symmetric_basis(len(unrolled[decrease].before)), "free", forms)
+
+        # The weights of convexity. Only a comparison with the minimiser allows terms `f(x) - f(minimiser)` in V.
         smooth_factors = smooth_convexity(self.assumptions.L, self.assumptions.mu)
-        yield self._convexity_multiplier("gradient", smooth_factors, rho_squared)
-        yield self._convexity_multiplier("subgradient", CONVEX, rho_squared)
+        for kind, factors in (("gradient", smooth_factors), ("subgradient", CONVEX)):
+            layout = self._weight_layout(kind)
+            if self.assumptions.minimiser_is_fixed_point:
+                basis = layout.basis_with_function_values(rho_squared)
+            else:
+                basis = layout.basis_without_function_values()
+            forms = {inequality: self._convexity_form(inequality, kind, factors) for inequality in _ALL_INEQUALITIES}
+            yield Multiplier(basis, "positive", forms)
+
+        # All nodes have the same composite term, so its convexity also relates the points of different nodes. These
+        # facts only involve the disagreement.
         if self.assumptions.minimiser_is_fixed_point:
-            yield self._convexity_multiplier_between_nodes()
+            basis = self._weight_layout("subgradient").basis_without_function_values()
+            forms = {i: self._convexity_form(i, "subgradient", CONVEX) for i in _DISAGREEMENT_INEQUALITIES}
+            yield Multiplier(basis, "positive", forms)
 
-        yield from self._compression_multipliers()
+        # The bound on a compression error holds for the sum over the nodes, so both directions share its weight.
+        for mean, disagreement in ((_MEAN_DECREASE, _DISAGREEMENT_DECREASE), (_MEAN_BOUND, _DISAGREEMENT_BOUND)):
+            errors = zip(unrolled[mean].operators("error"), unrolled[disagreement].operators("error"), strict=True)
+            for of_mean, of_disagreement in errors:
+                forms = {mean: error_bound_form(of_mean), disagreement: error_bound_form(of_disagreement)}
+                yield Multiplier(SCALAR_BASIS, "positive", forms)
 
-        # Only the nodes' disagreement depends on the eigenvalues of the network, and their mean does not.
+        # Only the disagreement depends on the eigenvalues of the network.
         for inequality in _DISAGREEMENT_INEQUALITIES:
             for matrix_name, interval in self.assumptions.spectrum.items():
                 yield from self._network_multipliers(inequality, matrix_name, interval)
 
-    def _lyapunov_matrices(self, rho_squared: Any) -> Iterator[Multiplier]:
-        """Yield the unknown symmetric matrix P of the Lyapunov function, once for the mean and once for disagreement.
-
-        The function is `V = s' P s`. The vector s stacks a state of the method and the gradients and messages after it.
-        """
-        for decrease, bound in ((_MEAN_DECREASE, _MEAN_BOUND), (_DISAGREEMENT_DECREASE, _DISAGREEMENT_BOUND)):
-            unrolled = self.unrolled_rounds[decrease]
-            length_of_s = len(unrolled.before)
-            # P enters two inequalities. For each, a function maps P to the matrix of the term that it adds there.
-            forms = {
-                decrease: _decrease_form(unrolled, rho_squared),  # rho^2 V(now) - V(next) >= 0
-                bound: lambda P: P,  # V(now) > 0
-            }
-            # P needs no further constraint ("free"), because the second inequality keeps V positive.
-            yield Multiplier(basis=symmetric_basis(length_of_s), cone="free", forms=forms)
-
-    def _compression_multipliers(self) -> Iterator[Multiplier]:
-        """Yield an unknown positive weight for the bound on each compression error.
-
-        The bound holds for the sum over the nodes. So the same weight enters an inequality of the nodes' mean and the
-        matching one of their disagreement.
-        """
-        for mean, disagreement in ((_MEAN_DECREASE, _DISAGREEMENT_DECREASE), (_MEAN_BOUND, _DISAGREEMENT_BOUND)):
-            errors_of_mean = self.unrolled_rounds[mean].operators("error")
-            errors_of_disagreement = self.unrolled_rounds[disagreement].operators("error")
-            for of_mean, of_disagreement in zip(errors_of_mean, errors_of_disagreement, strict=True):
-                forms = {mean: error_bound_form(of_mean), disagreement: error_bound_form(of_disagreement)}
-                yield Multiplier(basis=SCALAR_BASIS, cone="positive", forms=forms)
-
-    def _convexity_multiplier(self, kind: str, factors: ConvexityFactors, rho_squared: Any) -> Multiplier:
-        """Return an unknown matrix whose entry (a, b) weights the convexity inequality `f_a >= f_b + ...`.
-
-        a and b are points at which the method takes a "gradient" or a "subgradient" (`kind`), or the optimum. `factors`
-        are the constants of the inequality. `rho_squared` is the factor by which the Lyapunov function V must shrink.
-        """
-        layout = self._weight_layout(kind)
-        if self.assumptions.minimiser_is_fixed_point:
-            # The proof compares a run with the minimiser, so V may contain terms `f(x) - f(minimiser)`.
-            allowed_matrices = convexity_weight_basis(layout.n_points, layout.n_past_points, rho_squared)
-        else:
-            # The proof compares two runs, so V has no such terms.
-            allowed_matrices = _basis_without_function_values(layout)
-        forms = {inequality: self._convexity_form(inequality, kind, factors) for inequality in _ALL_INEQUALITIES}
-        return Multiplier(basis=allowed_matrices, cone="positive", forms=forms)
-
-    def _convexity_multiplier_between_nodes(self) -> Multiplier:
-        """Return an unknown matrix of further weights for the convexity of the composite term.
-
-        All nodes have the same composite term, so its convexity also relates the points of different nodes. These
-        facts only involve the nodes' disagreement.
-        """
-        allowed_matrices = _basis_without_function_values(self._weight_layout("subgradient"))
-        forms = {
-            inequality: self._convexity_form(inequality, "subgradient", CONVEX)
-            for inequality in _DISAGREEMENT_INEQUALITIES
-        }
-        return Multiplier(basis=allowed_matrices, cone="positive", forms=forms)
-
     def _convexity_form(self, inequality: int, kind: str, factors: ConvexityFactors) -> Form:
         """Return the function that maps a matrix of weights to the convexity terms in one inequality of the proof.
 
-        `inequality` is a number such as `_MEAN_DECREASE`. `kind` is "gradient" or "subgradient", and `factors` are the
-        constants of convexity for this kind.
+        `kind` is "gradient" or "subgradient", and `factors` are the constants of convexity for this kind.
         """
         points, gradients = self.unrolled_rounds[inequality].rows(kind)
         weighted_sum = convexity_form(points, gradients, factors)
-        # The matrix holds two sets of weights as diagonal blocks: for the decrease of V, and for its lower bound.
         layout = self._weight_layout(kind)
         block = layout.decrease if inequality in _DECREASE_INEQUALITIES else layout.bound
         return lambda weights: weighted_sum(block.cut_from(weights))
 
     def _weight_layout(self, kind: str) -> _WeightLayout:
-        """Count the points with a "gradient" or "subgradient" (`kind`), which fix the layout of convexity weights."""
         # The mean and the disagreement have equally many points, so either can be counted.
         n_points = len(self.unrolled_rounds[_MEAN_DECREASE].operators(kind))
         n_past_points = len(self.unrolled_rounds[_MEAN_BOUND].operators(kind))
@@ -320,12 +267,7 @@ def _decrease_form(unrolled: Unrolled, rho_squared: Any) -> Form:
 
 
 class _Block(NamedTuple):
-    """A diagonal block of a matrix whose entry (i, j) weights the convexity inequality `f_i >= f_j + ...`.
-
-    Attributes:
-        points: the index in the matrix of each point at which the method takes a gradient.
-        optimum: the index of the optimum, which directly follows the points. f is 0 there.
-    """
+    """A diagonal block of a matrix of convexity weights: the indices of some points, and then of the optimum."""
 
     points: range
     optimum: int
@@ -335,103 +277,59 @@ class _Block(NamedTuple):
         indices = slice(self.points.start, self.optimum + 1)
         return weights[..., indices, indices]
 
-    def entry_that_cancels_plus_f(self, a: int) -> tuple[int, int]:
-        """Return the entry of `f_a >= f_optimum + ...`, which replaces a term `+f_a` by a quadratic lower bound."""
-        return self.points[a], self.optimum
 
-    def entry_that_cancels_minus_f(self, a: int) -> tuple[int, int]:
-        """Return the entry of `f_optimum >= f_a + ...`, which replaces a term `-f_a` by a quadratic lower bound."""
-        return self.optimum, self.points[a]
+class _WeightLayout:
+    """The matrices whose entry (a, b) weights the convexity inequality `f_a >= f_b + ...`.
 
-
-class _WeightLayout(NamedTuple):
-    """The two diagonal blocks of a matrix of convexity weights: for the decrease of V, and for its lower bound.
-
-    For example, with 2 points and 1 past point, the five rows are `[x0, x1, optimum | x0, optimum]`.
+    a and b are points at which the method takes a gradient, or the optimum, where f is 0. With 2 points, of which 1 is
+    from a past round, the five rows are `[x0, x1, optimum | x0, optimum]`. The proof can only check quadratic forms, so
+    a matrix is allowed if all function values cancel.
 
     Attributes:
-        n_points: number of points in the decrease of V, from the past rounds and the current one.
-        n_past_points: number of points in the lower bound of V, from the past rounds only.
+        decrease: the block for the decrease of V, with the points of the past rounds and the current one.
+        bound: the block for the lower bound of V, with the points of the past rounds.
+        size: number of rows and of columns of the whole matrix.
     """
 
-    n_points: int
-    n_past_points: int
+    def __init__(self, n_points: int, n_past_points: int) -> None:
+        self.size = n_points + n_past_points + 2
+        self.decrease = _Block(points=range(n_points), optimum=n_points)
+        self.bound = _Block(points=range(n_points + 1, self.size - 1), optimum=self.size - 1)
 
-    @property
-    def decrease(self) -> _Block:
-        """The first block, for the decrease of V."""
-        return _Block(points=range(self.n_points), optimum=self.n_points)
+    def basis_with_function_values(self, rho_squared: Any) -> Array:
+        """Return a basis of the allowed matrices if V may contain f at each past point."""
+        decrease, bound = self.decrease, self.bound
+        # The cycles through the optimum and one or two points of a block.
+        basis = []
+        for block in (decrease, bound):
+            for a, b in product(block.points, repeat=2):
+                basis.append(self._cycle([block.optimum, a] if a == b else [block.optimum, a, b]))
 
-    @property
-    def bound(self) -> _Block:
-        """The second block, for the lower bound of V."""
-        start = self.decrease.optimum + 1
-        optimum = start + self.n_past_points
-        return _Block(points=range(start, optimum), optimum=optimum)
+        # A term `f_a` in V needs inequalities that cancel it wherever V occurs. The entry (a, optimum) replaces `+f_a`
+        # by a quadratic lower bound, and (optimum, a) replaces `-f_a`.
+        points_per_round = len(decrease.points) - len(bound.points)
+        for a in range(len(bound.points)):
+            weights = np.zeros((self.size, self.size), object)
+            # The decrease contains `rho^2 f_a - f_b`, where b is the same point one round later.
+            b = a + points_per_round
+            weights[decrease.points[a], decrease.optimum] = rho_squared
+            weights[decrease.optimum, decrease.points[b]] = 1
+            # The lower bound contains `f_a`.
+            weights[bound.points[a], bound.optimum] = 1
+            basis.append(weights)
+        return np.array(basis).reshape(-1, self.size, self.size)
 
-    @property
-    def size(self) -> int:
-        """Number of rows and of columns of the whole matrix."""
-        return self.bound.optimum + 1
+    def basis_without_function_values(self) -> Array:
+        """Return a basis of matrices for a V without function values: the cycles through the optimum and one point."""
+        basis = [self._cycle([block.optimum, a]) for block in (self.decrease, self.bound) for a in block.points]
+        return np.array(basis).reshape(-1, self.size, self.size)
 
+    def _cycle(self, indices: list[int]) -> Array:
+        """Return the matrix with 1 at each step of a cycle, in which the function values cancel each other.
 
-def convexity_weight_basis(n_points: int, n_past_points: int, rho_squared: Any) -> Array:
-    """Return a basis of the allowed matrices whose entry (a, b) weights the convexity inequality `f_a >= f_b + ...`.
-
-    The proof can only check quadratic forms, so a matrix is allowed if all function values cancel.
-
-    Args:
-        n_points: number of points with a gradient in the past rounds and the current one.
-        n_past_points: number of those in the past rounds. The Lyapunov function V may contain f at each of them.
-        rho_squared: the factor by which V must shrink in a round.
-    """
-    layout = _WeightLayout(n_points, n_past_points)
-    # In a cycle, such as `f_a >= f_b + ...` plus `f_b >= f_a + ...`, the values cancel each other.
-    basis = [_cycle_weights(layout.size, cycle) for cycle in _cycles_through_optimum(layout)]
-    # Each term `f_a` in V needs inequalities that replace it by a quadratic bound.
-    basis += [_weights_for_value_at(a, layout, rho_squared) for a in range(n_past_points)]
-    return np.array(basis).reshape(-1, layout.size, layout.size)
-
-
-def _basis_without_function_values(layout: _WeightLayout) -> Array:
-    """Return a basis of convexity weights for a proof whose Lyapunov function contains no function values.
-
-    There is one matrix for each point a. It adds the inequalities `f_optimum >= f_a + ...` and
-    `f_a >= f_optimum + ...`, so the function values cancel each other.
-    """
-    basis = []
-    for block in (layout.decrease, layout.bound):  # the two diagonal blocks of the matrix
-        basis += [_cycle_weights(layout.size, cycle=[block.optimum, a]) for a in block.points]
-    return np.array(basis).reshape(-1, layout.size, layout.size)
-
-
-def _weights_for_value_at(a: int, layout: _WeightLayout, rho_squared: Any) -> Array:
-    """Return the matrix of convexity weights that goes with a term `f_a` in the Lyapunov function V.
-
-    `f_a` is the function value at the past point number a. The proof can only check quadratic forms, so this matrix
-    cancels the value wherever V occurs.
-    """
-    points_per_round = layout.n_points - layout.n_past_points
-    b = a + points_per_round  # V(next) has the same term as V(now), but for the point one round later.
-    weights = np.zeros((layout.size, layout.size), object)
-    # The decrease `rho^2 V(now) - V(next)` contains `rho^2 f_a - f_b`.
-    weights[layout.decrease.entry_that_cancels_plus_f(a)] = rho_squared
-    weights[layout.decrease.entry_that_cancels_minus_f(b)] = 1
-    # The lower bound of V(now) contains `f_a`.
-    weights[layout.bound.entry_that_cancels_plus_f(a)] = 1
-    return weights
-
-
-def _cycles_through_optimum(layout: _WeightLayout) -> Iterator[list[int]]:
-    """Yield the indices of each cycle that visits the optimum and one or two points of the same block."""
-    for block in (layout.decrease, layout.bound):
-        for a, b in product(block.points, repeat=2):
-            yield [block.optimum, a] if a == b else [block.optimum, a, b]
-
-
-def _cycle_weights(size: int, cycle: list[int]) -> Array:
-    """Return a square matrix with 1 at each step of a cycle. `[2, 0, 1]` has the steps (2, 0), (0, 1) and (1, 2)."""
-    weights = np.zeros((size, size), object)
-    for step in pairwise([*cycle, cycle[0]]):
-        weights[step] = 1
-    return weights
+        `[2, 0, 1]` has the steps (2, 0), (0, 1) and (1, 2).
+        """
+        weights = np.zeros((self.size, self.size), object)
+        for step in pairwise([*indices, indices[0]]):
+            weights[step] = 1
+        return weights
