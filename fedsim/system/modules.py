@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from functools import partial
@@ -35,68 +35,185 @@ def copied(model: torch.nn.Module, loss: Any = None, *, share_frozen: bool = Fal
         share_frozen: whether a frozen dense parameter and its copy share memory until one is written.
     """
     # `memo` maps the id of an object to its finished copy, which `deepcopy` then uses instead of making one.
-    memo = _clones_of_frozen(model, share_frozen)
-    # `deepcopy` drops the hooks of parameters, so they are copied separately and attached at the end.
-    hooks = [_hooks_of(parameter) for parameter in model.parameters()]
-
-    modules = [model, loss] if isinstance(loss, torch.nn.Module) else [model]
-    # The parts of the modules are copied, with everything that refers to them. Any other object is its own "copy".
-    to_copy, to_share = _objects_to_copy_and_share(modules, extra_roots=[loss, hooks])
-    memo |= {id(value): value for value in to_share}
-    model_copy, loss_copy, hooks_copy = _deepcopy_with_functions((model, loss, hooks), to_copy, memo)
-
-    for parameter, (gradient_hooks, accumulation_hooks) in zip(model_copy.parameters(), hooks_copy, strict=True):
-        _make_leaf_with_hooks(parameter, gradient_hooks, accumulation_hooks)
-    return model_copy, loss_copy
-
-
-def _hooks_of(parameter: torch.Tensor) -> tuple[dict, dict]:
-    """Return the hooks that run on a parameter's gradient, and those that run after the gradient is accumulated."""
-    return parameter._backward_hooks or {}, parameter._post_accumulate_grad_hooks or {}
-
-
-def _clones_of_frozen(model: torch.nn.Module, share_dense: bool) -> dict[int, Any]:
-    """Return clones of frozen parameters, by the ids of the originals, as a `memo` for `deepcopy`.
-
-    A sparse parameter always gets an ordinary clone. A dense one is only included with `share_dense`, and its clone
-    shares its memory until one of the two is written.
-    """
-    copies = {}
+    memo: dict[int, Any] = {}
     for parameter in model.parameters():
         is_frozen = not parameter.requires_grad and type(parameter) is torch.nn.Parameter
         is_sparse = parameter.layout != torch.strided
-        if is_frozen and (share_dense or is_sparse):
-            copies[id(parameter)] = torch.nn.Parameter(copy_on_write(parameter.detach()), requires_grad=False)
-    return copies
+        if is_frozen and (share_frozen or is_sparse):
+            memo[id(parameter)] = torch.nn.Parameter(copy_on_write(parameter.detach()), requires_grad=False)
+    # `deepcopy` drops the hooks of parameters, so they are copied separately and attached at the end.
+    hooks = [(p._backward_hooks or {}, p._post_accumulate_grad_hooks or {}) for p in model.parameters()]
 
+    # The parts of the modules are copied, with everything that refers to them. Any other object is its own "copy".
+    modules = [model, loss] if isinstance(loss, torch.nn.Module) else [model]
+    to_copy, to_share = _objects_to_copy_and_share(modules, extra_roots=[loss, hooks])
+    memo |= to_share
 
-def _deepcopy_with_functions(original: Any, to_copy: list[Any], memo: dict[int, Any]) -> Any:
-    """Return a deep copy of `original`. Unlike `deepcopy`, also copy the functions in `to_copy`, with their variables.
-
-    `to_copy` lists all objects that must not stay shared with the original. `memo` is that of `deepcopy`.
-    """
-    # Functions and objects may refer to each other. So each function first gets an unfilled copy in the memo.
-    functions = [value for value in to_copy if isinstance(value, FunctionType)]
-    ids_to_copy = {id(value) for value in to_copy}
-    memo |= {id(function): _unfilled_copy(function, ids_to_copy) for function in functions}
-    # This context lets `deepcopy` handle tensors that are results of operations.
+    # `deepcopy` would share functions. They and other objects may refer to each other, so each function gets an
+    # unfilled copy first, and its variables afterwards.
+    functions = [value for value in to_copy.values() if isinstance(value, FunctionType)]
+    memo |= {id(function): _unfilled_copy(function, replaced_ids=to_copy) for function in functions}
     with DetachedCopies():
-        result = deepcopy(original, memo)
+        model_copy, loss_copy, hooks_copy = deepcopy((model, loss, hooks), memo)
         for function in functions:
             _fill_copy(memo[id(function)], function, memo)
-    return result
 
-
-def _make_leaf_with_hooks(parameter: torch.Tensor, gradient_hooks: dict, accumulation_hooks: dict) -> None:
-    """Make a copied parameter a leaf without a gradient, and register the copied hooks on it."""
-    if not parameter.is_leaf:
+    for parameter, (gradient_hooks, accumulation_hooks) in zip(model_copy.parameters(), hooks_copy, strict=True):
         # TorchScript copies parameters by an operation that has a gradient.
-        parameter.detach_().requires_grad_()
-    parameter.grad = None
-    for hook in gradient_hooks.values():
-        parameter.register_hook(hook)
-    for hook in accumulation_hooks.values():
-        parameter.register_post_accumulate_grad_hook(hook)
+        if not parameter.is_leaf:
+            parameter.detach_().requires_grad_()
+        parameter.grad = None
+        for hook in gradient_hooks.values():
+            parameter.register_hook(hook)
+        for hook in accumulation_hooks.values():
+            parameter.register_post_accumulate_grad_hook(hook)
+    return model_copy, loss_copy
+
+
+def _unfilled_copy(function: FunctionType, replaced_ids: Container[int]) -> FunctionType:
+    """Return an unfinished copy of a function. `_fill_copy` later sets its closure variables, globals and defaults.
+
+    `replaced_ids` are the ids of the objects that will be replaced by copies. The two functions must not share a
+    variable that holds such an object, because filling the copy would then change the original.
+    """
+    # Each closure variable is stored in a cell. Those that will be replaced get new, empty cells.
+    original_cells = function.__closure__ or ()
+    cells = tuple(CellType() if id(content_of(cell)) in replaced_ids else cell for cell in original_cells)
+    # All global variables are in one dictionary, so it is copied if any of them will be replaced.
+    has_replaced_global = any(id(value) in replaced_ids for value in globals_of(function).values())
+    global_variables = dict(function.__globals__) if has_replaced_global else function.__globals__
+    unfilled = FunctionType(function.__code__, global_variables, function.__name__, closure=cells)
+    vars(unfilled).update(vars(function))
+    return unfilled
+
+
+def _fill_copy(function_copy: FunctionType, function: FunctionType, memo: dict[int, Any]) -> None:
+    """Complete an `_unfilled_copy` with deep copies of the function's closure variables, globals and defaults.
+
+    Cells and globals that both functions still share need no copy, and stay unchanged.
+    """
+    for new, cell in zip(function_copy.__closure__ or (), function.__closure__ or (), strict=True):
+        if new is not cell:
+            new.cell_contents = deepcopy(cell.cell_contents, memo)
+    if function_copy.__globals__ is not function.__globals__:
+        function_copy.__globals__.update(deepcopy(globals_of(function), memo))
+    function_copy.__defaults__ = deepcopy(function.__defaults__, memo)
+    function_copy.__kwdefaults__ = deepcopy(function.__kwdefaults__, memo)
+
+
+class DetachedCopies(TorchFunctionMode):
+    """Context in which `deepcopy` also copies results of operations, without their gradients."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        # Torch sends all its calls here. Its own `__deepcopy__` raises an error for a tensor that is not a leaf.
+        if func is torch.Tensor.__deepcopy__ and not args[0].is_leaf:
+            return args[0].detach().clone()
+        return func(*args, **(kwargs or {}))
+
+
+# The search through the objects that a module reaches
+
+
+def _objects_to_copy_and_share(modules: list[Any], extra_roots: list[Any]) -> tuple[dict[int, Any], dict[int, Any]]:
+    """Divide all objects that `modules` and `extra_roots` reach into those to copy and those to share, both by id."""
+    # The parts of the modules are copied, such as layers, tensors and lists. Functions, methods and tuples have no
+    # state themselves.
+    parts, _ = _reachable_objects(modules, through_functions=False)
+    ids_to_copy = {key for key, part in parts.items() if not isinstance(part, FunctionType | MethodType | tuple)}
+
+    # So is every object that refers to one of them, also through others, such as a loss function that reads a weight.
+    objects_by_id, referrer_ids = _reachable_objects([*modules, *extra_roots], through_functions=True)
+    pending = list(ids_to_copy)
+    while pending:
+        new_referrers = referrer_ids.get(pending.pop(), set()) - ids_to_copy
+        ids_to_copy |= new_referrers
+        pending += new_referrers
+
+    to_copy = {key: objects_by_id[key] for key in ids_to_copy}
+    to_share = {key: value for key, value in objects_by_id.items() if key not in ids_to_copy}
+    return to_copy, to_share
+
+
+def _reachable_objects(roots: list[Any], through_functions: bool) -> tuple[dict[int, Any], dict[int, set[int]]]:
+    """Find all objects that the roots refer to, directly or through others.
+
+    Only with `through_functions` does the search follow the variables that a function uses.
+
+    Returns:
+        The roots and the found objects by id; and for each id, the ids of the objects that refer directly to it.
+    """
+    objects_by_id = {id(root): root for root in roots}
+    referrer_ids: dict[int, set[int]] = {}
+    pending = list(roots)
+    while pending:
+        value = pending.pop()
+        if isinstance(value, FunctionType) and not through_functions:
+            continue
+        for part in _referents(value):
+            if isinstance(part, ATOMS):
+                continue
+            referrer_ids.setdefault(id(part), set()).add(id(value))
+            if id(part) not in objects_by_id:
+                objects_by_id[id(part)] = part
+                pending.append(part)
+    return objects_by_id, referrer_ids
+
+
+def _referents(value: Any) -> Iterator[Any]:
+    """Yield the objects to which an object refers."""
+    if isinstance(value, FunctionType):
+        yield from map(content_of, value.__closure__ or ())
+        yield from value.__defaults__ or ()
+        yield from (value.__kwdefaults__ or {}).values()
+        yield from globals_of(value).values()
+    elif isinstance(value, MethodType):
+        yield value.__self__
+    elif isinstance(value, partial):
+        yield from (value.func, *value.args, *value.keywords.values())
+    elif isinstance(value, CONTAINERS) and not isinstance(value, torch.nn.Module):
+        if len(value) <= LONGEST:
+            yield from value.values() if isinstance(value, dict) else value
+    elif has_attributes(value) and not isinstance(value, torch.Tensor):
+        yield from vars(value).values()
+
+
+def has_attributes(value: Any) -> bool:
+    """Return whether an object is a torch module, or keeps its state in attributes that a user's code may change."""
+    if isinstance(value, torch.nn.Module):
+        return True
+    # Some objects have no `__dict__`. That of a class is a read-only view, and not a `dict`.
+    if type(getattr(value, "__dict__", None)) is not dict:
+        return False
+    # `FOREIGN` lists packages, such as `logging`, whose objects manage their state themselves.
+    return not type(value).__module__.startswith(FOREIGN)
+
+
+def globals_of(function: FunctionType) -> dict[str, Any]:
+    """Return the global variables that a function names, or none if the function belongs to an installed library.
+
+    Callers search these variables for the user's model and state, which a library's globals do not hold.
+    """
+    if is_installed_file(function.__code__.co_filename) or (function.__module__ or "").startswith("torch."):
+        return {}
+    global_names = _names_in(function.__code__) & function.__globals__.keys()
+    return {name: function.__globals__[name] for name in global_names}
+
+
+def _names_in(code: CodeType) -> set[str]:
+    """Return the names of the global variables and attributes that some code uses, including its nested functions."""
+    nested_names = (_names_in(constant) for constant in code.co_consts if isinstance(constant, CodeType))
+    return set(code.co_names).union(*nested_names)
+
+
+def content_of(cell: CellType) -> Any:
+    """Return the value of an enclosing variable, or None."""
+    try:
+        return cell.cell_contents
+    except ValueError:  # The variable has no value yet.
+        return None
+
+
+# Tensors
 
 
 def convert(module: torch.nn.Module, dtype: torch.dtype) -> None:
@@ -147,162 +264,3 @@ def copy_on_write(tensor: torch.Tensor) -> torch.Tensor:
 def is_unwritten(tensor: torch.Tensor) -> bool:
     """Return whether a tensor still shares its memory through `copy_on_write`. Even a write to `data` ends that."""
     return tensor.layout == torch.strided and torch._C._is_cow_tensor(tensor)  # pyright: ignore
-
-
-class DetachedCopies(TorchFunctionMode):
-    """Context in which `deepcopy` also copies results of operations, without their gradients."""
-
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        # Torch sends all its calls here. Its own `__deepcopy__` raises an error for a tensor that is not a leaf.
-        if func is torch.Tensor.__deepcopy__ and not args[0].is_leaf:
-            return args[0].detach().clone()
-        return func(*args, **(kwargs or {}))
-
-
-def has_attributes(value: Any) -> bool:
-    """Return whether an object is a torch module, or keeps its state in attributes that a user's code may change."""
-    if isinstance(value, torch.nn.Module):
-        return True
-    # Some objects have no `__dict__`. That of a class is a read-only view, and not a `dict`.
-    if type(getattr(value, "__dict__", None)) is not dict:
-        return False
-    # `FOREIGN` lists packages, such as `logging`, whose objects manage their state themselves.
-    return not type(value).__module__.startswith(FOREIGN)
-
-
-def _objects_to_copy_and_share(modules: list[Any], extra_roots: list[Any]) -> tuple[list[Any], list[Any]]:
-    """Return the objects that a copy of some torch modules must copy, and those that it shares with the original.
-
-    This divides all objects that `modules` and `extra_roots` reach. The parts of the modules, such as layers and
-    weights, are copied. So is every object that refers to a part, such as a loss function that reads a weight.
-    """
-    parts = _stateful_parts(modules)
-    objects_by_id, referrer_ids = _reachable_objects([*modules, *extra_roots], through_functions=True)
-    ids_to_copy = _with_all_referrers([id(part) for part in parts], referrer_ids)
-    to_copy = [objects_by_id[object_id] for object_id in ids_to_copy]
-    to_share = [value for object_id, value in objects_by_id.items() if object_id not in ids_to_copy]
-    return to_copy, to_share
-
-
-def _stateful_parts(modules: list[Any]) -> list[Any]:
-    """Return the torch modules and the objects that they hold, such as layers, tensors and lists.
-
-    Functions, methods and tuples are left out, because they have no state themselves. The variables that a function
-    uses are not searched.
-    """
-    parts_by_id, _ = _reachable_objects(modules, through_functions=False)
-    return [part for part in parts_by_id.values() if not isinstance(part, FunctionType | MethodType | tuple)]
-
-
-def _with_all_referrers(ids: list[int], referrer_ids: dict[int, set[int]]) -> set[int]:
-    """Return these ids, and those of all objects that refer to them, directly or through others."""
-    found = set(ids)
-    pending = list(ids)
-    while pending:
-        new_referrers = referrer_ids.get(pending.pop(), set()) - found
-        found |= new_referrers
-        pending += new_referrers
-    return found
-
-
-def _reachable_objects(roots: list[Any], through_functions: bool) -> tuple[dict[int, Any], dict[int, set[int]]]:
-    """Find all objects that the roots refer to, directly or through others.
-
-    Only with `through_functions` does the search follow the variables that a function uses.
-
-    Returns:
-        The roots and the found objects by id; and for each id, the ids of the objects that refer directly to it.
-    """
-    objects_by_id = {id(root): root for root in roots}
-    referrer_ids: dict[int, set[int]] = {}
-    pending = list(roots)
-    while pending:
-        value = pending.pop()
-        if isinstance(value, FunctionType) and not through_functions:
-            continue
-        for part in _referents(value):
-            if isinstance(part, ATOMS):
-                continue
-            referrer_ids.setdefault(id(part), set()).add(id(value))
-            if id(part) not in objects_by_id:
-                objects_by_id[id(part)] = part
-                pending.append(part)
-    return objects_by_id, referrer_ids
-
-
-def _referents(value: Any) -> Iterator[Any]:
-    """Yield the objects to which an object refers."""
-    if isinstance(value, FunctionType):
-        yield from map(content_of, value.__closure__ or ())
-        yield from value.__defaults__ or ()
-        yield from (value.__kwdefaults__ or {}).values()
-        yield from globals_of(value).values()
-    elif isinstance(value, MethodType):
-        yield value.__self__
-    elif isinstance(value, partial):
-        yield from (value.func, *value.args, *value.keywords.values())
-    elif isinstance(value, CONTAINERS) and not isinstance(value, torch.nn.Module):
-        if len(value) <= LONGEST:
-            yield from value.values() if isinstance(value, dict) else value
-    elif has_attributes(value) and not isinstance(value, torch.Tensor):
-        yield from vars(value).values()
-
-
-def globals_of(function: FunctionType) -> dict[str, Any]:
-    """Return the global variables that a function names, or none if the function belongs to an installed library.
-
-    Callers search these variables for the user's model and state, which a library's globals do not hold.
-    """
-    if is_installed_file(function.__code__.co_filename) or (function.__module__ or "").startswith("torch."):
-        return {}
-    global_names = _names_in(function.__code__) & function.__globals__.keys()
-    return {name: function.__globals__[name] for name in global_names}
-
-
-def _names_in(code: CodeType) -> set[str]:
-    """Return the names of the global variables and attributes that some code uses, including its nested functions."""
-    nested_names = (_names_in(constant) for constant in code.co_consts if isinstance(constant, CodeType))
-    return set(code.co_names).union(*nested_names)
-
-
-def _unfilled_copy(function: FunctionType, replaced_ids: set[int]) -> FunctionType:
-    """Return an unfinished copy of a function. `_fill_copy` later sets its closure variables, globals and defaults.
-
-    `replaced_ids` are the ids of the objects that will be replaced by copies. The two functions must not share a
-    variable that holds such an object, because filling the copy would then change the original.
-    """
-
-    def is_replaced(value: Any) -> bool:
-        return id(value) in replaced_ids
-
-    # Each closure variable is stored in a cell. Those that will be replaced get new, empty cells.
-    original_cells = function.__closure__ or ()
-    cells = tuple(CellType() if is_replaced(content_of(cell)) else cell for cell in original_cells)
-    # All global variables are in one dictionary, so it is copied if any of them will be replaced.
-    has_replaced_global = any(is_replaced(value) for value in globals_of(function).values())
-    global_variables = dict(function.__globals__) if has_replaced_global else function.__globals__
-    unfilled = FunctionType(function.__code__, global_variables, function.__name__, closure=cells)
-    vars(unfilled).update(vars(function))
-    return unfilled
-
-
-def _fill_copy(function_copy: FunctionType, function: FunctionType, memo: dict[int, Any]) -> None:
-    """Complete an `_unfilled_copy` with deep copies of the function's closure variables, globals and defaults.
-
-    Cells and globals that both functions still share need no copy, and stay unchanged.
-    """
-    for new, cell in zip(function_copy.__closure__ or (), function.__closure__ or (), strict=True):
-        if new is not cell:
-            new.cell_contents = deepcopy(cell.cell_contents, memo)
-    if function_copy.__globals__ is not function.__globals__:
-        function_copy.__globals__.update(deepcopy(globals_of(function), memo))
-    function_copy.__defaults__ = deepcopy(function.__defaults__, memo)
-    function_copy.__kwdefaults__ = deepcopy(function.__kwdefaults__, memo)
-
-
-def content_of(cell: CellType) -> Any:
-    """Return the value of an enclosing variable, or None."""
-    try:
-        return cell.cell_contents
-    except ValueError:  # The variable has no value yet.
-        return None
