@@ -31,32 +31,6 @@ _DERIVED = "_flat_weights", "_flat_weight_refs"
 _UNWATCHED = frozenset((*vars(torch.nn.Module()), *_DERIVED)) - {*HOOKS, "_non_persistent_buffers_set"}
 
 
-class _Fields(NamedTuple):
-    """Attributes that are in no dictionary, as pairs of an object and a name."""
-
-    pairs: list[tuple[Any, str]]
-
-
-class _IdentityCheck:
-    """A quick test, without a loop in Python, of whether dictionaries, lists and sets still hold the same objects."""
-
-    def __init__(self, collections: list[Any]) -> None:
-        """Remember the length and the items of each collection. The items of a dictionary are its values."""
-        self._collections = collections
-        self._initial_lengths = list(map(len, collections))
-        non_empty = filter(len, collections)
-        # These views always show the current items.
-        self._live_views = [items.values() if isinstance(items, dict) else items for items in non_empty]
-        self._initial_items = list(chain.from_iterable(self._live_views))
-
-    def is_unchanged(self) -> bool:
-        """Return whether every collection has its initial length and the very same items."""
-        if list(map(len, self._collections)) != self._initial_lengths:
-            return False
-        current_items = chain.from_iterable(self._live_views)
-        return all(map(is_, current_items, self._initial_items))
-
-
 class Attributes:
     """Watches everything that some objects reach through attributes and containers, and can undo its changes.
 
@@ -67,112 +41,30 @@ class Attributes:
         largest_array: the numbers in other tensors and arrays are only watched if these have fewer bytes than this.
 
     Attributes:
-        objects: all objects that existed at the start, by their paths.
+        objects: all objects that existed at the start, by a path such as `model.layer.cache`.
     """
 
     def __init__(self, roots: dict[str, Any], largest_array: float = math.inf) -> None:
-        """Find all objects that the `roots` reach, and take snapshots of them.
-
-        Arrays are only watched if they have fewer than `largest_array` bytes. For the root called "model", the numbers
-        in its parameters and buffers are not watched.
-        """
         self._largest_array = largest_array
-        self.objects: dict[str, Any] = {}  # all objects that were found, by a path such as `model.layer.cache`
+        self.objects: dict[str, Any] = {}
         self._object_by_id: dict[int, Any] = {}
         # Three kinds of objects can change. Each kind is stored by path.
         self._attribute_dicts: dict[str, dict[Any, Any]] = {}  # dictionaries of attributes, such as `vars(module)`
         self._containers: dict[str, Any] = {}  # other dictionaries, lists, deques and sets
         self._compared_by_value: dict[str, Any] = {}  # arrays, generators, and attributes such as slots
+
         model = roots.get("model")
         if isinstance(model, torch.nn.Module):
-            self._register_tensors(model)
+            # `_watch` skips registered objects, so of these tensors only `requires_grad` is watched.
+            for path, tensor in chain(model.named_parameters("model"), model.named_buffers("model")):
+                self._register_if_new(tensor, path)
+            self._compared_by_value["model.requires_grad"] = _Fields([(p, "requires_grad") for p in model.parameters()])
         for name, root in roots.items():
             self._watch(root, name)
-        self._take_snapshots()
 
-    def _register_tensors(self, model: torch.nn.Module) -> None:
-        """Exclude the numbers in a model's parameters and buffers from watching, but watch each `requires_grad`."""
-        # `_watch` skips all objects that are already registered.
-        for path, tensor in chain(model.named_parameters("model"), model.named_buffers("model")):
-            self._register_if_new(tensor, path)
-        self._compared_by_value["model.requires_grad"] = _Fields([(p, "requires_grad") for p in model.parameters()])
-
-    def _take_snapshots(self) -> None:
-        """Take the snapshots with which `changed` compares the watched objects."""
         self._watched_by_path = self._attribute_dicts | self._containers | self._compared_by_value
         self._initial_snapshots = {path: _snapshot(watched) for path, watched in self._watched_by_path.items()}
         self._identity_check = _IdentityCheck([*self._attribute_dicts.values(), *self._containers.values()])
-
-    def _register_if_new(self, value: Any, path: str) -> bool:
-        """Register an object under its path. Return False for plain values, and for objects that are known."""
-        if isinstance(value, ATOMS) or id(value) in self._object_by_id:
-            return False
-        self.objects[path] = self._object_by_id[id(value)] = value
-        return True
-
-    def _watch(self, value: Any, path: str) -> None:
-        """Register a value and everything that it contains, each with the path that leads to it."""
-        is_new = self._register_if_new(value, path)
-        if not is_new or isinstance(value, FunctionType | MethodType):
-            return
-        if isinstance(value, torch.nn.Module):
-            self._watch_module(value, path)
-        elif isinstance(value, torch.Tensor | np.ndarray):
-            if _is_writable(value) and value.nbytes < self._largest_array:
-                self._compared_by_value[path] = value
-        elif isinstance(value, GENERATORS):
-            self._compared_by_value[path] = value
-        elif isinstance(value, dict | list | deque | set | tuple):
-            self._watch_container(value, path)
-        else:
-            self._watch_attributes(value, path)
-
-    def _watch_container(self, container: Any, path: str) -> None:
-        """Register a container if it can change, and its items unless it is a set or very long."""
-        if not isinstance(container, tuple):
-            self._containers[path] = container
-        if len(container) > LONGEST or isinstance(container, set):
-            return
-        items = container.values() if isinstance(container, dict) else container
-        for place, item in enumerate(items):
-            self._watch(item, f"{path}[{place}]")
-
-    def _watch_attributes(self, owner: Any, path: str) -> None:
-        """Start to watch an object's attributes, and search their values for further objects to watch.
-
-        An object stores them in its `__dict__`, in `__slots__`, or in both.
-        """
-        has_dictionary = has_attributes(owner)
-        if slots := _slots_of(owner):
-            path_of_slots = f"{path}.__slots__" if has_dictionary else path  # Each watched part needs its own path.
-            self._compared_by_value[path_of_slots] = _Fields([(owner, name) for name in slots])
-            for name in slots:
-                self._watch(getattr(owner, name, None), f"{path}.{name}")
-        if has_dictionary:
-            self._attribute_dicts[path] = vars(owner)
-            for name, value in vars(owner).items():
-                self._watch(value, f"{path}.{name}")
-
-    def _watch_module(self, module: torch.nn.Module, path: str) -> None:
-        """Watch a module's attributes, and search them, its buffers and its submodules for further objects to watch."""
-        self._attribute_dicts[path] = vars(module)
-        self._watch_torch_dicts(module, path)
-        members = (*vars(module).items(), *module._buffers.items(), *module._modules.items())
-        for name, member in members:
-            is_bookkeeping_of_torch = name in _UNWATCHED
-            if not is_bookkeeping_of_torch:
-                self._watch(member, f"{path}.{name}")
-
-    def _watch_torch_dicts(self, module: torch.nn.Module, path: str) -> None:
-        """Watch the three dictionaries in which torch stores a module's parameters, buffers and submodules.
-
-        This detects entries that are added, replaced or removed. It does not look inside the entries.
-        """
-        for name in _TORCH_DICT_NAMES:
-            entries = getattr(module, name)
-            # TorchScript keeps them outside of Python, and has no real dictionaries.
-            if isinstance(entries, dict):
-                self._attribute_dicts[f"{path}.{name}"] = entries
 
     def changed(self) -> list[str]:
         """Return the paths, such as `model.layer.cache`, of the objects that have changed since their snapshots."""
@@ -244,6 +136,69 @@ class Attributes:
                     continue  # Files and iterators cannot be copied, so both states share them.
         return copies
 
+    def _register_if_new(self, value: Any, path: str) -> bool:
+        """Register an object under its path. Return False for plain values, and for objects that are known."""
+        if isinstance(value, ATOMS) or id(value) in self._object_by_id:
+            return False
+        self.objects[path] = self._object_by_id[id(value)] = value
+        return True
+
+    def _watch(self, value: Any, path: str) -> None:
+        """Register a value and everything that it contains, each with the path that leads to it."""
+        is_new = self._register_if_new(value, path)
+        if not is_new or isinstance(value, FunctionType | MethodType):
+            return
+        if isinstance(value, torch.nn.Module):
+            self._watch_module(value, path)
+        elif isinstance(value, torch.Tensor | np.ndarray):
+            if _is_writable(value) and value.nbytes < self._largest_array:
+                self._compared_by_value[path] = value
+        elif isinstance(value, GENERATORS):
+            self._compared_by_value[path] = value
+        elif isinstance(value, dict | list | deque | set | tuple):
+            self._watch_container(value, path)
+        else:
+            self._watch_attributes(value, path)
+
+    def _watch_container(self, container: Any, path: str) -> None:
+        """Register a container if it can change, and its items unless it is a set or very long."""
+        if not isinstance(container, tuple):
+            self._containers[path] = container
+        if len(container) > LONGEST or isinstance(container, set):
+            return
+        items = container.values() if isinstance(container, dict) else container
+        for place, item in enumerate(items):
+            self._watch(item, f"{path}[{place}]")
+
+    def _watch_attributes(self, owner: Any, path: str) -> None:
+        """Start to watch an object's attributes, and search their values for further objects to watch.
+
+        An object stores them in its `__dict__`, in `__slots__`, or in both.
+        """
+        has_dictionary = has_attributes(owner)
+        if slots := _slots_of(owner):
+            path_of_slots = f"{path}.__slots__" if has_dictionary else path  # Each watched part needs its own path.
+            self._compared_by_value[path_of_slots] = _Fields([(owner, name) for name in slots])
+            for name in slots:
+                self._watch(getattr(owner, name, None), f"{path}.{name}")
+        if has_dictionary:
+            self._attribute_dicts[path] = vars(owner)
+            for name, value in vars(owner).items():
+                self._watch(value, f"{path}.{name}")
+
+    def _watch_module(self, module: torch.nn.Module, path: str) -> None:
+        """Watch a module's attributes, and search them, its buffers and its submodules for further objects to watch."""
+        self._attribute_dicts[path] = vars(module)
+        # These dictionaries show parameters, buffers and submodules that are added, replaced or removed.
+        for name in _TORCH_DICT_NAMES:
+            entries = getattr(module, name)
+            # TorchScript keeps them outside of Python, and has no real dictionaries.
+            if isinstance(entries, dict):
+                self._attribute_dicts[f"{path}.{name}"] = entries
+        for name, member in (*vars(module).items(), *module._buffers.items(), *module._modules.items()):
+            if name not in _UNWATCHED:
+                self._watch(member, f"{path}.{name}")
+
 
 def name_of(key: tuple[str, str]) -> str:
     """Return a key `(path of an object, attribute name)` as the dotted name that a user would write.
@@ -274,7 +229,7 @@ def _slots_of(value: Any) -> list[str]:
     """
     if hasattr(value, "__dict__") and not has_attributes(value):
         return []
-    classes = [cls for cls in type(value).__mro__ if not _is_from_standard_library(cls)]
+    classes = [cls for cls in type(value).__mro__ if cls.__module__.partition(".")[0] not in sys.stdlib_module_names]
     if not any("__slots__" in vars(cls) for cls in classes):
         return []
     slots = []
@@ -284,16 +239,40 @@ def _slots_of(value: Any) -> list[str]:
     return [name for name in slots if hasattr(value, name)]
 
 
-def _is_from_standard_library(cls: type) -> bool:
-    package = cls.__module__.partition(".")[0]
-    return package in sys.stdlib_module_names
-
-
 def _is_writable(array: Any) -> bool:
     """Return whether a snapshot of an array or tensor can be written back in place, as plain values in memory."""
     if isinstance(array, np.ndarray):
         return array.flags.writeable and not array.dtype.hasobject and not isinstance(array, np.memmap)
     return array.layout == torch.strided and not array.requires_grad
+
+
+# Snapshots. `_snapshot`, `_matches_snapshot` and `_restore_snapshot` each have a case for every kind of object.
+
+
+class _Fields(NamedTuple):
+    """Attributes that are in no dictionary, as pairs of an object and a name."""
+
+    pairs: list[tuple[Any, str]]
+
+
+class _IdentityCheck:
+    """A quick test, without a loop in Python, of whether dictionaries, lists and sets still hold the same objects."""
+
+    def __init__(self, collections: list[Any]) -> None:
+        """Remember the length and the items of each collection. The items of a dictionary are its values."""
+        self._collections = collections
+        self._initial_lengths = list(map(len, collections))
+        non_empty = filter(len, collections)
+        # These views always show the current items.
+        self._live_views = [items.values() if isinstance(items, dict) else items for items in non_empty]
+        self._initial_items = list(chain.from_iterable(self._live_views))
+
+    def is_unchanged(self) -> bool:
+        """Return whether every collection has its initial length and the very same items."""
+        if list(map(len, self._collections)) != self._initial_lengths:
+            return False
+        current_items = chain.from_iterable(self._live_views)
+        return all(map(is_, current_items, self._initial_items))
 
 
 def _snapshot(watched: Any) -> Any:
@@ -328,18 +307,40 @@ def _matches_snapshot(current: Any, snapshot: Any) -> bool:
     if isinstance(current, np.ndarray):
         return _are_equal(current, snapshot)
     if isinstance(current, GENERATORS):
-        generator_state = _snapshot(current)
-        return _are_equal(generator_state, snapshot)
-    return _has_same_items(current, snapshot)
-
-
-def _has_same_items(container: Any, snapshot: Any) -> bool:
-    """Return whether a container holds the very same objects as its snapshot, in the same order."""
-    if len(container) != len(snapshot):
+        return _are_equal(_snapshot(current), snapshot)
+    if len(current) != len(snapshot):
         return False
-    if isinstance(container, dict):
-        return all(map(is_, container.values(), snapshot.values())) and list(container) == list(snapshot)
-    return all(map(is_, container, snapshot))
+    if isinstance(current, dict):
+        return all(map(is_, current.values(), snapshot.values())) and list(current) == list(snapshot)
+    return all(map(is_, current, snapshot))
+
+
+def _restore_snapshot(watched: Any, content: Any) -> None:
+    """Give an object the content of a snapshot, in place. This is the inverse of `_snapshot`."""
+    if isinstance(watched, _Fields):
+        for (owner, name), value in zip(watched.pairs, content, strict=True):
+            if getattr(owner, name) is not value:
+                setattr(owner, name, value)
+    elif isinstance(watched, torch.Tensor):
+        # The tensor keeps its memory unless the shape changes.
+        if watched.shape == content.shape:
+            watched.copy_(content)
+        else:
+            watched.data = content.clone()
+    elif isinstance(watched, np.ndarray):
+        watched[...] = content
+    elif isinstance(watched, np.random.Generator):
+        watched.bit_generator.state = content
+    elif isinstance(watched, random.Random):
+        watched.setstate(content)
+    elif isinstance(watched, torch.Generator | np.random.RandomState):
+        watched.set_state(content)
+    elif isinstance(watched, dict | set):
+        watched.clear()
+        watched.update(content)
+    else:
+        watched.clear()
+        watched.extend(content)
 
 
 def _are_equal(one: Any, other: Any) -> bool:
@@ -351,49 +352,3 @@ def _are_equal(one: Any, other: Any) -> bool:
     if isinstance(one, np.ndarray | torch.Tensor):
         return np.asarray(one).tobytes() == np.asarray(other).tobytes()
     return one == other
-
-
-def _restore_snapshot(watched: Any, content: Any) -> None:
-    """Give an object the content of a snapshot, in place. This is the inverse of `_snapshot`."""
-    if isinstance(watched, _Fields):
-        _set_fields(watched, content)
-    elif isinstance(watched, torch.Tensor):
-        _overwrite_tensor(watched, content)
-    elif isinstance(watched, np.ndarray):
-        watched[...] = content
-    elif isinstance(watched, GENERATORS):
-        _set_generator_state(watched, content)
-    else:
-        _refill_container(watched, content)
-
-
-def _set_fields(fields: _Fields, values: list[Any]) -> None:
-    for (owner, name), value in zip(fields.pairs, values, strict=True):
-        if getattr(owner, name) is not value:
-            setattr(owner, name, value)
-
-
-def _overwrite_tensor(tensor: torch.Tensor, content: torch.Tensor) -> None:
-    """Give a tensor other numbers. It keeps its memory unless the shape changes."""
-    if tensor.shape == content.shape:
-        tensor.copy_(content)
-    else:
-        tensor.data = content.clone()
-
-
-def _set_generator_state(generator: Any, state: Any) -> None:
-    """Restore a random generator of NumPy, Python or torch."""
-    if isinstance(generator, np.random.Generator):
-        generator.bit_generator.state = state
-    elif isinstance(generator, random.Random):
-        generator.setstate(state)
-    else:
-        generator.set_state(state)
-
-
-def _refill_container(container: Any, items: Any) -> None:
-    container.clear()
-    if isinstance(container, dict | set):
-        container.update(items)
-    else:
-        container.extend(items)
