@@ -46,54 +46,34 @@ class SharedState:
     """
 
     def __init__(self, own: Mapping[str, Any], functions: Iterable[Any], datasets: Iterable[Any]) -> None:
-        """Take snapshots of the variables outside the model, to warn later if a run changes them.
-
-        The search for these variables starts at `own` (the objects inside the model, by their paths), at the user's
-        `functions` and at the `datasets`.
-        """
-        self.trial_notes: list[str] = []  # notes on what the trial steps before the run have changed
+        self.trial_notes: list[str] = []
         self._iterator_paths = [path for path, value in own.items() if isinstance(value, Iterator)]
-        self._watch_generators_in(datasets)
-        # Like the model, a data set may have code that uses global variables.
-        search_roots = [*own.values(), *functions, *self._datasets.objects.values()]
-        # A variable can change in two ways: it gets another value, or its value is modified.
-        self._watch_reassignments(search_roots)
-        self._watch_changes_in_place(ids_in_model=set(map(id, own.values())))
-
-    def _watch_generators_in(self, datasets: Iterable[Any]) -> None:
-        """Find the objects inside the data sets, and take snapshots that show whether a random generator is used."""
         # The arrays of data sets do not matter here. With a limit of 0 bytes, none of them is copied.
         self._datasets = Attributes({"dataset": list(datasets)}, largest_array=0)
 
-    def _watch_reassignments(self, objects: list[Any]) -> None:
-        """Remember each global, enclosing or class variable that the code in `objects` reaches, with its value."""
-        self._variables_with_initial_values = [
-            (variable, variable.current_value()) for variable in _variables_of(objects)
+        # A variable can change in two ways. First, it can get another value. Like the model, a data set may have code
+        # that uses variables.
+        variables = _variables_of([*own.values(), *functions, *self._datasets.objects.values()])
+        self._initial_values = [(variable, variable.current_value()) for variable in variables]
+
+        # Second, its value can be modified. Each value is named by its index in `_mutable_variables`, so a change is
+        # reported by a path such as "3.cache".
+        ids_in_model = set(map(id, own.values()))
+        self._mutable_variables = [
+            (variable.name, value)
+            for variable, value in self._initial_values
+            if id(value) not in ids_in_model and not isinstance(value, (*ATOMS, FunctionType))
         ]
-
-    def _watch_changes_in_place(self, ids_in_model: set[int]) -> None:
-        """Take snapshots of the contents of the variables whose values are mutable and do not belong to the model."""
-        self._mutable_variables: list[tuple[str, Any]] = []
-        for variable, value in self._variables_with_initial_values:
-            if id(value) in ids_in_model:
-                continue
-            is_constant_or_code = isinstance(value, (*ATOMS, FunctionType))
-            if not is_constant_or_code:
-                self._mutable_variables.append((variable.name, value))
-        # If a value is a torch module, the numbers in its parameters must be watched, too.
-        values = [_with_watchable_parameters(value) for _name, value in self._mutable_variables]
-        # Each value is named by its index in `_mutable_variables`, so a change is reported by a path such as "3.cache".
-        values_by_index = {str(index): value for index, value in enumerate(values)}
-        # The constructor takes the snapshots, and `self._contents.changed()` later compares the values with them.
-        self._contents = Attributes(values_by_index, largest_array=MAX_WATCHED_BYTES)
-
-    def later_notes(self) -> list[str]:
-        """Return the notes on the variables that only changed after the trials."""
-        return [note for note in self._notes() if note not in self.trial_notes]
+        roots = {str(i): _with_watchable_parameters(value) for i, (_, value) in enumerate(self._mutable_variables)}
+        self._contents = Attributes(roots, largest_array=MAX_WATCHED_BYTES)
 
     def end_trials(self) -> None:
         """Store the notes on what has changed so far in `trial_notes`. `later_notes` does not repeat them."""
         self.trial_notes = self._notes()
+
+    def later_notes(self) -> list[str]:
+        """Return the notes on the variables that only changed after the trials."""
+        return [note for note in self._notes() if note not in self.trial_notes]
 
     def _notes(self) -> list[str]:
         """Return warnings about state that all nodes share: variables outside the model, and random generators.
@@ -101,11 +81,21 @@ class SharedState:
         A variable counts if it was reassigned or modified since the start, and a generator if it was used. Iterators in
         the model always count, because nodes cannot have copies of them.
         """
-        reassigned = self._reassigned_names()
-        has_random_dataset = self._has_used_generator_of_dataset()
-        modified, used_generators = self._changed_contents()
-        shared_names = [*self._iterator_paths, *reassigned, *modified]
-        unseeded_names = ["a Dataset", *used_generators] if has_random_dataset else used_generators
+        shared_names = list(self._iterator_paths)
+        unseeded_names = []
+        for variable, initial in self._initial_values:
+            if variable.current_value() is not initial:
+                shared_names.append(variable.name)
+        if any(_is_generator(self._datasets, path) for path in self._datasets.changed()):
+            unseeded_names.append("a Dataset")
+        for path in self._contents.changed():
+            leading_digits = re.split(r"\D", path)[0]
+            name, value = self._mutable_variables[int(leading_digits)]
+            if _is_generator(self._contents, path):
+                unseeded_names.append(name)
+            elif _holds_users_data(value):
+                shared_names.append(name)
+
         notes = [
             f"all nodes of a process share {name}, and trials and metrics may change it, too. If it affects the loss, "
             "make it a number or tensor among the model's attributes"
@@ -116,32 +106,7 @@ class SharedState:
             "generators of torch, NumPy or Python"
             for name in unseeded_names
         ]
-        return list(dict.fromkeys(notes))  # This removes duplicates.
-
-    def _reassigned_names(self) -> list[str]:
-        """Return the names of the watched variables that refer to another object than at the start."""
-        return [
-            variable.name
-            for variable, initial in self._variables_with_initial_values
-            if variable.current_value() is not initial
-        ]
-
-    def _has_used_generator_of_dataset(self) -> bool:
-        """Return whether a random generator inside a data set has drawn numbers since the start."""
-        return any(_is_generator(self._datasets, path) for path in self._datasets.changed())
-
-    def _changed_contents(self) -> tuple[list[str], list[str]]:
-        """Return two lists of names: variables that were modified in place, and those with a used random generator."""
-        modified, used_generators = [], []
-        for path in self._contents.changed():
-            # A path such as "3.cache" begins with the index of its variable.
-            leading_digits = re.split(r"\D", path)[0]
-            name, value = self._mutable_variables[int(leading_digits)]
-            if _is_generator(self._contents, path):
-                used_generators.append(name)
-            elif _holds_users_data(value):
-                modified.append(name)
-        return modified, used_generators
+        return list(dict.fromkeys(notes))
 
 
 def _holds_users_data(value: Any) -> bool:
@@ -184,44 +149,29 @@ def _variables_of(values: Iterable[Any]) -> Iterator[Variable]:
         if id(value) in seen:
             continue
         seen[id(value)] = value
+
+        if isinstance(value, MethodType):
+            pending += [value.__func__, value.__self__]
+        elif isinstance(value, partial):
+            pending += [value.func, *value.args]
+        elif not isinstance(value, type | FunctionType):
+            # The classes of an instance may hold variables.
+            pending += type(value).__mro__
         variables = _direct_variables(value)
-        pending += _underlying_objects(value)
         pending += [variable.current_value() for variable in variables]
         yield from variables
 
 
 def _direct_variables(value: Any) -> list[Variable]:
-    """Return the keywords of a `partial`, or the variables that a user's class or function itself holds or names."""
+    """Return the variables that a `partial`, or a user's class or function, itself holds or names."""
     if isinstance(value, partial):
         return [Variable(name, value.keywords, key=name) for name in value.keywords]
-    if not isinstance(value, type | FunctionType) or not _is_custom(value):
-        return []
-    return _variables_of_class(value) if isinstance(value, type) else _variables_of_function(value)
-
-
-def _underlying_objects(value: Any) -> list[Any]:
-    """Return the objects behind `value` that the search for the user's variables must also visit.
-
-    A method or a `partial` has a function and bound arguments. An instance has classes, which may hold class
-    attributes. A class or a function has nothing behind it, since its variables are read directly.
-    """
-    if isinstance(value, MethodType):
-        return [value.__func__, value.__self__]
-    if isinstance(value, partial):
-        return [value.func, *value.args]
-    if isinstance(value, type | FunctionType):
-        return []
-    return list(type(value).__mro__)
-
-
-def _variables_of_class(kind: type) -> list[Variable]:
-    """Return the methods and the public attributes of a class."""
-    names = [name for name, value in vars(kind).items() if isinstance(value, FunctionType) or name[:1] != "_"]
-    return [Variable(f"{kind.__name__}.{name}", vars(kind), key=name) for name in names]
-
-
-def _variables_of_function(function: FunctionType) -> list[Variable]:
-    """Return the enclosing and global variables that a function names."""
-    cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
-    enclosing = [Variable(name, cell) for name, cell in cells]
-    return enclosing + [Variable(name, function.__globals__, key=name) for name in sorted(globals_of(function))]
+    if isinstance(value, type) and _is_custom(value):
+        # Of a class, the methods and the public attributes count.
+        names = [name for name, member in vars(value).items() if isinstance(member, FunctionType) or name[:1] != "_"]
+        return [Variable(f"{value.__name__}.{name}", vars(value), key=name) for name in names]
+    if isinstance(value, FunctionType) and _is_custom(value):
+        cells = zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
+        enclosing = [Variable(name, cell) for name, cell in cells]
+        return enclosing + [Variable(name, value.__globals__, key=name) for name in sorted(globals_of(value))]
+    return []
