@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Annotated, Any, ClassVar, Literal, Self
 
@@ -23,179 +22,6 @@ from fedsim.compression.packets import Decoded
 from fedsim.errors import NeedsNetwork
 
 NO_CHAIN = "problem: heterofl needs a network that is a chain of linear or convolutional layers. Use mlp"
-
-
-def weights_in_order(problem: Problem) -> list[str]:
-    """Return the names of the weights, in the order in which they act on a record.
-
-    Raises:
-        InputError: a weight does not depend on all earlier ones, so that the layers form no chain.
-    """
-    dependencies = _needed_weights(problem)  # for each weight, the weights on which its layer's output depends
-    order = sorted(dependencies, key=lambda weight: len(dependencies[weight]))
-    # In a chain, each layer depends on exactly its own weight and all weights before it.
-    for place, weight in enumerate(order):
-        if dependencies[weight] != set(order[: place + 1]):
-            raise InputError(NO_CHAIN)
-    return order
-
-
-def _needed_weights(problem: Problem) -> dict[str, frozenset[str]]:
-    """Return, by the name of each layer's weight, the names of all weights that this layer's output depends on.
-
-    For two layers in a chain, the result is `{"first": {"first"}, "second": {"first", "second"}}`.
-    """
-    needed: dict[str, frozenset[str]] = {}
-
-    def inspect_network(model: Any, inputs: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
-        needed.update(_needed_weights_of_model(model, inputs, labels))
-        return torch.zeros(())  # `statistic` requires a tensor, which is not used here
-
-    # `statistic` gives access to the network: it calls `inspect_network` with it and with one record of node 0.
-    first_node = np.zeros(1, np.int64)
-    any_parameters = torch.zeros(1, problem.dim, dtype=problem.dtype)
-    problem.statistic(inspect_network, any_parameters, first_node, given=(), records=1)
-    return needed
-
-
-def _needed_weights_of_model(model: Any, inputs: torch.Tensor, labels: torch.Tensor) -> dict[str, frozenset[str]]:
-    """Return for each weight the weights on which its layer's output depends, from the backward graph of the loss."""
-    # Biases have one dimension, and weights have more.
-    weight_names = {id(tensor): name for name, tensor in model.tensors.items() if tensor.dim() > 1}
-    graph = _BackwardGraph(weight_names, needed={})
-    with torch.enable_grad():
-        loss = model.loss(model(inputs), labels)
-    graph.visit(loss.grad_fn)
-    graph.fill_needed()
-    return graph.needed
-
-
-@dataclass
-class _BackwardGraph:
-    """A walk through the operations of torch's backward graph.
-
-    Attributes:
-        names: names of the weights, by the ids of their tensors.
-        needed: for each weight, the smallest set of weights that meet in an operation with it.
-        visited: for each visited operation, the weights on which its result depends.
-    """
-
-    names: dict[int, str]
-    needed: dict[str, frozenset[str]]
-    visited: dict[Any, frozenset[str]] = field(default_factory=dict)
-
-    def visit(self, operation: Any) -> frozenset[str]:
-        """Return the names of all weights on which the result of an operation depends, even indirectly.
-
-        `visited` stores this set, and that of each operation that leads to this one.
-        """
-        if operation is None:  # an input without a gradient
-            return frozenset()
-        if operation in self.visited:
-            return self.visited[operation]
-        weights_by_input = [self.visit(source) for source, _ in operation.next_functions]
-        weights = self._own_weight(operation).union(*weights_by_input)
-        self.visited[operation] = weights
-        return weights
-
-    def _own_weight(self, operation: Any) -> frozenset[str]:
-        """Return the name of the weight whose gradient this operation collects, as a set that may be empty."""
-        tensor = getattr(operation, "variable", None)
-        name = self.names.get(id(tensor))
-        return frozenset([name]) if name else frozenset()
-
-    def fill_needed(self) -> None:
-        """Store in `needed`, for each weight, the weights on which its layer's output depends. Call `visit` first."""
-        # A layer applies its weight in an operation with several inputs, such as a product.
-        weight_sets = [weights for operation, weights in self.visited.items() if len(operation.next_functions) > 1]
-        all_weights = {weight for weights in weight_sets for weight in weights}
-        for weight in all_weights:
-            # These sets belong to the weight's own layer and to later operations, which can only add more weights.
-            sets_with_weight = [weights for weights in weight_sets if weight in weights]
-            self.needed[weight] = min(sets_with_weight, key=len)
-
-
-def factors(shapes: dict[str, list[int]], order: list[str], rate: float) -> torch.Tensor:
-    """Return the factor of each parameter in a submodel: 0 outside of it, 1 in its last layer, otherwise 1 / rate.
-
-    The submodel keeps the share `rate` of the units of each hidden layer. `order` has the names of the layers' weights,
-    from the input to the output.
-
-    Raises:
-        InputError: the shapes of the layers do not chain, or a tensor is no weight or bias of one of them.
-    """
-    _check_shapes_chain(shapes, order)
-    factors_by_tensor = {name: torch.zeros(shape, dtype=torch.float64) for name, shape in shapes.items()}
-    for place, weight_name in enumerate(order):
-        units, inputs, *_ = shapes[weight_name]
-        if weight_name == order[-1]:
-            kept_units, factor = units, 1.0
-        else:
-            kept_units = _ceil_of_share(rate, units)
-            factor = 1 / rate  # HeteroFL's scaler, which makes up for the missing units
-        if place == 0:
-            kept_inputs = inputs
-        else:
-            previous_units, *_ = shapes[order[place - 1]]
-            kept_inputs = _inputs_from_kept_units(inputs, previous_units, rate)
-        factors_by_tensor[weight_name][:kept_units, :kept_inputs] = factor
-        if _bias_of(weight_name) in factors_by_tensor:
-            factors_by_tensor[_bias_of(weight_name)][:kept_units] = factor
-    return torch.cat([part.flatten() for part in factors_by_tensor.values()])
-
-
-def _inputs_from_kept_units(inputs: int, previous_units: int, rate: float) -> int:
-    """Return how many of a layer's inputs remain if the previous layer keeps the share `rate` of its units."""
-    inputs_per_unit = inputs // previous_units  # usually 1, but a channel of a flattened convolution gives several
-    return _ceil_of_share(rate, previous_units) * inputs_per_unit
-
-
-def _tensor_shapes(setting: Setting) -> dict[str, list[int]]:
-    """Return the shapes of the network's tensors by name. Raise an error unless they make up exactly the model."""
-    layout, _ = setting.problem.tensors()
-    shapes = {tensor["name"]: tensor["shape"] for tensor in layout}
-    n_numbers_in_tensors = sum(map(math.prod, shapes.values()))
-    # The sizes differ if the problem is no neural network, or if it has tensors that are not trained.
-    if n_numbers_in_tensors != setting.dim:
-        raise NeedsNetwork(NO_CHAIN)
-    return shapes
-
-
-def _ceil_of_share(share: float, count: int) -> int:
-    """Return `ceil(share * count)`, but ignore rounding errors: in floating point, `0.55 * 100` is above 55."""
-    return math.ceil(round(share * count, ndigits=9))
-
-
-def _bias_of(weight: str) -> str:
-    return weight.removesuffix("weight") + "bias"
-
-
-def _check_shapes_chain(shapes: dict[str, list[int]], order: list[str]) -> None:
-    """Raise an error unless each layer takes the outputs of the one before, and all tensors belong to these layers."""
-    units_before = 1
-    for weight in order:
-        units, inputs, *_ = shapes[weight]
-        # After a convolution, a layer may have several inputs for each channel.
-        if inputs % units_before != 0:
-            raise InputError(NO_CHAIN)
-        units_before = units
-    tensors_of_layers = {*order, *map(_bias_of, order)}
-    if not tensors_of_layers.issuperset(shapes):
-        raise InputError(NO_CHAIN)
-
-
-def _parameter_groups(is_trained: torch.Tensor, min_clients: int) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-    """Yield the masks `(clients, parameters)` of each group of parameters that the same clients have trained.
-
-    `is_trained` is `[clients, dim]`. Groups with fewer than `min_clients` clients are left out.
-    """
-    # The submodels are nested, so parameters with the same number of clients have the same clients.
-    n_clients_by_parameter = is_trained.sum(dim=0)
-    has_enough_clients = n_clients_by_parameter >= min_clients
-    for n_clients in n_clients_by_parameter[has_enough_clients].unique().tolist():
-        parameter_mask = n_clients_by_parameter == n_clients
-        client_mask = is_trained[:, parameter_mask][:, 0]  # these columns are all equal
-        yield client_mask, parameter_mask
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -244,10 +70,14 @@ class HeteroFL(WithEta):
         Raises:
             InputError: there are too many rates, or the model is no chain of layers that each feed the next one.
         """
-        shapes = _tensor_shapes(setting)
+        layout, _ = setting.problem.tensors()
+        shapes = {tensor["name"]: tensor["shape"] for tensor in layout}
+        # The sizes differ if the problem is no neural network, or if it has tensors that are not trained.
+        if sum(map(math.prod, shapes.values())) != setting.dim:
+            raise NeedsNetwork(NO_CHAIN)
         if len(self.rates) > setting.n:
             raise InputError(f"algorithm.rates: got more rates than the {setting.n} clients. Use fewer")
-        layer_order = weights_in_order(setting.problem)  # the names of the layers' tensors, from input to output
+        layer_order = weights_in_order(setting.problem)
         factors_by_rate = {rate: factors(shapes, layer_order, rate).to(setting.problem.dtype) for rate in self.rates}
         submodel_factors = [factors_by_rate[rate] for rate in self.rates]
         client_scales = torch.from_numpy(setting.problem.scale)
@@ -274,18 +104,9 @@ class HeteroFL(WithEta):
 
     def submodels(self, x: torch.Tensor, nodes: NDArray[np.int64]) -> Packed:
         """Return messages with these nodes' submodels of x. They decode to x with 0 outside each submodel."""
-
-        def decode(received: torch.Tensor) -> torch.Tensor:
-            """Return the received rows as they are, because `Packed` has filled in 0 for the values not sent."""
-            return received
-
         is_in_submodel = self.factors_of(nodes, x) > 0
-        masked_rows = (x.expand(len(nodes), -1), is_in_submodel)  # only the values inside the mask are sent
-        return Packed(decode, masked_rows)
-
-    def _zero_outside_submodels(self, x: torch.Tensor, f: Oracle) -> torch.Tensor:
-        """Return x as a tensor `[rows, dim]` in which each client has 0 outside its submodel."""
-        return self.submodels(x, f.nodes).dense
+        # `Packed` only sends the values inside the mask, and fills in 0 for the others. Nothing is left to decode.
+        return Packed(lambda received: received, (x.expand(len(nodes), -1), is_in_submodel))
 
     async def round(self, s: ServerState, k: int, f: Oracle, rng: Draws) -> ServerState:
         """Count the cost of the clients' downloads of their submodels, then run the common round."""
@@ -295,8 +116,7 @@ class HeteroFL(WithEta):
             return self.submodels(s.x, nodes), None
 
         # The replies are not used, because `train_clients` takes the submodels directly from `s.x`.
-        no_uploads = None
-        await Serve(no_uploads, server)
+        await Serve(None, server)
         return await super().round(s, k, f, rng)
 
     def train_clients(self, s: ServerState, k: int, f: Oracle, rng: Draws) -> Update:
@@ -307,7 +127,7 @@ class HeteroFL(WithEta):
             # The clients that still train are the first rows.
             return self._submodel_gradient(active, x, factors[: len(x)], rng)
 
-        start = self._zero_outside_submodels(s.x, f)
+        start = self.submodels(s.x, f.nodes).dense
         return Update(self.train(start, k, f, rng, direction=direction).x)
 
     def _submodel_gradient(self, f: Oracle, x: torch.Tensor, factors: torch.Tensor, rng: Draws) -> torch.Tensor:
@@ -316,9 +136,8 @@ class HeteroFL(WithEta):
         A factor is 0 for a parameter outside the client's submodel. The others compensate for its smaller width.
         """
         penalty_gradient = f.regular_gradient  # of the l2 penalty, without the client's weight in the objective
-        custom_loss_keywords = self._loss
         # `f.gradient` includes that weight, and `f.own` removes it. Below, y stands for `factors * x`.
-        g = f.own(f.gradient(factors * x, self.batch, rng, **custom_loss_keywords))  # loss'(y) + penalty'(y)
+        g = f.own(f.gradient(factors * x, self.batch, rng, **self._loss))  # loss'(y) + penalty'(y)
         g = g - penalty_gradient(factors * x)  # loss'(y)
         g = factors * g  # the derivative of loss(y) with respect to x
         g = g + penalty_gradient(x)
@@ -360,32 +179,19 @@ class HeteroFL(WithEta):
             if self.robust is not None:
                 return None, self._robust_mean(uploads, is_trained, s, f)
             weights = is_trained * self._weights[nodes, None].to(s.x)
-            return None, self._weighted_mean(uploads, weights, s)
+            mean = (uploads * weights).sum(dim=0) / weights.sum(dim=0)
+            # A parameter without any weight stays as it is.
+            unchanged = 0 * s.x if self._sends_changes else s.x
+            return None, torch.where(weights.any(dim=0), mean, unchanged)
 
-        models_or_changes = message[0]
-        uploads = await self._uploads(models_or_changes, f)
+        # `sent` applies the attack and the compressor. It returns a packet if it compresses, and otherwise a tensor.
+        uploads = await self.sent(self.submodels(message[0], f.nodes).dense, f)
+        if isinstance(uploads, torch.Tensor):
+            # A tensor would cost all dim numbers of each row. This packet only costs those of the submodels.
+            uploads = self.submodels(uploads, f.nodes)
         _no_reply, mean = await Serve(uploads, combine)
         changed_fields = {} if self.robust is None else {"change": mean}
         return (mean,), changed_fields
-
-    async def _uploads(self, rows: torch.Tensor, f: Oracle) -> Any:
-        """Return the clients' packets for `rows`, their models or changes, after the attack and the compression."""
-        # `sent` applies the attack and the compressor. It returns a packet if it compresses, and otherwise a tensor.
-        outgoing = await self.sent(self._zero_outside_submodels(rows, f), f)
-        if isinstance(outgoing, torch.Tensor):
-            # A tensor would cost all dim numbers of each row. This packet only costs those of the submodels.
-            return self.submodels(outgoing, f.nodes)
-        return outgoing
-
-    def _weighted_mean(self, uploads: torch.Tensor, weights: torch.Tensor, s: ServerState) -> torch.Tensor:
-        """Return the mean of the uploads with `weights [clients, dim]`.
-
-        A parameter whose weights are all 0 stays as it is: the result has the change 0 or its old value, depending on
-        whether clients upload changes or models.
-        """
-        mean = (uploads * weights).sum(dim=0) / weights.sum(dim=0)
-        unchanged = 0 * s.x if self._sends_changes else s.x
-        return torch.where(weights.any(dim=0), mean, unchanged)
 
     def _robust_mean(self, changes: torch.Tensor, is_trained: torch.Tensor, s: ServerState, f: Oracle) -> torch.Tensor:
         """Apply the robust rule to each parameter, over the clients that have trained it.
@@ -399,8 +205,112 @@ class HeteroFL(WithEta):
         changes = changes.cpu()
         is_trained = is_trained.cpu()
         mean = torch.zeros_like(changes[:1])
-        for client_mask, parameter_mask in _parameter_groups(is_trained, self.min_clients):
+        # The submodels are nested, so parameters with the same number of clients have the same clients.
+        n_clients_by_parameter = is_trained.sum(dim=0)
+        has_enough_clients = n_clients_by_parameter >= self.min_clients
+        for n_clients in n_clients_by_parameter[has_enough_clients].unique().tolist():
+            parameter_mask = n_clients_by_parameter == n_clients
+            client_mask = is_trained[:, parameter_mask][:, 0]
             group_changes = changes[client_mask][:, parameter_mask]
             previous_result = s.change[0].cpu()[parameter_mask]
             mean[0, parameter_mask] = applied(self.robust, group_changes, previous_result, f.rng)
         return mean.to(s.x.device)
+
+
+def factors(shapes: dict[str, list[int]], order: list[str], rate: float) -> torch.Tensor:
+    """Return the factor of each parameter in a submodel: 0 outside of it, 1 in its last layer, otherwise 1 / rate.
+
+    The submodel keeps the share `rate` of the units of each hidden layer. `order` has the names of the layers' weights,
+    from the input to the output.
+
+    Raises:
+        InputError: the shapes of the layers do not chain, or a tensor is no weight or bias of one of them.
+    """
+    biases = {weight: weight.removesuffix("weight") + "bias" for weight in order}
+    if not {*order, *biases.values()}.issuperset(shapes):
+        raise InputError(NO_CHAIN)
+
+    factors_by_tensor = {name: torch.zeros(shape, dtype=torch.float64) for name, shape in shapes.items()}
+    # The first layer keeps all its inputs, as if they came from a single unit.
+    previous_units = previous_kept_units = 1
+    for weight in order:
+        units, inputs, *_ = shapes[weight]
+        # A unit usually gives one input, but a channel of a flattened convolution gives several.
+        inputs_per_unit, remainder = divmod(inputs, previous_units)
+        if remainder:
+            raise InputError(NO_CHAIN)
+        kept_inputs = previous_kept_units * inputs_per_unit
+
+        if weight == order[-1]:
+            kept_units, factor = units, 1.0
+        else:
+            # In floating point, `0.55 * 100` is above 55.
+            kept_units = math.ceil(round(rate * units, ndigits=9))
+            factor = 1 / rate  # HeteroFL's scaler, which makes up for the missing units
+        factors_by_tensor[weight][:kept_units, :kept_inputs] = factor
+        if biases[weight] in factors_by_tensor:
+            factors_by_tensor[biases[weight]][:kept_units] = factor
+        previous_units, previous_kept_units = units, kept_units
+    return torch.cat([part.flatten() for part in factors_by_tensor.values()])
+
+
+def weights_in_order(problem: Problem) -> list[str]:
+    """Return the names of the weights, in the order in which they act on a record.
+
+    Raises:
+        InputError: a weight does not depend on all earlier ones, so that the layers form no chain.
+    """
+    dependencies: dict[str, frozenset[str]] = {}
+
+    def inspect_network(model: Any, inputs: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
+        dependencies.update(_dependencies(model, inputs, labels))
+        return torch.zeros(())  # `statistic` requires a tensor, which is not used here
+
+    # `statistic` gives access to the network: it calls `inspect_network` with it and with one record of node 0.
+    first_node = np.zeros(1, np.int64)
+    any_parameters = torch.zeros(1, problem.dim, dtype=problem.dtype)
+    problem.statistic(inspect_network, any_parameters, first_node, given=(), records=1)
+
+    # In a chain, each layer depends on exactly its own weight and all weights before it.
+    order = sorted(dependencies, key=lambda weight: len(dependencies[weight]))
+    for place, weight in enumerate(order):
+        if dependencies[weight] != set(order[: place + 1]):
+            raise InputError(NO_CHAIN)
+    return order
+
+
+def _dependencies(model: Any, inputs: torch.Tensor, labels: torch.Tensor) -> dict[str, frozenset[str]]:
+    """Return for each weight the weights on which its layer's output depends, from the backward graph of the loss.
+
+    For two layers in a chain, the result is `{"first": {"first"}, "second": {"first", "second"}}`.
+    """
+    # Biases have one dimension, and weights have more.
+    weight_names = {id(tensor): name for name, tensor in model.tensors.items() if tensor.dim() > 1}
+    weights_by_operation: dict[Any, frozenset[str]] = {}
+    with torch.enable_grad():
+        loss = model.loss(model(inputs), labels)
+    _collect_weights(loss.grad_fn, weight_names, weights_by_operation)
+
+    # A layer applies its weight in an operation with several inputs, such as a product. Later operations can only add
+    # more weights, so the smallest set with a weight is that of its own layer.
+    weight_sets = [weights for operation, weights in weights_by_operation.items() if len(operation.next_functions) > 1]
+    dependencies = {}
+    for weight in frozenset().union(*weight_sets):
+        dependencies[weight] = min((weights for weights in weight_sets if weight in weights), key=len)
+    return dependencies
+
+
+def _collect_weights(
+    operation: Any, weight_names: dict[int, str], weights_by_operation: dict[Any, frozenset[str]]
+) -> frozenset[str]:
+    """Return the weights on which an operation depends, and store them for it and for all that lead to it."""
+    if operation is None:  # an input without a gradient
+        return frozenset()
+    if operation not in weights_by_operation:
+        # Only an operation that collects the gradient of a tensor has a `variable`.
+        own_weight = weight_names.get(id(getattr(operation, "variable", None)))
+        weights = frozenset([own_weight] if own_weight else [])
+        for source, _ in operation.next_functions:
+            weights |= _collect_weights(source, weight_names, weights_by_operation)
+        weights_by_operation[operation] = weights
+    return weights_by_operation[operation]
