@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from copy import deepcopy
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, NamedTuple, Self
+from typing import Any, ClassVar, Self
 
 import numpy as np
 import torch
@@ -23,6 +23,7 @@ from fedsim.api.requests import Attacked, Packet, Routed
 from fedsim.compression.packets import Decoded
 
 ROUTES = 4  # in a round: to the edge servers, to the cloud, and both ways back
+CLOUD = 0  # the node that is also the cloud
 
 
 @dataclass
@@ -40,43 +41,6 @@ class State:
     change: Rows | None = None
     cloud: Shared | None = None
     moments: Shared | None = None
-
-
-class _RobustResults(NamedTuple):
-    """The results of a robust rule, in the rows of the edge servers, `[rows, dim]` each.
-
-    Attributes:
-        now: the result of this round, or 0 if the row has too few clients.
-        latest: the most recent result from any round, which the rule gets in the next one.
-    """
-
-    now: torch.Tensor
-    latest: torch.Tensor
-
-
-def _items_of_receivers(received: Routed) -> Iterator[tuple[int, slice]]:
-    """Yield each row that has received items, with their range. Only servers receive any, so most rows are skipped."""
-    offsets = received.offsets
-    for row in np.flatnonzero(np.diff(offsets)).tolist():
-        yield row, slice(offsets[row], offsets[row + 1])
-
-
-def totals(received: Routed) -> torch.Tensor:
-    """Return the sum of the items that each row has received, `[rows, dim]`."""
-    n_rows = len(received.offsets) - 1
-    sums = received.values.new_zeros(n_rows, *received.values.shape[1:])
-    for row, items in _items_of_receivers(received):
-        sums[row] = received.values[items].sum(dim=0)
-    return sums
-
-
-async def answered(received: Routed, v: torch.Tensor) -> torch.Tensor:
-    """Let every node reply to each item that it has received, with its own row of v. Return the replies that arrive."""
-    n_items_by_row = np.diff(received.offsets)
-    # Each item gets one reply. If three nodes have received 2, 0 and 1 items, the replying rows are [0, 0, 2].
-    replying_rows = np.repeat(np.arange(len(v)), n_items_by_row)
-    replies = await Route(v[replying_rows], to=received.source, source=replying_rows)
-    return replies.values
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -125,28 +89,10 @@ class HierarchicalFedAvg(WithEta):
         Raises:
             InputError: an edge to a server is missing, or a group is too small for the robust rule.
         """
-        self._check_edges_to_servers(setting)
-        group_size = self.group
-        group_starts = np.arange(0, setting.n, group_size)
-        last_group_size = setting.n - group_starts[-1]
-        if min(last_group_size, group_size) < self.min_clients:
-            raise InputError(f"algorithm.robust: the rule needs {self.min_clients} nodes in every group. Reduce bad")
-        node_weights = setting.problem.scale
-        group_weights = np.add.reduceat(node_weights, group_starts)  # the sum in each group
-        resolved = super().resolve(setting)
-        return resolved.derived(_node_weights=node_weights, _group_weights=torch.from_numpy(group_weights))
-
-    def _check_edges_to_servers(self, setting: Setting) -> None:
-        """Raise an error unless the graph links each node to its edge server, and each edge server to the cloud.
-
-        The edge server is the first of a group's consecutive nodes. The cloud is node 0, which needs no such link.
-        """
-        cloud = 0
-        group_size = self.group
+        # Every node but the cloud needs an edge to the server above it.
         nodes = np.arange(1, setting.n)
-        edge_servers = nodes - nodes % group_size
-        is_edge_server = nodes == edge_servers
-        server_above = np.where(is_edge_server, cloud, edge_servers)
+        edge_servers = self._edge_servers_of(nodes)
+        server_above = np.where(nodes == edge_servers, CLOUD, edge_servers)
         # An edge (u, v) with u < v is encoded as the number u n + v.
         needed_edges = server_above * setting.n + nodes
         existing_edges = setting.edges[:, 0] * setting.n + setting.edges[:, 1]
@@ -154,6 +100,16 @@ class HierarchicalFedAvg(WithEta):
         if not has_edge.all():
             node = nodes[~has_edge][0]
             raise InputError(f"topology: node {node} has no edge to its server. Use a graph such as complete")
+
+        group_starts = np.arange(0, setting.n, self.group)
+        last_group_size = setting.n - group_starts[-1]
+        if min(last_group_size, self.group) < self.min_clients:
+            raise InputError(f"algorithm.robust: the rule needs {self.min_clients} nodes in every group. Reduce bad")
+
+        node_weights = setting.problem.scale
+        group_weights = np.add.reduceat(node_weights, group_starts)
+        resolved = super().resolve(setting)
+        return resolved.derived(_node_weights=node_weights, _group_weights=torch.from_numpy(group_weights))
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
         """Start every node at its own point, unless an option needs a model that all nodes share."""
@@ -172,21 +128,17 @@ class HierarchicalFedAvg(WithEta):
         The engine cannot select them through `cohort`, because it only does that for a single server. Instead, the
         round runs on a copy of this algorithm, whose `_takes_part` tells all its stages who takes part.
         """
-        folder_of_user_code = self._base  # `participants` may name a function in a file
-        chosen = drawn(self.participants, k, f.n, rng, folder_of_user_code)
+        chosen = drawn(self.participants, k, f.n, rng, self._base)
         takes_part = None if chosen is None else np.isin(np.arange(f.n), checked_members(chosen, f.n))
         with_participants = self.derived(_takes_part=takes_part)
         # This is `super().round`, but with the copy as `self`.
         return await super(HierarchicalFedAvg, with_participants).round(s, k, f, rng)
 
-    def _client_rows(self, f: Oracle) -> NDArray[np.int64]:
-        """Return the rows of the participating clients."""
-        return np.arange(len(f.nodes)) if self._takes_part is None else np.flatnonzero(self._takes_part[f.nodes])
+    # The stages of a round, in the order in which the base class calls them
 
     def train_clients(self, s: State, k: int, f: Oracle, rng: Draws) -> Update:
         """Train the participating clients. All others keep their models."""
-        all_take_part = self._takes_part is None
-        if all_take_part:
+        if self._takes_part is None:
             return super().train_clients(s, k, f, rng)
         rows = self._client_rows(f)
         x = s.x.clone()
@@ -205,51 +157,37 @@ class HierarchicalFedAvg(WithEta):
         weight are in the row of its edge server.
         """
         rows = self._client_rows(f)
-        models_or_changes = message[0]  # further parts of a message are not used
-        uploads = await self.sent(models_or_changes, f)  # only attacks and compresses, whereas `Route` sends
-        group_size = self.group
-        edge_servers = f.nodes - f.nodes % group_size  # the first node of each group
-        received = await Route(_weighted_messages(uploads, f, rows), to=edge_servers[rows], source=rows)
-        total_weights = self._weights_of_senders(received, s, f)
-        model_sums, changed_fields = self._sums_of_groups(received, total_weights, s, f)
-        return (model_sums, total_weights), changed_fields
+        # `sent` only attacks and compresses, whereas `Route` sends. Further parts of a message are not used.
+        uploads = await self.sent(message[0], f)
+        edge_servers = self._edge_servers_of(f.nodes[rows])
+        received = await Route(_weighted_messages(uploads, f, rows), to=edge_servers, source=rows)
 
-    def _sums_of_groups(
-        self, received: Routed, total_weights: torch.Tensor, s: State, f: Oracle
-    ) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
-        """Return `sum_i w_i model_i` over the participants i of each group, and the changed fields of the state.
+        # An edge server has received `w_i model_i` or `w_i change_i` from each participant i. It needs `sum_i w_i`.
+        if self._takes_part is None:
+            total_weights = self._weights_of_whole_groups(f).to(s.x)
+        else:
+            weights = np.zeros((len(f.nodes), 1))
+            for row, items in _items_of_receivers(received):
+                weights[row] = self._node_weights[received.source[items]].sum()
+            total_weights = torch.from_numpy(weights).to(s.x)
 
-        Each edge server has received `w_i model_i` or `w_i change_i` from its clients. `total_weights` is `sum_i w_i`.
-        """
         if self.robust is not None:
             # Every client counts as having made the change that the rule returns.
-            robust_changes = self._robust_changes(received, s, f)
-            changed_fields = {"change": robust_changes.latest}  # the rule may start from this in the next round
-            return total_weights * (s.x + robust_changes.now), changed_fields
-        received_sums = totals(received)
+            changes, latest_changes = self._robust_changes(received, s, f)
+            return (total_weights * (s.x + changes), total_weights), {"change": latest_changes}
+        model_sums = totals(received)
         if self._sends_changes:
             # As model_i = change_i + x, the sum still lacks (sum_i w_i) x.
-            return received_sums + total_weights * s.x, {}
-        return received_sums, {}
+            model_sums = model_sums + total_weights * s.x
+        return (model_sums, total_weights), {}
 
-    def _weights_of_senders(self, received: Routed, s: State, f: Oracle) -> torch.Tensor:
-        """Return the total weight of each group's participants, `[rows, 1]`. Only the edge servers' rows are valid."""
-        all_take_part = self._takes_part is None
-        if all_take_part:
-            return self._weights_of_whole_groups(f).to(s.x)
-        weights = np.zeros((len(f.nodes), 1))
-        for server_row, its_messages in _items_of_receivers(received):
-            sender_nodes = received.source[its_messages]
-            weights[server_row] = self._node_weights[sender_nodes].sum()
-        return torch.from_numpy(weights).to(s.x)
+    def _robust_changes(self, received: Routed, s: State, f: Oracle) -> tuple[torch.Tensor, torch.Tensor]:
+        """Apply the robust rule at each edge server to the changes that it has received, if they are enough.
 
-    def _weights_of_whole_groups(self, f: Oracle) -> torch.Tensor:
-        """Return for each node the total weight of all nodes in its group, `[rows, 1]`."""
-        group_size = self.group
-        return self._group_weights[f.nodes // group_size, None]
-
-    def _robust_changes(self, received: Routed, s: State, f: Oracle) -> _RobustResults:
-        """Apply the robust rule at each edge server to the changes that it has received, if they are enough."""
+        Returns:
+            The results of this round, which are 0 with too few clients, and the latest results from any round, from
+            which the rule may start in the next one. Both are `[rows, dim]`.
+        """
         assert self.robust is not None
         results_now = torch.zeros_like(s.x)
         latest_results = torch.zeros_like(s.x) if s.change is None else s.change.clone()
@@ -260,7 +198,7 @@ class HierarchicalFedAvg(WithEta):
                 # With a copy of `f.rng`, every edge server gets the same random numbers, whatever its block.
                 result = applied(self.robust, client_changes.cpu(), previous_result, deepcopy(f.rng))
                 results_now[row] = latest_results[row] = result.to(s.x.device)
-        return _RobustResults(now=results_now, latest=latest_results)
+        return results_now, latest_results
 
     def target(self, s: State, received: Parts, f: Oracle) -> tuple[torch.Tensor, dict[str, Any]]:
         """Return each group's new model in two forms, stacked as `[rows, 2, dim]`, and no changed state fields.
@@ -271,11 +209,10 @@ class HierarchicalFedAvg(WithEta):
         weighted_sums, participant_weights = received  # both are sums over the participants of a group
         has_participants = participant_weights > 0
         models = torch.where(has_participants, weighted_sums / participant_weights, s.x)
-        some_are_absent = self._takes_part is not None
-        if some_are_absent:
-            weighted_models = self._weights_of_whole_groups(f).to(s.x) * models
+        if self._takes_part is None:
+            weighted_models = weighted_sums  # the participants are the whole group
         else:
-            weighted_models = weighted_sums  # the same product, because the participants are the whole group
+            weighted_models = self._weights_of_whole_groups(f).to(s.x) * models
         return torch.stack([models, weighted_models], dim=1), {}
 
     async def server_fields(self, s: State, k: int, to: torch.Tensor, f: Oracle) -> dict[str, Any]:
@@ -287,75 +224,56 @@ class HierarchicalFedAvg(WithEta):
         the group's weight. The other rows are not used.
         """
         models, weighted_models = to.unbind(dim=1)
-        group_size = self.group
-        edge_server_rows = np.flatnonzero(f.nodes % group_size == 0)
+        server_rows = np.flatnonzero(f.nodes % self.group == 0)
         is_cloud_round = (k + 1) % self.every == 0
         if is_cloud_round:
             models = models.clone()
-            models[edge_server_rows] = await self._mean_at_cloud(weighted_models, edge_server_rows)
-        x = await self._send_to_groups(models, edge_server_rows, f)
+            models[server_rows] = await self._mean_at_cloud(weighted_models, server_rows)
+        x = await self._send_to_groups(models, server_rows, f)
 
         # The cloud only keeps a model, `s.cloud`, if it has an optimiser.
-        if is_cloud_round and s.cloud is not None:
-            # A real cloud would take its step before it sends. Here, the nodes compute that step from the mean that
-            # they have received, which gives the same model with messages of the same size.
-            cloud_state = ServerState(s.cloud, s.moments)
-            return await self._step_of_cloud(cloud_state, step_number=k // self.every, means=x, f=f)
-        return {"x": x}
-
-    async def _step_of_cloud(
-        self, old: ServerState, step_number: int, means: torch.Tensor, f: Oracle
-    ) -> dict[str, Any]:
-        """Take a step of the cloud's optimiser towards the mean, and return the changed fields of the state.
-
-        Every node has this mean in its row of `means`, so the nodes can compute the step in place of the cloud.
-        """
-        cloud, moments = await self.advance(old, step_number, means[:1], f)
-        return {"x": cloud.expand_as(means).clone(), "cloud": cloud, "moments": moments}
+        if not is_cloud_round or s.cloud is None:
+            return {"x": x}
+        # A real cloud would take its step before it sends. Here, the nodes compute that step from the mean that they
+        # all have received, which gives the same model with messages of the same size.
+        cloud, moments = await self.advance(ServerState(s.cloud, s.moments), k // self.every, x[:1], f)
+        return {"x": cloud.expand_as(x).clone(), "cloud": cloud, "moments": moments}
 
     async def _mean_at_cloud(self, weighted_models: torch.Tensor, server_rows: NDArray[np.int64]) -> torch.Tensor:
         """Send the edge servers' weighted models to the cloud, and return the mean that each of them gets back."""
-        cloud = np.zeros_like(server_rows)  # node 0 receives every message
-        received = await Route(weighted_models[server_rows], to=cloud, source=server_rows)
-        weight_of_all_nodes = float(self._group_weights.sum())
-        # `totals` adds up the messages of each receiver. So the cloud's row has the mean, and all other rows are 0.
-        mean_in_cloud_row = totals(received) / weight_of_all_nodes
-        # The cloud replies to every sender with its row.
-        return await answered(received, mean_in_cloud_row)
+        received = await Route(weighted_models[server_rows], to=np.full_like(server_rows, CLOUD), source=server_rows)
+        # The cloud's row has the mean, and all other rows are 0.
+        means = totals(received) / float(self._group_weights.sum())
+        return await answered(received, means)
 
     async def _send_to_groups(self, models: torch.Tensor, server_rows: NDArray[np.int64], f: Oracle) -> torch.Tensor:
-        """Let each edge server send its row of `models` to all nodes of its group. Return the model of each node.
+        """Let each edge server send its row of `models` to all nodes of its group. Return the model of each node."""
+        members = f.nodes[server_rows, None] + np.arange(self.group)  # [servers, group]
+        exists = members < f.n  # the last group may be smaller
+        receivers = members[exists]
+        sender_rows = np.repeat(server_rows, exists.sum(axis=1))
 
-        `server_rows` are the rows of the edge servers.
-        """
-        sender_rows, receivers = self._links_to_members(server_rows, f)
-        downloads = self._free_for_absent_nodes(models[sender_rows], receivers, f)
+        downloads: torch.Tensor | Packet = models[sender_rows]
+        if self._takes_part is not None:
+            # Every node gets its model. But as in FedAvg, only the participants' downloads count.
+            model_bytes = f.dim * models.element_size()
+            downloads = Decoded(downloads, lengths=self._takes_part[receivers] * model_bytes)
         received = await Route(downloads, to=receivers, source=sender_rows)
         return received.values  # `[rows, dim]`, because each node has received exactly one model
 
-    def _free_for_absent_nodes(
-        self, models: torch.Tensor, receivers: NDArray[np.int64], f: Oracle
-    ) -> torch.Tensor | Packet:
-        """Return messages with one model for each receiver, which cost 0 bytes if it does not take part in this round.
+    # Groups and participants
 
-        Such a node still gets its model. As in FedAvg, only the participants' downloads count.
-        """
-        if self._takes_part is None:  # all nodes take part
-            return models
-        model_bytes = f.dim * models.element_size()
-        bytes_by_message = self._takes_part[receivers] * model_bytes
-        return Decoded(models, lengths=bytes_by_message)
+    def _edge_servers_of(self, nodes: NDArray[np.int64]) -> NDArray[np.int64]:
+        """Return the first node of each node's group."""
+        return nodes - nodes % self.group
 
-    def _links_to_members(
-        self, server_rows: NDArray[np.int64], f: Oracle
-    ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-        """Return two arrays with an entry for each node in these servers' groups: its server's row, and its number."""
-        group_size = self.group
-        first_nodes = f.nodes[server_rows, None]  # a server is the first node of its group
-        members = first_nodes + np.arange(group_size)  # [servers, group_size]
-        exists = members < f.n  # the last group may be smaller
-        n_members_by_server = exists.sum(axis=1)
-        return np.repeat(server_rows, n_members_by_server), members[exists]
+    def _weights_of_whole_groups(self, f: Oracle) -> torch.Tensor:
+        """Return for each node the total weight of all nodes in its group, `[rows, 1]`."""
+        return self._group_weights[f.nodes // self.group, None]
+
+    def _client_rows(self, f: Oracle) -> NDArray[np.int64]:
+        """Return the rows of the participating clients."""
+        return np.arange(len(f.nodes)) if self._takes_part is None else np.flatnonzero(self._takes_part[f.nodes])
 
 
 def _weighted_messages(sent: torch.Tensor | Packet, f: Oracle, rows: NDArray[np.int64]) -> torch.Tensor | Packet:
@@ -363,3 +281,28 @@ def _weighted_messages(sent: torch.Tensor | Packet, f: Oracle, rows: NDArray[np.
     if isinstance(sent, torch.Tensor):
         return (sent * f.scale.to(sent))[rows]
     return Decoded((sent.dense * f.scale.to(sent.dense))[rows], sent.lengths()[rows])
+
+
+def totals(received: Routed) -> torch.Tensor:
+    """Return the sum of the items that each row has received, `[rows, dim]`."""
+    n_rows = len(received.offsets) - 1
+    sums = received.values.new_zeros(n_rows, *received.values.shape[1:])
+    for row, items in _items_of_receivers(received):
+        sums[row] = received.values[items].sum(dim=0)
+    return sums
+
+
+async def answered(received: Routed, v: torch.Tensor) -> torch.Tensor:
+    """Let every node reply to each item that it has received, with its own row of v. Return the replies that arrive."""
+    n_items_by_row = np.diff(received.offsets)
+    # Each item gets one reply. If three nodes have received 2, 0 and 1 items, the replying rows are [0, 0, 2].
+    replying_rows = np.repeat(np.arange(len(v)), n_items_by_row)
+    replies = await Route(v[replying_rows], to=received.source, source=replying_rows)
+    return replies.values
+
+
+def _items_of_receivers(received: Routed) -> Iterator[tuple[int, slice]]:
+    """Yield each row that has received items, with their range. Only servers receive any, so most rows are skipped."""
+    offsets = received.offsets
+    for row in np.flatnonzero(np.diff(offsets)).tolist():
+        yield row, slice(offsets[row], offsets[row + 1])
