@@ -33,6 +33,28 @@ def multipliers(privacy: Privacy, plan: Sequence[Planned]) -> dict[str, float]:
     return dict(_calibrated(privacy.epsilon, privacy.delta, privacy.relation, occurring))
 
 
+def promised(z: dict[str, float], plan: Sequence[Planned]) -> Events:
+    """Return the planned noisy messages as events for the accountant: (noise multiplier, sampling rate, count).
+
+    `plan` has one entry per kind of message, and `z` the noise multiplier of each kind. Both describe the least
+    protected record or client, so the events bound the privacy loss of all.
+    """
+    occurring = [kind for kind in plan if kind.count]
+    sum_of_inverse_squares = sum(kind.count / z[kind.name] ** 2 for kind in occurring if kind.rate == 1)
+    sampled_events = tuple((z[kind.name], kind.rate, kind.count) for kind in occurring if kind.rate < 1)
+    if sum_of_inverse_squares == 0:
+        return sampled_events
+    # All messages without sampling compose to a single one, with `1 / z^2` equal to this sum.
+    composed_z = sum_of_inverse_squares**-0.5 / (1 + 1e-12)  # slightly less noise, as a margin for rounding
+    composed_event = (composed_z, 1.0, 1)  # no sampling, one release
+    return composed_event, *sampled_events
+
+
+def spent(privacy: Privacy, z: dict[str, float], plan: Sequence[Planned]) -> float:
+    """Return the epsilon of a whole schedule with these multipliers, for the most exposed unit."""
+    return total_epsilon(promised(z, plan), privacy.delta, privacy.relation)
+
+
 def _checked_multipliers(values: dict[str, float], plan: Sequence[Planned]) -> dict[str, float]:
     """Return the noise multipliers that the user has set, after checking their sizes and names.
 
@@ -61,15 +83,35 @@ def _calibrated(
     """Return the noise multiplier of each kind of release, by name, so that the plan spends exactly (epsilon, delta).
 
     The budget is `mu^2` in Gaussian differential privacy, and each kind uses its `share` of it.
+
+    Raises:
+        InputError: the sampling rate is so small that delta alone covers the releases, without noise.
     """
     mu = mu_of(epsilon, delta)
     total_share = sum(kind.share for kind in plan)
     z = {kind.name: _first_guess(kind, kind.share / total_share, mu) for kind in plan}
-    # Without sampling, the guesses are exact. With it, the accountant finds a common factor that corrects them.
-    if any(kind.rate < 1 for kind in plan):
-        factor = _factor_that_spends_budget(epsilon, delta, relation, plan, z)
-        z = {name: factor * value for name, value in z.items()}
-    return tuple(z.items())
+    # Without sampling, the guesses are exact.
+    if not any(kind.rate < 1 for kind in plan):
+        return tuple(z.items())
+
+    # The guarantee may fail with probability delta. So it needs no noise if the protected record or client (the "unit")
+    # is used at all with at most that probability.
+    chance_ever_sampled = 1 - math.prod((1 - kind.rate) ** kind.count for kind in plan)
+    if chance_ever_sampled <= delta:
+        raise InputError(
+            f"privacy.delta: got {delta:g}, but a unit is sampled only with probability {chance_ever_sampled:.2g}, "
+            "so no noise would be needed. Use a value far below 1 divided by the number of units"
+        )
+
+    # The accountant finds the common factor for all guesses at which the plan spends epsilon, and never more.
+    def log_of_spent_over_budget(log_factor: float) -> float:
+        events = tuple((math.exp(log_factor) * z[kind.name], kind.rate, kind.count) for kind in plan)
+        spent_epsilon = epsilon_of_events(events, delta, relation)
+        smallest_ratio = 1e-9  # avoids log(0): the spent epsilon is 0 if delta alone covers all releases
+        return math.log(max(spent_epsilon / epsilon, smallest_ratio))
+
+    factor = math.exp(_safe_root(log_of_spent_over_budget))
+    return tuple((name, factor * value) for name, value in z.items())
 
 
 def _first_guess(kind: Planned, share: float, mu: float) -> float:
@@ -87,39 +129,6 @@ def _first_guess(kind: Planned, share: float, mu: float) -> float:
     return inverse_z_squared**-0.5
 
 
-def _factor_that_spends_budget(
-    epsilon: float, delta: float, relation: str, plan: tuple[Planned, ...], z: dict[str, float]
-) -> float:
-    """Return the factor for the guessed noise multipliers `z` at which the plan spends epsilon, and never more.
-
-    Raises:
-        InputError: the sampling rate is so small that delta alone covers the releases, without noise.
-    """
-    _check_noise_is_needed(delta, plan)
-
-    def log_of_spent_over_budget(log_factor: float) -> float:
-        events = tuple((math.exp(log_factor) * z[kind.name], kind.rate, kind.count) for kind in plan)
-        spent_epsilon = epsilon_of_events(events, delta, relation)
-        smallest_ratio = 1e-9  # avoids log(0): the spent epsilon is 0 if delta alone covers all releases
-        return math.log(max(spent_epsilon / epsilon, smallest_ratio))
-
-    return math.exp(_safe_root(log_of_spent_over_budget))
-
-
-def _check_noise_is_needed(delta: float, plan: Sequence[Planned]) -> None:
-    """Raise an error if the privacy guarantee would hold without any noise.
-
-    The guarantee may fail with probability delta. So it needs no noise if the protected record or client (the "unit")
-    is used at all with at most that probability.
-    """
-    chance_ever_sampled = 1 - math.prod((1 - kind.rate) ** kind.count for kind in plan)
-    if chance_ever_sampled <= delta:
-        raise InputError(
-            f"privacy.delta: got {delta:g}, but a unit is sampled only with probability {chance_ever_sampled:.2g}, "
-            "so no noise would be needed. Use a value far below 1 divided by the number of units"
-        )
-
-
 def _safe_root(decreasing: Callable[[float], float]) -> float:
     """Return the root of a decreasing function, rounded towards the side on which the function is not positive."""
     from scipy.optimize import brentq
@@ -135,28 +144,6 @@ def _safe_root(decreasing: Callable[[float], float]) -> float:
     return root + tolerance if decreasing(root) > 0 else root
 
 
-def promised(z: dict[str, float], plan: Sequence[Planned]) -> Events:
-    """Return the planned noisy messages as events for the accountant: (noise multiplier, sampling rate, count).
-
-    `plan` has one entry per kind of message, and `z` the noise multiplier of each kind. Both describe the least
-    protected record or client, so the events bound the privacy loss of all.
-    """
-    occurring = [kind for kind in plan if kind.count]
-    sum_of_inverse_squares = sum(kind.count / z[kind.name] ** 2 for kind in occurring if kind.rate == 1)
-    sampled_events = tuple((z[kind.name], kind.rate, kind.count) for kind in occurring if kind.rate < 1)
-    if sum_of_inverse_squares == 0:
-        return sampled_events
-    # All messages without sampling compose to a single one, with `1 / z^2` equal to this sum.
-    composed_z = sum_of_inverse_squares**-0.5 / (1 + 1e-12)  # slightly less noise, as a margin for rounding
-    composed_event = (composed_z, 1.0, 1)  # no sampling, one release
-    return composed_event, *sampled_events
-
-
-def spent(privacy: Privacy, z: dict[str, float], plan: Sequence[Planned]) -> float:
-    """Return the epsilon of a whole schedule with these multipliers, for the most exposed unit."""
-    return total_epsilon(promised(z, plan), privacy.delta, privacy.relation)
-
-
 def paper(epsilon: float, delta: float, plan: Sequence[Planned]) -> dict[str, float]:
     """Return the noise multiplier z of each kind of release, by the closed formula of the DIFF2 paper.
 
@@ -169,27 +156,18 @@ def paper(epsilon: float, delta: float, plan: Sequence[Planned]) -> dict[str, fl
         raise InputError("privacy.calibration: the paper's closed form covers refreshes and differences only")
     rounds = sum(counts.values())
     alpha = 1 + math.ceil(2 * math.log(1 / delta) / epsilon)  # the order of Renyi DP that the paper uses
-    whole_gradient_name = next(name for name in counts if name != "difference")
+
+    # If one kind has the whole budget and a release in every round, its z^2 is `alpha * rounds / epsilon`.
     if not counts.get("difference"):
-        # Every round releases a whole gradient, and these get the entire budget.
+        whole_gradient_name = next(name for name in counts if name != "difference")
         return {whole_gradient_name: math.sqrt(alpha * rounds / epsilon)}
-    # In a plan with differences, the whole gradients must have the name "refresh".
-    rounds_per_refresh = rounds / counts["refresh"]
+
+    # Otherwise, each kind multiplies this by the inverse of its share of the budget.
     refresh_share = next(kind.share for kind in plan if kind.name == "refresh")
-    return _paper_with_differences(epsilon, alpha, rounds, rounds_per_refresh, refresh_share)
-
-
-def _paper_with_differences(
-    epsilon: float, alpha: int, rounds: int, rounds_per_refresh: float, refresh_share: float
-) -> dict[str, float]:
-    """Return the DIFF2 paper's noise multipliers z of refreshes (whole gradients) and of differences of gradients.
-
-    alpha is the order of Renyi DP. If one kind had the whole budget and a release in every round, its z^2 would be
-    `alpha * rounds / epsilon`. Each kind multiplies this by the inverse of its share of the budget.
-    """
     inverse_refresh_share = 1 / refresh_share
     inverse_difference_share = inverse_refresh_share / (inverse_refresh_share - 1)  # 1 / (1 - refresh_share)
     # Refreshes need less noise, because only one in `rounds_per_refresh` rounds has one.
+    rounds_per_refresh = rounds / counts["refresh"]
     refresh_z_squared = inverse_refresh_share * alpha * rounds / (rounds_per_refresh * epsilon)
     difference_z_squared = inverse_difference_share * alpha * rounds / epsilon
     return {"refresh": math.sqrt(refresh_z_squared), "difference": math.sqrt(difference_z_squared)}
