@@ -21,7 +21,7 @@ nodes would have stored them.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -77,35 +77,33 @@ class Ghosts:
     """The ghosts of this rank under one matrix, in ascending position.
 
     Args:
-        csr: the whole matrix, over positions.
+        layout: the ranks. This one has the positions from `layout.lo` up to `layout.hi`.
+        csr: the whole matrix, over positions. A position is a node's index in the stored order of all nodes.
 
     Attributes:
         positions: int64 `[ghosts]`.
         nodes: their node numbers.
+        rows_for_peer: the rows of this rank that each other rank needs.
         copies: public copies of the ghosts' models `[ghosts, dim]`, by the name that the algorithm gives them.
     """
 
     def __init__(self, layout: Layout, csr: Csr) -> None:
-        """Find the rows that this rank must receive from other ranks (its ghosts), and those that it must send.
-
-        The matrix `csr` is indexed by position: a node's index in the stored order of all nodes. This rank has the
-        positions from `layout.lo` up to `layout.hi`.
-        """
         self._layout = layout
         # Each of these entries has one end on this rank, and one on another rank.
         receiver_positions, sender_positions = _crossing_entries(csr, layout)
         is_received_here = (receiver_positions >= layout.lo) & (receiver_positions < layout.hi)
-        is_sent_from_here = ~is_received_here
 
         self.positions: Ints = np.unique(sender_positions[is_received_here])
         self.nodes: Ints = layout.topology.order[self.positions]
-        self._ghosts_from_peer = _indices_by_rank(self.positions, layout)
-        self._rows_for_peer = _sent_rows_by_rank(
-            sender_positions[is_sent_from_here], receiver_positions[is_sent_from_here], layout
-        )
-        # Copies of the ghosts' models, by the name that the algorithm gives them. Compressed messages update them.
+        owners = layout.owner(self.positions)
+        self._ghosts_from_peer = {int(peer): np.flatnonzero(owners == peer) for peer in np.unique(owners)}
+
+        sent_rows = sender_positions[~is_received_here] - layout.lo
+        recipients = layout.owner(receiver_positions[~is_received_here])
+        self.rows_for_peer = {int(peer): np.unique(sent_rows[recipients == peer]) for peer in np.unique(recipients)}
+
         self.copies: dict[str, NDArray] = {}
-        # Reusable buffers for sending and receiving. Only those for the latest size of a row are kept.
+        # Only the buffers for the latest size of a row are kept.
         self._messages_by_row_bytes: dict[int, Messages] = {}
 
     def local(self, csr: Csr) -> Csr:
@@ -145,11 +143,6 @@ class Ghosts:
         return slice(int(borders[widest_gap]) + 1, int(borders[widest_gap + 1]))
 
     @property
-    def rows_for_peer(self) -> dict[int, Ints]:
-        """The rows of this rank that every peer needs."""
-        return self._rows_for_peer
-
-    @property
     def ghost_range_by_peer(self) -> dict[int, slice]:
         """The range of ghosts that each peer sends. They are consecutive, since ghosts are sorted by position."""
         return {peer: slice(int(ghosts[0]), int(ghosts[-1]) + 1) for peer, ghosts in self._ghosts_from_peer.items()}
@@ -164,7 +157,7 @@ class Ghosts:
         """
         own_header = header(self._layout.transport, row_bytes)
         peer_headers = {peer: np.empty(HEADER_BYTES, np.uint8) for peer in self._ghosts_from_peer}
-        self._layout.transport.exchange(dict.fromkeys(self._rows_for_peer, own_header), peer_headers)
+        self._layout.transport.exchange(dict.fromkeys(self.rows_for_peer, own_header), peer_headers)
         for peer, message in peer_headers.items():
             refuse_other_request(self._layout.transport, peer, message, own_header)
 
@@ -184,7 +177,12 @@ class Ghosts:
 
         # Each message is a header that identifies the request, followed by copies of rows.
         own_header = header(self._layout.transport, row_bytes)
-        messages = self._filled_messages(own_header, row_addresses, row_bytes)
+        if row_bytes not in self._messages_by_row_bytes:
+            self._messages_by_row_bytes = {row_bytes: self._allocate_messages(row_bytes)}
+        messages = self._messages_by_row_bytes[row_bytes]
+        for peer, message in messages.sends.items():
+            message[:HEADER_BYTES] = own_header
+            copy_rows(row_addresses[self.rows_for_peer[peer]], row_bytes, message.ctypes.data + HEADER_BYTES)
         wait = self._layout.transport.start(messages.sends, messages.receives)
 
         def finish() -> None:
@@ -194,45 +192,22 @@ class Ghosts:
 
         return Underway(messages.addresses, finish)
 
-    def _filled_messages(self, own_header: Bytes, row_addresses: Ints, row_bytes: int) -> Messages:
-        """Write the header and then the rows that each peer needs into its message. Return the buffers of all messages.
-
-        The buffers of the last request are reused if its rows had the same size.
-        """
-        messages = self._messages_by_row_bytes.get(row_bytes)
-        if messages is None:
-            messages = self._allocate_messages(row_bytes)
-            self._messages_by_row_bytes = {row_bytes: messages}
-        for peer, message in messages.sends.items():
-            message[:HEADER_BYTES] = own_header
-            address_after_header = message.ctypes.data + HEADER_BYTES
-            copy_rows(row_addresses[self._rows_for_peer[peer]], row_bytes, address_after_header)
-        return messages
-
     def _send_only_row(self, row: NDArray) -> Underway:
         """Start to exchange rows when each rank has a single node. The row is sent without copying it first."""
         # The message has no room for a header, so headers are exchanged and checked first.
         self.check_headers(row.nbytes)
-        buffers = self._single_row_receive_buffers(row.nbytes)
-        sends = dict.fromkeys(self._rows_for_peer, as_bytes(row))
-        wait = self._layout.transport.start(sends, buffers.receives)
-        return Underway(buffers.addresses, wait)
-
-    def _single_row_receive_buffers(self, row_bytes: int) -> Messages:
-        """Return buffers that receive one row from each peer rank, and their addresses. There are none for sending."""
-        # Only the buffers of the latest row size are kept, because most requests repeat it.
-        buffers = self._messages_by_row_bytes.get(row_bytes)
-        if buffers is None:
-            receives = {peer: np.empty(row_bytes, np.uint8) for peer in self._ghosts_from_peer}
+        if row.nbytes not in self._messages_by_row_bytes:
+            receives = {peer: np.empty(row.nbytes, np.uint8) for peer in self._ghosts_from_peer}
             addresses = np.array([buffer.ctypes.data for buffer in receives.values()], np.int64)
-            buffers = Messages(sends={}, receives=receives, addresses=addresses)
-            self._messages_by_row_bytes = {row_bytes: buffers}
-        return buffers
+            self._messages_by_row_bytes = {row.nbytes: Messages(sends={}, receives=receives, addresses=addresses)}
+        messages = self._messages_by_row_bytes[row.nbytes]
+        wait = self._layout.transport.start(dict.fromkeys(self.rows_for_peer, as_bytes(row)), messages.receives)
+        return Underway(messages.addresses, wait)
 
     def _allocate_messages(self, row_bytes: int) -> Messages:
         """Allocate messages for rows of this size, and find the address of each ghost (received row) in them."""
         sends = {
-            peer: np.empty(HEADER_BYTES + len(rows) * row_bytes, np.uint8) for peer, rows in self._rows_for_peer.items()
+            peer: np.empty(HEADER_BYTES + len(rows) * row_bytes, np.uint8) for peer, rows in self.rows_for_peer.items()
         }
         receives = {}
         addresses = np.empty(len(self.positions), np.int64)
@@ -260,42 +235,31 @@ class Ghosts:
         Raises:
             RunError: as `Underway.finish`.
         """
-        encoded_rows_by_peer = self._encoded_rows_by_peer(packets, blocks)
+        encoded_rows_by_peer = {
+            peer: [_encoded_row(packets, blocks, int(row)) for row in rows] for peer, rows in self.rows_for_peer.items()
+        }
         # Encoded rows may differ in length, so the ranks first tell each other how many bytes to expect.
         incoming_lengths = self._exchange_lengths(encoded_rows_by_peer)
         sends = {peer: np.frombuffer(b"".join(rows), np.uint8) for peer, rows in encoded_rows_by_peer.items()}
         receives = {peer: np.empty(int(lengths.sum()), np.uint8) for peer, lengths in incoming_lengths.items()}
         wait = self._layout.transport.start(sends, receives)
 
+        # All packets share one format, so the first local packet can decode any row.
+        decoder = packets[0]
         # The caller needs the addresses of the decoded rows now, so they are allocated before `finish` fills them.
-        received_rows = _empty_rows(len(self.positions), like=packets[0].dense)
+        received_rows = torch.empty(len(self.positions), *decoder.dense.shape[1:], dtype=decoder.dense.dtype).numpy()
 
         def finish() -> None:
-            """Wait for the packets, and decode them. If they are changes of earlier copies, add these copies."""
             wait()
-            # All packets share one format, so the first local packet can decode any row.
-            self._decode_into(received_rows, receives, incoming_lengths, decoder=packets[0])
+            for peer, message in receives.items():
+                lengths = incoming_lengths[peer]
+                for ghost, end, length in zip(self._ghosts_from_peer[peer], np.cumsum(lengths), lengths, strict=True):
+                    received_rows[ghost] = decoder.decode(message[end - length : end].tobytes())
             if previous_copies is not None:
                 np.add(previous_copies, received_rows, out=received_rows)
                 self.copies[copies_name] = received_rows
 
         return Underway(addresses_of(received_rows), finish)
-
-    def _encoded_rows_by_peer(self, packets: Sequence[Packet], blocks: Sequence[slice]) -> dict[int, list[bytes]]:
-        """Return the encoded bytes of the rows that each peer needs."""
-        return {
-            peer: [_encoded_row(packets, blocks, int(row)) for row in rows]
-            for peer, rows in self._rows_for_peer.items()
-        }
-
-    def _decode_into(
-        self, rows: NDArray, messages: dict[int, Bytes], lengths: dict[int, Ints], decoder: Packet
-    ) -> None:
-        """Cut each peer's message into encoded rows of the given `lengths`, and decode them into `rows`."""
-        for peer, message in messages.items():
-            encoded_rows = _split_bytes(message, lengths[peer])
-            for index, encoded in zip(self._ghosts_from_peer[peer], encoded_rows, strict=True):
-                rows[index] = decoder.decode(encoded)
 
     def _exchange_lengths(self, bodies: dict[int, list[bytes]]) -> dict[int, Ints]:
         """Tell each peer the lengths of its packets, so that it can allocate memory. Return those that peers send.
@@ -337,23 +301,12 @@ class Ghosts:
         Raises:
             RunError: as `Underway.finish`.
         """
-        old_copies = self.copies.get(name)
-        if old_copies is None:
-            return self._send_whole_models(name, own_row_addresses, like)
-        return self.send_packed(packets, blocks, previous_copies=old_copies, copies_name=name)
+        if name in self.copies:
+            return self.send_packed(packets, blocks, previous_copies=self.copies[name], copies_name=name)
 
-    def _send_whole_models(self, name: str, own_row_addresses: Ints, like: NDArray) -> Underway:
-        """Start to exchange uncompressed models with other ranks. Return a handle to wait for theirs.
-
-        Args:
-            name: the received models are stored as `self.copies[name]`.
-            own_row_addresses: the memory addresses of the models to send.
-            like: the first of these models. It shows the shape and type of all.
-        """
         transfer = self.send(own_row_addresses, like)
-        n_remote_models = len(self.positions)
         # The caller needs the addresses of the received models now, so they are allocated before `finish` fills them.
-        remote_models = np.empty((n_remote_models, *like.shape), like.dtype)
+        remote_models = np.empty((len(self.positions), *like.shape), like.dtype)
 
         def finish() -> None:
             transfer.finish()
@@ -395,30 +348,6 @@ def _crossing_entries(csr: Csr, layout: Layout) -> tuple[Ints, Ints]:
     has_own_column = (columns >= layout.lo) & (columns < layout.hi)
     crosses = has_own_row != has_own_column
     return rows[crosses], columns[crosses]
-
-
-def _indices_by_rank(positions: Ints, layout: Layout) -> dict[int, Ints]:
-    """Group the indices into `positions` by the rank that stores the node at each position."""
-    owners = layout.owner(positions)
-    return {int(rank): np.flatnonzero(owners == rank) for rank in np.unique(owners)}
-
-
-def _sent_rows_by_rank(sender_positions: Ints, receiver_positions: Ints, layout: Layout) -> dict[int, Ints]:
-    """Return the rows of this rank that each other rank needs, given both ends of every outgoing message."""
-    receiving_ranks = layout.owner(receiver_positions)
-    sent_rows = sender_positions - layout.lo
-    return {int(rank): np.unique(sent_rows[receiving_ranks == rank]) for rank in np.unique(receiving_ranks)}
-
-
-def _empty_rows(n_rows: int, like: torch.Tensor) -> NDArray:
-    """Return an uninitialised array of `n_rows` rows, with the shape and the type of the rows of `like`."""
-    return torch.empty(n_rows, *like.shape[1:], dtype=like.dtype).numpy()
-
-
-def _split_bytes(message: Bytes, lengths: Ints) -> Iterator[bytes]:
-    """Yield the consecutive parts of a message that have these lengths."""
-    for end, length in zip(np.cumsum(lengths), lengths, strict=True):
-        yield message[end - length : end].tobytes()
 
 
 def _encoded_row(packets: Sequence[Packet], blocks: Sequence[slice], row: int) -> bytes:
