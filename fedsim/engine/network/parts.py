@@ -37,162 +37,31 @@ def answered_together(requests: list[Any], answer: Callable[[list[Any]], list[An
     if forms is not None:  # The message is a tuple.
         # `request.models` marks which tensors of the tuple are models, so it does not apply to the joined message.
         requests = [replace(request, v=_joined(request.v, type(first).__name__), models=None) for request in requests]
+
+    # The network only looks for the server's function, and for the size of its reply, in the first request.
     if isinstance(first, Serve):
-        return _answer_serve(requests, forms, answer)
+        server = _TupleServer(first.of, upload_forms=forms)
+        answers = answer([replace(requests[0], of=server.serve), *requests[1:]])
+        return [(_split(reply, server.reply_forms), server_memory) for reply, server_memory in answers]
     if isinstance(first, Collect):
-        return _answer_collect(requests, forms, answer)
+        server = _TupleServer(first.of, upload_forms=forms)
+        answers = answer([replace(requests[0], of=server.collect), *requests[1:]])
+        return [_split(reply, server.reply_forms) for reply in answers]
+
     assert forms is not None  # Other requests only get here with a tuple.
-    return _split_answers(requests, forms, answer)
-
-
-def _split_answers(
-    requests: list[Any], sent_forms: Sequence[_Form], answer: Callable[[list[Any]], list[Any]]
-) -> list[Any]:
-    """Answer requests whose tuples have been joined into single tensors, and split each answer into a tuple again.
-
-    `sent_forms` has the shape and type of each part of the original tuple.
-    """
-    first = requests[0]
     if first.copies is not None:  # This option of `Mix` only works for a message that is a single packet.
         raise RunError("Mix: got copies for a message with several parts. Use one request for each packet")
     if isinstance(first, Gather | Route):
-        return [_split_received(received, sent_forms) for received in answer(requests)]
+        return [_split_received(received, forms) for received in answer(requests)]
 
-    answer_forms = _forms_of_answer(first, sent_forms)  # These differ from `sent_forms` only in the type of integers.
+    answer_forms = _forms_of_answer(first, forms)
     if isinstance(first, Sum | Mean):
-        # The joined tensor does not show the true bytes of the server's reply. So state them in the first request,
-        # which is the only one in which the network looks for them.
-        requests = [_with_reply_size(first, sent_forms, answer_forms), *requests[1:]]
+        # The joined tensor does not show the true bytes of the reply. A sum has the size of the sent parts: int8 values
+        # cost one byte each, although their sum is returned as int64. A mean has the size of the answer.
+        reply_forms = forms if isinstance(first, Sum) else answer_forms
+        reply_bytes = _reply_bytes_function(first.length, reply_forms)
+        requests = [replace(requests[0], length=reply_bytes), *requests[1:]]
     return [_split(joined, answer_forms) for joined in answer(requests)]
-
-
-def _with_reply_size(request: Any, sent_forms: Sequence[_Form], answer_forms: Sequence[_Form]) -> Any:
-    """Return a copy of a `Sum` or `Mean` whose field `length` is a function that gives the bytes of the server's reply.
-
-    A sum has the size of the sent parts: int8 values cost one byte each, although their sum is returned as int64. A
-    mean has the size of the answer.
-    """
-    reply_forms = sent_forms if isinstance(request, Sum) else answer_forms
-    return replace(request, length=_reply_bytes_function(request.length, reply_forms))
-
-
-def _forms_of_answer(request: Any, sent_forms: Sequence[_Form]) -> Sequence[_Form]:
-    """Return the shape and type of each part of the answer. Sums and averages of integers need other types."""
-    if isinstance(request, Attacked):  # This request only replaces values.
-        return sent_forms
-    if isinstance(request, Sum):
-        return _with_integers_as(torch.int64, sent_forms)
-    return _with_integers_as(torch.float64, sent_forms)  # `Mean` and `Mix` compute averages.
-
-
-def _split_received(received: Any, forms: Sequence[_Form]) -> tuple[Any, ...]:
-    """Split the answer to `Gather` or `Route` into one such answer for each part of the message."""
-    return tuple(replace(received, values=part) for part in _split(received.values, forms))
-
-
-def _with_integers_as(dtype: torch.dtype, forms: Sequence[_Form]) -> list[_Form]:
-    """Return the forms with another type for integers and truth values."""
-    return [form if form.dtype.is_floating_point else _Form(form.shape, dtype) for form in forms]
-
-
-def _reply_bytes_function(
-    declared: Callable[[Any], int] | None, forms: Sequence[_Form]
-) -> Callable[[torch.Tensor], int]:
-    """Return a function that gives the bytes of the server's reply, given the joined reply.
-
-    `declared` is the algorithm's own function for this (`request.length`), which expects the separate parts. Without
-    one, every part counts with its shape and type in `forms`.
-    """
-    if declared is None:
-        return lambda _: sum(form.shape.numel() * form.dtype.itemsize for form in forms)
-    return lambda result: declared(_split(result, forms))
-
-
-def _answer_serve(
-    requests: list[Any], upload_forms: Sequence[_Form] | None, answer: Callable[[list[Any]], list[Any]]
-) -> list[Any]:
-    """Answer `Serve` requests whose uploads or replies may be tuples, although `answer` only handles single tensors.
-
-    `upload_forms` has the shape and type of each uploaded tensor, or is None if the upload is no tuple.
-    """
-    server = _TupleServer(server_function=requests[0].of, upload_forms=upload_forms)
-    joined_answers = answer(_with_server_function(requests, server.serve))
-    return [(server.split_reply(reply), server_memory) for reply, server_memory in joined_answers]
-
-
-def _answer_collect(
-    requests: list[Any], upload_forms: Sequence[_Form] | None, answer: Callable[[list[Any]], list[Any]]
-) -> list[Any]:
-    """Answer `Collect` requests whose uploads or result may be tuples, although `answer` only handles single tensors.
-
-    `upload_forms` has the shape and type of each uploaded tensor, or is None if the upload is no tuple.
-    """
-    server = _TupleServer(server_function=requests[0].of, upload_forms=upload_forms)
-    joined_answers = answer(_with_server_function(requests, server.collect))
-    return [server.split_reply(reply) for reply in joined_answers]
-
-
-def _with_server_function(requests: list[Any], function: Callable[..., Any]) -> list[Any]:
-    """Return the requests with another server function. The network only calls that of the first request."""
-    return [replace(requests[0], of=function), *requests[1:]]
-
-
-class _TupleServer:
-    """Adapts a server function that takes and returns tuples of tensors to a network that sends single tensors.
-
-    The network calls `serve` or `collect`, which join the function's reply. `split_reply` later undoes this.
-
-    Attributes:
-        reply_forms: the shape and type of each tensor of the replies, once they are joined; None if they are no tuple.
-    """
-
-    def __init__(self, server_function: Callable[..., Any], upload_forms: Sequence[_Form] | None) -> None:
-        self._server_function = server_function
-        self._upload_forms = upload_forms
-        self.reply_forms: list[_Form] | None = None
-
-    def serve(self, uploads: Any, nodes: Any) -> Any:
-        """Split the uploads into their tensors, call the algorithm's server function, and join its replies."""
-        result = self._server_function(_split(uploads, self._upload_forms), nodes)
-        is_pair = isinstance(result, tuple) and len(result) == 2
-        if not is_pair:
-            return result  # The network raises its error for anything but `(replies, memory)`.
-        replies, memory = result
-        if not isinstance(replies, tuple):
-            return result  # There is nothing to join.
-        # With these shapes and types, the joined replies are split again later.
-        self.reply_forms = _forms_of_parts(replies)
-        # Each tensor has a row for every client, or one row for all. To be joined, they need equally many rows.
-        n_rows = max(len(dense(part)) for part in replies)
-        broadcast_replies = [_repeated_for_clients(part, n_rows) for part in replies]
-        return _joined(broadcast_replies, request_name="Serve"), memory
-
-    def collect(self, uploads: torch.Tensor) -> torch.Tensor:
-        """Split the uploads into their tensors, call the algorithm's server function, and join its result vectors."""
-        result = self._server_function(_split(uploads, self._upload_forms))
-        if not isinstance(result, tuple):
-            return result  # There is nothing to join.
-        # `_joined` needs tensors with rows, so each vector becomes a matrix with one row.
-        matrices = tuple(vector[None] for vector in result)
-        self.reply_forms = _forms_of_parts(matrices)  # `split_reply` needs these shapes and types.
-        joined_matrix = dense(_joined(matrices, request_name="Collect"))
-        return joined_matrix[0]  # The network expects a vector.
-
-    def split_reply(self, reply: Any) -> Any:
-        """Return a block's reply as a tuple if the server function has returned one, and otherwise unchanged."""
-        return _split(reply, self.reply_forms)
-
-
-def _repeated_for_clients(part: Part, rows: int) -> Part:
-    """Repeat a reply of a single row `rows` times, once for each client. Other replies stay as they are.
-
-    A compressed reply becomes `Decoded`: plain values that are still counted with their compressed length.
-    """
-    values = dense(part)
-    if len(values) != 1:
-        return part
-    repeated_rows = values.expand(rows, *values.shape[1:])
-    return repeated_rows if isinstance(part, torch.Tensor) else Decoded(repeated_rows, part.lengths().repeat(rows))
 
 
 def _forms_of_parts(v: Any) -> list[_Form] | None:
@@ -229,3 +98,82 @@ def _split(rows: Any, forms: Sequence[_Form] | None) -> Any:
     # Each part is a copy, so that changing it in place does not affect the others.
     parts = [part.to(form.dtype, copy=True) for part, form in zip(columns, forms, strict=True)]
     return tuple(part.reshape(len(part), *form.shape) for part, form in zip(parts, forms, strict=True))
+
+
+def _forms_of_answer(request: Any, sent_forms: Sequence[_Form]) -> Sequence[_Form]:
+    """Return the shape and type of each part of the answer. Integers and truth values may need another type."""
+    if isinstance(request, Attacked):  # This request only replaces values.
+        return sent_forms
+    wider_type = torch.int64 if isinstance(request, Sum) else torch.float64  # `Mean` and `Mix` compute averages.
+    return [form if form.dtype.is_floating_point else _Form(form.shape, wider_type) for form in sent_forms]
+
+
+def _split_received(received: Any, forms: Sequence[_Form]) -> tuple[Any, ...]:
+    """Split the answer to `Gather` or `Route` into one such answer for each part of the message."""
+    return tuple(replace(received, values=part) for part in _split(received.values, forms))
+
+
+def _reply_bytes_function(
+    declared: Callable[[Any], int] | None, forms: Sequence[_Form]
+) -> Callable[[torch.Tensor], int]:
+    """Return a function that gives the bytes of the server's reply, given the joined reply.
+
+    `declared` is the algorithm's own function for this (`request.length`), which expects the separate parts. Without
+    one, every part counts with its shape and type in `forms`.
+    """
+    if declared is None:
+        return lambda _: sum(form.shape.numel() * form.dtype.itemsize for form in forms)
+    return lambda result: declared(_split(result, forms))
+
+
+class _TupleServer:
+    """Adapts a server function that takes and returns tuples of tensors to a network that sends single tensors.
+
+    The network calls `serve` or `collect`, which join the function's reply.
+
+    Attributes:
+        reply_forms: the shape and type of each tensor of the replies, once they are joined; None if they are no tuple.
+    """
+
+    def __init__(self, server_function: Callable[..., Any], upload_forms: Sequence[_Form] | None) -> None:
+        self._server_function = server_function
+        self._upload_forms = upload_forms
+        self.reply_forms: list[_Form] | None = None
+
+    def serve(self, uploads: Any, nodes: Any) -> Any:
+        """Split the uploads into their tensors, call the algorithm's server function, and join its replies."""
+        result = self._server_function(_split(uploads, self._upload_forms), nodes)
+        is_pair = isinstance(result, tuple) and len(result) == 2
+        if not is_pair:
+            return result  # The network raises its error for anything but `(replies, memory)`.
+        replies, memory = result
+        if not isinstance(replies, tuple):
+            return result  # There is nothing to join.
+        self.reply_forms = _forms_of_parts(replies)
+        # Each tensor has a row for every client, or one row for all. To be joined, they need equally many rows.
+        n_rows = max(len(dense(part)) for part in replies)
+        broadcast_replies = [_repeated_for_clients(part, n_rows) for part in replies]
+        return _joined(broadcast_replies, request_name="Serve"), memory
+
+    def collect(self, uploads: torch.Tensor) -> torch.Tensor:
+        """Split the uploads into their tensors, call the algorithm's server function, and join its result vectors."""
+        result = self._server_function(_split(uploads, self._upload_forms))
+        if not isinstance(result, tuple):
+            return result  # There is nothing to join.
+        # `_joined` needs tensors with rows, so each vector becomes a matrix with one row.
+        matrices = tuple(vector[None] for vector in result)
+        self.reply_forms = _forms_of_parts(matrices)
+        joined_matrix = dense(_joined(matrices, request_name="Collect"))
+        return joined_matrix[0]  # The network expects a vector.
+
+
+def _repeated_for_clients(part: Part, rows: int) -> Part:
+    """Repeat a reply of a single row `rows` times, once for each client. Other replies stay as they are.
+
+    A compressed reply becomes `Decoded`: plain values that are still counted with their compressed length.
+    """
+    values = dense(part)
+    if len(values) != 1:
+        return part
+    repeated_rows = values.expand(rows, *values.shape[1:])
+    return repeated_rows if isinstance(part, torch.Tensor) else Decoded(repeated_rows, part.lengths().repeat(rows))
