@@ -79,43 +79,6 @@ class Compiled(NamedTuple):
     data: Data
 
 
-class _PassResult(NamedTuple):
-    """The numbers that `_pass` returns.
-
-    Requested gradients are left to torch. Computed gradients come from compiled code, and have used `n_samples`
-    records. `first_non_finite` is the first event with a non-finite value, or else the number of events in the batch.
-    """
-
-    n_postponed: int
-    n_requested_gradients: int
-    n_remote_exchanges: int
-    n_computed_gradients: int
-    n_samples: int
-    first_non_finite: int
-
-
-def _empty_wave(nodes: Nodes, waits_for_gradients: bool, has_other_ranks: bool) -> Wave:
-    """Allocate the buffers for the gradients and the messages that rows wait for, with room for every row.
-
-    The two large buffers, `point` and `message`, stay empty if the run does not need them.
-    """
-    n_rows = len(nodes.state.last)  # `last` has a time for each row.
-    dim = len(nodes.buffers.x)  # `x` holds one model.
-    dtype = nodes.state.v.dtype
-    return Wave(
-        # The event, the row and the point of each gradient that torch is asked to compute:
-        event=np.zeros(n_rows, np.int64),
-        row=np.zeros(n_rows, np.int64),
-        point=np.zeros((n_rows if waits_for_gradients else 0, dim), dtype),
-        # The rows whose further events must wait for the next pass:
-        is_blocked=np.zeros(n_rows, bool),
-        # The exchanges with other ranks that have started, the rows that await a reply, and what they have sent:
-        started_events=np.zeros(n_rows, np.int64),
-        awaits_reply=np.zeros(n_rows, bool),
-        message=np.zeros(n_rows * dim if has_other_ranks else 0, dtype),
-    )
-
-
 class Waves:
     """Runs a table of coefficients. On several ranks, it is a `fedsim.engine.events.cross_rank.LocalExecutor`.
 
@@ -137,7 +100,6 @@ class Waves:
         compiled_gradient: Compiled | None,
         has_other_ranks: bool,
     ) -> None:
-        """Prepare to run events in passes. Nodes wait for gradients from torch, unless there is a compiled gradient."""
         self._nodes = nodes
         self._uses_dual_gradients = dual
         self._gradients = gradients
@@ -146,7 +108,20 @@ class Waves:
         self._compiled_gradient = compiled_gradient
         # The exchanges with other ranks that the last pass started, as indices into its batch of events.
         self._exchanges_to_send = np.zeros(0, np.int64)
-        self._wave = _empty_wave(nodes, waits_for_gradients=not compiled_gradient, has_other_ranks=has_other_ranks)
+
+        n_rows = len(nodes.state.last)
+        dim = len(nodes.buffers.x)
+        dtype = nodes.state.v.dtype
+        # The two large buffers, `point` and `message`, stay empty if the run does not need them.
+        self._wave = Wave(
+            event=np.zeros(n_rows, np.int64),
+            row=np.zeros(n_rows, np.int64),
+            point=np.zeros((0 if compiled_gradient else n_rows, dim), dtype),
+            is_blocked=np.zeros(n_rows, bool),
+            started_events=np.zeros(n_rows, np.int64),
+            awaits_reply=np.zeros(n_rows, bool),
+            message=np.zeros(n_rows * dim if has_other_ranks else 0, dtype),
+        )
 
     def play(self, batch: Batch) -> int:
         """Run a batch of events. Return the first one with a value that is not finite, or -1."""
@@ -169,33 +144,28 @@ class Waves:
             The events that are postponed because a node waits, and the index of the first event with a value that is
             not finite. If there is no such event, this index is the number of events in the batch.
         """
-        events = remaining.copy()
-        result = self._run_pass(batch, events)  # This moves the postponed events to the front of `events`.
-        postponed = events[: result.n_postponed]
-        # With a compiled gradient, the pass has computed the gradients itself, and they are counted here.
-        self._counts.gradients += result.n_computed_gradients
-        self._counts.samples += result.n_samples
-        # Record the started exchanges with other ranks. The caller sends their messages.
-        self._exchanges_to_send = self._wave.started_events[: result.n_remote_exchanges].copy()
-
-        first_non_finite = result.first_non_finite
-        if result.n_requested_gradients:
-            # Without a compiled gradient, the pass has only requested gradients. torch now computes them in one batch.
-            first_non_finite_gradient = self._complete_awaited_events(batch, result.n_requested_gradients)
-            first_non_finite = min(first_non_finite, first_non_finite_gradient)
-        return postponed, first_non_finite
-
-    def _run_pass(self, batch: Batch, remaining: Ints) -> _PassResult:
-        """Go once through the `remaining` events in compiled code, and run those whose nodes are not waiting.
-
-        Without a compiled gradient, the points at which torch must compute gradients are collected in `self._wave`.
-        """
+        events = remaining.copy()  # The pass moves the postponed events to its front.
         gradient, problem_data = self._compiled_gradient or (None, None)
-        arguments = gradient, self._nodes, problem_data, batch, remaining, self._wave, self._uses_dual_gradients
+        arguments = gradient, self._nodes, problem_data, batch, events, self._wave, self._uses_dual_gradients
         # Both branches run `_pass(*arguments)`. `with_gradient` compiles it once for the gradients of all problems.
-        if self._compiled_gradient:
-            return _PassResult(*with_gradient(_pass, *arguments))
-        return _PassResult(*_compiled_pass(*arguments))
+        result = with_gradient(_pass, *arguments) if self._compiled_gradient else _compiled_pass(*arguments)
+        n_postponed, n_requested_gradients, n_exchanges, n_computed_gradients, n_samples, first_non_finite = result
+        self._counts.gradients += n_computed_gradients
+        self._counts.samples += n_samples
+        # Later calls reuse the buffer `started_events`.
+        self._exchanges_to_send = self._wave.started_events[:n_exchanges].copy()
+
+        # Without a compiled gradient, the pass has only requested gradients. torch now computes them in one batch.
+        if n_requested_gradients:
+            gradients = self._awaited_gradients(batch, n_requested_gradients)
+            n_dual_exchanges, first_non_finite_gradient = _apply_awaited_gradients(
+                self._nodes, batch, self._wave, n_requested_gradients, gradients
+            )
+            first_non_finite = min(first_non_finite, first_non_finite_gradient)
+            # A dual method sends gradients as its messages, so its exchanges with other ranks only start now.
+            if n_dual_exchanges:
+                self._exchanges_to_send = self._wave.started_events[:n_dual_exchanges].copy()
+        return events[:n_postponed], first_non_finite
 
     def started_exchanges(self, batch: Batch) -> tuple[Ints, NDArray, Ints]:
         """Return the exchanges with other ranks that the last pass started.
@@ -224,22 +194,6 @@ class Waves:
             inbox.depth,  # for each reply, the length of its sender's longest chain of exchanges
             slots,
         )
-
-    def _complete_awaited_events(self, batch: Batch, n_awaited: int) -> int:
-        """Compute the `n_awaited` gradients for which events are waiting, and resume those events.
-
-        A dual method sends gradients as its messages. So this step also starts its exchanges with other ranks.
-
-        Return the index of the first event with a value that is not finite, or else the number of events in `batch`.
-        """
-        gradients = self._awaited_gradients(batch, n_awaited)
-        n_started_exchanges, first_non_finite = _apply_awaited_gradients(
-            self._nodes, batch, self._wave, n_awaited, gradients
-        )
-        if n_started_exchanges:
-            # The call has listed these exchanges at the front of the buffer `started_events`, which later calls reuse.
-            self._exchanges_to_send = self._wave.started_events[:n_started_exchanges].copy()
-        return first_non_finite
 
     def _awaited_gradients(self, batch: Batch, n_awaited: int) -> NDArray:
         """Compute the gradients for which events are waiting. `self._wave` lists their rows and points.
@@ -287,7 +241,9 @@ def _pass(gradient, nodes, compiled_data, batch, remaining, wave, is_dual):  # p
         is_dual: whether the method is a dual one, whose messages are gradients that torch computes.
 
     Returns:
-        The fields of `_PassResult`, as a plain tuple.
+        The numbers of postponed events, of gradients requested from torch, of started exchanges with other ranks, of
+        compiled gradients, and of the records that these have used; then the first event with a non-finite value, or
+        else the number of events in the batch.
     """
     state, table, buffers = nodes
     n_postponed = 0
