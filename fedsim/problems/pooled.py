@@ -17,32 +17,6 @@ from fedsim.problems.networks.module import ModuleProblem
 GRADIENT_BYTES = 64 << 20  # memory for the gradients of the nodes that are computed at the same time
 
 
-def _relative_record_weights(problem: Problem, shares: np.ndarray) -> np.ndarray:
-    """Return each record's weight in the objective, relative to the weight that it would have if all were equal.
-
-    `shares` has each node's share of the objective, and adds up to 1. For nodes with 1 and 3 records and equal shares,
-    the result is `[2, 2/3, 2/3, 2/3]`.
-    """
-    # A node's amount of data is its number of records. In a network, a record with ignored labels counts as a
-    # fraction, such as 0.5. The weights here are those of whole records.
-    amounts = problem.amounts if isinstance(problem, ModuleProblem) else problem.records.astype(np.float64)
-    nonzero_amounts = np.where(amounts > 0, amounts, 1.0)
-    # A whole record has the weight `share / amount` of its node. With equal weights, it would have `1 / amounts.sum()`.
-    weight_by_node = shares * amounts.sum() / nonzero_amounts
-    return np.repeat(weight_by_node, problem.records)
-
-
-def _padded_minibatch(indices: np.ndarray, weights: np.ndarray, counts: np.ndarray) -> Minibatch:
-    """Cut flat indices and weights into rows with these numbers of entries. Shorter rows get padding of weight 0."""
-    width = int(counts.max(initial=1))
-    is_filled = np.arange(width) < counts[:, None]
-    padded_indices = np.zeros(is_filled.shape, np.int64)
-    padded_weights = np.zeros(is_filled.shape)
-    padded_indices[is_filled] = indices
-    padded_weights[is_filled] = weights
-    return Minibatch(padded_indices, padded_weights)
-
-
 class Pooled(Problem):
     """A problem with a single node that has all records of another problem.
 
@@ -56,7 +30,6 @@ class Pooled(Problem):
         self._problem = problem
         self.n = 1
         self.records = np.array([problem.records.sum()])
-        self._copy_properties_of(problem)
         self._node_shares = problem.shares / problem.shares.sum()  # [nodes]: the weight of each node in the objective
         self._ends = np.cumsum(problem.records)  # [nodes]: the pooled index that follows each node's last record
         # Networks may use statistics of the whole batch, and are much faster on a batch than on single records.
@@ -64,21 +37,20 @@ class Pooled(Problem):
         # The weight of each record in the objective, divided by the mean weight.
         self._relative_weights = _relative_record_weights(problem, self._node_shares)
 
-    def _copy_properties_of(self, problem: Problem) -> None:
-        """Copy the attributes that do not depend on how the records are distributed. `Problem` defines them."""
+        # These attributes of a `Problem` do not depend on how the records are distributed.
         self.kind = problem.kind
         self.dim = problem.dim
         self.box = problem.box
         self.notes = problem.notes
         self.block_bytes = problem.block_bytes
-        self.rows_alone = problem.rows_alone  # whether gradients are computed one row after another
-        self.trains = problem.trains  # whether a gradient needs seeds and buffers
-        self.counts_draws = problem.counts_draws  # whether a full batch advances the sequence of minibatches
+        self.rows_alone = problem.rows_alone
+        self.trains = problem.trains
+        self.counts_draws = problem.counts_draws
         self.node_states = problem.node_states
         self.buffers = problem.buffers
         self.initial_buffers = problem.initial_buffers
         self.skipped_tensors = problem.skipped_tensors
-        self.skips_vary = problem.skips_vary  # whether the set of tensors without a gradient differs between steps
+        self.skips_vary = problem.skips_vary
 
     @property
     def dtype(self) -> torch.dtype:
@@ -122,22 +94,15 @@ class Pooled(Problem):
         """Return the objective of the whole problem at each row of x, as `[len(nodes)]`."""
         points = x.expand(len(nodes), -1)  # x may be a single row, which then serves all entries of `nodes`.
         original_nodes = np.arange(self._problem.n)
-        factors = self._factors_of_node_losses()
+        # The objective needs `share_i * f_i` from node i, but the problem returns `scale_i * f_i`. A node of scale 0
+        # also has the share 0. The clip gives it the factor 0 instead of 0 / 0.
+        nonzero_scales = self._problem.scale.clip(min=np.finfo(float).tiny)
+        factors = torch.from_numpy(self._node_shares / nonzero_scales)
         objectives = []
         for point in points:
             node_losses = self._problem.loss(point[None], original_nodes).double()  # All nodes use this one point.
             objectives.append((node_losses * factors).sum())
         return torch.stack(objectives)
-
-    def _factors_of_node_losses(self) -> torch.Tensor:
-        """Return the factors `[nodes]` with which the losses that the original problem returns add up to the objective.
-
-        The objective needs `share_i * f_i` from node i, but the problem returns `scale_i * f_i`. So the factor is
-        `share_i / scale_i`.
-        """
-        # A node of scale 0 also has the share 0. The clip gives it the factor 0 instead of 0 / 0.
-        nonzero_scales = self._problem.scale.clip(min=np.finfo(float).tiny)
-        return torch.from_numpy(self._node_shares / nonzero_scales)
 
     def _with_objective_weights(self, batch: Minibatch | None, n_rows: int) -> Minibatch:
         """Return the minibatch with its weights multiplied by the records' relative weights in the objective.
@@ -155,18 +120,11 @@ class Pooled(Problem):
     def _mean_gradient(self, x: torch.Tensor, batch: Minibatch | None, row: int) -> torch.Tensor:
         """Return the gradient at one point `[1, dim]`, on all records or on those in this row of the minibatch."""
         if batch is None:
-            return self._sum_over_nodes(x, np.arange(self._problem.n), self._node_shares, node_batches=None)
-        nodes, shares, node_batches = self._split_by_node(batch.indices[row], batch.weights[row])
-        return self._sum_over_nodes(x, nodes, shares, node_batches)
+            nodes, shares, node_batches = np.arange(self._problem.n), self._node_shares, None
+        else:
+            nodes, shares, node_batches = self._split_by_node(batch.indices[row], batch.weights[row])
 
-    def _sum_over_nodes(
-        self, x: torch.Tensor, nodes: Nodes, shares: Any, node_batches: Minibatch | None
-    ) -> torch.Tensor:
-        """Return `sum_i share_i * gradient of f_i` at `x [1, dim]`, added up in the order of `nodes`.
-
-        `shares` and `node_batches` have one entry for each of the `nodes`. Without batches, all records are used.
-        """
-        # The problem returns the gradient of `scale_i f_i`, so the scales are divided out.
+        # The result is `sum_i share_i * gradient of f_i`. The problem returns the gradients of `scale_i f_i`.
         scales = self._problem.scale[nodes]
         nonzero_scales = np.where(scales > 0, scales, 1.0)
         factors = torch.from_numpy(shares / nonzero_scales).to(x)[:, None]
@@ -174,9 +132,9 @@ class Pooled(Problem):
         nodes_at_once = max(1, GRADIENT_BYTES // (x.numel() * x.element_size()))
         for begin in range(0, len(nodes), nodes_at_once):
             places = np.arange(begin, min(begin + nodes_at_once, len(nodes)))  # positions in `nodes`
-            batch: Any = None if node_batches is None else node_batches.of(places)
+            batches: Any = None if node_batches is None else node_batches.of(places)
             points = x.expand(len(places), -1).contiguous()
-            total += (self._problem.gradient(points, nodes[places], batch) * factors[places]).sum(dim=0, keepdim=True)
+            total += (self._problem.gradient(points, nodes[places], batches) * factors[places]).sum(dim=0, keepdim=True)
         return total
 
     def _split_by_node(self, indices: Any, weights: Any) -> tuple[Nodes, Any, Minibatch]:
@@ -190,9 +148,12 @@ class Pooled(Problem):
             The nodes, their weights, and a minibatch with one row for each node. Its indices count from the node's
             first record.
         """
-        pooled_indices, record_weights = self._sorted_without_padding(indices, weights)
+        # Drop the padding, which has the weight 0. After sorting, the records of each node form one stretch.
+        weights = weights * self._relative_weights[indices]
+        used_places = np.flatnonzero(weights)
+        sorted_places = used_places[np.argsort(indices[used_places], kind="stable")]
+        pooled_indices, record_weights = indices[sorted_places], weights[sorted_places]
         node_of_record = np.searchsorted(self._ends, pooled_indices, side="right")
-        # The batch is sorted, so the records of each node form one stretch of it.
         nodes, stretch_starts, stretch_lengths = np.unique(node_of_record, return_index=True, return_counts=True)
 
         node_starts = self._ends[nodes] - self._problem.records[nodes]  # the pooled index of each node's first record
@@ -203,13 +164,28 @@ class Pooled(Problem):
         weights_in_node = record_weights / np.repeat(node_weights, stretch_lengths)
         return nodes, node_weights, _padded_minibatch(indices_in_node, weights_in_node, counts=stretch_lengths)
 
-    def _sorted_without_padding(self, indices: Any, weights: Any) -> tuple[Any, Any]:
-        """Return the records of a batch in ascending order and their weights, without those of weight 0.
 
-        Each weight in the batch is multiplied by the record's relative weight in the objective.
-        """
-        weights = weights * self._relative_weights[indices]
-        # A place is a position in the batch, whereas an index identifies a record.
-        used_places = np.flatnonzero(weights)
-        sorted_places = used_places[np.argsort(indices[used_places], kind="stable")]
-        return indices[sorted_places], weights[sorted_places]
+def _relative_record_weights(problem: Problem, shares: np.ndarray) -> np.ndarray:
+    """Return each record's weight in the objective, relative to the weight that it would have if all were equal.
+
+    `shares` has each node's share of the objective, and adds up to 1. For nodes with 1 and 3 records and equal shares,
+    the result is `[2, 2/3, 2/3, 2/3]`.
+    """
+    # A node's amount of data is its number of records. In a network, a record with ignored labels counts as a
+    # fraction, such as 0.5. The weights here are those of whole records.
+    amounts = problem.amounts if isinstance(problem, ModuleProblem) else problem.records.astype(np.float64)
+    nonzero_amounts = np.where(amounts > 0, amounts, 1.0)
+    # A whole record has the weight `share / amount` of its node. With equal weights, it would have `1 / amounts.sum()`.
+    weight_by_node = shares * amounts.sum() / nonzero_amounts
+    return np.repeat(weight_by_node, problem.records)
+
+
+def _padded_minibatch(indices: np.ndarray, weights: np.ndarray, counts: np.ndarray) -> Minibatch:
+    """Cut flat indices and weights into rows with these numbers of entries. Shorter rows get padding of weight 0."""
+    width = int(counts.max(initial=1))
+    is_filled = np.arange(width) < counts[:, None]
+    padded_indices = np.zeros(is_filled.shape, np.int64)
+    padded_weights = np.zeros(is_filled.shape)
+    padded_indices[is_filled] = indices
+    padded_weights[is_filled] = weights
+    return Minibatch(padded_indices, padded_weights)
