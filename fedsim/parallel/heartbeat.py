@@ -47,22 +47,6 @@ MAX_TEXT_BYTES = 4096  # largest length of the text of a message
 _SECONDS_TO_BE_ENDED = 5.0  # how long a rank waits for rank 0 to end the job, after it has reported a failure
 
 
-class _Heartbeat(NamedTuple):
-    """A message between the watches of two ranks. Its text is the sender's current request, or a failure."""
-
-    kind: bytes
-    progress: int
-    is_waiting: bool
-    text: str
-
-
-def _receive_heartbeat(connection: socket.socket) -> _Heartbeat:
-    """Return the next heartbeat on a connection. Raise OSError if the connection has closed."""
-    kind, progress, is_waiting, length = HEADER.unpack(receive_exactly(connection, HEADER.size))
-    text = receive_exactly(connection, length).decode(errors="replace") if 0 < length <= MAX_TEXT_BYTES else ""
-    return _Heartbeat(kind, progress, is_waiting, text)
-
-
 class Watch:
     """The part of one rank in the watch.
 
@@ -97,17 +81,11 @@ class Watch:
         self._last_activity = time.monotonic()  # the last time at which any rank computed or made progress
 
         self._peers = self._connect()
-        self.host_suffix = self._host_suffix()
+        # The only peer of another rank is rank 0, if it could be reached.
+        is_remote = transport.rank != 0 and any(peer.host != self._host_name for peer in self._peers.values())
+        self.host_suffix = f" ({self._host_name})" if is_remote else ""
         self._thread = threading.Thread(target=self._watch, name="fedsim watch", daemon=True)
         self._thread.start()
-
-    def _host_suffix(self) -> str:
-        """Return the text that follows this rank's number in messages: " (NAME)" if its host is not that of rank 0."""
-        if self._transport.rank == 0:
-            return ""
-        # The only peer is rank 0, if it could be reached.
-        is_remote = any(peer.host != self._host_name for peer in self._peers.values())
-        return f" ({self._host_name})" if is_remote else ""
 
     def set_timeout(self, timeout: float) -> None:
         """Set the seconds without a sign of life after which a rank counts as failed."""
@@ -167,49 +145,38 @@ class Watch:
 
     def _watch(self) -> None:
         """The loop of the thread: send heartbeats, read those of the peers, and look for failures."""
-        selector = self._selector_of_peers()
+        selector = selectors.DefaultSelector()
+        for peer in self._peers.values():
+            peer.connection.settimeout(2.0)
+            selector.register(peer.connection, selectors.EVENT_READ, peer)
+
         next_heartbeat_at = 0.0
         last_pass = time.monotonic()
         while self._peers and not self._is_finished:
             if time.monotonic() >= next_heartbeat_at:
                 next_heartbeat_at = time.monotonic() + self._heartbeat_seconds
                 self._send_to_peers(ALIVE, _request_as_bytes(self._transport.request))
-            self._read_arriving_heartbeats(selector)
-            now = time.monotonic()
+
+            for key, _ in selector.select(self._heartbeat_seconds / 2):
+                peer = key.data
+                if not self._read_heartbeat(peer):
+                    selector.unregister(peer.connection)
+                    del self._peers[peer.rank]
+
             # A pass only takes this long if the process was suspended, for example on a closed laptop.
-            was_suspended = now - last_pass > self._timeout / 2
-            if was_suspended:
+            now = time.monotonic()
+            if now - last_pass > self._timeout / 2:
                 self._restart_timeouts(now)
             last_pass = now
-            self._look_for_failures()
 
-    def _selector_of_peers(self) -> selectors.BaseSelector:
-        """Return a selector that shows which peers have sent something. No read from them takes more than 2 seconds."""
-        selector = selectors.DefaultSelector()
-        for peer in self._peers.values():
-            peer.connection.settimeout(2.0)
-            selector.register(peer.connection, selectors.EVENT_READ, peer)
-        return selector
-
-    def _read_arriving_heartbeats(self, selector: selectors.BaseSelector) -> None:
-        """Wait briefly for heartbeats of the peers, and read them. Stop watching the peers that have left."""
-        for key, _ in selector.select(self._heartbeat_seconds / 2):
-            peer = key.data
-            is_open = self._handle_heartbeat(peer)
-            if not is_open or peer.said_bye:
-                selector.unregister(peer.connection)
-                del self._peers[peer.rank]
-
-    def _look_for_failures(self) -> None:
-        """End the job if a peer has failed, if all ranks wait for each other, or if the launcher has exited."""
-        for peer in list(self._peers.values()):
-            self._end_job_if_unresponsive(peer)
-        if self._transport.rank == 0:
-            self._end_job_if_deadlocked()
-        # The processes of torchrun do not end with it.
-        has_lost_torchrun = self._transport.kind == "torch" and os.getppid() != self._launcher_pid
-        if has_lost_torchrun and not self._is_finished:
-            self.fail(f"the launcher of rank {self._transport.rank} has exited (killed)")
+            for peer in list(self._peers.values()):
+                self._end_job_if_unresponsive(peer)
+            if self._transport.rank == 0:
+                self._end_job_if_deadlocked()
+            # The processes of torchrun do not end with it.
+            has_lost_torchrun = self._transport.kind == "torch" and os.getppid() != self._launcher_pid
+            if has_lost_torchrun and not self._is_finished:
+                self.fail(f"the launcher of rank {self._transport.rank} has exited (killed)")
 
     def _restart_timeouts(self, now: float) -> None:
         """Restart all timeouts, because no rank is responsible for the time in which this process was suspended."""
@@ -217,70 +184,48 @@ class Watch:
         for peer in self._peers.values():
             peer.last_heartbeat_at = peer.last_progress_at = now
 
-    def _handle_heartbeat(self, peer: _Peer) -> bool:
-        """Read one heartbeat and act on it. Return whether the connection is still open."""
+    def _read_heartbeat(self, peer: _Peer) -> bool:
+        """Read one heartbeat and act on it. Return False if the peer has left."""
         try:
             heartbeat = _receive_heartbeat(peer.connection)
         except (OSError, struct.error):
-            self._handle_lost_connection(peer)
+            if not self._is_finished:
+                # Give the launcher time to end the job itself.
+                time.sleep(self._heartbeat_seconds / 4)
+                self._end_job(f"{peer.name} has exited (it was killed, or its host is down)", culprit=peer)
             return False
-        self._record_heartbeat(peer, heartbeat)
-        self._end_job_if_heartbeat_shows_failure(peer, heartbeat)
-        return True
 
-    def _end_job_if_heartbeat_shows_failure(self, peer: _Peer, heartbeat: _Heartbeat) -> None:
-        """End the job if a peer reports a failure, or waits in a request that contradicts that of rank 0."""
-        if self._transport.rank != 0:
-            # The peer is rank 0, which prints why the job ends.
-            if heartbeat.kind == FAILED:
-                os._exit(1)
-            return
-        if heartbeat.kind == FAILED:
-            self._end_job(message=heartbeat.text, culprit=None)
-        elif heartbeat.kind == ALIVE and heartbeat.is_waiting:
-            # The peer waits for other ranks, and the text of its heartbeat says in which request.
-            self._end_job_if_requests_differ(peer, peer_status=heartbeat.text)
-
-    def _handle_lost_connection(self, peer: _Peer) -> None:
-        """End the job because a peer has exited, unless the job is ending anyway."""
-        if self._is_finished:
-            return
-        # Give the launcher time to end the job itself.
-        time.sleep(self._heartbeat_seconds / 4)
-        self._end_job(f"{peer.name} has exited (it was killed, or its host is down)", culprit=peer)
-
-    def _record_heartbeat(self, peer: _Peer, heartbeat: _Heartbeat) -> None:
-        """Store what a peer's heartbeat reports, and when it has arrived."""
-        now = time.monotonic()
-        self._restart_progress_timeouts(peer, heartbeat, now)
-        if heartbeat.kind == ALIVE:
-            peer.request = heartbeat.text
-        peer.progress = heartbeat.progress
-        peer.last_heartbeat_at = now
-        peer.said_bye = heartbeat.kind == BYE
-
-    def _restart_progress_timeouts(self, peer: _Peer, heartbeat: _Heartbeat, now: float) -> None:
-        """Restart the timeout of each failure that a peer's new heartbeat rules out: a stuck peer, or a deadlock."""
         # While progress is not checked, every heartbeat counts as progress.
+        now = time.monotonic()
         has_progressed = not self.checks_progress or heartbeat.progress != peer.progress
-
         # A peer is not stuck if it makes progress, or only waits for other ranks.
         if has_progressed or heartbeat.is_waiting:
             peer.last_progress_at = now
-
         # There is no deadlock if the peer makes progress, or is computing.
-        is_computing = not heartbeat.is_waiting
-        if has_progressed or is_computing:
+        if has_progressed or not heartbeat.is_waiting:
             self._last_activity = now
+        peer.progress = heartbeat.progress
+        peer.last_heartbeat_at = now
 
-    def _end_job_if_requests_differ(self, peer: _Peer, peer_status: str) -> None:
+        is_leader = self._transport.rank == 0
+        if heartbeat.kind == ALIVE:
+            peer.request = heartbeat.text
+            if is_leader and heartbeat.is_waiting:
+                self._end_job_if_requests_differ(peer)
+        elif heartbeat.kind == FAILED:
+            if is_leader:
+                self._end_job(heartbeat.text, culprit=None)
+            else:
+                os._exit(1)  # The peer is rank 0, which prints why the job ends.
+        return heartbeat.kind != BYE
+
+    def _end_job_if_requests_differ(self, peer: _Peer) -> None:
         """On rank 0, end the job if a waiting peer is in another communication than rank 0, since both would hang.
 
         All ranks must make the same requests in the same order, so requests with the same number must be equal.
-        `peer_status` has the number of the peer's current request, a space, and its description.
         """
         own_number, own_request = self._transport.request
-        peer_number, _, peer_request = peer_status.partition(" ")
+        peer_number, _, peer_request = peer.request.partition(" ")
         have_same_number = peer_number == str(own_number)
         if have_same_number and own_request and peer_request != own_request:
             message = (
@@ -311,8 +256,14 @@ class Watch:
 
         This only happens if an algorithm made the ranks disagree.
         """
+        # Record the activity of this rank. `_read_heartbeat` records that of the others.
         now = time.monotonic()
-        self._record_own_activity(now)  # `_record_heartbeat` records that of the other ranks.
+        n_communications = self._transport.calls
+        is_active = n_communications != self._n_communications_seen or not self._transport.waiting
+        if is_active or not self.checks_progress:
+            self._n_communications_seen = n_communications
+            self._last_activity = now
+
         if now - self._last_activity > self._timeout:
             others = [f"{p.name} in request {p.request}" for p in self._peers.values()]
             own_request_text = _request_as_bytes(self._transport.request).decode()
@@ -320,15 +271,6 @@ class Watch:
                 f"all ranks wait for each other: rank 0 in request {own_request_text}, {', '.join(others)}",
                 culprit=None,
             )
-
-    def _record_own_activity(self, now: float) -> None:
-        """Restart the timeout for deadlocks if this rank is active, or if progress is not being checked."""
-        n_communications = self._transport.calls
-        has_communicated = n_communications != self._n_communications_seen
-        is_active = has_communicated or not self._transport.waiting
-        if is_active or not self.checks_progress:
-            self._n_communications_seen = n_communications
-            self._last_activity = now
 
     def _end_job(self, message: str, culprit: _Peer | None) -> None:
         """Report a failure once, and end the job. `culprit` is the peer that has exited or hangs, if there is one."""
@@ -338,8 +280,11 @@ class Watch:
         prefixed_message = f"fedsim: {message}"
         with contextlib.suppress(Exception):
             self.on_failure(message)
-        if culprit is not None:
-            self._kill_if_on_this_host(culprit)
+        # A stopped process only reacts to SIGKILL. Containers may share a host name, so the connection must be within
+        # one host, too.
+        if culprit is not None and culprit.host == self._host_name and culprit.is_on_this_host:
+            with contextlib.suppress(OSError):
+                os.kill(culprit.process, signal.SIGKILL)
         if self._transport.rank == 0:
             self._send_to_peers(FAILED)
             self._transport.abort(prefixed_message)
@@ -348,27 +293,16 @@ class Watch:
             print_last_message(prefixed_message)
             os._exit(1)
 
-    def _kill_if_on_this_host(self, peer: _Peer) -> None:
-        """Kill a peer's process with SIGKILL, because a stopped process does not react to other signals."""
-        # Containers may share a host name, so the connection must be within one host, too.
-        if peer.host == self._host_name and peer.is_on_this_host:
-            with contextlib.suppress(OSError):
-                os.kill(peer.process, signal.SIGKILL)
-
     def _send_to_peers(self, kind: bytes, text: bytes = b"") -> None:
         """Send a heartbeat, a failure or a goodbye to all peers that can still be reached."""
         with self._lock:
-            progress = self._update_progress()
+            # Compiling kernels may take minutes without other progress, so every heartbeat in that time counts.
+            if COMPILATION.active:
+                self._n_heartbeats_while_compiling += 1
+            progress = self._transport.calls + self._n_heartbeats_while_compiling + self._run_progress()
             for peer in list(self._peers.values()):
                 with contextlib.suppress(OSError):
                     peer.connection.sendall(HEADER.pack(kind, progress, self._transport.waiting, len(text)) + text)
-
-    def _update_progress(self) -> int:
-        """Return a number that grows if this rank communicates, compiles or computes. Peers check that it changes."""
-        # Compiling kernels may take minutes without other progress, so every heartbeat in that time counts.
-        if COMPILATION.active:
-            self._n_heartbeats_while_compiling += 1
-        return self._transport.calls + self._n_heartbeats_while_compiling + self._run_progress()
 
 
 class _Peer:
@@ -381,11 +315,26 @@ class _Peer:
         self.host = host
         self.is_on_this_host = is_within_host(connection)
         self.name = f"rank {rank}" + (f" ({host})" if host != socket.gethostname() else "")
-        self.request = ""  # the communication that its algorithm last asked for
+        self.request = ""  # the number and the description of its algorithm's last request
         self.progress = -1  # its last reported counter; the first report always differs from this value
         self.last_heartbeat_at = time.monotonic()
         self.last_progress_at = time.monotonic()  # the last time at which it made progress or waited for others
-        self.said_bye = False
+
+
+class _Heartbeat(NamedTuple):
+    """A message between the watches of two ranks. Its text is the sender's current request, or a failure."""
+
+    kind: bytes
+    progress: int
+    is_waiting: bool
+    text: str
+
+
+def _receive_heartbeat(connection: socket.socket) -> _Heartbeat:
+    """Return the next heartbeat on a connection. Raise OSError if the connection has closed."""
+    kind, progress, is_waiting, length = HEADER.unpack(receive_exactly(connection, HEADER.size))
+    text = receive_exactly(connection, length).decode(errors="replace") if 0 < length <= MAX_TEXT_BYTES else ""
+    return _Heartbeat(kind, progress, is_waiting, text)
 
 
 def _request_as_bytes(request: tuple[int, str]) -> bytes:
