@@ -100,6 +100,124 @@ class Caller(Protocol):
         ...
 
 
+class _EndOfRehearsal(BaseException):
+    """A rehearsal has loaded its data. It is no `Exception`, so that apps do not handle it."""
+
+
+class ClientCalls(Caller):
+    """Calls a ClientApp in this process.
+
+    A call depends only on the seed, the client, the number of its earlier messages, the message and the client's state.
+    It therefore does not matter which process makes it, or in which order.
+
+    Args:
+        component: the ClientApp.
+        clients: number of clients.
+        app: the app, with the configuration of the run and of its nodes.
+        seed: seed of the run.
+    """
+
+    def __init__(self, component: Component, clients: int, app: AppFolder, seed: int) -> None:
+        self._component = component
+        self._n_clients = clients
+        self._app = app
+        self._seed = seed
+        self._steps = 0
+        self._stops_at_first_step = False
+        self._step_depth = 0  # above 1 while the step of one optimiser calls that of another
+        self._hooks = (
+            register_optimizer_step_pre_hook(self._begin_step),
+            register_optimizer_step_post_hook(self._count_step),
+        )
+        self._first_calls = FirstCalls()
+
+    def replies(self, calls: Sequence[Call], first_calls_of_run: Sequence[Call]) -> list[TracedReply]:
+        """Return the reply to each call. Before each one, repeat the past calls that `FirstCalls` asks for."""
+        replies = []
+        for call in calls:
+            warm_up_calls = self._first_calls.take_warm_up_calls(call, first_calls_of_run)
+            for warm_up_call in warm_up_calls:
+                self.reply(warm_up_call)  # Only its effect on the app's global variables matters.
+            replies.append(self.reply(call))
+        return replies
+
+    def reply(self, call: Call) -> TracedReply:
+        """Return the reply to a call, and the traceback of a client that has failed."""
+        # A warm-up repeats a past call, so it must not change the client's files a second time.
+        file_protection = writing_to_copies() if call.is_warm_up else nullcontext()
+        with self._component.active(), file_protection:
+            start_time = time.perf_counter()
+            reply, failure_traceback = self._reply(call)
+            timed_reply = reply._replace(seconds=time.perf_counter() - start_time)
+            return TracedReply(timed_reply, failure_traceback)
+
+    def _reply(self, call: Call) -> TracedReply:
+        """Run the ClientApp on one message, with a separate seed. If the app fails, the reply contains the error.
+
+        A rehearsal (`call.rehearsal`) only lets the client load its data. At its first step of an optimiser, a torch
+        hook raises `_EndOfRehearsal` from inside the app. The reply is then empty, and is not used.
+        """
+        message = internals.decoded(call.message)
+        context = self._context_of(call)
+        self._steps = self._step_depth = 0
+        self._stops_at_first_step = call.rehearsal
+
+        state = call.state  # A client that fails keeps this state.
+        error = failure_traceback = ""
+        # Flower must know which node creates the reply.
+        internals.act_as(FIRST_NODE_ID + call.client)
+        try:
+            with seeded(seed_of(self._seed, "client", call.client, call.n_earlier_messages)):
+                reply_message = self._component.app(message, context)
+                state = internals.packed(context.state)
+        except _EndOfRehearsal:
+            return TracedReply(Reply(message=b"", state=b"", size=0, steps=0, samples=0, error=""))
+        except (Exception, SystemExit) as failure:
+            # The error becomes the reply. Flower passes it to the strategy, which continues without this client.
+            error = f"{type(failure).__name__}: {failure}"
+            failure_traceback = traceback.format_exc()
+            reply_message = internals.decoded(internals.encoded_error_reply(message, error))
+        finally:
+            internals.act_as(internals.SERVER)
+
+        size = samples = 0
+        if reply_message.has_content():
+            size = len(internals.packed(reply_message.content))
+            samples = int(internals.examples_in(reply_message.content))
+        encoded = internals.encoded(reply_message)
+        reply = Reply(message=encoded, state=state, size=size, steps=self._steps, samples=samples, error=error)
+        return TracedReply(reply, failure_traceback)
+
+    def _context_of(self, call: Call) -> Any:
+        """Return Flower's context for a call, with the client's state and the configuration of the node and the run."""
+        node_config: dict[str, Any] = {"partition-id": call.client, "num-partitions": self._n_clients}
+        for key, value in self._app.node_config.items():
+            node_config[key] = value.replace("{node}", str(call.client)) if isinstance(value, str) else value
+        state = internals.unpacked(call.state)
+        return internals.Context(internals.RUN, FIRST_NODE_ID + call.client, node_config, state, dict(self._app.config))
+
+    def close(self) -> None:
+        """Stop counting steps of optimisers."""
+        for hook in self._hooks:
+            hook.remove()
+
+    def _begin_step(self, *_: Any) -> None:
+        self._step_depth += 1
+
+    def _count_step(self, *_: Any) -> None:
+        """Count a step of an optimiser. torch calls this hook after every step.
+
+        Raises:
+            _EndOfRehearsal: the current call was only meant to load the client's data, and ends here.
+        """
+        # An optimiser may call the step of its base class, or of another optimiser. Only the outermost step counts.
+        self._step_depth -= 1  # `_begin_step` has increased it
+        if self._step_depth == 0:
+            self._steps += 1
+        if self._stops_at_first_step:
+            raise _EndOfRehearsal
+
+
 class FirstCalls:
     """The first calls that a process has made, by client and kind.
 
@@ -123,55 +241,32 @@ class FirstCalls:
     ) -> list[Call]:
         """Return the past calls that this process must repeat before `call`. Each one is only returned once.
 
-        Many apps load data into global variables at their first message of each kind, such as "train" or "evaluate".
-        Repeating those calls (the warm-up) gives every process the same data.
-
         Args:
             call: the next call.
             first_calls_of_run: the run's first calls of each kind, in order. The first one that gets a reply is used.
             unanswered: the pairs (client, kind) whose calls get no reply. They are not repeated.
         """
+        warm_up_calls = []
+
         # The first calls of the whole run load the data that all clients share.
         first_of_run_by_kind = _first_answered_by_kind(first_calls_of_run, unanswered)
-        for_shared_data = [first for first in first_of_run_by_kind.values() if self._must_repeat(first, next_call=call)]
-        self._warmed_up |= {(first.client, first.kind) for first in first_of_run_by_kind.values()}
+        for first in first_of_run_by_kind.values():
+            is_about_to_be_made = first.identity == call.identity
+            if (first.client, first.kind) not in self._warmed_up and not is_about_to_be_made:
+                warm_up_calls.append(first)
+            self._warmed_up.add((first.client, first.kind))
 
-        # The first calls of this client load the data that only it uses.
-        for_client_data = self._missing_rehearsals(call, first_of_run_by_kind, unanswered)
-        # This settles all kinds of the client: each is made by now, is about to be made, or cannot be repeated.
-        self._warmed_up |= {(call.client, kind) for kind in call.first_position_by_kind}
-
-        return [past_call._replace(is_warm_up=True) for past_call in for_shared_data + for_client_data]
-
-    def _must_repeat(self, first_call: Call, next_call: Call) -> bool:
-        """Return whether this process must make `first_call` as a warm-up, before it makes `next_call`."""
-        if (first_call.client, first_call.kind) in self._warmed_up:
-            return False
-        is_about_to_be_made_anyway = first_call.identity == next_call.identity
-        return not is_about_to_be_made_anyway
-
-    def _missing_rehearsals(
-        self, call: Call, template_by_kind: Mapping[str, Call], unanswered: Container[tuple[int, str]]
-    ) -> list[Call]:
-        """Return a rehearsal of the client's first call of each kind, if another process has made that call.
-
-        A rehearsal imitates a past call, up to the first step of an optimiser. It lets the client load its data here.
-
-        Args:
-            call: the next call of the client.
-            template_by_kind: for each kind of message, a call whose message the rehearsal reuses.
-            unanswered: the pairs (client, kind) whose calls get no reply. They are not rehearsed.
-        """
-        rehearsals = []
-        # `n_messages_before_first` counts the messages that the client had received before its first one of this kind.
-        for kind, n_messages_before_first in call.first_position_by_kind.items():
+        # The first calls of this client load the data that only it uses. Those of another process are rehearsed.
+        for kind, position in call.first_position_by_kind.items():
             client_and_kind = call.client, kind
-            is_in_the_past = n_messages_before_first < call.n_earlier_messages
-            needs_rehearsal = is_in_the_past and client_and_kind not in self._warmed_up
-            can_be_rehearsed = client_and_kind not in unanswered and kind in template_by_kind
+            needs_rehearsal = position < call.n_earlier_messages and client_and_kind not in self._warmed_up
+            can_be_rehearsed = client_and_kind not in unanswered and kind in first_of_run_by_kind
             if needs_rehearsal and can_be_rehearsed:
-                rehearsals.append(_rehearsal(template_by_kind[kind], call, n_messages_before_first))
-        return rehearsals
+                warm_up_calls.append(_rehearsal(first_of_run_by_kind[kind], call, position))
+            # This kind is settled: its call is made by now, is about to be made, or cannot be repeated.
+            self._warmed_up.add(client_and_kind)
+
+        return [past_call._replace(is_warm_up=True) for past_call in warm_up_calls]
 
 
 def _first_answered_by_kind(calls: Sequence[Call], unanswered: Container[tuple[int, str]]) -> dict[str, Call]:
@@ -205,140 +300,6 @@ def _rehearsal(template: Call, next_call: Call, past_position: int) -> Call:
     # At the client's very first call, its state was empty. For any later call, the current state stands in.
     state = internals.packed(internals.RecordDict()) if past_position == 0 else next_call.state
     return template._replace(client=next_call.client, n_earlier_messages=past_position, state=state, rehearsal=True)
-
-
-class _EndOfRehearsal(BaseException):
-    """A rehearsal has loaded its data. It is no `Exception`, so that apps do not handle it."""
-
-
-class ClientCalls(Caller):
-    """Calls a ClientApp in this process.
-
-    A call depends only on the seed, the client, the number of its earlier messages, the message and the client's state.
-    It therefore does not matter which process makes it, or in which order.
-
-    Args:
-        component: the ClientApp.
-        clients: number of clients.
-        app: the app, with the configuration of the run and of its nodes.
-        seed: seed of the run.
-    """
-
-    def __init__(self, component: Component, clients: int, app: AppFolder, seed: int) -> None:
-        self._component = component
-        self._n_clients = clients
-        self._app = app
-        self._seed = seed
-        self._steps = 0
-        self._stops_at_first_step = False
-        self._step_depth = 0  # above 1 while the step of one optimiser calls that of another
-        self._hooks = (
-            register_optimizer_step_pre_hook(self._begin_step),
-            register_optimizer_step_post_hook(self._count_step),
-        )
-        self._first_calls = FirstCalls()
-
-    def replies(self, calls: Sequence[Call], first_calls_of_run: Sequence[Call]) -> list[TracedReply]:
-        """Return the reply to each call. Before each one, repeat any past calls that this process needs as a warm-up.
-
-        Many apps load and randomly split their data in their first call, and keep them in global variables. To get the
-        same data, every process must therefore begin with the same calls. They are taken from `first_calls_of_run`,
-        which has the run's first calls for each kind of message.
-        """
-        replies = []
-        for call in calls:
-            warm_up_calls = self._first_calls.take_warm_up_calls(call, first_calls_of_run)
-            for warm_up_call in warm_up_calls:
-                self.reply(warm_up_call)  # Only its effect on the app's global variables matters.
-            replies.append(self.reply(call))
-        return replies
-
-    def reply(self, call: Call) -> TracedReply:
-        """Return the reply to a call, and the traceback of a client that has failed."""
-        # A warm-up repeats a past call, so it must not change the client's files a second time.
-        file_protection = writing_to_copies() if call.is_warm_up else nullcontext()
-        with self._component.active(), file_protection:
-            start_time = time.perf_counter()
-            reply, failure_traceback = self._reply(call)
-            timed_reply = reply._replace(seconds=time.perf_counter() - start_time)
-            return TracedReply(timed_reply, failure_traceback)
-
-    def _reply(self, call: Call) -> TracedReply:
-        """Run the ClientApp on one message, with a separate seed. If the app fails, the reply contains the error.
-
-        A rehearsal (`call.rehearsal`) only lets the client load its data. At its first step of an optimiser, a torch
-        hook raises `_EndOfRehearsal` from inside the app. The reply is then empty, and is not used.
-        """
-        message = internals.decoded(call.message)
-        context = self._context_of(call)
-        self._reset_for(call)
-        state = call.state  # A client that fails keeps this state.
-        error = failure_traceback = ""
-        # Flower must know which node creates the reply.
-        internals.act_as(FIRST_NODE_ID + call.client)
-        try:
-            with seeded(seed_of(self._seed, "client", call.client, call.n_earlier_messages)):
-                reply_message = self._component.app(message, context)
-                state = internals.packed(context.state)
-        except _EndOfRehearsal:
-            return TracedReply(Reply(message=b"", state=b"", size=0, steps=0, samples=0, error=""))
-        except (Exception, SystemExit) as failure:
-            # The error becomes the reply. Flower passes it to the strategy, which continues without this client.
-            error = f"{type(failure).__name__}: {failure}"
-            failure_traceback = traceback.format_exc()
-            # The error reply is created as bytes, but `_encode_reply` below expects a message object.
-            reply_message = internals.decoded(internals.encoded_error_reply(message, error))
-        finally:
-            internals.act_as(internals.SERVER)
-        return TracedReply(self._encode_reply(reply_message, state, error), failure_traceback)
-
-    def _encode_reply(self, message: Any, state: bytes, error: str) -> Reply:
-        """Return the client's reply `message` in encoded form, with its size and the work that it took."""
-        size, samples = _bytes_and_examples(message)
-        encoded = internals.encoded(message)
-        return Reply(message=encoded, state=state, size=size, steps=self._steps, samples=samples, error=error)
-
-    def _reset_for(self, call: Call) -> None:
-        """Forget the last call's optimiser steps, and note whether `call` ends at its first step."""
-        self._steps = 0
-        self._step_depth = 0
-        self._stops_at_first_step = call.rehearsal
-
-    def _context_of(self, call: Call) -> Any:
-        """Return Flower's context for a call, with the client's state and the configuration of the node and the run."""
-        node_config: dict[str, Any] = {"partition-id": call.client, "num-partitions": self._n_clients}
-        for key, value in self._app.node_config.items():
-            node_config[key] = value.replace("{node}", str(call.client)) if isinstance(value, str) else value
-        state = internals.unpacked(call.state)
-        return internals.Context(internals.RUN, FIRST_NODE_ID + call.client, node_config, state, dict(self._app.config))
-
-    def close(self) -> None:
-        """Stop counting steps of optimisers."""
-        for hook in self._hooks:
-            hook.remove()
-
-    def _begin_step(self, *_: Any) -> None:
-        self._step_depth += 1
-
-    def _count_step(self, *_: Any) -> None:
-        """Count a step of an optimiser. torch calls this hook after every step.
-
-        Raises:
-            _EndOfRehearsal: the current call was only meant to load the client's data, and ends here.
-        """
-        # An optimiser may call the step of its base class, or of another optimiser. Only the outermost step counts.
-        self._step_depth -= 1  # `_begin_step` has increased it
-        if self._step_depth == 0:
-            self._steps += 1
-        if self._stops_at_first_step:
-            raise _EndOfRehearsal
-
-
-def _bytes_and_examples(reply: Any) -> tuple[int, int]:
-    """Return the length of a reply's content and the number of examples that it reports, or zeros without content."""
-    if not reply.has_content():
-        return 0, 0
-    return len(internals.packed(reply.content)), int(internals.examples_in(reply.content))
 
 
 def seed_of(*parts: str | int) -> int:
