@@ -71,13 +71,7 @@ class Queries:
         if self._limit is None:
             return wanted
         remaining = self._limit - int(self.asked.sum())
-        if wanted.sum() <= remaining:
-            return wanted
-        # The first nodes get the rest: 5 points and the mask `[True, False, True]` give `[3, 0, 2]`.
-        points_per_node, n_extra = divmod(int(remaining), int(takes_part.sum()))
-        shares = np.where(takes_part, points_per_node, 0)
-        shares[np.flatnonzero(takes_part)[:n_extra]] += 1
-        return shares
+        return wanted if wanted.sum() <= remaining else _dealt_out(remaining, takes_part)
 
     def forget(self, counts: Ints, nodes: Ints) -> None:
         """Take back the last `counts[node]` queries of every node, for `counts [n]`.
@@ -137,13 +131,19 @@ class FunctionValues(Feature):
     def of(self, oracle: BlockOracle) -> Queries:
         """Return the counts and the log of queries that belong to an oracle, and create them if it has none."""
         if oracle.memory.get(self.name) is None:
-            if self._run is None:
-                oracle.memory[self.name] = Queries(oracle.n, self._limit)
-            else:
-                # This concerns the clients of the round with the first query. Their oracles were copied from
-                # `run.oracles` before that query made this feature join.
-                oracle.memory[self.name] = self._run.oracles[0].memory[self.name].copy()
+            oracle.memory[self.name] = self._new_queries(oracle.n)
         return oracle.memory[self.name]
+
+    def _new_queries(self, n: int) -> Queries:
+        """Return counts and a log of queries for an oracle that has none yet, in a problem with n nodes.
+
+        In a run, this only concerns the clients of the round with the first query. Their oracles were copied from
+        `run.oracles` before that query made this feature join, and `join` only gives counts to `run.oracles`.
+        """
+        if self._run is None:  # The oracle is used outside any run, so there are no earlier queries.
+            return Queries(n, self._limit)
+        queries_of_run = self._run.oracles[0].memory[self.name]
+        return queries_of_run.copy()
 
     def query(
         self, oracle: BlockOracle, points: torch.Tensor, rows: NDArray[np.bool_] | None, batch: Minibatch | None
@@ -157,24 +157,13 @@ class FunctionValues(Feature):
         Raises:
             Spent: the budget ended within this call. The values that it allowed are counted and logged.
         """
-        queries = self.of(oracle)
+        queries = self.of(oracle)  # the counts and the log of earlier queries
         count = points.shape[1]
-        is_asking = rows
-        if oracle.cohort is not None:
-            is_member = np.isin(np.arange(oracle.n), oracle.cohort)
-            is_asking = is_member if rows is None else rows & is_member
+        is_asking = _participating(rows, oracle)
         allowed_by_node = queries.allowed(is_asking, count)  # [n]
         allowed_by_row = allowed_by_node[oracle.nodes]  # [block rows]
-
-        # At the end of the budget, some rows only get the values at their first points. Rows with equal numbers are
-        # evaluated together. Values and their log are on the CPU.
-        cpu_points = points.cpu()
-        values = torch.zeros(points.shape[:2], dtype=torch.float64)
-        for n_allowed in np.unique(allowed_by_row):
-            if n_allowed == 0:
-                continue
-            group = np.flatnonzero(allowed_by_row == n_allowed)
-            values[group, :n_allowed] = self._evaluate(oracle, queries, cpu_points[group, :n_allowed], group, batch)
+        # Values and their log are on the CPU.
+        values = self._values_within_budget(oracle, queries, points.cpu(), allowed_by_row, batch)
         queries.asked += allowed_by_node
 
         n_asking = oracle.n if is_asking is None else int(np.count_nonzero(is_asking))
@@ -183,42 +172,52 @@ class FunctionValues(Feature):
             raise Spent("queries", str(self._limit))
         return values.to(points.device)
 
-    def _evaluate(
+    def _values_within_budget(
+        self, oracle: BlockOracle, queries: Queries, points: torch.Tensor, allowed_by_row: Ints, batch: Minibatch | None
+    ) -> torch.Tensor:
+        """Evaluate the first `allowed_by_row[i]` of the `points [rows, count, dim]` of each row i. The rest get 0."""
+        values = torch.zeros(points.shape[:2], dtype=torch.float64)
+        # At the end of the budget, some rows get fewer values. Those with equal numbers are evaluated together.
+        for n_allowed in np.unique(allowed_by_row):
+            if n_allowed == 0:
+                continue
+            rows = np.flatnonzero(allowed_by_row == n_allowed)
+            values[rows, :n_allowed] = self._evaluate_and_record(oracle, queries, points[rows, :n_allowed], rows, batch)
+        return values
+
+    def _evaluate_and_record(
         self, oracle: BlockOracle, queries: Queries, points: torch.Tensor, block_rows: Ints, batch: Minibatch | None
     ) -> torch.Tensor:
-        """Return the values at `points [len(block_rows), count, dim]` with the problem's noise. Log and charge them."""
-        problem = oracle.problem
-        nodes = oracle.nodes[block_rows]
-        _, count, dim = points.shape
-        # The random draws of a node depend on its number of earlier queries.
-        asked_before = queries.asked[nodes]
+        """Evaluate `points [len(block_rows), count, dim]` with the problem's noise. Log and count the values.
 
+        A node's random draws depend on its number of earlier queries, which is `queries.asked[node]`.
+        """
+        nodes = oracle.nodes[block_rows]
+        count = points.shape[1]
         if batch is None:
-            # Each value has a seed for the global generators, which a user's function may use.
-            value_numbers = asked_before[:, None] + np.arange(count)
-            seeds = oracle.streams.seeds("user function", np.repeat(nodes, count), value_numbers.reshape(-1))
-            problem.follow(seeds.reshape(value_numbers.shape))
-            values, n_failures = problem.answers(points, nodes)
+            _seed_user_functions(oracle, nodes, queries.asked[nodes], count)
+            values, n_failures = oracle.problem.answers(points, nodes)
         else:
-            values = problem.sampled_values(points, nodes, batch.of(block_rows))
+            values = oracle.problem.sampled_values(points, nodes, batch.of(block_rows))
             n_failures = 0
         values = values.double()
-        if problem.noise:
-            for row, n_earlier in enumerate(asked_before.tolist()):
-                noise = oracle.streams.normal("query noise", nodes[row : row + 1], n_earlier, count)[0]
-                values[row] += problem.noise * torch.from_numpy(noise)
-
-        round_number = -1 if self._run is None else self._run.round  # Outside a run, there are no rounds.
-        for row, node in enumerate(nodes.tolist()):
-            logged_points = points[row].numpy().astype(np.float64) if dim <= MAX_LOGGED_DIM else None
-            logged_values = values[row].numpy().copy()
-            queries.log.setdefault(node, []).append(LoggedCall(round_number, logged_values, logged_points))
-
+        if oracle.problem.noise:
+            _add_query_noise(values, oracle, nodes, queries.asked[nodes])
+        self._log_values(queries, nodes, points, values)
         # Each row is charged `count` evaluations, and the records that these have read.
         records_read = count * oracle.records_in(batch)[block_rows]
         oracle.spend(block_rows, passes=count, records=records_read, queries=count)
         oracle.counts.charge(failures=n_failures)
         return values
+
+    def _log_values(self, queries: Queries, nodes: Ints, points: torch.Tensor, values: torch.Tensor) -> None:
+        """Add an entry to the log of each node: the round, its values, and its points if their dimension is low."""
+        round_number = -1 if self._run is None else self._run.round  # Outside a run, there are no rounds.
+        are_points_logged = points.shape[2] <= MAX_LOGGED_DIM
+        for index, node in enumerate(nodes.tolist()):
+            logged_points = points[index].numpy().astype(np.float64) if are_points_logged else None
+            logged_values = values[index].numpy().copy()
+            queries.log.setdefault(node, []).append(LoggedCall(round_number, logged_values, logged_points))
 
     @property
     def asked(self) -> Ints:
@@ -292,6 +291,25 @@ class FunctionValues(Feature):
                 saved_row += 1
 
 
+def _participating(mask: NDArray[np.bool_] | None, oracle: BlockOracle) -> NDArray[np.bool_] | None:
+    """Restrict a mask of all nodes to the clients of this round (`oracle.cohort`), if any. None stands for all."""
+    if oracle.cohort is None:
+        return mask
+    is_member = np.isin(np.arange(oracle.n), oracle.cohort)
+    return is_member if mask is None else mask & is_member
+
+
+def _dealt_out(n_points: int, takes_part: NDArray[np.bool_]) -> Ints:
+    """Share `n_points` evenly among the nodes in a mask, and return each node's share. The first ones get the rest.
+
+    For example, 5 points and the mask `[True, False, True]` give `[3, 0, 2]`.
+    """
+    points_per_node, n_extra = divmod(int(n_points), int(takes_part.sum()))
+    shares = np.where(takes_part, points_per_node, 0)
+    shares[np.flatnonzero(takes_part)[:n_extra]] += 1
+    return shares
+
+
 def _drop_last_values(log: list[LoggedCall], count: int) -> None:
     """Remove the last `count` values from a node's log. An entry holds those of one call, and may remain in part."""
     n_to_drop = count
@@ -303,6 +321,26 @@ def _drop_last_values(log: list[LoggedCall], count: int) -> None:
         if n_kept:
             kept_points = None if call.points is None else call.points[:n_kept]
             log.append(LoggedCall(call.round, call.values[:n_kept], kept_points))
+
+
+def _seed_user_functions(oracle: BlockOracle, nodes: Ints, asked_before: Ints, count: int) -> None:
+    """Pass the problem a seed for each of the next `count` function values of these nodes.
+
+    They seed the global generators while a user's function runs. Each depends on the node and on the value's index,
+    which starts at the node's entry of `asked_before`.
+    """
+    value_numbers = asked_before[:, None] + np.arange(count)  # [nodes, count]
+    seeds = oracle.streams.seeds("user function", np.repeat(nodes, count), value_numbers.reshape(-1))
+    oracle.problem.follow(seeds.reshape(value_numbers.shape))
+
+
+def _add_query_noise(values: torch.Tensor, oracle: BlockOracle, nodes: Ints, asked_before: Ints) -> None:
+    """Add the problem's noise to `values [nodes, count]`. A node's noise depends on its number of earlier values."""
+    count = values.shape[1]
+    for row, n_earlier in enumerate(asked_before.tolist()):
+        single_node = nodes[row : row + 1]
+        noise = oracle.streams.normal("query noise", single_node, n_earlier, count)[0]
+        values[row] += oracle.problem.noise * torch.from_numpy(noise)
 
 
 def _stacked_tables(tables: list[dict[str, NDArray]]) -> dict[str, NDArray]:
