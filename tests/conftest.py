@@ -4,7 +4,9 @@ import gc
 import os
 import sys
 import tempfile
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from hypothesis import settings
@@ -16,6 +18,8 @@ from fedsim.parallel.machine import prepare
 
 gc.set_threshold(50_000, 20, 100)  # Imports and the compiler create millions of objects.
 prepare()
+
+from forked import interpreter  # noqa: E402 (its server gets the environment that is now set)
 
 settings.register_profile("the same every time", derandomize=True, deadline=None)  # on a busy machine, too
 settings.load_profile("the same every time")
@@ -40,6 +44,24 @@ def _small_heap():
     yield
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _forked_workers():
+    """The workers of sweeps are forks that have their libraries already. `search/test_methods.py` starts a real one."""
+    from fedsim.study import worker_pool
+
+    start = worker_pool._worker
+
+    @contextmanager
+    def forked(gpu):
+        with ExitStack() as on_exit:
+            with mock.patch.object(sys, "executable", interpreter()):
+                worker = on_exit.enter_context(start(gpu))
+            yield worker
+
+    with mock.patch.object(worker_pool, "_worker", forked):
+        yield
 
 
 @pytest.fixture(scope="session", autouse=True)

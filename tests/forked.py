@@ -1,10 +1,12 @@
 """Python programs in new processes that need not import torch, pandas and the like again.
 
 A server has imported everything and forks a process for every program. A small client stands in for that process: it
-passes on arguments, environment, folder and open files, waits, and ends with the same exit code. Launchers such as
-mpirun start the client. This saves three seconds of every process, and nothing after the imports differs.
+passes on arguments, environment, folder, standard streams and signals, waits, and ends in the same way. Launchers such
+as mpirun start the client. This saves about six seconds of every process.
 
-`interpreter()` is the client's command line, to be used in place of `python`, with `-m MODULE` or `-c CODE`.
+`interpreter()` is the client, to be used in place of `python`, with a script, `-m MODULE` or `-c CODE`. Use a real
+interpreter to test what is imported, how the interpreter ends, or what a process knows of its parent. Forks of one
+server also agree on the hashes of strings, which new interpreters do not.
 """
 
 import atexit
@@ -16,111 +18,151 @@ import socket
 import sys
 from functools import cache
 
+# These variables take effect before or during the imports, or name further open files (MPICH). If a client has other
+# values than the server, it becomes a real interpreter.
+EARLY = ("PYTHON", "NUMBA_", "OMP_", "MKL_", "OPENBLAS_", "CUDA_", "FEDSIM_THREADS", "HOME", "TMPDIR", "LC_", "PMI_")
+LATE = ("PYTHON_EXEC", "PYTHONPATH")  # The latter only counts for the modules that the server has not imported.
+FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+# Modules that most programs import, many of them only on first use.
+IMPORTS = """
+fedsim.cli.main fedsim.cli.printing fedsim.cli.progress fedsim.study.run fedsim.study.sweep fedsim.results.answer
+fedsim.results.plots fedsim.report.page fedsim.problems.network fedsim.problems.analytic.quadratic
+fedsim.training.optimizer matplotlib.figure matplotlib.backends.backend_agg networkx pandas pyarrow.parquet
+scipy.sparse.csgraph sklearn.datasets torch._dynamo torch.distributed.run
+"""
+ENVIRONMENT = dict(os.environ)  # as it is before any test changes it
+
 
 @cache
-def interpreter() -> tuple[str, ...]:
-    """Return the client's command line; the first call starts the server, which ends with this process."""
+def interpreter() -> str:
+    """Return the path of the client. The first call starts the server, which ends with this process."""
+    import shlex
+    import shutil
     import subprocess
     import tempfile
-    import time
+    from pathlib import Path
 
     folder = tempfile.mkdtemp(prefix="forked")
-    path = os.path.join(folder, "socket")
-    environment = {**os.environ, "OMP_NUM_THREADS": "1"}
-    server = subprocess.Popen([sys.executable, __file__, "serve", path], stdin=subprocess.PIPE, env=environment)
-    while not os.path.exists(path):
-        assert server.poll() is None, "the server for new processes has ended"
-        time.sleep(0.01)
+    client = Path(folder, "python")
+    client.write_text(f'#!/bin/sh\nexec {shlex.join([sys.executable, "-SE", __file__, folder])} "$@"\n')
+    client.chmod(0o755)
+    Path(folder, "early.json").write_text(json.dumps(_early(ENVIRONMENT)))
+    # Clients that come during the server's imports wait in the queue.
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(os.path.join(folder, "socket"))
+        listener.listen(64)
+        line = [sys.executable, __file__, "serve", str(listener.fileno())]
+        server = subprocess.Popen(line, stdin=subprocess.PIPE, env=ENVIRONMENT, pass_fds=[listener.fileno()])
 
     def end() -> None:
         server.stdin.close()
         server.wait()
-        os.unlink(path)
-        os.rmdir(folder)
+        shutil.rmtree(folder)
 
     atexit.register(end)
-    return sys.executable, "-SE", __file__, path
+    # Tests with a limit of time should not pay for the imports.
+    subprocess.run([client, "-c", ""], env=ENVIRONMENT, check=True)
+    return str(client)
 
 
-def call(path: str, arguments: list[str]) -> int:
-    """Have the server run a program in place of this process; return its exit code."""
-    request = json.dumps({"arguments": arguments, "environment": dict(os.environ), "folder": os.getcwd()}).encode()
+def _early(environment) -> dict[str, str]:
+    return {name: value for name, value in environment.items() if name.startswith(EARLY) and name not in LATE}
+
+
+def call(folder: str, arguments: list[str]) -> int:
+    """Have the server run a program in place of this process, and return its exit code."""
+    with open(os.path.join(folder, "early.json")) as file:
+        is_alike = json.load(file) == _early(os.environ)
+    inherits_files = any(argument.startswith("from multiprocessing.") for argument in arguments)
+    if inherits_files or not is_alike:
+        os.execv(sys.executable, [sys.executable, *arguments])
+    # torchrun starts its processes with PYTHON_EXEC.
+    environment = {**os.environ, "PYTHON_EXEC": os.path.join(folder, "python")}
+    request = json.dumps({"arguments": arguments, "environment": environment, "folder": os.getcwd()}).encode()
     with socket.socket(socket.AF_UNIX) as server:
-        server.connect(path)
+        server.connect(os.path.join(folder, "socket"))
         socket.send_fds(server, [len(request).to_bytes(8, "big")], [0, 1, 2])
         server.sendall(request)
-        answer = server.recv(1)
-    return answer[0] if answer else 1
+        for number in FORWARDED:
+            signal.signal(number, lambda number, _: server.send(bytes([number])))
+        code = int(server.recv(8) or 1)
+        for number in FORWARDED:
+            signal.signal(number, signal.SIG_DFL)
+    if code < 0:
+        os.kill(os.getpid(), -code)
+    return code
 
 
-def serve(path: str) -> None:
+def serve(listener: socket.socket) -> None:
     """Fork a process for every client until the standard input is closed."""
-    with socket.socket(socket.AF_UNIX) as listener:
-        listener.bind(path)
-        # Clients that come during the imports wait in the queue.
-        listener.listen(64)
-        _import_everything()
-        signal.signal(signal.SIGCHLD, signal.SIG_IGN)
-        while True:
-            ready, _, _ = select.select([listener, 0], [], [])
-            if 0 in ready:
-                return
-            client, _ = listener.accept()
-            if os.fork() == 0:
-                listener.close()
-                _play(client)
-            client.close()
-
-
-def _import_everything() -> None:
     import gc
+    from importlib import import_module
 
     from fedsim.parallel.machine import prepare
 
+    gc.disable()
     prepare()
-    import matplotlib.figure
-    import numba
-    import pandas
-    import sklearn.datasets
-
-    import fedsim.cli.main
-    from fedsim import run
-
-    assert all((matplotlib.figure, numba, pandas, sklearn.datasets, fedsim.cli.main, run))
+    for module in IMPORTS.split():
+        import_module(module)
     gc.freeze()
+    gc.enable()
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    while 0 not in select.select([listener, 0], [], [])[0]:
+        client, _ = listener.accept()
+        if os.fork() == 0:
+            try:
+                listener.close()
+                _supervise(client)
+            finally:
+                os._exit(0)
+        client.close()
+    os._exit(0)
 
 
-def _play(client: socket.socket) -> None:
-    """Become the program that a client asks for, and end."""
-    import runpy
+def _supervise(client: socket.socket) -> None:
+    """Start the program that a client asks for, send it the client's signals, and tell the client how it has ended."""
     import threading
-    import types
 
+    os.setsid()  # Signals come from the client alone.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    header, files, _, _ = socket.recv_fds(client, 8, 3)
-    request = json.loads(client.makefile("rb").read(int.from_bytes(header, "big")))
-    for number, file in enumerate(files):
-        os.dup2(file, number)
-        os.close(file)
+    header, streams, _, _ = socket.recv_fds(client, 8, 3)
+    request = json.loads(client.recv(int.from_bytes(header, "big"), socket.MSG_WAITALL))
+    for number, stream in enumerate(streams):
+        os.dup2(stream, number)
+        os.close(stream)
+    program = os.fork()
+    if program == 0:
+        client.close()
+        os._exit(_play(**request))
+
+    def forward() -> None:
+        while number := client.recv(1):
+            os.kill(program, number[0])
+        os.kill(program, signal.SIGKILL)  # The client was killed.
+
+    threading.Thread(target=forward, daemon=True).start()
+    _, status = os.waitpid(program, 0)
+    client.sendall(b"%d" % os.waitstatus_to_exitcode(status))
+
+
+def _play(arguments: list[str], environment: dict[str, str], folder: str) -> int:
+    """Do what Python does with these arguments, and return the exit code."""
+    import threading
+
+    import numpy as np
+    import torch
+
     os.environ.clear()
-    os.environ.update(request["environment"])
-    os.chdir(request["folder"])
-    kind, what, *rest = request["arguments"]
-    sys.path[0], sys.argv = request["folder"], [what if kind == "-m" else "-c", *rest]
-
-    def end_with_the_client() -> None:
-        # A launcher that kills the client means this process.
-        if not client.recv(1):
-            os.kill(os.getpid(), signal.SIGKILL)
-
-    threading.Thread(target=end_with_the_client, daemon=True).start()
+    os.environ.update(environment)
+    os.chdir(folder)
+    sys.path[1:1] = filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    # New interpreters have different random numbers.
+    np.random.seed()  # noqa: NPY002
+    torch.default_generator.seed()
     code = 0
     try:
-        if kind == "-m":
-            runpy.run_module(what, run_name="__main__", alter_sys=True)
-        else:
-            main = sys.modules["__main__"] = types.ModuleType("__main__")
-            exec(what, vars(main))
+        _run_as_main(arguments)
     except SystemExit as end:
         code = end.code if isinstance(end.code, int) else int(end.code is not None)
         if isinstance(end.code, str):
@@ -129,19 +171,42 @@ def _play(client: socket.socket) -> None:
         sys.last_value = error
         sys.excepthook(type(error), error, error.__traceback__)
         code = 1
+    threading._shutdown()
     atexit._run_exitfuncs()
+    sys.stdout.flush()
+    sys.stderr.flush()
     # mpi4py leaves MPI where the interpreter ends, which this one does not; mpirun would take that for a crash.
     mpi = sys.modules.get("mpi4py.MPI")
     if mpi and mpi.Is_initialized() and not mpi.Is_finalized():
         mpi.Finalize()
-    sys.stdout.flush()
-    sys.stderr.flush()
-    client.sendall(bytes([code & 255]))
-    os._exit(code & 255)
+    return code & 255
+
+
+def _run_as_main(arguments: list[str]) -> None:
+    import runpy
+    import types
+
+    if arguments[0] == "-u":
+        sys.stdout.reconfigure(line_buffering=True)
+        arguments = arguments[1:]
+    first, *rest = arguments
+    main = sys.modules["__main__"] = types.ModuleType("__main__")
+    if first == "-m":
+        sys.path[0], sys.argv = os.getcwd(), ["-m", *rest[1:]]
+        runpy._run_module_as_main(rest[0])
+    elif first == "-c":
+        sys.path[0], sys.argv = "", ["-c", *rest[1:]]
+        exec(rest[0], vars(main))
+    else:
+        main.__file__ = os.path.abspath(first)
+        sys.path[0], sys.argv = os.path.dirname(main.__file__), arguments
+        with open(first, "rb") as file:
+            program = compile(file.read(), main.__file__, "exec")
+        exec(program, vars(main))
 
 
 if __name__ == "__main__":
     if sys.argv[1] == "serve":
-        serve(sys.argv[2])
+        serve(socket.socket(fileno=int(sys.argv[2])))
     else:
         sys.exit(call(sys.argv[1], sys.argv[2:]))

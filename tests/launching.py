@@ -15,6 +15,7 @@ from unittest import mock
 
 import pytest
 import typer
+from forked import interpreter
 
 from fedsim.cli.main import main
 from fedsim.results.folder import write_facts
@@ -29,20 +30,24 @@ STARTED: list[subprocess.Popen] = []
 PARSERS = cache(typer.main.get_command)  # Building the parser takes longer than most commands.
 
 
-def command(kind, size, *arguments):
-    """Return the command that starts a Python program on so many processes."""
+def command(kind, size, *arguments, fresh=False):
+    """Return the command that starts a Python program on so many processes.
+
+    They are forks (see `forked`), or new interpreters if `fresh`.
+    """
+    python = sys.executable if fresh else interpreter()
     starter = {
-        "local": [sys.executable],
-        "mpi": [MPIRUN, "--allow-run-as-root", "--oversubscribe", "-n", size, sys.executable],
-        "torch": [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", size],
+        "local": [python],
+        "mpi": [MPIRUN, "--allow-run-as-root", "--oversubscribe", "-n", size, python],
+        "torch": [python, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", size],
     }[kind]
     return [str(a) for a in (*starter, *arguments)]
 
 
-def launch(kind, size, *arguments, cwd):
+def launch(kind, size, *arguments, cwd, fresh=False):
     """Start a job, wait for its end, and return it."""
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
-    line = command(kind, size, "-m", "fedsim", *arguments)
+    line = command(kind, size, "-m", "fedsim", *arguments, fresh=fresh)
     return subprocess.run(line, cwd=cwd, capture_output=True, text=True, env=environment, timeout=200)
 
 
@@ -70,10 +75,10 @@ def cli(*arguments, cwd):
     return subprocess.CompletedProcess(line, code, said.getvalue(), complained.getvalue())
 
 
-def start(kind, size, *arguments, cwd):
+def start(kind, size, *arguments, cwd, fresh=False):
     """Start a job and return its launcher, which runs on."""
     environment, pipe = {**os.environ, "OMP_NUM_THREADS": "1"}, subprocess.PIPE
-    line = command(kind, size, "-m", "fedsim", *arguments)
+    line = command(kind, size, "-m", "fedsim", *arguments, fresh=fresh)
     process = subprocess.Popen(line, cwd=cwd, stdout=pipe, stderr=pipe, text=True, env=environment)
     STARTED.append(process)
     return process

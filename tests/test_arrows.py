@@ -79,7 +79,7 @@ def test_a_plain_run_imports_nothing_of_flower(tmp_path):
     sections = {"problem": {"kind": "quadratic", "dim": 2}, "schedule": {"horizon": 1}}
     sections |= {"topology": {"kind": "ring", "n": 4}, "algorithm": {"kind": "extra"}}
     program = f"import sys, fedsim; fedsim.run({sections}); sys.exit('fedsim.flower' in sys.modules)"
-    subprocess.run([*interpreter(), "-c", program], cwd=tmp_path, check=True)
+    subprocess.run([interpreter(), "-c", program], cwd=tmp_path, check=True)
 
 
 def test_modules_import_in_one_direction():

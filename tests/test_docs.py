@@ -30,12 +30,12 @@ SEQUENCES = {"core": CORE} | {
 
 
 RUNNER = """
-import gc, json, os, sys
-from fedsim.parallel.machine import prepare
-prepare()
-import matplotlib.figure, numba, pandas, sklearn.datasets
-from fedsim import run
+import json, os, sys
 from fedsim.cli import main as cli
+
+# The workers of sweeps are forks, too. Launchers are then not next to the interpreter, but on the path.
+os.environ["PATH"] = os.path.dirname(sys.executable) + os.pathsep + os.environ["PATH"]
+sys.executable = os.environ["PYTHON_EXEC"]
 
 def run_step(kind, step):
     try:
@@ -45,7 +45,7 @@ def run_step(kind, step):
     except SystemExit as end:
         return end.code or 0
 
-gc.freeze()  # every step is a process of its own; what all of them import is imported once, and never taken apart
+# Every step is a process of its own.
 for kind, step in json.load(sys.stdin):
     print(">", step, flush=True)
     child = os.fork()
@@ -73,7 +73,7 @@ def test_snippets_run(pages, tmp_path):
         elif language == "console":
             steps += [(language, shlex.split(line.removeprefix("$ "))) for line in text.splitlines()]
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
-    call, given = [*interpreter(), "-c", RUNNER], json.dumps(steps)
+    call, given = [interpreter(), "-c", RUNNER], json.dumps(steps)
     done = subprocess.run(call, cwd=tmp_path, input=given, capture_output=True, text=True, env=environment)
     assert done.returncode == 0, f"{done.stdout}\n{done.stderr}"
     assert steps

@@ -48,12 +48,30 @@ def slow_process(folder):
     """Let process 0 compute for longer than the timeout, while the others wait for it in a sum."""
     from fedsim.problems.networks.module import ModuleProblem
 
-    gradient, pause = ModuleProblem.gradient, float(os.environ["RANK"] == "0")
-    ModuleProblem.gradient = lambda *args, **options: (time.sleep(pause), gradient(*args, **options))[1]
+    # The others must need less than the timeout on a busy machine, too, so they have little to compute.
+    timeout = 15
+    gradient = ModuleProblem.gradient
+    pauses = []
+
+    def after_observation(_name, now, _horizon, _row):
+        if now == 0 and os.environ["RANK"] == "0":
+            pauses.append(timeout + 4)
+
+    def slow_gradient(*args, **options):
+        if pauses:
+            time.sleep(pauses.pop())
+        return gradient(*args, **options)
+
     case = CASES["diloco"]
-    sections = {"problem": {**case["problem"], "partition": "iid"}, "engine": {"device": "cuda", "timeout": 10}}
-    algorithm = {**case["algorithm"], "local_steps": 16}
-    fedsim.run({**case, **sections, "algorithm": algorithm}, schedule={"horizon": 1}, folder=folder / "slow")
+    sections = {
+        "problem": {**case["problem"], "partition": "iid"},
+        "algorithm": {**case["algorithm"], "local_steps": 2},
+        "engine": {"device": "cuda", "timeout": timeout},
+        "schedule": {"horizon": 1},
+    }
+    with mock.patch.object(ModuleProblem, "gradient", slow_gradient):
+        run = fedsim.run(case | sections, folder=folder / "slow", progress=after_observation)
+    assert run.last("wall_seconds") > timeout
 
 
 def transfers(folder):

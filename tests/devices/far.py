@@ -264,6 +264,7 @@ def install():
     """Make `engine.device: cuda` mean this device. Call it before the first gradient, and before the first run."""
     from fedsim.parallel import machine
     from fedsim.parallel.torchrun import GroupLinks, TorchTransport
+    from fedsim.runtime import build
 
     SETUP("far")
     _libraries.append(torch.library.Library("_", "IMPL"))
@@ -280,4 +281,4 @@ def install():
         return self._links
 
     TorchTransport.links = links
-    machine.usable = lambda kind, _transport: machine.Device("cpu" if kind == "cpu" else NAME)
+    machine.usable = build.usable = lambda kind, _transport: machine.Device("cpu" if kind == "cpu" else NAME)

@@ -3,12 +3,12 @@
 import json
 import os
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 from devices.device_cases import CASES, WITHOUT_NETWORKS
 from devices.far import SETUP
+from forked import interpreter
 
 from fedsim.components.registry import kinds
 from fedsim.testing import device_cases
@@ -31,7 +31,7 @@ needs_far = pytest.mark.skipif(SETUP is None, reason="torch can imitate a device
 def python(*arguments):
     path = os.pathsep.join([str(HERE), str(HERE.parent), *filter(None, [os.environ.get("PYTHONPATH")])])
     options = {"capture_output": True, "text": True, "timeout": 800, "env": {**os.environ, "PYTHONPATH": path}}
-    return subprocess.run([sys.executable, *map(str, arguments)], **options)
+    return subprocess.run([interpreter(), *map(str, arguments)], **options)
 
 
 def differences(folder, *launcher, names=()):

@@ -171,7 +171,7 @@ def test_a_script_whose_ranks_end_apart_is_no_failure(here):
     end = "rank = int(os.environ['RANK']); 1 / (rank - int(sys.argv[2])); time.sleep(3 - 3 * rank); print('end', rank)"
     (here / "script.py").write_text(f"{lines}\n{end}\n")
     for wrong, words in ((9, "end 0"), (1, "rank 1 of 2: ZeroDivisionError")):
-        line = command("torch", 2, "script.py", f"out{wrong}", wrong)
+        line = command("torch", 2, "script.py", f"out{wrong}", wrong, fresh=True)
         done = subprocess.run(line, cwd=here, capture_output=True, text=True, timeout=200)
         assert words in done.stdout + done.stderr
         assert (done.returncode == 0) == (wrong == 9)
@@ -181,7 +181,8 @@ def test_a_script_whose_ranks_end_apart_is_no_failure(here):
 @kinds
 def test_a_killed_launcher_leaves_no_rank_behind(here, kind):
     """SIGKILL of mpirun or torchrun itself: its ranks do not play on."""
-    process = start(kind, 3, "run", "s.yaml", "schedule.horizon=100000", "--folder", "out", "--json", cwd=here)
+    arguments = "run", "s.yaml", "schedule.horizon=100000", "--folder", "out", "--json"
+    process = start(kind, 3, *arguments, cwd=here, fresh=kind == "torch")  # Ranks of torchrun watch their parent.
     under_way(here / "out", 1)
     process.kill()
     ended(process, here / "out", 20)

@@ -5,18 +5,17 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
 import time
 import uuid
 from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
-from launching import BIN, MPIRUN, STARTED, cli, needs_mpi, with_horizon
+from forked import interpreter
+from launching import BIN, MPIRUN, STARTED, cli, command, needs_mpi, with_horizon
 
 import fedsim
 from fedsim.errors import RunError
-from fedsim.parallel.launchers import command
 from fedsim.scenario.load import load_study
 from fedsim.study.rank_agreement import refuse_disagreement
 
@@ -226,7 +225,7 @@ def test_slurm_scripts_say_what_slurm_needs_to_know():
 def test_ranks_with_different_files_end_by_name(file, tmp_path, change, words):
     """Two scenario files in one job, or a mistake in one of them: a message that names rank and key, no hang."""
     (tmp_path / "other.yaml").write_text(json.dumps(SCENARIO | change))
-    play = [sys.executable, "-m", "fedsim", "run"]
+    play = [interpreter(), "-m", "fedsim", "run"]
     line = [MPIRUN, "--oversubscribe", "-n", 1, *play, file, ":", "-n", 1, *play, tmp_path / "other.yaml"]
     done = subprocess.run(
         [str(part) for part in line], cwd=tmp_path, env=ENVIRONMENT, capture_output=True, text=True, timeout=100
@@ -271,7 +270,7 @@ def test_a_run_goes_on_where_only_rank_0_has_its_folder(file, tmp_path):
     fedsim.run(SCENARIO | changes, folder=tmp_path / "out")
     with_horizon(tmp_path / "out", 10, 20)
     (tmp_path / "elsewhere").mkdir()
-    play = [sys.executable, "-m", "fedsim", "resume", "out", "--no-progress"]
+    play = [interpreter(), "-m", "fedsim", "resume", "out", "--no-progress"]
     line = [MPIRUN, "--oversubscribe", "-n", 1, *play, ":", "-n", 1, "-wdir", tmp_path / "elsewhere", *play]
     finished(started([str(part) for part in line], tmp_path))
     whole = fedsim.run(SCENARIO | changes, overrides=["schedule.horizon=20"], folder=tmp_path / "whole")
@@ -313,7 +312,7 @@ def test_a_sum_against_a_mix_ends_by_name(tmp_path, here, words):
     (tmp_path / "own.py").write_text(TORN.replace("HERE", here))
     torn = SCENARIO | {"algorithm": {"kind": "own.py:Torn"}, "engine": {"timeout": 4, "block": 6}}
     (tmp_path / "s.yaml").write_text(json.dumps(torn))
-    line = [str(MPIRUN), "--oversubscribe", "-n", "2", sys.executable, "-m", "fedsim", "run", "s.yaml"]
+    line = [str(MPIRUN), "--oversubscribe", "-n", "2", interpreter(), "-m", "fedsim", "run", "s.yaml"]
     done = subprocess.run(line, cwd=tmp_path, env=ENVIRONMENT, capture_output=True, text=True, timeout=100)
     assert done.returncode != 0
     assert words in done.stderr
@@ -376,7 +375,7 @@ def test_what_solvers_compute_travels_from_rank_0(tmp_path):
     digests = []
     for number, content in enumerate((rates, mixing, wrong)):
         (tmp_path / "s.yaml").write_text(json.dumps(content))
-        line = [MPIRUN, "--oversubscribe", "-n", 2, sys.executable, "-m", "fedsim", "run", "s.yaml"]
+        line = [MPIRUN, "--oversubscribe", "-n", 2, interpreter(), "-m", "fedsim", "run", "s.yaml"]
         done = subprocess.run(
             [str(part) for part in (*line, "--folder", tmp_path / f"out{number}", "--no-plot")],
             cwd=tmp_path,
@@ -423,7 +422,7 @@ def test_a_script_reads_its_results_on_every_rank(tmp_path):
     for folder, kind, size in (("one", "local", 1), ("two", "torch", 2)):
         (tmp_path / folder).mkdir()
         (tmp_path / folder / "script.py").write_text(SCRIPT)
-        line = [*command(kind, size), "script.py"]
+        line = command(kind, size, "script.py")
         done = subprocess.run(line, cwd=tmp_path / folder, env=ENVIRONMENT, capture_output=True, text=True, timeout=100)
         assert done.returncode == 0, done.stderr[-3000:]
     said = {name: (tmp_path / name).read_text() for name in ("one/rank", "two/rank0", "two/rank1")}

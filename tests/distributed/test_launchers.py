@@ -34,7 +34,8 @@ def alone(tmp_path_factory):
 def test_every_launcher_gives_the_results_of_one_process(alone, tmp_path, kind, size):
     """Each algorithm and problem has the same digest, metrics and ledger for every distribution of the nodes."""
     write(tmp_path)
-    line = command(kind, size, Path(__file__).parents[1] / "studies.py", tmp_path)
+    # New interpreters differ in the hashes of their strings, as on a cluster.
+    line = command(kind, size, Path(__file__).parents[1] / "studies.py", tmp_path, fresh=kind == "torch")
     done = subprocess.run(line, capture_output=True, text=True, env={**os.environ, "OMP_NUM_THREADS": "1"}, timeout=300)
     assert done.returncode == 0, done.stderr[-3000:]
     for name in (*STUDIES, "file", "matrix"):

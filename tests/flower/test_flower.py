@@ -111,7 +111,7 @@ def test_results_do_not_depend_on_the_number_of_processes(tmp_path):
         for processes in (1, 3)
     )
     kind = "mpi" if MPIRUN and find_spec("mpi4py") else "torch"
-    job = launch(kind, 2, "flower", APPS / "cached", "--clients=5", "--folder=job", "--json", cwd=tmp_path)
+    job = launch(kind, 2, "flower", APPS / "cached", "--clients=5", "--folder=job", "--json", cwd=tmp_path, fresh=True)
     assert job.returncode == 0, job.stderr
     assert one.digest == three.digest == json.loads(job.stdout)["digest"]
     assert one.facts["totals"]["failures"] == 0

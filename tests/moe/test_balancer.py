@@ -2,12 +2,12 @@
 
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
+from launching import command
 
 import fedsim
 from fedsim.moe.model import scores_of
@@ -150,8 +150,7 @@ dist.destroy_process_group()
 def test_processes_share_their_loads(tmp_path):
     """Under torchrun every process's bias follows the loads of all, so that experts are the same everywhere."""
     (tmp_path / "rank.py").write_text(RANK)
-    launch = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
-    done = subprocess.run([*launch, str(tmp_path / "rank.py")], capture_output=True, text=True, timeout=200)
+    done = subprocess.run(command("torch", 2, tmp_path / "rank.py"), capture_output=True, text=True, timeout=200)
     assert done.returncode == 0, done.stderr[-2000:]
 
 

@@ -4,6 +4,11 @@ import pytest
 from search import methods, recipes
 
 
+@pytest.fixture
+def _forked_workers():
+    """Here, a worker is a new interpreter, as it is for users."""
+
+
 @pytest.mark.parametrize("number", [8, 9, *(pytest.param(k, marks=pytest.mark.slow) for k in range(10, 14))])
 def test_generated_methods_equal_a_plain_loop(number):
     """Traits that begin in any round do what the code says, step by step, in a run and in a sweep, with any blocks."""

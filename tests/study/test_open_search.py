@@ -2,7 +2,6 @@
 
 import json
 import subprocess
-import sys
 import time
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
@@ -12,6 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 from cases import without_trials
+from forked import interpreter
 
 import fedsim
 from fedsim import Around, Mix, Rows, StepSize, SyncAlgorithm
@@ -256,7 +256,7 @@ def test_workers_and_executors_give_the_same_search(tuned, tmp_path, monkeypatch
 def test_a_kill_does_not_change_the_search(tuned, tmp_path):
     """The command is killed in its third generation, and `resume` finishes the study."""
     (tmp_path / "run.yaml").write_text(json.dumps(GRAPH))
-    command = [sys.executable, "-m", "fedsim", "run", tmp_path / "run.yaml", "--folder", tmp_path / "out"]
+    command = [interpreter(), "-m", "fedsim", "run", tmp_path / "run.yaml", "--folder", tmp_path / "out"]
     with subprocess.Popen(command, stderr=subprocess.DEVNULL) as process:
         while len([*tmp_path.glob("out/tuning/*/run.json")]) < 5 and process.poll() is None:
             time.sleep(0.005)

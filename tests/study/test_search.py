@@ -188,7 +188,7 @@ fedsim.sweep(json.loads(sys.argv[1]), folder=sys.argv[2])
 def test_three_kills_do_not_change_the_search(searched, tmp_path):
     """The process is killed in the first step, after the first halving, and in the second generation."""
     for started in (3, 8, 12):
-        with subprocess.Popen([*interpreter(), "-c", IN_ONE_PROCESS, json.dumps(SEARCH), tmp_path]) as process:
+        with subprocess.Popen([interpreter(), "-c", IN_ONE_PROCESS, json.dumps(SEARCH), tmp_path]) as process:
             while len(list(tmp_path.glob("tuning/*/metrics.*"))) < started:
                 assert process.poll() is None
                 time.sleep(0.002)

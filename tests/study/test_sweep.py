@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import yaml
 from filelock import FileLock
+from forked import interpreter
 from typer.testing import CliRunner
 
 import fedsim
@@ -128,7 +129,7 @@ def test_a_killed_sweep_goes_on_and_ends_equal_to_an_unbroken_one(tmp_path, monk
     file = tmp_path / "s.yaml"
     file.write_text(yaml.safe_dump(scenario))
     whole = fedsim.sweep(file, folder=tmp_path / "whole")
-    command = [sys.executable, "-m", "fedsim", "sweep", str(file), "--folder", str(tmp_path / "broken"), "--no-plot"]
+    command = [interpreter(), "-m", "fedsim", "sweep", str(file), "--folder", str(tmp_path / "broken"), "--no-plot"]
     job = subprocess.Popen(command, stdout=subprocess.DEVNULL)
 
     def ended():
@@ -183,7 +184,7 @@ def test_a_worker_ends_with_its_parent(tmp_path, monkeypatch):
     monkeypatch.setenv("FEDSIM_CORES", "2")
     file = tmp_path / "s.yaml"
     file.write_text(yaml.safe_dump(BASE | {"schedule": {"horizon": 10**8}, "sweep": {"algorithm.eta": [0.1, 0.2]}}))
-    command = [sys.executable, "-m", "fedsim", "sweep", str(file), "--folder", str(tmp_path / "out"), "--no-plot"]
+    command = [interpreter(), "-m", "fedsim", "sweep", str(file), "--folder", str(tmp_path / "out"), "--no-plot"]
     job = subprocess.Popen(command, stdout=subprocess.DEVNULL)
     until = time.monotonic() + 120
     while time.monotonic() < until and len([*tmp_path.glob("out/*/metrics.arrows")]) < 2:
@@ -463,7 +464,7 @@ def test_two_commands_share_one_study(tmp_path):
     with pytest.raises(KeyboardInterrupt):
         fedsim.run(study, folder=tmp_path / "study", progress=stop)
     for arguments in (["sweep", "s.yaml", "--folder", "cells", "--no-plot"], ["resume", "study"]):
-        command = [sys.executable, "-m", "fedsim", *arguments]
+        command = [interpreter(), "-m", "fedsim", *arguments]
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
         jobs = [subprocess.Popen(command, cwd=tmp_path, **pipes) for _ in range(2)]
         printed = [job.communicate() for job in jobs]
@@ -485,7 +486,7 @@ def test_a_signal_leaves_a_sweep_that_goes_on(tmp_path, number):
     (tmp_path / "s.yaml").write_text(yaml.safe_dump(scenario))
     # A shell has its jobs in the background ignore Ctrl-C: this one hears it wherever the tests are run.
     heard = "import signal as s; s.signal(s.SIGINT, s.default_int_handler); from fedsim.__main__ import main; main()"
-    command = [sys.executable, "-c", heard, "sweep", "s.yaml", "--folder", str(tmp_path / "out"), "--json"]
+    command = [interpreter(), "-c", heard, "sweep", "s.yaml", "--folder", str(tmp_path / "out"), "--json"]
     with (tmp_path / "said").open("w") as said:
         job = subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=said)
     until = time.monotonic() + 120

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pandas as pd
 import pytest
+from forked import interpreter
 from launching import needs_mpi
 from private_cases import scenario as private_run
 from typer.testing import CliRunner
@@ -98,8 +99,9 @@ def test_a_job_that_fails_is_a_difference_with_its_own_words(scenario):
 
 
 @pytest.mark.slow
-def test_a_job_that_fails_says_why(scenario):
+def test_a_job_that_fails_says_why(scenario, monkeypatch):
     """An error in a job is reported with the line of the scenario, and not only with the number of errors."""
+    monkeypatch.setattr(sys, "executable", interpreter())
     sampled = {"kind": "dp_fedavg", "eta": 0.2, "clip_model": 0.5, "client_rate": 0.5}
     private = {"epsilon": 4.0, "delta": 1e-5, "unit": "user", "trust": "secagg"}
     scenario.write_text(json.dumps({**private_run(sampled, privacy=private), "seeds": 2}))

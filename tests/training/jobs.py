@@ -43,7 +43,7 @@ def ended(function, size, folder, *arguments, launcher=True):
         variables = common | {"RANK": rank, "LOCAL_RANK": rank, "TORCHELASTIC_RUN_ID": "test"} if launcher else {}
         environment = os.environ | {name: str(value) for name, value in variables.items()}
         with (folder / f"output{rank}.txt").open("w") as output:
-            command = [*interpreter(), "-c", program, str(rank)]
+            command = [interpreter(), "-c", program, str(rank)]
             processes.append(subprocess.Popen(command, cwd=folder, env=environment, stdout=output, stderr=output))
     try:
         codes = [process.wait(timeout=600) for process in processes]
