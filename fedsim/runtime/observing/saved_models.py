@@ -41,10 +41,6 @@ class ModelSaver:
     """
 
     def __init__(self, prepared: Prepared, observer: Observer, folder: Path, n_observed: int) -> None:
-        """Prepare to save the best model by the metric `keep.best`, if the scenario names one.
-
-        A resumed run has `n_observed` earlier observations.
-        """
         self._prepared = prepared
         self._observer = observer
         self._folder = folder
@@ -77,7 +73,7 @@ class ModelSaver:
         value = observation.row.get(str(self._metric))
         if value is None:
             return
-        score = self._sign * value  # The sign makes higher scores better.
+        score = self._sign * value
         has_earlier_model = not math.isnan(self._best_score)
         if has_earlier_model and score <= self._best_score:
             return
@@ -95,7 +91,7 @@ class ModelSaver:
         if not p.kind.has_models:
             return
         self._write_final_models(runner.models())
-        self._save_client_scores(runner)
+        self._write_client_scores(runner)
         if p.layout.rank == 0 and p.problem.box is not None:
             write_points(self._folder, p.problem.in_user_units)
 
@@ -104,24 +100,21 @@ class ModelSaver:
         p = self._prepared
         common = self._observer.server_or_mean_model(models)[0].numpy()
         are_equal = self._all_equal_server_model(models)
-        self._save_common_model(common, is_used_by_all_nodes=are_equal)
+        tensor_layout, shared_tensors = p.problem.tensors()
+        # Every rank caches the module: under a launcher, each runs the user's script, which may use it at its end.
+        cache_module(self._folder, p.problem.module, p.problem.node_states)
+        if p.layout.rank == 0:
+            parameters = self._without_private_variables(common)
+            n_nodes_using_common = p.layout.n if are_equal else 0
+            write_mean(self._folder, parameters, tensor_layout, shared_tensors, n_nodes_using_common)
+        del shared_tensors  # They may be large, and so may the gathered rows.
+
         are_too_large = p.layout.n * common.nbytes > MOST_NODE_MODEL_BYTES
         if not self._wants_node_models() or are_equal or are_too_large:
             return
         rows = gather_rows(as_tensor(models).numpy(), p.layout)
         if rows is not None:  # Only rank 0 gets them.
             write_rows(self._folder / NODES_FILE, rows, p.topology.position)
-
-    def _save_common_model(self, common: NDArray[Any], is_used_by_all_nodes: bool) -> None:
-        """Write the server's or the mean model on rank 0, and cache the trained module in this process."""
-        p = self._prepared
-        tensor_layout, shared_tensors = p.problem.tensors()
-        # Every rank caches the module: under a launcher, each runs the user's script, which may use it at its end.
-        cache_module(self._folder, p.problem.module, p.problem.node_states)
-        if p.layout.rank == 0:
-            parameters = self._without_private_variables(common)
-            n_nodes_using_common = p.layout.n if is_used_by_all_nodes else 0
-            write_mean(self._folder, parameters, tensor_layout, shared_tensors, n_nodes_using_common)
 
     def _wants_node_models(self) -> bool:
         """Return whether the model of each node is worth saving.
@@ -150,62 +143,44 @@ class ModelSaver:
         else:
             reference = model_by_name("server")[0].cpu()
         is_equal = all(_all_rows_equal(block, reference) for block in in_blocks(models).blocks)
-        return self._ranks_have_same_model(reference, is_equal_on_this_rank=is_equal)
 
-    def _ranks_have_same_model(self, reference: torch.Tensor, is_equal_on_this_rank: bool) -> bool:
-        """Return whether the nodes of every rank equal that rank's `reference`, and all references are the same."""
-        # The ranks compare hashes of their models, which are much shorter than the models.
-        if is_equal_on_this_rank:
+        # The ranks compare hashes of their references, which are much shorter than the models.
+        if is_equal:
             digest = hashlib.sha256(reference.contiguous().numpy().data).digest()
         else:
             digest = b"-"  # equals no hash, so the other ranks answer no as well
-        digests = self._prepared.layout.transport.all_gather(np.frombuffer(digest, np.uint8).copy())
-        return is_equal_on_this_rank and all(other.tobytes() == digest for other in digests)
+        digests = p.layout.transport.all_gather(np.frombuffer(digest, np.uint8).copy())
+        return is_equal and all(other.tobytes() == digest for other in digests)
+
+    def _write_client_scores(self, runner: Runner) -> None:
+        """Write each client's numbers of records, and the final metrics of its model on its own held-out records."""
+        p = self._prepared
+        # A privacy guarantee does not cover such scores, so a private run only saves them if it already records one.
+        records_client_scores = any(name.startswith("own_test") for name in self._observer.names)
+        if p.setting.privacy is not None and not records_client_scores:
+            return
+        # Without metrics on own test records, there may still be some such as `own_validation_loss`.
+        if not self._observer.client_metrics and not p.problem.has_records("validation", own=True):
+            return
+        values = self._observer.of_clients(runner.models())
+        if not values:
+            return
+
+        columns = np.stack([column.double().numpy() for column in values.values()], axis=1)
+        rows = gather_rows(columns, p.layout)
+        if rows is None:  # Only rank 0 gets them.
+            return
+        by_node_number = rows[p.topology.position]  # `[n, metrics]`
+        scores = dict(zip(values, by_node_number.T, strict=True))
+
+        data = getattr(p.problem, "data", None)
+        own_tests = getattr(data, "own_tests", None)
+        n_tests = RecordLists.of(own_tests).sizes if own_tests else np.zeros(p.layout.n, dtype=int)
+        write_clients(self._folder, {"records": p.problem.records, "tests": n_tests, **scores}, data)
 
     def _without_private_variables(self, mean: NDArray[Any]) -> NDArray[Any]:
         """Return the mean model without the private variables of the nodes, whose mean has no meaning."""
         return mean[: len(mean) - private_dim(self._prepared.problem)]
-
-    def _save_client_scores(self, runner: Runner) -> None:
-        """Write the final metrics of each client's model on its own held-out records."""
-        if not self._should_save_client_scores():
-            return
-        p = self._prepared
-        values = self._observer.of_clients(runner.models())
-        if not values:
-            return
-        columns = np.stack([column.double().numpy() for column in values.values()], axis=1)
-        rows = gather_rows(columns, p.layout)
-        if rows is not None:  # Only rank 0 gets the rows.
-            by_node_number = rows[p.topology.position]  # `[n, metrics]`
-            self._write_clients(dict(zip(values, by_node_number.T, strict=True)))
-
-    def _should_save_client_scores(self) -> bool:
-        """Return whether to save the final scores of each client on its own held-out records.
-
-        The clients must have test or validation records of their own. A privacy guarantee does not cover such scores,
-        so a private run only saves them if the scenario already records an `own_test` metric.
-        """
-        p = self._prepared
-        are_client_scores_recorded = any(name.startswith("own_test") for name in self._observer.names)
-        if p.setting.privacy is not None and not are_client_scores_recorded:
-            return False
-        has_metrics_on_own_test_records = bool(self._observer.client_metrics)
-        if has_metrics_on_own_test_records:
-            return True
-        # There may still be scores on validation records to save, such as `own_validation_loss`.
-        return bool(p.problem.has_records("validation", own=True))
-
-    def _write_clients(self, by_client: dict[str, NDArray[Any]]) -> None:
-        """Write these metrics of the clients, after their numbers of training and test records."""
-        p = self._prepared
-        data = getattr(p.problem, "data", None)
-        own_tests = getattr(data, "own_tests", None)
-        if own_tests:
-            tests = RecordLists.of(own_tests).sizes
-        else:
-            tests = np.zeros(p.layout.n, dtype=int)
-        write_clients(self._folder, {"records": p.problem.records, "tests": tests, **by_client}, data)
 
 
 def _all_rows_equal(block: torch.Tensor, reference: torch.Tensor) -> bool:
