@@ -21,6 +21,7 @@ from fedsim.errors import Diverged, InputError
 from fedsim.parallel.transport import as_bytes
 
 if TYPE_CHECKING:
+    from fedsim.api.algorithm import Algorithm
     from fedsim.api.problem import Problem
     from fedsim.runtime.observing.observation import Observation
     from fedsim.runtime.prepared import Prepared
@@ -49,7 +50,7 @@ def refuse_diverged_row(row: Mapping[str, Any], problem: Problem) -> None:
 
 
 class DivergenceTracker:
-    """Follows the first error metric of a run. All ranks call it with the same rows.
+    """Watches the first recorded metric for which lower is better. All ranks call it with the same rows.
 
     Args:
         p: the objects of the run.
@@ -57,7 +58,6 @@ class DivergenceTracker:
     """
 
     def __init__(self, p: Prepared, names: Sequence[str]) -> None:
-        """Choose the metric to watch for divergence: the first of the recorded `names` for which lower is better."""
         self._prepared = p
         minimised = [name for name in names if not p.scenario.higher_is_better(name)]
         # The consensus error starts at 0 if the nodes start together, and so it also grows in healthy runs.
@@ -67,7 +67,7 @@ class DivergenceTracker:
         self._lowest_value = math.inf
         self._clock_of_lowest = 0.0  # A clock is a round, or a simulated time.
         self._last_clock = 0.0
-        self._growth_sentence = ""
+        self._growth_sentence = ""  # empty unless the metric has clearly grown
 
     def update(self, observation: Observation) -> None:
         """Keep the lowest value of the watched metric, and a sentence on the models when it first grew clearly."""
@@ -84,6 +84,29 @@ class DivergenceTracker:
             self._clock_of_lowest = self._last_clock
         elif not self._growth_sentence and self._has_clearly_grown(value):
             self._growth_sentence = self._describe_growth(observation.models, value)
+
+    def explanation(self) -> str:
+        """Return sentences for the message of `Diverged`: when the metric began to grow, where, and what to try."""
+        p = self._prepared
+        unit = p.kind.time_column  # "round" or "time"
+        sentences = []
+        if self._growth_sentence or self._clock_of_lowest < self._last_clock:
+            sentences.append(
+                f"The growth began after {unit} {self._clock_of_lowest:g},"
+                f" when {self._metric} was {self._lowest_value:.3g}."
+            )
+        elif math.isfinite(self._lowest_value):  # It is infinite before the first observation.
+            sentences.append(f"Up to {unit} {self._last_clock:g}, {self._metric} did not grow (see record.every).")
+        if self._growth_sentence:
+            sentences.append(self._growth_sentence)
+
+        advice = _step_size_advice(p)
+        if not comes_with_fedsim(p.algorithm):
+            advice += (
+                f". Or {p.algorithm.called} has an error, such as a wrong sign. To see its state after every round,"
+                " write `for step in fedsim.steps(...)` with the arguments of this run"
+            )
+        return " ".join([*sentences, advice])
 
     def _has_clearly_grown(self, value: float) -> bool:
         """Return whether a value is NaN, or exceeds both the first value and `GROWTH_FACTOR` times the lowest one."""
@@ -108,56 +131,25 @@ class DivergenceTracker:
         place = _describe_place(p, node, index)
         return f"{opening}, and the largest parameter was {place}." if place else f"{opening}."
 
-    def explanation(self) -> str:
-        """Return sentences for the message of `Diverged`: when the metric began to grow, where, and what to try."""
-        history = self._history_sentence()
-        advice = _step_size_advice(self._prepared) + _hint_for_authors(self._prepared)
-        return " ".join(sentence for sentence in (history, self._growth_sentence, advice) if sentence)
-
-    def _history_sentence(self) -> str:
-        """Say when the watched metric began to grow, or that it did not. Without observations, the text is empty."""
-        unit = self._prepared.kind.time_column  # "round" or "time"
-        has_clearly_grown = bool(self._growth_sentence)  # `update` only stores this sentence after a clear growth.
-        is_past_lowest_value = self._clock_of_lowest < self._last_clock
-        if has_clearly_grown or is_past_lowest_value:
-            return (
-                f"The growth began after {unit} {self._clock_of_lowest:g},"
-                f" when {self._metric} was {self._lowest_value:.3g}."
-            )
-        has_observations = math.isfinite(self._lowest_value)  # It starts at infinity.
-        if has_observations:
-            return f"Up to {unit} {self._last_clock:g}, {self._metric} did not grow (see record.every)."
-        return ""
-
 
 def _largest_parameter(p: Prepared, x: Models) -> tuple[int, int]:
     """Return the node and the index of the parameter of largest magnitude on any rank. The lowest node wins a tie."""
-    magnitude, node, index = _largest_parameter_of_rank(p, x)
+    dim = p.problem.dim  # A row has `dim` parameters, followed by buffers.
+    nodes = p.layout.nodes
+
+    # The largest parameter of this rank. NaN counts as infinite.
+    magnitudes = in_blocks(x).of_each_row(lambda rows: rows[:, :dim].abs().amax(dim=1).double().numpy(force=True))
+    magnitudes[np.isnan(magnitudes)] = math.inf
+    tied_rows = np.flatnonzero(magnitudes == magnitudes.max())
+    row = int(tied_rows[nodes[tied_rows].argmin()])
+    own_index = int(x[row][:dim].abs().argmax())
+
     # Each rank sends (magnitude, -node, index) as three floats. The largest such tuple has the largest magnitude,
     # and among equal ones the lowest node.
-    own_candidate = np.array([magnitude, -node, index], float)
+    own_candidate = np.array([magnitudes[row], -int(nodes[row]), own_index], float)
     candidates = p.layout.transport.all_gather(as_bytes(own_candidate))
     _, negated_node, index = max(tuple(candidate.view(np.float64)) for candidate in candidates)
     return int(-negated_node), int(index)
-
-
-def _largest_parameter_of_rank(p: Prepared, x: Models) -> tuple[float, int, int]:
-    """Return the magnitude, the node and the index of the largest parameter on this rank. NaN counts as infinite."""
-    dim = p.problem.dim
-    nodes = p.layout.nodes
-
-    def largest_magnitudes(rows: Any) -> Any:
-        # A row has `dim` parameters, followed by buffers.
-        return rows[:, :dim].abs().amax(dim=1).double().numpy(force=True)
-
-    magnitudes = in_blocks(x).of_each_row(largest_magnitudes)  # `[nodes of this rank]`
-    magnitudes[np.isnan(magnitudes)] = math.inf
-    tied_rows = np.flatnonzero(magnitudes == magnitudes.max())
-    tied_nodes = nodes[tied_rows]
-    row = int(tied_rows[tied_nodes.argmin()])  # The lowest node wins a tie.
-    parameters = x[row][:dim]
-    index = int(parameters.abs().argmax())
-    return float(magnitudes[row]), int(nodes[row]), index
 
 
 def _describe_place(p: Prepared, node: int, index: int) -> str:
@@ -169,16 +161,6 @@ def _describe_place(p: Prepared, node: int, index: int) -> str:
     if not p.topology.is_server:
         words.append(f"on node {p.topology.label(node)}")
     return " ".join(words)
-
-
-def _hint_for_authors(p: Prepared) -> str:
-    """Return a hint that a custom method may have a bug, or else an empty text. It continues the step size advice."""
-    if comes_with_fedsim(p.algorithm):
-        return ""
-    return (
-        f". Or {p.algorithm.called} has an error, such as a wrong sign. To see its state after every round, write"
-        " `for step in fedsim.steps(...)` with the arguments of this run"
-    )
 
 
 def _step_size_advice(p: Prepared) -> str:
@@ -199,12 +181,16 @@ def _step_size_advice(p: Prepared) -> str:
     return f"The step size is probably too large{other_cause}. Try a tenth of it"
 
 
-def _smaller_automatic_step(p: Prepared, as_given: Any, key: str) -> float | None:
+def _smaller_automatic_step(p: Prepared, as_given: Algorithm, key: str) -> float | None:
     """Return the step size that `key: auto` would give, if the user has replaced this default with a larger one.
 
     `as_given` is the algorithm with the user's settings. `p.algorithm` is the same one with all values resolved.
     """
-    if not _has_replaced_auto(as_given, key):
+    if not is_dataclass(as_given):
+        return None
+    defaults = {field.name: field.default for field in fields(as_given)}
+    has_replaced_auto = defaults.get(key) == "auto" and vars(as_given)[key] != "auto"
+    if not has_replaced_auto:
         return None
     horizon = math.ceil(p.scenario.schedule["horizon"])
     with suppress(InputError):  # Theory may need a constant that is unknown for this problem.
@@ -214,11 +200,3 @@ def _smaller_automatic_step(p: Prepared, as_given: Any, key: str) -> float | Non
         if isinstance(automatic_step, float) and automatic_step < vars(p.algorithm)[key]:
             return automatic_step
     return None
-
-
-def _has_replaced_auto(algorithm: Any, key: str) -> bool:
-    """Return whether the option `key` of an algorithm has the default "auto", but the user has set another value."""
-    if not is_dataclass(algorithm):
-        return False
-    defaults = {field.name: field.default for field in fields(algorithm)}
-    return defaults.get(key) == "auto" and vars(algorithm)[key] != "auto"
