@@ -48,23 +48,54 @@ def costs_by_rank(p: Prepared, ranks: int) -> dict[str, Any]:
     is_cut = edge_ranks[:, 0] != edge_ranks[:, 1]
     models_sent, n_receivers = _models_sent_and_receivers(edge_nodes[is_cut], edge_ranks[is_cut], ranks)
     nodes_per_rank = np.diff(layout.ranges)
-    in_rounds = p.rates is None  # Only asynchronous gossip has rates.
-    if in_rounds:
-        traffic, work = models_sent, nodes_per_rank
+
+    if p.rates is None:  # Only asynchronous gossip has rates.
+        period = "mixing"
+        traffic = models_sent
+        share = _largest_share(traffic, work=nodes_per_rank)
+        model_bytes = int(nodes_per_rank.max()) * p.problem.dim * _FLOAT64_BYTES
+        verdict = _verdict_for_rounds(share, model_bytes)
     else:
-        traffic, work = _cut_exchanges_and_all_events(p, edge_ranks, is_cut, nodes_per_rank)
-    nonzero_work = np.maximum(work, 1e-300)  # avoids a division by 0
-    largest_traffic_per_work = float(np.max(traffic / nonzero_work))
-    model_bytes = int(nodes_per_rank.max()) * p.problem.dim * _FLOAT64_BYTES
+        period = "unit of time"
+        edge_rates = p.rates.rates
+        at_first_end = np.bincount(edge_ranks[is_cut, 0], weights=edge_rates[is_cut], minlength=ranks)
+        at_second_end = np.bincount(edge_ranks[is_cut, 1], weights=edge_rates[is_cut], minlength=ranks)
+        traffic = at_first_end + at_second_end
+        within_rank = np.bincount(edge_ranks[~is_cut, 0], weights=edge_rates[~is_cut], minlength=ranks)
+        # Each node counts as one gradient event per unit of time.
+        share = _largest_share(traffic, work=nodes_per_rank + within_rank + traffic)
+        verdict = _verdict_for_events(share)
+
     return {
         "ranks": ranks,
         "rows": nodes_per_rank.tolist(),
         "neighbours": n_receivers.tolist(),
         "sent": traffic.tolist(),
-        "per": "mixing" if in_rounds else "unit of time",
-        "share": largest_traffic_per_work,
-        "verdict": _verdict(largest_traffic_per_work, model_bytes, in_rounds),
+        "per": period,
+        "share": share,
+        "verdict": verdict,
     }
+
+
+def rank_cost_lines(facts: dict[str, Any]) -> list[str]:
+    """Return a table of the nodes, neighbours and traffic of each process, from the result of `costs_by_rank`."""
+    nodes = facts["rows"]  # A process stores one row for each of its nodes.
+    neighbours = facts["neighbours"]
+    sent = facts["sent"]
+    if facts["ranks"] > _MOST_LISTED_RANKS:
+        entries = [("least", min(nodes), min(neighbours), min(sent)), ("most", max(nodes), max(neighbours), max(sent))]
+    else:
+        entries = [(str(rank), nodes[rank], neighbours[rank], sent[rank]) for rank in range(facts["ranks"])]
+
+    is_synchronous = facts["per"] == "mixing"
+    traffic_title = "models sent" if is_synchronous else "exchanges with others"
+    period = "round" if is_synchronous else facts["per"]
+    lines = [f"  {'process':<8}{'nodes':>8}{'neighbours':>12}  {traffic_title} per {period}"]
+    for label, n_nodes, n_neighbours, traffic in entries:
+        traffic_text = f"{traffic:.6g}".rjust(len(traffic_title))
+        lines.append(f"  {label:<8}{n_nodes:>8}{n_neighbours:>12}  {traffic_text}")
+    lines.append(f"  {facts['ranks']} processes: {facts['verdict']}")
+    return lines
 
 
 def _models_sent_and_receivers(ends: np.ndarray, owners: np.ndarray, n_ranks: int) -> tuple[np.ndarray, np.ndarray]:
@@ -72,50 +103,24 @@ def _models_sent_and_receivers(ends: np.ndarray, owners: np.ndarray, n_ranks: in
 
     `ends [m, 2]` are the nodes of the edges between ranks, and `owners [m, 2]` their ranks.
     """
-    routes = _routes_between_ranks(ends, owners)  # (sender, receiver) of each sent model
-    distinct_routes = np.unique(routes, axis=0)
-    models_sent = np.bincount(routes[:, 0], minlength=n_ranks)
-    n_receivers = np.bincount(distinct_routes[:, 0], minlength=n_ranks)
-    return models_sent, n_receivers
-
-
-def _routes_between_ranks(ends: np.ndarray, owners: np.ndarray) -> np.ndarray:
-    """Return the sending and the receiving rank `[k, 2]` of each model that is sent in a mixing step.
-
-    `ends [m, 2]` are the nodes of the edges between ranks, and `owners [m, 2]` their ranks.
-    """
     if len(ends) == 0:
-        return np.empty((0, 2), np.int64)
+        return np.zeros(n_ranks, np.int64), np.zeros(n_ranks, np.int64)
     # Both ends of an edge send their model. Each row of these arrays is (node, sending rank, receiving rank).
     first_rank, second_rank = owners.T
     from_first = np.column_stack([ends[:, 0], first_rank, second_rank])
     from_second = np.column_stack([ends[:, 1], second_rank, first_rank])
     # A model is sent to a rank only once, even if its node has several neighbours there.
-    distinct = np.unique(np.concatenate([from_first, from_second]), axis=0)
-    return distinct[:, 1:]  # without the node
+    messages = np.unique(np.concatenate([from_first, from_second]), axis=0)
+    routes = np.unique(messages[:, 1:], axis=0)  # (sending rank, receiving rank)
+    models_sent = np.bincount(messages[:, 1], minlength=n_ranks)
+    n_receivers = np.bincount(routes[:, 0], minlength=n_ranks)
+    return models_sent, n_receivers
 
 
-def _cut_exchanges_and_all_events(
-    p: Prepared, edge_ranks: np.ndarray, is_cut: np.ndarray, nodes_per_rank: np.ndarray
-) -> tuple[np.ndarray, np.ndarray]:
-    """Return each rank's exchanges with other ranks, and all its events, per unit of time.
-
-    `edge_ranks [m, 2]` has the ranks of both ends of each edge, and `is_cut [m]` marks the edges on which they differ.
-    """
-    assert p.rates is not None
-    edge_rates = p.rates.rates
-    n_ranks = len(nodes_per_rank)
-    at_first_end = np.bincount(edge_ranks[is_cut, 0], weights=edge_rates[is_cut], minlength=n_ranks)
-    at_second_end = np.bincount(edge_ranks[is_cut, 1], weights=edge_rates[is_cut], minlength=n_ranks)
-    with_other_ranks = at_first_end + at_second_end
-    within_rank = np.bincount(edge_ranks[~is_cut, 0], weights=edge_rates[~is_cut], minlength=n_ranks)
-    gradients = nodes_per_rank  # Each node counts as one gradient event per unit of time.
-    return with_other_ranks, gradients + within_rank + with_other_ranks
-
-
-def _verdict(share: float, model_bytes: int, in_rounds: bool) -> str:
-    """Return a sentence on whether several processes are faster, if this share of their work involves others."""
-    return _verdict_for_rounds(share, model_bytes) if in_rounds else _verdict_for_events(share)
+def _largest_share(traffic: np.ndarray, work: np.ndarray) -> float:
+    """Return the largest ratio of traffic to work of any rank."""
+    nonzero_work = np.maximum(work, 1e-300)
+    return float(np.max(traffic / nonzero_work))
 
 
 def _verdict_for_rounds(share: float, model_bytes: int) -> str:
@@ -148,29 +153,3 @@ def _verdict_for_events(share: float) -> str:
             f"faster only for large models or slow gradients: {100 * share:.2g} % of a process's events involve others"
         )
     return f"probably not faster: {100 * share:.0f} % of a process's events involve another process"
-
-
-def rank_cost_lines(facts: dict[str, Any]) -> list[str]:
-    """Return a table of the nodes, neighbours and traffic of each process, from the result of `costs_by_rank`."""
-    is_synchronous = facts["per"] == "mixing"
-    traffic_title = "models sent" if is_synchronous else "exchanges with others"
-    period = "round" if is_synchronous else facts["per"]
-    head = f"  {'process':<8}{'nodes':>8}{'neighbours':>12}  {traffic_title} per {period}"
-    table = []
-    for label, nodes, neighbours, sent in _table_entries(facts):
-        traffic = f"{sent:.6g}".rjust(len(traffic_title))
-        table.append(f"  {label:<8}{nodes:>8}{neighbours:>12}  {traffic}")
-    return [head, *table, f"  {facts['ranks']} processes: {facts['verdict']}"]
-
-
-def _table_entries(facts: dict[str, Any]) -> list[tuple[str, int, int, float]]:
-    """Return `(label, nodes, neighbours, traffic)` for each process. If there are many, return only the extremes."""
-    nodes = facts["rows"]  # A process stores one row for each of its nodes.
-    neighbours = facts["neighbours"]
-    sent = facts["sent"]
-    if facts["ranks"] > _MOST_LISTED_RANKS:
-        return [
-            ("least", min(nodes), min(neighbours), min(sent)),
-            ("most", max(nodes), max(neighbours), max(sent)),
-        ]
-    return [(str(rank), nodes[rank], neighbours[rank], sent[rank]) for rank in range(facts["ranks"])]
