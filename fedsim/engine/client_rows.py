@@ -83,19 +83,18 @@ class Kept(NamedTuple):
 class ClientRows:
     """One field of the state after a certain round: a row for each of this rank's nodes.
 
-    Attributes:
-        latest: the rows that the last round returned, by block, until they are stored.
+    It consists of a store and of that round's changes, which may not be in the store yet.
+
+    Args:
+        store: the rows of all clients, as of this round or the one before.
+        version: the version that the store has once it contains this round's changes. They are pending while this is
+            one ahead of `store.version`.
+        rows: numbers of the rows that this round changed.
+        latest: the new values of those rows, in the same order, with one tensor for each block of clients. The
+            attribute of this name is emptied when they are stored.
     """
 
     def __init__(self, store: Store, version: int, rows: Ints, latest: Sequence[torch.Tensor]) -> None:
-        """Represent the clients' rows after a round as a store plus that round's changes, which may not be in it yet.
-
-        Args:
-            store: the rows of all clients, as of this round or the one before.
-            version: the version that the store has once it contains this round's changes.
-            rows: numbers of the rows that this round changed.
-            latest: the new values of those rows, in the same order, with one tensor for each block of clients.
-        """
         self._store = store
         self._version = version
         self._latest_row_numbers = rows
@@ -109,28 +108,11 @@ class ClientRows:
         # A stride of 0 means that a tensor is a single row, broadcast by `expand`.
         all_share_first_row = all(part.stride(0) == 0 and torch.equal(part[:1], first_row) for part in parts)
         if n_clients == 1 or all_share_first_row:
-            return ClientRows._uniform(first_row, n_clients)
-        return ClientRows._not_yet_stored(parts, n_clients)
-
-    @staticmethod
-    def _uniform(row: torch.Tensor, n_clients: int) -> ClientRows:
-        """Return the same row for all clients. It is stored once, as the default for rows that were never written."""
-        return ClientRows._already_stored(Store(n_clients, _frugal_copy(row)))
-
-    @staticmethod
-    def _already_stored(store: Store) -> ClientRows:
-        """Return the rows that are in `store` now. No changes are waiting to be written to it."""
-        return ClientRows(store, version=store.version, rows=np.empty(0, np.int64), latest=[])
-
-    @staticmethod
-    def _not_yet_stored(parts: Sequence[torch.Tensor], n_clients: int) -> ClientRows:
-        """Wrap the rows of all clients, a tensor for each block. They are only copied into a store when needed."""
-        # A store needs an initial row, for its shape and type. Zeros will do, because `parts` replace all rows.
-        first_row = parts[0][:1]
-        zero_row = _frugal_copy(torch.zeros_like(first_row))
-        empty_store = Store(n_clients, zero_row)
-        # The result is one version ahead of the store, which means that `parts` have yet to be written.
-        return ClientRows(empty_store, version=empty_store.version + 1, rows=np.arange(n_clients), latest=parts)
+            # The row is stored once, as the default for rows that were never written.
+            return ClientRows._already_stored(Store(n_clients, _frugal_copy(first_row)))
+        # A store needs an initial row, for its shape and type. Zeros will do, because the pending `parts` replace all.
+        store = Store(n_clients, _frugal_copy(torch.zeros_like(first_row)))
+        return ClientRows(store, version=store.version + 1, rows=np.arange(n_clients), latest=parts)
 
     @staticmethod
     def restored(kept: Kept, nodes: int, device: torch.device) -> ClientRows:
@@ -139,6 +121,11 @@ class ClientRows:
         store = Store(nodes, torch.from_numpy(kept.others).to(device))
         store.write(kept.at, [torch.from_numpy(kept.rows)])
         return ClientRows._already_stored(store)
+
+    @staticmethod
+    def _already_stored(store: Store) -> ClientRows:
+        """Return the rows that are in `store` now. No changes are waiting to be written to it."""
+        return ClientRows(store, version=store.version, rows=np.empty(0, np.int64), latest=[])
 
     @property
     def device(self) -> torch.device:
@@ -157,7 +144,6 @@ class ClientRows:
         else:
             # The result shares the store of `self`, which must first receive the rows of the previous round.
             store = self._flush_and_get_store()
-        # The result is one version ahead of the store, which means that `latest` has yet to be written.
         return ClientRows(store, version=store.version + 1, rows=rows, latest=latest)
 
     def take(self, rows: Ints) -> torch.Tensor:
@@ -166,54 +152,36 @@ class ClientRows:
 
     def by_block(self, rows: Ints, blocks: Sequence[slice]) -> list[torch.Tensor]:
         """Return the values at the row numbers `rows[block]`, for each slice in `blocks`. Do not change them."""
-        if self._are_pending_rows(rows):
-            # These are exactly the last round's results, which have not been written to the store yet.
-            return self._latest_rows_by_block(rows, blocks)
+        if self._is_latest_pending and np.array_equal(rows, self._latest_row_numbers):
+            # These are exactly the last round's results, so they need not pass through the store.
+            latest_sizes = [len(part) for part in self.latest]
+            wanted_sizes = [len(rows[block]) for block in blocks]
+            if latest_sizes == wanted_sizes:
+                return list(self.latest)
+            joined = torch.cat(list(self.latest))
+            return [joined[block] for block in blocks]
+
         store = self._flush_and_get_store()
         # Each block gets a separate array, which is freed as soon as the block has finished. Views of one common array
         # would keep all of it in memory until the last block has finished.
         return [store.take(rows[block]) for block in blocks]
-
-    def _latest_rows_by_block(self, rows: Ints, blocks: Sequence[slice]) -> list[torch.Tensor]:
-        """Return the last round's results, whose row numbers are `rows`, divided into `blocks`."""
-        latest_sizes = [len(part) for part in self.latest]
-        wanted_sizes = [len(rows[block]) for block in blocks]
-        if latest_sizes == wanted_sizes:
-            return list(self.latest)
-        joined = torch.cat(list(self.latest))
-        return [joined[block] for block in blocks]
-
-    def _are_pending_rows(self, rows: Ints) -> bool:
-        """Return whether these are exactly the rows that the last round returned and that are not stored yet."""
-        return self._is_latest_pending and np.array_equal(rows, self._latest_row_numbers)
 
     def as_saved(self) -> Kept:
         """Return the rows for a checkpoint: the indices and values of all written rows, and the default of the others.
 
         The arrays are valid until the next round has ended.
         """
-        n_rows = self._store.nodes
-        latest_round_changed_all_rows = len(self._latest_row_numbers) >= n_rows
-        if self._is_latest_pending and latest_round_changed_all_rows:
-            # Every row in the store is outdated. Writing the new ones there first would only copy them.
-            return self._latest_rows_as_saved()
-        return self._flush_and_get_store().as_saved()
+        latest_has_all_rows = len(self._latest_row_numbers) >= self._store.nodes
+        if not (self._is_latest_pending and latest_has_all_rows):
+            return self._flush_and_get_store().as_saved()
 
-    def _latest_rows_as_saved(self) -> Kept:
-        """Return the rows for a checkpoint without writing them to the store. The last round must have changed all."""
-        values = self._latest_rows_in_order()
-        default_row = self._store.padded_initial_row(values)  # with zeros appended, to be as wide as `values`
-        return Kept(at=np.arange(len(values)), rows=values, others=default_row)
-
-    def _latest_rows_in_order(self) -> NDArray:
-        """Join the latest round's results into one array, sorted by row number.
-
-        `self.latest` has a tensor for each block of clients. All clients must have taken part in that round.
-        """
+        # Every row in the store is outdated. Writing the new ones there first would only copy them.
         joined = torch.cat(list(self.latest)) if len(self.latest) > 1 else self.latest[0]
         rows = joined.detach().cpu().numpy()
-        is_sorted = np.array_equal(self._latest_row_numbers, np.arange(len(rows)))
-        return rows if is_sorted else rows[np.argsort(self._latest_row_numbers)]
+        ascending = np.arange(len(rows))
+        if not np.array_equal(self._latest_row_numbers, ascending):
+            rows = rows[np.argsort(self._latest_row_numbers)]
+        return Kept(at=ascending, rows=rows, others=self._store.padded_initial_row(rows))
 
     def blocks(self) -> list[torch.Tensor]:
         """Return all rows in their order, without a copy. They are valid until the next round has ended."""
@@ -271,7 +239,6 @@ class Store:
     """
 
     def __init__(self, nodes: int, first: torch.Tensor) -> None:
-        """Create a store for a number of `nodes`, whose rows all start with the value `first [1, ...]`."""
         self.device = first.device
         self._initial_row = first.cpu().numpy()
         self.version = 0  # the number of rounds whose rows have been written
@@ -315,7 +282,10 @@ class Store:
         If the new rows are wider than the stored ones, all stored rows are first padded with zeros.
         """
         if parts:
-            self._adapt_to(parts[0])
+            row_shape = tuple(parts[0].shape[1:])
+            if row_shape != self._shape:
+                self._reshape(row_shape)
+            self._widen_type(parts[0][:0].detach().cpu().numpy().dtype)
         self._space.reserve(rows)
         begin = 0
         for part in parts:
@@ -324,14 +294,6 @@ class Store:
             self._space.array[destination] = part.detach().cpu().numpy()
             begin += len(part)
         self._is_written[rows] = True
-
-    def _adapt_to(self, part: torch.Tensor) -> None:
-        """Change the shape and the type of the stored rows, if they cannot hold rows like these."""
-        row_shape = tuple(part.shape[1:])
-        if row_shape != self._shape:
-            self._reshape(row_shape)
-        numpy_type = part[:0].detach().cpu().numpy().dtype
-        self._widen_type(numpy_type)
 
     def take(self, rows: Ints) -> torch.Tensor:
         """Return copies of the rows with these numbers. Rows that were never written equal the initial row.
@@ -363,20 +325,6 @@ class Store:
         rows = self._all_rows if len(written) == self.nodes else self._copy_of_rows(written)
         return Kept(at=written, rows=rows, others=self._initial_row)
 
-    def _copy_of_rows(self, rows: Ints) -> NDArray:
-        """Return a copy of the rows with these numbers. If the copy is too large for the memory, it maps a file."""
-        all_rows = self._all_rows
-        copied_rows = zeros((len(rows), *self._shape), all_rows.dtype)  # Unlike `np.zeros`, this may map a file.
-        # Copy row by row, because `all_rows[rows]` would create the whole copy in memory.
-        for place, row in enumerate(rows):
-            copied_rows[place] = all_rows[row]
-        return copied_rows
-
-    @property
-    def _all_rows(self) -> NDArray:
-        """A view of all rows, without the spare capacity at their ends."""
-        return self._space.array[(slice(None), *self._without_spare_capacity)]
-
     def blocks(self) -> list[torch.Tensor]:
         """Return all rows on the CPU, without a copy, as consecutive tensors.
 
@@ -390,6 +338,20 @@ class Store:
         for begin, end in pairwise([0, *range_starts.tolist(), self.nodes]):
             blocks.append(rows[begin:end] if self._is_written[begin] else repeated(initial_row, end - begin))
         return blocks
+
+    def _copy_of_rows(self, rows: Ints) -> NDArray:
+        """Return a copy of the rows with these numbers. If the copy is too large for the memory, it maps a file."""
+        all_rows = self._all_rows
+        copied_rows = zeros((len(rows), *self._shape), all_rows.dtype)  # Unlike `np.zeros`, this may map a file.
+        # Copy row by row, because `all_rows[rows]` would create the whole copy in memory.
+        for place, row in enumerate(rows):
+            copied_rows[place] = all_rows[row]
+        return copied_rows
+
+    @property
+    def _all_rows(self) -> NDArray:
+        """A view of all rows, without the spare capacity at their ends."""
+        return self._space.array[(slice(None), *self._without_spare_capacity)]
 
     @property
     def _without_spare_capacity(self) -> tuple[slice, ...]:
@@ -413,21 +375,17 @@ class Store:
 
     def _reshape(self, shape: tuple[int, ...]) -> None:
         """Give all rows a new shape, and allocate more space for them if necessary."""
-        capacity = self._space.array.shape[1:]  # the largest shape of a row that fits at present
+        old_array = self._space.array
+        capacity = old_array.shape[1:]  # the largest shape of a row that fits at present
         new_capacity = tuple(_grown_capacity(room, size) for size, room in zip(shape, capacity, strict=True))
         if new_capacity != capacity:
-            self._reallocate(new_capacity)
+            self._space = Space((len(old_array), *new_capacity), old_array.dtype)
+            written_rows = np.flatnonzero(self._is_written)
+            self._space.reserve(written_rows)
+            entries_in_use = (written_rows, *self._without_spare_capacity)
+            self._space.array[entries_in_use] = old_array[entries_in_use]
         self._initial_row = self._resized_initial_row(shape)
         self._shape = shape
-
-    def _reallocate(self, capacity: tuple[int, ...]) -> None:
-        """Move the written rows to a new space, in which a row can grow to the shape `capacity`."""
-        old_array = self._space.array
-        self._space = Space((len(old_array), *capacity), old_array.dtype)
-        written_rows = np.flatnonzero(self._is_written)
-        self._space.reserve(written_rows)
-        entries_in_use = (written_rows, *self._without_spare_capacity)
-        self._space.array[entries_in_use] = old_array[entries_in_use]
 
     def _resized_initial_row(self, shape: tuple[int, ...]) -> NDArray:
         """Return the initial row as `[1, *shape]`. Axes that grow are padded with zeros, and the others are cut."""
