@@ -46,6 +46,11 @@ def fingerprint(value: Any) -> str:
     return sha256.hexdigest()
 
 
+def is_installed(module: str | None) -> bool:
+    """Return whether a module is imported, and is neither the main script nor a file of the user."""
+    return module is not None and module != "__main__" and module in sys.modules and user_code.own_file(module) is None
+
+
 class _HashingPickler(pickle.Pickler):
     """Writes objects for a hash. The output cannot be loaded."""
 
@@ -69,76 +74,25 @@ class _HashingPickler(pickle.Pickler):
         return (list, (), content)
 
 
-def _function_content(function: FunctionType) -> Any:
-    """Return the values that identify a function in a hash. For a user's function: its code and the values it uses."""
-    closure = [cell.cell_contents for cell in function.__closure__ or ()]
-    if is_installed(function.__module__):
-        return _installed_function_content(function, closure)
-    global_values = function.__globals__
-    used_globals = {name: global_values[name] for name in _used_names(function.__code__) if name in global_values}
-    return function.__code__, function.__defaults__, function.__kwdefaults__, closure, used_globals
-
-
-def _installed_function_content(function: FunctionType, closure: list[Any]) -> tuple[Any, ...]:
-    """Return the values that identify a function of an installed package, given the values in its closure."""
-    name = function.__module__, function.__qualname__
-    if not _is_found_by_name(function):
-        # A factory may have made this function. The results of `make(0.1)` and `make(0.2)` have the same name, and
-        # only their values tell them apart.
-        return *name, function.__code__, closure, function.__defaults__, function.__kwdefaults__
-    # The name identifies the installed code. But that code may wrap a function of the user, so all functions in the
-    # closure are hashed, too.
-    wrapped_functions = [value for value in closure if isinstance(value, FunctionType)]
-    return *name, wrapped_functions
-
-
-def _is_found_by_name(function: FunctionType) -> bool:
-    """Return whether the module of a function has this very function under its qualified name."""
-    named: Any = sys.modules[function.__module__]
-    for part in function.__qualname__.split("."):
-        named = getattr(named, part, None)
-    return named is function
-
-
-def _values_to_hash(obj: Any) -> Any:
-    """Return the values to hash in place of an object, or None to hash its ordinary pickle.
-
-    A wrapper, such as a property, is represented by what it wraps. The values of cached properties are left out, since
-    they only appear with use.
-    """
+def _values_to_hash(obj: Any) -> tuple[Any, ...] | None:
+    """Return the values to hash in place of an object, or None to hash its ordinary pickle."""
     torch = sys.modules.get("torch")
     if torch and isinstance(obj, torch.Tensor):
         data = obj.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy()
         return str(obj.dtype), tuple(obj.shape), obj.requires_grad, data
+
+    # Modules, functions and classes, which a pickle would only name
     if isinstance(obj, ModuleType):
         file_hashes = _hashes_of_user_modules([obj.__name__]) or None
         return obj.__name__, file_hashes
     if isinstance(obj, CodeType):
         return _of_code(obj)
     if isinstance(obj, FunctionType):
-        return _function_content(obj)
+        return _of_function(obj)
     if isinstance(obj, type):
         return _of_class(obj)
-    return _of_wrapper(obj) or _without_caches(obj)
 
-
-def _of_code(code: CodeType) -> tuple[Any, ...]:
-    """Return the instructions, constants and names of some code, and the hashes of the user's modules it imports."""
-    parts = (code.co_code, code.co_consts, code.co_names)
-    imported = _hashes_of_user_modules(_imported_by(code))
-    return (*parts, imported) if imported else parts
-
-
-def _of_class(cls: type) -> tuple[Any, ...] | None:
-    """Return the name, the bases and the attributes of a user's class, or None for an installed one."""
-    if is_installed(cls.__module__):
-        return None
-    attributes = {name: value for name, value in vars(cls).items() if name not in DERIVED_ATTRIBUTES}
-    return cls.__qualname__, cls.__bases__, attributes
-
-
-def _of_wrapper(obj: Any) -> tuple[Any, ...] | None:
-    """Return the content of a property, static or class method, cached function or read-only mapping, or else None."""
+    # A wrapper is represented by what it wraps.
     if isinstance(obj, CACHED_FUNCTION) and not is_installed(obj.__module__):
         return (obj.__wrapped__,)
     if isinstance(obj, property):
@@ -149,15 +103,53 @@ def _of_wrapper(obj: Any) -> tuple[Any, ...] | None:
         return (obj.func,)
     if isinstance(obj, MappingProxyType):
         return (dict(obj),)
+
+    # The values of cached properties are left out, since they only appear with use.
+    if cached := _cached_names(type(obj)):
+        return type(obj), {name: value for name, value in vars(obj).items() if name not in cached}
     return None
 
 
-def _without_caches(obj: Any) -> tuple[Any, ...] | None:
-    """Return an object's class and its attributes without the cached ones, or None if its class caches nothing."""
-    cached = _cached_names(type(obj))
-    if not cached:
+def _of_code(code: CodeType) -> tuple[Any, ...]:
+    """Return the instructions, constants and names of some code, and the hashes of the user's modules it imports."""
+    parts = (code.co_code, code.co_consts, code.co_names)
+    imported = _hashes_of_user_modules(_imported_by(code))
+    return (*parts, imported) if imported else parts
+
+
+def _of_function(function: FunctionType) -> tuple[Any, ...]:
+    """Return the code of a user's function and the values that it uses, or what identifies an installed function."""
+    closure = [cell.cell_contents for cell in function.__closure__ or ()]
+    if not is_installed(function.__module__):
+        global_values = function.__globals__
+        used_globals = {name: global_values[name] for name in _used_names(function.__code__) if name in global_values}
+        return function.__code__, function.__defaults__, function.__kwdefaults__, closure, used_globals
+
+    full_name = function.__module__, function.__qualname__
+    if not _is_found_by_name(function):
+        # A factory may have made this function. The results of `make(0.1)` and `make(0.2)` have the same name, and
+        # only their values tell them apart.
+        return *full_name, function.__code__, closure, function.__defaults__, function.__kwdefaults__
+    # The name identifies the installed code. But that code may wrap a function of the user, so all functions in the
+    # closure are hashed, too.
+    wrapped_functions = [value for value in closure if isinstance(value, FunctionType)]
+    return *full_name, wrapped_functions
+
+
+def _of_class(cls: type) -> tuple[Any, ...] | None:
+    """Return the name, the bases and the attributes of a user's class, or None for an installed one."""
+    if is_installed(cls.__module__):
         return None
-    return type(obj), {name: value for name, value in vars(obj).items() if name not in cached}
+    attributes = {name: value for name, value in vars(cls).items() if name not in DERIVED_ATTRIBUTES}
+    return cls.__qualname__, cls.__bases__, attributes
+
+
+def _is_found_by_name(function: FunctionType) -> bool:
+    """Return whether the module of a function has this very function under its qualified name."""
+    named: Any = sys.modules[function.__module__]
+    for part in function.__qualname__.split("."):
+        named = getattr(named, part, None)
+    return named is function
 
 
 def _hashes_of_user_modules(names: Iterable[str]) -> dict[str, str]:
@@ -187,8 +179,3 @@ def _used_names(code: CodeType) -> Iterator[str]:
 def _cached_names(cls: type) -> set[str]:
     """Return the attributes that an object only has after it was used."""
     return {name for base in cls.__mro__ for name, value in vars(base).items() if isinstance(value, cached_property)}
-
-
-def is_installed(module: str | None) -> bool:
-    """Return whether a module is imported, and is neither the main script nor a file of the user."""
-    return module is not None and module != "__main__" and module in sys.modules and user_code.own_file(module) is None
