@@ -77,18 +77,6 @@ class Method:
     seed: int
 
 
-class _SingleProcessSetting(RunSetting):
-    """The setting of a single process, which mixes with itself. So a script also runs without a launcher."""
-
-    mixing_gap = 1.0  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
-    mixing_eigenvalues = (0.0, 0.0)  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
-    laplacian_eigenvalues = (1.0, 1.0)  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
-
-    def require(self, who: str, *names: str) -> None:
-        """Check the requirements `names` of the method `who`, but let it run without edges."""
-        super().require(who, *(name for name in names if name != "edges"))
-
-
 def method_of(options: Options, model: LoopModel, records: int | None, job: Job) -> Method:
     """Return this rank's `Method`: the resolved algorithm with its problem, graph and setting. All ranks call this.
 
@@ -97,7 +85,14 @@ def method_of(options: Options, model: LoopModel, records: int | None, job: Job)
     Raises:
         InputError: an argument is wrong, or a training loop cannot serve the method.
     """
-    problem = _problem_of_all_ranks(options, model, records, job)
+    # The problem stands for the user's loop. `meet` waits for all ranks, and returns the `value` of each.
+    record_counts = _record_counts(job.meet(place="a new optimiser", value=records))
+    if isinstance(options.algorithm, Algorithm):
+        is_weighted = options.algorithm.weighs_samples
+    else:
+        is_weighted = weighs_samples({"algorithm": options.algorithm}, Path.cwd())
+    problem = LoopProblem(model, record_counts, is_weighted=is_weighted, L=options.L, mu=options.mu)
+
     topology = _topology(options.topology, job.transport.size, options.seed)
     scenario = _scenario(options, topology, problem)
     algorithm = scenario.provided.algorithm or scenario.make_algorithm()
@@ -106,85 +101,22 @@ def method_of(options: Options, model: LoopModel, records: int | None, job: Job)
     # Reject a model with local (personal) layers if the method would send them. Asynchronous methods can only keep
     # them local in virtual (simulated) time, whereas a training loop runs in real time.
     refuse_local_layers(problem, algorithm, virtual=False)
+
+    # A synchronous method needs a mixing matrix, and an asynchronous one needs gossip rates.
     rounds = options.rounds or ENDLESS
-    setting_without_mixing = RunSetting(problem, topology, rounds=rounds, base=scenario.base)
-    setting = _with_mixing_or_rates(scenario, algorithm, setting_without_mixing)
+    setting = RunSetting(problem, topology, rounds=rounds, base=scenario.base)
+    if isinstance(algorithm, SyncAlgorithm):
+        setting = _with_mixing(scenario, setting)
+    else:
+        if topology.is_server or topology.one_way:
+            raise InputError(f"topology: {algorithm.called} needs an undirected graph of two or more processes")
+        rates = rates_of(scenario, topology)
+        setting = replace(setting, given_rates=rates.rates, given_chi=rates.chi)
+
     # This computes the parameters that depend on the setting. Only then is it known whether the method samples batches.
     resolved_algorithm = algorithm.scheduled(rounds, setting)
     problem.is_sampled = resolved_algorithm.declared_batch is not None
     return Method(resolved_algorithm, problem, setting, Layout(topology, transport=job.transport), options.seed)
-
-
-def _problem_of_all_ranks(options: Options, model: LoopModel, records: int | None, job: Job) -> LoopProblem:
-    """Exchange the numbers of records with the other ranks, and return the problem that stands for the user's loop."""
-    # `meet` waits for all ranks, and returns the `value` of each. `place` names this call in errors.
-    records_by_rank = job.meet(place="a new optimiser", value=records)
-    record_counts = _record_counts(records_by_rank)
-    return LoopProblem(model, record_counts, is_weighted=_weighs_samples(options.algorithm), L=options.L, mu=options.mu)
-
-
-def _check_ranks_agree(algorithm: Algorithm, options: Options, topology: Topology, job: Job) -> None:
-    """Raise an error unless all ranks have the same method, options and graph. All ranks call this."""
-    other_options = replace(options, algorithm=None, topology=None)
-    # The `repr` of a function in a custom class contains its address, which differs between ranks. So it is removed.
-    description = re.sub(r" at 0x\w+", "", repr((algorithm, other_options)))
-    own_arguments = (description, topology.directions.tobytes())
-    arguments_by_rank = job.meet("a new optimiser", own_arguments)
-    if any(arguments != own_arguments for arguments in arguments_by_rank):
-        raise InputError("algorithm: the ranks have got different arguments. Only records may differ between them")
-
-
-def _weighs_samples(algorithm: Any) -> bool:
-    """Return whether a method, given as an object or as a section, weights nodes by their numbers of records."""
-    if isinstance(algorithm, Algorithm):
-        return algorithm.weighs_samples
-    return weighs_samples({"algorithm": algorithm}, Path.cwd())
-
-
-def _scenario(options: Options, topology: Topology, problem: LoopProblem) -> Scenario:
-    """Build and validate the scenario that the arguments of the optimiser describe."""
-    kind = options.algorithm.get("kind") if isinstance(options.algorithm, Mapping) else None
-    # Reject unsupported methods first, so that users do not correct their keys in vain.
-    if kind in UNMET_NEED_BY_KIND:
-        raise cannot_give(UNMET_NEED_BY_KIND[kind], kind)
-    sections = {"topology": topology, "problem": problem, "algorithm": options.algorithm, "seed": options.seed}
-    optional = {"mixing": options.mixing, "rates": options.rates}
-    sections |= {name: section for name, section in optional.items() if section is not None}
-    (scenario,) = load_study(sections | {"schedule": {"horizon": options.rounds or ENDLESS}}).runs
-    return scenario
-
-
-def _with_mixing_or_rates(scenario: Scenario, algorithm: Algorithm, setting: RunSetting) -> RunSetting:
-    """Add to a setting the mixing matrix of a synchronous method, or the gossip rates of an asynchronous one."""
-    if isinstance(algorithm, SyncAlgorithm):
-        return _with_mixing(scenario, setting)
-    topology = setting.topology
-    if topology.is_server or topology.one_way:
-        raise InputError(f"topology: {algorithm.called} needs an undirected graph of two or more processes")
-    rates = rates_of(scenario, topology)
-    return replace(setting, given_rates=rates.rates, given_chi=rates.chi)  # `chi` has the rates' spectral constants.
-
-
-def _with_mixing(scenario: Scenario, setting: RunSetting) -> RunSetting:
-    """Return the setting with the scenario's mixing matrix. Nodes that only communicate with a server get no matrix."""
-    topology = setting.topology
-    if topology.n == 1:
-        return _for_single_process(setting)
-    if topology.is_server:
-        if scenario.mixing is not None:
-            raise InputError("mixing: nodes with a server have no neighbours. Remove it")
-        return setting
-    return replace(setting, mixing=mixing_of(scenario, topology), has_mixing_section=scenario.mixing is not None)
-
-
-def _for_single_process(setting: RunSetting) -> RunSetting:
-    """Return the setting for a single node, which mixes only with itself: W is the 1 x 1 identity in every round."""
-    from scipy.sparse import eye_array
-
-    identity = Weights.of(eye_array(1, format="csr"))
-    with_identity = replace(setting, mixing=WeightSequence.in_turn([identity]))
-    # This subclass lets methods run without edges, and has fixed numbers in place of the graph's eigenvalues.
-    return _SingleProcessSetting(**field_values(with_identity))
 
 
 def _record_counts(records: list[int | None]) -> np.ndarray:
@@ -224,22 +156,35 @@ def _section_for_processes(section: Mapping[str, Any], size: int) -> dict[str, A
     return completed
 
 
+def _scenario(options: Options, topology: Topology, problem: LoopProblem) -> Scenario:
+    """Build and validate the scenario that the arguments of the optimiser describe."""
+    kind = options.algorithm.get("kind") if isinstance(options.algorithm, Mapping) else None
+    # Reject unsupported methods first, so that users do not correct their keys in vain.
+    if kind in UNMET_NEED_BY_KIND:
+        raise cannot_give(UNMET_NEED_BY_KIND[kind], kind)
+    sections = {"topology": topology, "problem": problem, "algorithm": options.algorithm, "seed": options.seed}
+    optional = {"mixing": options.mixing, "rates": options.rates}
+    sections |= {name: section for name, section in optional.items() if section is not None}
+    (scenario,) = load_study(sections | {"schedule": {"horizon": options.rounds or ENDLESS}}).runs
+    return scenario
+
+
+def _check_ranks_agree(algorithm: Algorithm, options: Options, topology: Topology, job: Job) -> None:
+    """Raise an error unless all ranks have the same method, options and graph. All ranks call this."""
+    other_options = replace(options, algorithm=None, topology=None)
+    # The `repr` of a function in a custom class contains its address, which differs between ranks. So it is removed.
+    description = re.sub(r" at 0x\w+", "", repr((algorithm, other_options)))
+    own_arguments = (description, topology.directions.tobytes())
+    arguments_by_rank = job.meet("a new optimiser", own_arguments)
+    if any(arguments != own_arguments for arguments in arguments_by_rank):
+        raise InputError("algorithm: the ranks have got different arguments. Only records may differ between them")
+
+
 def _check_loop_can_serve(algorithm: Algorithm, options: Options, has_records: bool) -> None:
     """Raise an error for a method that a training loop cannot serve, or that lacks an argument of the optimiser."""
     name = algorithm.called
-    _refuse_needs_beyond_gradients(algorithm)
-    if not isinstance(algorithm, SyncAlgorithm | DynamicsAlgorithm):
-        raise Unsupported(f"algorithm: {name} is neither a SyncAlgorithm nor a DynamicsAlgorithm. Use fedsim.run")
-    # `by_round` lists the method's schedules. It only matters whether there are any, so one round will do.
-    if options.rounds is None and by_round(algorithm, rounds=1):
-        raise InputError(f"rounds: missing, but {name} has a schedule. Set rounds, or use a scheduler of torch")
-    if not has_records and getattr(algorithm, "epochs", None):
-        raise InputError("records: missing, but algorithm.epochs needs it. Set records=len(dataset)")
 
-
-def _refuse_needs_beyond_gradients(algorithm: Algorithm) -> None:
-    """Raise an error if a method needs more than a loop gives: gradients of minibatches, on every node."""
-    name = algorithm.called
+    # A loop only gives gradients of minibatches, on every node.
     if needs := UNMET_NEED_BY_KIND.get(_built_in_kind(algorithm)):
         raise cannot_give(needs, name)
     if isinstance(algorithm, PrivateAlgorithm):
@@ -253,6 +198,14 @@ def _refuse_needs_beyond_gradients(algorithm: Algorithm) -> None:
     estimator = getattr(getattr(algorithm, "estimator", None), "kind", None)
     if estimator in ("saga", "svrg", "sarah"):
         raise cannot_give(SINGLE_RECORDS, f"the estimator {estimator}")
+    if not isinstance(algorithm, SyncAlgorithm | DynamicsAlgorithm):
+        raise Unsupported(f"algorithm: {name} is neither a SyncAlgorithm nor a DynamicsAlgorithm. Use fedsim.run")
+
+    # `by_round` lists the method's schedules. It only matters whether there are any, so one round will do.
+    if options.rounds is None and by_round(algorithm, rounds=1):
+        raise InputError(f"rounds: missing, but {name} has a schedule. Set rounds, or use a scheduler of torch")
+    if not has_records and getattr(algorithm, "epochs", None):
+        raise InputError("records: missing, but algorithm.epochs needs it. Set records=len(dataset)")
 
 
 def _built_in_kind(algorithm: Algorithm) -> str:
@@ -262,3 +215,34 @@ def _built_in_kind(algorithm: Algorithm) -> str:
         if kind and cls.__module__.startswith("fedsim."):
             return kind
     return ""
+
+
+def _with_mixing(scenario: Scenario, setting: RunSetting) -> RunSetting:
+    """Return the setting with the scenario's mixing matrix. Nodes that only communicate with a server get no matrix."""
+    topology = setting.topology
+    if topology.n == 1:
+        from scipy.sparse import eye_array
+
+        identity = Weights.of(eye_array(1, format="csr"))
+        with_identity = replace(setting, mixing=WeightSequence.in_turn([identity]))
+        return _SingleProcessSetting(**field_values(with_identity))
+    if topology.is_server:
+        if scenario.mixing is not None:
+            raise InputError("mixing: nodes with a server have no neighbours. Remove it")
+        return setting
+    return replace(setting, mixing=mixing_of(scenario, topology), has_mixing_section=scenario.mixing is not None)
+
+
+class _SingleProcessSetting(RunSetting):
+    """The setting of a single process, which mixes with itself. So a script also runs without a launcher.
+
+    Methods may run without edges, and fixed numbers stand in for the eigenvalues of a graph.
+    """
+
+    mixing_gap = 1.0  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
+    mixing_eigenvalues = (0.0, 0.0)  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
+    laplacian_eigenvalues = (1.0, 1.0)  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
+
+    def require(self, who: str, *names: str) -> None:
+        """Check the requirements `names` of the method `who`, but let it run without edges."""
+        super().require(who, *(name for name in names if name != "edges"))
