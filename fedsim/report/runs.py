@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
@@ -29,22 +28,17 @@ def status_sentence(runs: list[Result]) -> str:
     if not runs:
         return "No run has started yet."
     if not all_finished(runs):
-        return _unfinished_sentence(runs)
+        if len(runs) == 1:
+            return f"The run did not finish ({runs[0].outcome}). This page shows its observations until then."
+        return (
+            f"Not all of {len(runs)} runs finished: {outcome_summary(runs)}."
+            " This page also shows the observations of the others."
+        )
     if any(run.outcome == "pruned" for run in runs):
         return f"All {len(runs)} runs have ended: {outcome_summary(runs)}."
     if len(runs) == 1:
         return "The run finished."
     return f"{len(runs)} of {len(runs)} runs finished."
-
-
-def _unfinished_sentence(runs: list[Result]) -> str:
-    """Say that some runs did not finish, and that the page still shows what these runs have observed."""
-    if len(runs) == 1:
-        return f"The run did not finish ({runs[0].outcome}). This page shows its observations until then."
-    # The summary is a text such as "3 finished, 1 diverged". "The others" are the runs that did not finish.
-    counts = f"Not all of {len(runs)} runs finished: {outcome_summary(runs)}."
-    note_on_unfinished_runs = "This page also shows the observations of the others."
-    return f"{counts} {note_on_unfinished_runs}"
 
 
 def subject(runs: list[Result]) -> str:
@@ -75,25 +69,20 @@ def _problem_name(problem: dict[str, Any]) -> str:
 
 def not_finished(runs: list[Result], caption: str = "Runs that did not finish") -> Table | None:
     """Return the runs that failed, diverged, were interrupted or have not started, with their error messages."""
-    rows = [
-        [
-            run.variant,
-            text_of(run.facts.get("seed")),
-            run.outcome,
-            run.facts.get("error") or _observation_count_text(run),
-        ]
-        for run in runs
-        if run.status not in ("finished", "pruned")
-    ]
+    rows = []
+    for run in runs:
+        if run.status in ("finished", "pruned"):
+            continue
+        if error := run.facts.get("error"):
+            message = error
+        elif run.observations:
+            message = f"{run.observations} observations so far"
+        else:
+            message = "no observations yet"
+        rows.append([run.variant, text_of(run.facts.get("seed")), run.outcome, message])
     if not rows:
         return None
     return Table(caption, ["variant", "seed", "status", "message"], rows, prose=True)
-
-
-def _observation_count_text(run: Result) -> str:
-    if not run.observations:
-        return "no observations yet"
-    return f"{run.observations} observations so far"
 
 
 def digest_table(runs: list[Result]) -> Table:
@@ -122,10 +111,19 @@ def costs(result: Result | StudyResult) -> Table | None:
     totals_by_variant = {}
     for variant, runs in variants(result).items():
         totals_by_variant[variant] = [totals for totals in map(_total_costs, runs) if totals]
-    nonzero_costs = _names_of_nonzero_costs(chain.from_iterable(totals_by_variant.values()))
+    all_totals = chain.from_iterable(totals_by_variant.values())
+    nonzero_costs = dict.fromkeys(cost for totals in all_totals for cost, amount in totals.items() if amount)
     if not nonzero_costs:
         return None
-    rows = [_cost_row(variant, totals_by_run, nonzero_costs) for variant, totals_by_run in totals_by_variant.items()]
+
+    rows = []
+    for variant, totals_by_run in totals_by_variant.items():
+        row = [variant, str(len(totals_by_run))]
+        for cost in nonzero_costs:
+            amounts = [totals.get(cost, 0.0) for totals in totals_by_run]
+            row.append(median_with_quartiles(amounts) if amounts else "–")
+        rows.append(row)
+
     notes = [
         "Totals over all nodes, median over runs [lower, upper quartile]. Bytes are the encoded messages between nodes;"
         " wire_bytes is the traffic between the processes of this job. Wall seconds were measured on this machine,"
@@ -134,21 +132,6 @@ def costs(result: Result | StudyResult) -> Table | None:
     if any(run.status != "finished" for run in result.runs):
         notes.append("For runs that did not finish, the table shows their costs so far.")
     return Table("Totals of each variant", ["variant", "runs", *nonzero_costs], rows, notes)
-
-
-def _names_of_nonzero_costs(totals_by_run: Iterable[dict[str, float]]) -> list[str]:
-    """Return each cost whose total is not 0 in some run, once."""
-    names = [cost for totals in totals_by_run for cost, amount in totals.items() if amount]
-    return list(dict.fromkeys(names))
-
-
-def _cost_row(variant: str, totals_by_run: list[dict[str, float]], cost_names: list[str]) -> list[str]:
-    """Return a variant's name, its number of runs, and the median and quartiles of each cost over these runs."""
-    row = [variant, str(len(totals_by_run))]
-    for cost in cost_names:
-        amounts = [totals.get(cost, 0.0) for totals in totals_by_run]
-        row.append(median_with_quartiles(amounts) if amounts else "–")
-    return row
 
 
 def _total_costs(run: Result) -> dict[str, float]:
@@ -213,27 +196,21 @@ def _constants_table(columns: list[tuple[str, list[dict[str, Any]]]]) -> Table:
 def settings(runs: dict[str, Result]) -> list[Table]:
     """Return a table of the settings that all variants share, and one of those in which they differ."""
     by_variant = {name: _shown_settings(run.settings) for name, run in runs.items()}
-    shared, differing_keys = _shared_and_differing(list(by_variant.values()))
-    shared_rows = [[key, setting_text(value)] for key, value in shared.items() if value is not None]
+    shared_rows = []
+    differing_keys = []
+    for key in dict.fromkeys(chain.from_iterable(by_variant.values())):
+        values = [flat.get(key) for flat in by_variant.values()]  # A missing key counts as None.
+        if len(set(map(repr, values))) > 1:
+            differing_keys.append(key)
+        elif values[0] is not None:
+            shared_rows.append([key, setting_text(values[0])])
+
     caption = "Settings of all runs" if len(runs) > 1 else "Settings"
     tables = [Table(caption, ["key", "value"], shared_rows, prose=True)]
     if differing_keys:
         rows = [[name, *(setting_text(flat.get(key)) for key in differing_keys)] for name, flat in by_variant.items()]
         tables.append(Table("Differences between the variants", ["variant", *differing_keys], rows))
     return tables
-
-
-def _shared_and_differing(all_settings: list[dict[str, Any]]) -> tuple[dict[str, Any], list[str]]:
-    """Return the settings that are equal everywhere, and the keys of the others. A missing key counts as None."""
-    shared = {}
-    differing_keys = []
-    for key in dict.fromkeys(key for flat in all_settings for key in flat):
-        values = [flat.get(key) for flat in all_settings]
-        if len(set(map(repr, values))) == 1:
-            shared[key] = values[0]
-        else:
-            differing_keys.append(key)
-    return shared, differing_keys
 
 
 def _shown_settings(settings: dict[str, Any]) -> dict[str, Any]:
