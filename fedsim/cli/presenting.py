@@ -15,8 +15,6 @@ from fedsim.errors import InputError
 from fedsim.files import writing
 
 if TYPE_CHECKING:
-    import pandas as pd
-
     from fedsim.results.result import Result
 
 
@@ -46,7 +44,14 @@ def export(
     with writing(file), file.open("wb") as opened:
         torch.save(tensors, opened)
     print(f"{len(tensors)} tensors, {sum(t.numel() for t in tensors.values()):,} numbers: {file}")
-    _export_class_names(run.classes, file.with_name(f"{file.name}.classes.json"))
+
+    classes = run.classes
+    classes_have_names = classes != [str(number) for number in range(len(classes))]
+    if classes_have_names:
+        classes_file = file.with_name(f"{file.name}.classes.json")
+        with writing(classes_file):
+            classes_file.write_text(json.dumps(classes, ensure_ascii=False), encoding="utf-8")
+        print(f"{len(classes)} classes: {classes_file}")
 
 
 def _which_model(node: str | None, best: bool) -> int | str:
@@ -57,16 +62,6 @@ def _which_model(node: str | None, best: bool) -> int | str:
         raise InputError("--best selects the mean model of all nodes. Remove --node")
     is_number = node.removeprefix("-").isdecimal()
     return int(node) if is_number else node
-
-
-def _export_class_names(classes: list[str], file: Path) -> None:
-    """Write the names of the classes as JSON and say so, unless they are only their numbers."""
-    are_only_numbered = classes == [str(number) for number in range(len(classes))]
-    if are_only_numbered:
-        return
-    with writing(file):
-        file.write_text(json.dumps(classes, ensure_ascii=False), encoding="utf-8")
-    print(f"{len(classes)} classes: {file}")
 
 
 def plot(
@@ -102,11 +97,15 @@ def plot(
     from fedsim.results.result import load
 
     results = [load(folder) for folder in folders]
-    has_curve_options = bool(metric or against or certified or panels or ylim or notes or not theory)
-    _check_graph_options(graph, has_curve_options, at, variant)
     if graph:
+        has_curve_options = metric or against or certified or panels or ylim or notes or not theory
+        if has_curve_options:
+            raise InputError("--graph: this figure has no curves. Use only --at, --variant, --out and --width with it")
         print(*fedsim.plot_graph(results, at=at, variants=variant, out=out, width=width), sep="\n")  # type: ignore[arg-type]
         return
+
+    if at or variant:
+        raise InputError(f"{'--at' if at else '--variant'}: this option is for a drawing of the graph. Add --graph")
     if certified:
         for run in [run for result in results for run in result.runs]:
             _add_certified_slope(run)
@@ -122,16 +121,6 @@ def plot(
     }
     for file in fedsim.results.plots.plot(results, **options):
         print(file)
-
-
-def _check_graph_options(
-    graph: bool, has_curve_options: bool, at: list[float] | None, variant: list[str] | None
-) -> None:
-    """Raise an InputError if options for curves come with `--graph`, or options for the graph come without it."""
-    if graph and has_curve_options:
-        raise InputError("--graph: this figure has no curves. Use only --at, --variant, --out and --width with it")
-    if (at or variant) and not graph:
-        raise InputError(f"{'--at' if at else '--variant'}: this option is for a drawing of the graph. Add --graph")
 
 
 def _add_certified_slope(run: Result) -> None:
@@ -193,72 +182,42 @@ def compare(
 ) -> None:
     """Compare variants by the cost to reach a value, or by the value at a given cost."""
     import fedsim.results.compare
-    from fedsim.results.comparison.tables import as_json as to_json_text
-    from fedsim.results.comparison.tables import written
+    from fedsim.results.comparison import tables
 
-    needs_plain_text = format is not None or bool(as_json or out or clients)
-    wants_terminal_table = not needs_plain_text and sys.stdout.isatty()
-    text_format = _checked_table_format(format)
+    text_format = format or "markdown"
+    if text_format not in ("markdown", "csv", "latex"):
+        raise InputError(f"--format: got {text_format!r}. Use markdown, csv or latex")
+
     if clients:
-        _refuse_options_for_variants(to, at, reference, pivot)
-        frame, text = _comparison_of_clients(folders, metric=columns, format=text_format, as_json=as_json)
+        if to or at or reference or pivot:
+            raise InputError(
+                "compare --clients: it compares final values with local_only. Leave out --to, --at,"
+                " --reference and --pivot."
+            )
+        from fedsim.results import clients as client_tables
+
+        frame = client_tables.compare_clients(folders, columns)
+        text = tables.as_json(frame) if as_json else client_tables.written(frame, text_format)
     else:
         frame = fedsim.results.compare.compare(folders, to=to, at=at, reference=reference, columns=columns, pivot=pivot)
-        text = to_json_text(frame) if as_json else written(frame, text_format)  # type: ignore[arg-type]
-    if text_format == "latex" and not as_json:
-        _print_notes_of_paper_table(frame)
-    if wants_terminal_table:
-        from fedsim.cli.terminal import print_comparison
+        text = tables.as_json(frame) if as_json else tables.written(frame, text_format)  # type: ignore[arg-type]
 
-        print_comparison(frame)
-    else:
-        _print_or_write(text, out)
-
-
-def _checked_table_format(option: str | None) -> str:
-    """Return the format that `--format` names, by default markdown. Raise an InputError if it is unknown."""
-    format = option or "markdown"
-    if format not in ("markdown", "csv", "latex"):
-        raise InputError(f"--format: got {format!r}. Use markdown, csv or latex")
-    return format
-
-
-def _refuse_options_for_variants(*options: str | None) -> None:
-    """Raise an InputError if `compare --clients` got one of the options that only serve to compare variants."""
-    if any(options):
-        raise InputError(
-            "compare --clients: it compares final values with local_only. Leave out --to, --at,"
-            " --reference and --pivot."
-        )
-
-
-def _comparison_of_clients(
-    folders: list[Path], metric: str | None, format: str, as_json: bool
-) -> tuple[pd.DataFrame, str]:
-    """Return the table of each client's benefit from federation, and its text in JSON or else in `format`."""
-    from fedsim.results import clients
-    from fedsim.results.comparison.tables import as_json as to_json_text
-
-    frame = clients.compare_clients(folders, metric)
-    text = to_json_text(frame) if as_json else clients.written(frame, format)
-    return frame, text
-
-
-def _print_notes_of_paper_table(frame: pd.DataFrame) -> None:
-    """Print a table's notes to stderr if the table is meant for a paper, where it has no room for them."""
-    if frame.attrs.get("paper"):
+    # A table for a paper has no room for its notes.
+    if text_format == "latex" and not as_json and frame.attrs.get("paper"):
         for note in frame.attrs["notes"]:
             print(f"note     {note}", file=sys.stderr)
 
-
-def _print_or_write(text: str, out: Path | None) -> None:
-    """Print a text, or write it to the file `out` and print its path."""
-    if out is None:
+    needs_plain_text = format is not None or as_json or clients
+    if out is not None:
+        with writing(out):
+            out.write_text(f"{text}\n", encoding="utf-8")
+        print(out)
+    elif needs_plain_text or not sys.stdout.isatty():
         print(text)
-        return
-    with writing(out):
-        out.write_text(f"{text}\n", encoding="utf-8")
-    print(out)
+    else:
+        from fedsim.cli.terminal import print_comparison
+
+        print_comparison(frame)
 
 
 def report(
