@@ -17,7 +17,8 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from functools import partial
 from os import PathLike
 from pathlib import Path
 from typing import Any
@@ -88,12 +89,22 @@ def check(
     given_sections = {name: value for name, value in arguments.items() if value is not None}
     if isinstance(candidate, type):
         candidate = candidate()
-    role = _role(candidate)  # "algorithm", "problem" or "scenario"
-    file, all_sections = _file_and_sections(candidate, role, given_sections)
+
+    # The candidate is one section, or a scenario as a dictionary or as a file.
+    role = _role(candidate)
+    file = None
+    if role != "scenario":
+        all_sections = {**given_sections, role: candidate}
+    elif isinstance(candidate, Mapping | None):
+        all_sections = {**(candidate or {}), **given_sections}
+    else:
+        file = candidate
+        all_sections = given_sections
     if overrides and isinstance(candidate, Problem):
         warnings.warn(
             "testing.check: overrides have no effect on a problem that is already built. Give its section", stacklevel=2
         )
+
     # The prints, logs and warnings of the trial runs are hidden.
     with unseen():
         if role == "problem":
@@ -119,19 +130,6 @@ def check(
             raise
 
 
-def _file_and_sections(candidate: Any, role: str, sections: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
-    """Return the scenario file (or None) and the sections with which `candidate`, the object to check, is run.
-
-    If `role` is "algorithm" or "problem", the candidate replaces the section of that name. If it is "scenario", the
-    candidate is a file, or a dictionary whose entries `sections` override.
-    """
-    if role != "scenario":
-        return None, {**sections, role: candidate}
-    if isinstance(candidate, Mapping | None):
-        return None, {**(candidate or {}), **sections}
-    return candidate, sections
-
-
 def _role(candidate: Any) -> str:
     """Return whether the candidate is an `algorithm`, a `problem` or a `scenario`."""
     if isinstance(candidate, Algorithm):
@@ -145,6 +143,19 @@ def _role(candidate: Any) -> str:
     raise InputError(
         f"testing.check: got {type(candidate).__name__}. Give a fedsim Algorithm or Problem, a section, or a scenario"
     )
+
+
+def _is_kind_of_problem(kind: Any) -> bool:
+    """Return whether the `kind` of a section describes a problem, and not an algorithm.
+
+    It may be the name of a built-in kind, a custom class, or a reference to one such as `file.py:Name`.
+    """
+    is_custom = isinstance(kind, type) or ":" in str(kind)
+    if not is_custom:
+        return kind in registry.kinds("problem")
+    # The registry loads a custom class under any section, and the class itself then shows what it is.
+    cls = registry.find("algorithm", kind, Path.cwd())
+    return isinstance(cls, type) and issubclass(cls, Problem)
 
 
 def _problem(sections: dict[str, Any], overrides: Sequence[str] | dict[str, Any]) -> Problem:
@@ -165,7 +176,10 @@ def _with_default_sections(sections: dict[str, Any], length: int | None) -> dict
     algorithm = sections.get("algorithm")
     if isinstance(algorithm, Mapping):
         algorithm = factory.build("algorithm", algorithm, Path.cwd())
-    defaults: dict[str, Any] = {"schedule": {"horizon": length or _usual_length(algorithm)}}
+    if not length:
+        is_custom = isinstance(algorithm, SyncAlgorithm) and not registry.comes_with_fedsim(algorithm)
+        length = LONG if is_custom else SHORT
+    defaults: dict[str, Any] = {"schedule": {"horizon": length}}
     if "problem" not in sections:
         defaults |= {"problem": DEFAULT_PROBLEM, "data_seed": 1}
     if "topology" not in sections:
@@ -175,35 +189,6 @@ def _with_default_sections(sections: dict[str, Any], length: int | None) -> dict
     if isinstance(algorithm, ServerAlgorithm):
         defaults["cluster"] = CLUSTER
     return defaults | sections
-
-
-def _usual_length(algorithm: Any) -> int:
-    is_custom = isinstance(algorithm, SyncAlgorithm) and not registry.comes_with_fedsim(algorithm)
-    return LONG if is_custom else SHORT
-
-
-def _overrides_for_repetition(run: Scenario) -> dict[str, Any]:
-    """Return the overrides that replace real clocks and secure noise, because the checks compare repeated runs."""
-    overrides: dict[str, Any] = {}
-    if run.schedule.get("kind") == "live":
-        # Without its `kind`, the schedule uses simulated time.
-        overrides["schedule"] = {"horizon": run.schedule["horizon"]}
-    if run.privacy:
-        overrides["privacy.secure_noise"] = False
-    return overrides
-
-
-def _is_kind_of_problem(kind: Any) -> bool:
-    """Return whether the `kind` of a section describes a problem, and not an algorithm.
-
-    It may be the name of a built-in kind, a custom class, or a reference to one such as `file.py:Name`.
-    """
-    is_custom = isinstance(kind, type) or ":" in str(kind)
-    if not is_custom:
-        return kind in registry.kinds("problem")
-    # The registry loads a custom class under any section, and the class itself then shows what it is.
-    cls = registry.find("algorithm", kind, Path.cwd())
-    return isinstance(cls, type) and issubclass(cls, Problem)
 
 
 def _check_variants(
@@ -219,45 +204,36 @@ def _check_variants(
     `length` is the length of the runs, by default their horizon up to `LONGEST`. `has_start` says whether the user has
     chosen the initial models.
     """
-    starts = _starts_to_try(has_start)
+    # Unless the user has chosen a start, random models come first: one for each node, and then a common one. None
+    # stands for the initial models of the scenario.
+    starts = (None,) if has_start else ("normal", "common_normal", None)
+
     runs = study_of(file, sections, overrides, short).runs
+    first_index_by_variant = {}
+    for index, run in enumerate(runs):
+        # The runs of a sweep count as the variant from which they were derived.
+        first_index_by_variant.setdefault(run.parent_variant or run.variant, index)
+
+    def load_run(index: int, further_overrides: dict[str, Any]) -> Scenario:
+        """Load a run again, so that `check_algorithm` can repeat it with other settings."""
+        all_overrides = overrides | _overrides_for_repetition(runs[index]) | further_overrides
+        return study_of(file, sections, all_overrides, short).runs[index]
+
     reports = []
-    for index in _first_index_of_each_variant(runs):
-        run = runs[index]
-        load_run = _loader_of_run(file, sections, overrides | _overrides_for_repetition(run), short, index)
-        default_length = min(math.ceil(run.schedule["horizon"]), LONGEST)
-        reports.append(check_algorithm(load_run, length or default_length, starts))
+    for index in first_index_by_variant.values():
+        default_length = min(math.ceil(runs[index].schedule["horizon"]), LONGEST)
+        reports.append(check_algorithm(partial(load_run, index), length or default_length, starts))
     first_report = reports[0]
     first_report.others = reports[1:]
     return first_report
 
 
-def _loader_of_run(
-    file: Any, sections: dict[str, Any], overrides: dict[str, Any], short: bool, index: int
-) -> Callable[[dict[str, Any]], Scenario]:
-    """Return a function that loads the run at `index` of a study, with further overrides on top of `overrides`.
-
-    `check_algorithm` uses it to repeat the run with other settings.
-    """
-
-    def load(further_overrides: dict[str, Any]) -> Scenario:
-        return study_of(file, sections, overrides | further_overrides, short).runs[index]
-
-    return load
-
-
-def _starts_to_try(has_start: bool) -> tuple[str | None, ...]:
-    """Return the kinds of initial models to try, in this order. None stands for those of the scenario.
-
-    Unless the user has chosen a start, random models come first: one for each node, and then a common one.
-    """
-    return (None,) if has_start else ("normal", "common_normal", None)
-
-
-def _first_index_of_each_variant(runs: Sequence[Scenario]) -> list[int]:
-    """Return the index of each variant's first run, in ascending order."""
-    first_indices = {}
-    for index, run in enumerate(runs):
-        # The runs of a sweep count as the variant from which they were derived.
-        first_indices.setdefault(run.parent_variant or run.variant, index)
-    return sorted(first_indices.values())
+def _overrides_for_repetition(run: Scenario) -> dict[str, Any]:
+    """Return the overrides that replace real clocks and secure noise, because the checks compare repeated runs."""
+    overrides: dict[str, Any] = {}
+    if run.schedule.get("kind") == "live":
+        # Without its `kind`, the schedule uses simulated time.
+        overrides["schedule"] = {"horizon": run.schedule["horizon"]}
+    if run.privacy:
+        overrides["privacy.secure_noise"] = False
+    return overrides
