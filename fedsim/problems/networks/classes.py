@@ -87,13 +87,9 @@ def classes_of(output: Any, label: torch.Tensor, loss: Loss, predict: Predict | 
     output = output.detach()
     if output.numel() == label.numel():
         return _rule_of_single_score(output, label, loss)
-    axes = _possible_class_axes(output.shape, label.shape)
+    # Without the axis of the classes, the outputs have the shape of the labels. Axis 0 counts the records.
+    axes = [k for k in range(1, output.ndim) if output.shape[:k] + output.shape[k + 1 :] == label.shape]
     return _rule_of_best_axis(axes, output, label, loss) if axes else None
-
-
-def _possible_class_axes(output_shape: torch.Size, label_shape: torch.Size) -> list[int]:
-    """Return the axes without which the outputs have the shape of the labels. Axis 0 counts the records."""
-    return [k for k in range(1, len(output_shape)) if output_shape[:k] + output_shape[k + 1 :] == label_shape]
 
 
 def _check_predict(predict: Predict, output: Any, label: torch.Tensor) -> None:
@@ -110,15 +106,6 @@ def _check_predict(predict: Predict, output: Any, label: torch.Tensor) -> None:
         raise InputError("problem.predict: it returns fractions. Return classes, as with outputs > 0 or argmax")
 
 
-def _loss_or_nan(loss: Loss, output: torch.Tensor, label: torch.Tensor) -> float:
-    """Return the loss of made-up outputs, or nan if it does not accept them."""
-    try:
-        with torch.no_grad(), warnings.catch_warnings(action="ignore"):
-            return float(loss(output, label))
-    except (*FAILURES, AssertionError):
-        return math.nan
-
-
 def _rule_of_single_score(output: torch.Tensor, label: torch.Tensor, loss: Loss) -> Classes:
     """Return the rule for one score per label: threshold 0 for logits, and 0.5 for probabilities.
 
@@ -128,31 +115,19 @@ def _rule_of_single_score(output: torch.Tensor, label: torch.Tensor, loss: Loss)
     def loss_at(score: float, true_class: int) -> float:
         return _loss_or_nan(loss, torch.full_like(output, score), torch.full_like(label, true_class))
 
-    if not _is_binary_loss(loss_at):
+    # A binary loss rewards a low score for class 0, and a high score for class 1. Both of these scores are valid as
+    # logits and as probabilities.
+    low, high = 0.1, 0.9
+    rewards_low_for_class_0 = loss_at(low, true_class=0) < loss_at(high, true_class=0)
+    is_binary_loss = rewards_low_for_class_0 and loss_at(high, true_class=1) < loss_at(low, true_class=1)
+    if not is_binary_loss:
         doubt = "the loss does not show whether outputs are logits or probabilities. The accuracy takes them for logits"
         return Classes(note=f"{doubt}. {PREDICT_ADVICE}")
-    return Classes(threshold=0.0 if _takes_logits(loss_at) else 0.5)
 
-
-def _is_binary_loss(loss_at: Callable[..., float]) -> bool:
-    """Return whether `loss_at(score, true_class)` rewards a low score for class 0, and a high score for class 1."""
-    # Both scores are valid as logits and as probabilities.
-    low = 0.1
-    high = 0.9
-    rewards_low_for_class_0 = loss_at(low, true_class=0) < loss_at(high, true_class=0)
-    return rewards_low_for_class_0 and loss_at(high, true_class=1) < loss_at(low, true_class=1)
-
-
-def _takes_logits(loss_at: Callable[..., float]) -> bool:
-    """Return whether the binary loss `loss_at(score, true_class)` expects logits, and not probabilities.
-
-    The test is a negative score. As a logit, it predicts class 0 better than the score 0 does. As a probability, it is
-    invalid, so the loss is nan, negative, or no better than at 0.
-    """
-    loss_of_negative_score = loss_at(score=-0.5, true_class=0)
-    if math.isnan(loss_of_negative_score) or loss_of_negative_score < 0:
-        return False
-    return loss_of_negative_score < loss_at(score=0.0, true_class=0)
+    # As a logit, a negative score predicts class 0 better than the score 0 does. As a probability, it is invalid, so
+    # the loss is nan, negative, or no better than at 0.
+    takes_logits = 0 <= loss_at(-0.5, true_class=0) < loss_at(0.0, true_class=0)
+    return Classes(threshold=0.0 if takes_logits else 0.5)
 
 
 def _rule_of_best_axis(axes: list[int], output: torch.Tensor, label: torch.Tensor, loss: Loss) -> Classes:
@@ -163,7 +138,18 @@ def _rule_of_best_axis(axes: list[int], output: torch.Tensor, label: torch.Tenso
     """
     if len(axes) == 1:
         return Classes(axis=axes[0])
-    gains = _gains_of_right_answers(axes, output, label, loss)
+
+    n_classes = output.shape[axes[0]]  # All candidate axes have the same length.
+    true_classes = torch.randint(n_classes, label.shape, generator=torch.Generator().manual_seed(0))
+    wrong_classes = (true_classes + 1) % n_classes
+
+    def loss_of_predicting(classes: torch.Tensor, axis: int) -> float:
+        # The favoured class gets 0.9 and the others little, so that the scores serve as logits or as probabilities.
+        scores = torch.full_like(output, 0.1 / n_classes).scatter(axis, classes.unsqueeze(axis), 0.9)
+        return _loss_or_nan(loss, scores, true_classes)
+
+    # A gain is nan if the loss rejects the scores.
+    gains = {axis: loss_of_predicting(wrong_classes, axis) - loss_of_predicting(true_classes, axis) for axis in axes}
     best_axis = max(axes, key=lambda axis: gains[axis])
     if gains[best_axis] > 0:
         class_axis = best_axis
@@ -178,18 +164,10 @@ def _rule_of_best_axis(axes: list[int], output: torch.Tensor, label: torch.Tenso
     return Classes(axis=class_axis, note=note)
 
 
-def _gains_of_right_answers(axes: list[int], output: torch.Tensor, label: torch.Tensor, loss: Loss) -> dict[int, float]:
-    """Return for each axis how much lower the loss is if made-up scores along it favour the true class.
-
-    The comparison is with scores that favour a wrong class. The gain is nan if the loss rejects the scores.
-    """
-    n_classes = output.shape[axes[0]]  # All candidate axes have the same length.
-    true_classes = torch.randint(n_classes, label.shape, generator=torch.Generator().manual_seed(0))
-    wrong_classes = (true_classes + 1) % n_classes
-
-    def loss_of_predicting(classes: torch.Tensor, axis: int) -> float:
-        # The favoured class gets 0.9 and the others little, so that the scores serve as logits or as probabilities.
-        scores = torch.full_like(output, 0.1 / n_classes).scatter(axis, classes.unsqueeze(axis), 0.9)
-        return _loss_or_nan(loss, scores, true_classes)
-
-    return {axis: loss_of_predicting(wrong_classes, axis) - loss_of_predicting(true_classes, axis) for axis in axes}
+def _loss_or_nan(loss: Loss, output: torch.Tensor, label: torch.Tensor) -> float:
+    """Return the loss of made-up outputs, or nan if it does not accept them."""
+    try:
+        with torch.no_grad(), warnings.catch_warnings(action="ignore"):
+            return float(loss(output, label))
+    except (*FAILURES, AssertionError):
+        return math.nan
