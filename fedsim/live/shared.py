@@ -13,7 +13,6 @@ import mmap
 import os
 import secrets
 import tempfile
-from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -92,57 +91,29 @@ def _memory_by_peer(transport: Transport, sizes: dict[int, int]) -> dict[int, mm
     In each pair of ranks, the lower one creates a file, and the higher one opens it. A peer is left out unless both
     sides succeed.
     """
-    with _files_for_higher_peers(transport.rank, sizes) as (created_memory, paths_and_ids):
-        paths_and_ids_by_rank = transport.gather_objects(paths_and_ids)
-        opened_memory = _open_files_of_lower_peers(paths_and_ids_by_rank, transport.rank, sizes)
-        # This waits for all ranks, so no file is deleted before its peer has tried to open it.
-        return _confirmed_by_peers(transport, created_memory | opened_memory)
-
-
-@contextlib.contextmanager
-def _files_for_higher_peers(
-    own_rank: int, sizes: dict[int, int]
-) -> Iterator[tuple[dict[int, mmap.mmap], dict[int, tuple[Path, bytes]]]]:
-    """Create a file of `sizes[peer]` bytes for each peer with a higher rank, and delete the files after the block.
-
-    Yield two dictionaries by peer: the file's memory, and the path and the random id with which the peer can open it.
-    A peer is left out if its file cannot be created.
-    """
-    memory = {}
-    paths_and_ids = {}
+    rank = transport.rank
+    memory: dict[int, mmap.mmap] = {}
+    own_files: dict[int, tuple[Path, bytes]] = {}  # the path and the random id of the file for each higher peer
     try:
-        for peer in sorted(peer for peer in sizes if peer > own_rank):
+        for peer in sorted(peer for peer in sizes if peer > rank):
             with contextlib.suppress(OSError):
                 path, memory[peer] = _create_file(sizes[peer])
-                file_id = memory[peer][:FILE_ID_BYTES]  # Every file starts with its id.
-                paths_and_ids[peer] = path, file_id
-        yield memory, paths_and_ids
+                own_files[peer] = path, memory[peer][:FILE_ID_BYTES]
+
+        # Open the files that lower peers have created for this rank.
+        files_by_creator = transport.gather_objects(own_files)
+        for peer in sorted(peer for peer in sizes if rank in files_by_creator[peer]):
+            with contextlib.suppress(OSError, ValueError):
+                path, file_id = files_by_creator[peer][rank]
+                memory[peer] = _open_file(path, file_id, sizes[peer])
+
+        # Every rank lists the peers for which it has memory. This waits for all ranks, so no file is deleted before its
+        # peer has tried to open it.
+        peers_by_rank = transport.gather_objects(list(memory))
     finally:
-        for path, _ in paths_and_ids.values():
+        for path, _ in own_files.values():
             path.unlink()  # Processes that have opened the file can still use it.
-
-
-def _confirmed_by_peers(transport: Transport, memory_by_peer: dict[int, mmap.mmap]) -> dict[int, mmap.mmap]:
-    """Return `memory_by_peer` without the peers that have failed to map the same memory. All ranks call this."""
-    # Every rank lists the partners for which it has memory. A peer has succeeded if its list contains this rank.
-    partners_by_rank = transport.gather_objects(list(memory_by_peer))
-    return {peer: memory for peer, memory in memory_by_peer.items() if transport.rank in partners_by_rank[peer]}
-
-
-def _open_files_of_lower_peers(
-    created_files: Sequence[dict[int, tuple[Path, bytes]]], own_rank: int, sizes: dict[int, int]
-) -> dict[int, mmap.mmap]:
-    """Open the files that peers have created for this rank, and return the memory by peer. Leave out those that fail.
-
-    `created_files[creator][reader]` is the path and the random id of the file that one rank has created for another.
-    """
-    memory = {}
-    creators = sorted(peer for peer in sizes if own_rank in created_files[peer])
-    for peer in creators:
-        with contextlib.suppress(OSError, ValueError):
-            file, file_id = created_files[peer][own_rank]
-            memory[peer] = _open_file(file, file_id, sizes[peer])
-    return memory
+    return {peer: shared for peer, shared in memory.items() if rank in peers_by_rank[peer]}
 
 
 def _create_file(size: int) -> tuple[Path, mmap.mmap]:
