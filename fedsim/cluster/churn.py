@@ -65,16 +65,7 @@ def presence(churn: Churn | Spells | None, n: int, seed: int, unit: float = 1.0)
 
     `churn` gives mean durations (`Churn`), or a table of times (`Spells`). With None, no node ever leaves.
     """
-    if churn is None:
-        return _always_available(n, seed)
-    if isinstance(churn, Spells):
-        return _following_table(churn, n, seed, unit)
-    return _leaving_at_random(churn, n, seed, unit)
-
-
-def _always_available(n: int, seed: int) -> Presence:
-    """Return the availability of n nodes that never leave."""
-    return Presence(
+    never_leaving = Presence(
         seed=np.uint64(seed),
         mean_stay=math.inf,
         mean_absence=0.0,
@@ -85,29 +76,23 @@ def _always_available(n: int, seed: int) -> Presence:
         next_change_at=np.full(n, math.inf),
         n_changes=np.zeros(n, np.int64),
     )
+    if churn is None:
+        return never_leaving
 
+    if isinstance(churn, Spells):
+        # Each node is away until its first spell starts.
+        times = churn.times / unit
+        return never_leaving._replace(
+            trace_offsets=churn.offsets,
+            trace_times=times,
+            trace_period=churn.period / unit,
+            is_away=np.ones(n, np.bool_),
+            next_change_at=times[churn.offsets[:-1]],
+        )
 
-def _following_table(table: Spells, n: int, seed: int, unit: float) -> Presence:
-    """Return the availability of n nodes that come and go at the times in a table. Each is away at first.
-
-    The table is in seconds, and the result in units of `unit` seconds.
-    """
-    times = table.times / unit
-    first_arrivals = times[table.offsets[:-1]]
-    return _always_available(n, seed)._replace(
-        trace_offsets=table.offsets,
-        trace_times=times,
-        trace_period=table.period / unit,
-        is_away=np.ones(n, np.bool_),
-        next_change_at=first_arrivals,
-    )
-
-
-def _leaving_at_random(churn: Churn, n: int, seed: int, unit: float) -> Presence:
-    """Return the availability of n nodes that stay for `churn.up` seconds on average, and leave for `churn.down`."""
     assert churn.up
     assert churn.down
-    state = _always_available(n, seed)._replace(mean_stay=churn.up / unit, mean_absence=churn.down / unit)
+    state = never_leaving._replace(mean_stay=churn.up / unit, mean_absence=churn.down / unit)
     _sample_first_state(state)
     permanent_nodes = _permanent_nodes(churn, n)
     state.is_away[permanent_nodes] = False
@@ -115,11 +100,85 @@ def _leaving_at_random(churn: Churn, n: int, seed: int, unit: float) -> Presence
     return state
 
 
+def availability(churn: Churn | Spells | None, n: int) -> Reals:
+    """Return the fraction of time for which each node is available, `[n]`."""
+    if churn is None:
+        return np.ones(n)
+
+    if isinstance(churn, Spells):
+        starts, ends = churn.times[::2], churn.times[1::2]
+        first_spell_of_node = churn.offsets[:-1] // 2
+        available_seconds = np.add.reduceat(ends - starts, first_spell_of_node)
+        return available_seconds / churn.period
+
+    assert churn.up
+    assert churn.down
+    shares = np.full(n, churn.up / (churn.up + churn.down))
+    shares[_permanent_nodes(churn, n)] = 1.0
+    return shares
+
+
 def _permanent_nodes(churn: Churn, n: int) -> Ints:
     """Return the nodes that never leave."""
     if churn.nodes is None:
         return np.zeros(0, np.int64)
     return np.delete(np.arange(n), np.array(churn.nodes, np.int64))
+
+
+def read_spells(file: Path, topology: Topology) -> Spells:
+    """Read from a table the spells of each node, which are the periods of time in which it is available.
+
+    The result lists the starts and ends of all spells, node after node, and the offset at which each node's times
+    begin. The whole table repeats after the last end of any node.
+
+    Raises:
+        InputError: the file cannot be read, a node is missing, or a spell is not valid.
+    """
+    where = f"cluster.churn.trace: {file}"
+    spells = _periods_by_node(file, where)
+    names = topology.names_in(spells)
+    missing = [name for name in names if name not in spells]
+    if missing:
+        raise InputError(f"{where}: no line for node {missing[0]!r} ({len(missing)} are missing)")
+
+    times_by_node = []
+    for name in names:
+        starts = sorted(start for start, _ in spells[name])
+        ends = sorted(end for _, end in spells[name])
+        times = np.column_stack([starts, ends]).ravel()  # start, end, start, end, ...
+        if (np.diff(times) < 0).any():
+            raise InputError(f"{where}: the periods of node {name!r} overlap. Merge them")
+        times_by_node.append(times)
+
+    lengths = [len(times) for times in times_by_node]
+    offsets = np.concatenate([[0], np.cumsum(lengths)])
+    last_end = float(max(times[-1] for times in times_by_node))
+    return Spells(offsets, np.concatenate(times_by_node), period=last_end)
+
+
+def _periods_by_node(file: Path, where: str) -> dict[str, list[tuple[float, float]]]:
+    """Read the start and the end of each period of availability, by the node's name. Errors begin with `where`."""
+    needed = ("node", "start", "end")
+    rows = table(file, "cluster.churn.trace", needed)  # pairs of a line number and the cells by column
+    columns = set(rows[0][1]) if rows else set()
+    if not columns.issuperset(needed):
+        raise InputError(
+            f"{where}: the columns node, start and end are missing. Write one line for each period of availability, "
+            "in seconds"
+        )
+
+    periods: dict[str, list[tuple[float, float]]] = {}
+    labels = whole_names(row["node"] for _, row in rows)  # maps "1.0" to "1" if all names are whole numbers
+    for line, row in rows:
+        start = as_number(row["start"])
+        end = as_number(row["end"])
+        if not 0 <= start < end < math.inf:
+            raise InputError(
+                f"{where}:{line}: the period from {row['start']!r} to {row['end']!r} s is not valid. The end must be "
+                "later than the start"
+            )
+        periods.setdefault(labels[row["node"]], []).append((start, end))
+    return periods
 
 
 @njit(cache=True)
@@ -168,99 +227,3 @@ def next_available_times(state, t):  # pragma: no cover - compiled
     for node in range(len(times)):
         times[node] = next_available_time(state, node, t)
     return times
-
-
-def availability(churn: Churn | Spells | None, n: int) -> Reals:
-    """Return the fraction of time for which each node is available, `[n]`."""
-    if isinstance(churn, Spells):
-        return _availability_in_table(churn)
-    if churn is None:
-        return np.ones(n)
-    assert churn.up
-    assert churn.down
-    shares = np.full(n, churn.up / (churn.up + churn.down))
-    shares[_permanent_nodes(churn, n)] = 1.0
-    return shares
-
-
-def _availability_in_table(spells: Spells) -> Reals:
-    """Return the fraction of a table's period for which each node is available, `[n]`."""
-    # `times` has the start and the end of each interval of availability, node after node.
-    starts, ends = spells.times[::2], spells.times[1::2]
-    first_interval_of_node = spells.offsets[:-1] // 2
-    available_seconds = np.add.reduceat(ends - starts, first_interval_of_node)  # one sum for each node
-    return available_seconds / spells.period
-
-
-def read_spells(file: Path, topology: Topology) -> Spells:
-    """Read from a table the spells of each node, which are the periods of time in which it is available.
-
-    The result lists the starts and ends of all spells, node after node, and the offset at which each node's times
-    begin. The whole table repeats after the last end of any node.
-
-    Raises:
-        InputError: the file cannot be read, a node is missing, or a spell is not valid.
-    """
-    where = f"cluster.churn.trace: {file}"
-    spells = _periods_by_node(file, where)
-    names = topology.names_in(spells)
-    missing = [name for name in names if name not in spells]
-    if missing:
-        raise InputError(f"{where}: no line for node {missing[0]!r} ({len(missing)} are missing)")
-    times_by_node = [_alternating_starts_and_ends(spells[name]) for name in names]
-    for name, times in zip(names, times_by_node, strict=True):
-        has_overlap = (np.diff(times) < 0).any()  # A spell starts before the previous one has ended.
-        if has_overlap:
-            raise InputError(f"{where}: the periods of node {name!r} overlap. Merge them")
-    return _as_spells(times_by_node)
-
-
-def _as_spells(times_by_node: list[Reals]) -> Spells:
-    """Concatenate the nodes' starts and ends into one table, which repeats after the last end."""
-    lengths = [len(times) for times in times_by_node]
-    offsets = np.concatenate([[0], np.cumsum(lengths)])
-    last_end = float(max(times[-1] for times in times_by_node))
-    return Spells(offsets, np.concatenate(times_by_node), period=last_end)
-
-
-def _alternating_starts_and_ends(intervals: list[tuple[float, float]]) -> Reals:
-    """Sort the starts and the ends of intervals separately, and interleave them: `[start, end, start, end, ...]`.
-
-    For example, `[(5, 7), (0, 2)]` gives `[0, 2, 5, 7]`.
-    """
-    starts = sorted(start for start, _ in intervals)
-    ends = sorted(end for _, end in intervals)
-    return np.column_stack([starts, ends]).ravel()
-
-
-def _periods_by_node(file: Path, where: str) -> dict[str, list[tuple[float, float]]]:
-    """Read the start and the end of each period of availability, by the node's name. Errors begin with `where`."""
-    rows = _read_trace_rows(file, where)
-    periods: dict[str, list[tuple[float, float]]] = {}
-    labels = whole_names(row["node"] for _, row in rows)  # maps "1.0" to "1" if all names are whole numbers
-    for line, row in rows:
-        start = as_number(row["start"])
-        end = as_number(row["end"])
-        if not 0 <= start < end < math.inf:
-            raise InputError(
-                f"{where}:{line}: the period from {row['start']!r} to {row['end']!r} s is not valid. The end must be "
-                "later than the start"
-            )
-        periods.setdefault(labels[row["node"]], []).append((start, end))
-    return periods
-
-
-def _read_trace_rows(file: Path, where: str) -> list[tuple[int, dict[str, str]]]:
-    """Return the line number and the cells of each row. Raise an error if the table is empty or lacks a column."""
-    needed = ("node", "start", "end")
-    rows = table(file, "cluster.churn.trace", needed)
-    columns: set[str] = set()
-    if rows:
-        _line_number, first_row = rows[0]
-        columns = set(first_row)
-    if not set(needed) <= columns:
-        raise InputError(
-            f"{where}: the columns node, start and end are missing. Write one line for each period of availability, "
-            "in seconds"
-        )
-    return rows
