@@ -59,6 +59,9 @@ class Clocks:
 
     Events at the same time are ordered by their clocks: nodes before edges, and then by number. Each clock only stores
     the time of its next tick and the number of earlier ones.
+
+    Attributes:
+        window: length of time to simulate at once, so that the loop over all clocks is worthwhile.
     """
 
     def __init__(
@@ -91,43 +94,36 @@ class Clocks:
         self._n_edges = len(rates)
         self._row_of_node = row
 
-        # The next three arrays have an entry for each clock: first those of nodes, and then those of edges.
+        rate_of_node = np.ones(len(row)) if node_rates is None else node_rates
+        self._total_rate = float(rate_of_node[nodes_with_clocks].sum() + rates[edges_with_clocks].sum())
+        # The window must be the same on all ranks, so it uses the rates of the whole graph.
+        self.window = _window_length(rate_of_node if node_clocks else np.empty(0), edge_rates=rates)
+
+        # These arrays have an entry for each clock: first those of nodes, and then those of edges.
         no_second_node = np.zeros(len(nodes_with_clocks), np.int64)
         self._first_node_by_clock = np.concatenate([nodes_with_clocks, ends[edges_with_clocks, 0]])
         self._second_node_by_clock = np.concatenate([no_second_node, ends[edges_with_clocks, 1]])
-        rate_of_node = np.ones(len(row)) if node_rates is None else node_rates
         self._mean_gap = np.concatenate([1.0 / rate_of_node[nodes_with_clocks], 1.0 / rates[edges_with_clocks]])
+        self.next_tick_index = np.full(len(self._mean_gap), -1, np.int64)
+        self.next_tick_time = np.zeros(len(self._mean_gap))
 
-        self._total_rate = float(rate_of_node[nodes_with_clocks].sum() + rates[edges_with_clocks].sum())
-        # The window must be the same on all ranks, so it uses the rates of the whole graph.
-        rates_of_all_node_clocks = rate_of_node if node_clocks else np.empty(0)
-        self._window = _window_length(rates_of_all_node_clocks, edge_rates=rates)
-        self.now = 0.0
-        self._sample_first_ticks()
-
-    def _sample_first_ticks(self) -> None:
-        """Create the arrays with each clock's next tick, and fill them with its first tick."""
-        n_clocks = len(self._first_node_by_clock)
-        self.next_tick_index = np.full(n_clocks, -1, np.int64)  # The index -1 marks a clock without a sampled tick.
-        self.next_tick_time = np.zeros(n_clocks)
-        # Advancing the clocks samples the first tick of every marked clock into these two arrays, which is the purpose
-        # of this call. No tick is due by the time -inf, so the call has no ticks to return.
+        # Advancing samples the first tick of every clock with the index -1. No tick is due by the time -inf.
         self._ticks_until(end=-math.inf, capacity=0)
-
-    @property
-    def window(self) -> float:
-        """Length of time to simulate at once, so that the loop over all clocks is worthwhile.
-
-        It depends on the whole graph, and is therefore the same on every rank.
-        """
-        return self._window
+        self.now = 0.0
 
     def until(self, end: float) -> Batch:
         """Return the events since the last call, up to the time `end`."""
         time, clock = self._all_ticks_until(end)
         time, clock = _sorted(time, clock)
         self.now = max(self.now, end)
-        return self._as_events(time, clock)
+
+        # A tick of a node's clock is a gradient, and a tick of an edge's clock is an exchange.
+        is_gradient = clock < self._n_node_clocks
+        edge = np.full(len(time), -1, np.int64)
+        edge[~is_gradient] = self._edges_with_clocks[clock[~is_gradient] - self._n_node_clocks]
+        first_row = self._row_of_node[self._first_node_by_clock[clock]]
+        second_row = np.where(is_gradient, NO_PEER, self._row_of_node[self._second_node_by_clock[clock]])
+        return Batch(time, first_row, second_row, edge)
 
     def _all_ticks_until(self, end: float) -> tuple[Reals, Ints]:
         """Advance the clocks to the time `end`, and return the time and the clock of each tick, unsorted."""
@@ -138,22 +134,11 @@ class Clocks:
         while True:
             clocks_before = self.next_tick_time.copy(), self.next_tick_index.copy()
             n_ticks, time, clock = self._ticks_until(end, capacity)
-            did_fit = n_ticks >= 0  # The number is -1 if there are more ticks than `capacity`.
-            if did_fit:
+            if n_ticks >= 0:
                 return time[:n_ticks], clock[:n_ticks]
             # The arrays overflow in about one of 10^9 calls. Restore the clocks, and try again with more room.
             self.next_tick_time, self.next_tick_index = clocks_before
             capacity *= 2
-
-    def _as_events(self, time: Reals, clock: Ints) -> Batch:
-        """Return ticks as events: gradients for the clocks of nodes, and exchanges for those of edges."""
-        # The clocks of nodes are numbered first, and then those of edges.
-        is_gradient = clock < self._n_node_clocks
-        edge = np.full(len(time), -1, np.int64)
-        edge[~is_gradient] = self._edges_with_clocks[clock[~is_gradient] - self._n_node_clocks]
-        first_row = self._row_of_node[self._first_node_by_clock[clock]]
-        second_row = np.where(is_gradient, NO_PEER, self._row_of_node[self._second_node_by_clock[clock]])
-        return Batch(time, first_row, second_row, edge)
 
     def _ticks_until(self, end: float, capacity: int) -> tuple[int, Reals, Ints]:
         """Advance the clocks to the time `end`. Return the number of ticks, and the time and the clock of each tick.
@@ -216,7 +201,6 @@ class Clocks:
 
     def _rows_with_clocks(self) -> Ints:
         """Return the row of each node that has a clock, in the order of the clocks."""
-        # The clocks of nodes come before those of edges. Each of them has just one node, which is stored as its first.
         nodes_with_clocks = self._first_node_by_clock[: self._n_node_clocks]
         return self._row_of_node[nodes_with_clocks]
 
@@ -229,6 +213,16 @@ def _window_length(node_rates: Reals, edge_rates: Reals) -> float:
     n_clocks = len(node_rates) + int(np.count_nonzero(edge_rates > 0.0))
     total_rate = float(node_rates.sum()) + float(edge_rates.sum())
     return max(LEAST_WINDOW, n_clocks) / total_rate if total_rate > 0.0 else math.inf
+
+
+def _sorted(time: Reals, clock: Ints) -> tuple[Reals, Ints]:
+    """Return all ticks sorted by (time, clock)."""
+    order = np.argsort(time)
+    sorted_time = time[order]
+    # Equal times almost never occur, and sorting by both keys takes several times as long.
+    if (sorted_time[1:] == sorted_time[:-1]).any():
+        order = np.lexsort((clock, time))
+    return sorted_time, clock[order]
 
 
 @njit(inline="always")
@@ -275,13 +269,3 @@ def _ticks(
                 seed, n_node_clocks, first_node, second_node, mean_gap, clock, tick_index[clock]
             )
     return n_ticks
-
-
-def _sorted(time: Reals, clock: Ints) -> tuple[Reals, Ints]:
-    """Return all ticks sorted by (time, clock)."""
-    order = np.argsort(time)
-    sorted_time = time[order]
-    # Equal times almost never occur, and sorting by both keys takes several times as long.
-    if (sorted_time[1:] == sorted_time[:-1]).any():
-        order = np.lexsort((clock, time))
-    return sorted_time, clock[order]
