@@ -67,6 +67,8 @@ def _computed(block: Block) -> torch.Tensor:
 class RowBlocks:
     """The rows of this rank's nodes in position order, to be read until the next round.
 
+    Block k has the rows `ends[k]:ends[k + 1]`, so `ends` goes from 0 to the number of rows.
+
     Args:
         blocks: consecutive rows, `[rows, ...]` each.
     """
@@ -94,8 +96,7 @@ class RowBlocks:
     def _parts_between(self, begin: int, end: int) -> list[Block]:
         """Return the parts of the stored blocks that hold the rows `begin:end`.
 
-        Block k has the rows `ends[k]:ends[k + 1]`. With `ends = [0, 4, 10]`, the rows 3:6 are the rows 3:4 of block 0
-        and the rows 0:2 of block 1.
+        With `ends = [0, 4, 10]`, the rows 3:6 are the rows 3:4 of block 0 and the rows 0:2 of block 1.
         """
         first_block = self._block_number_of(begin)
         last_block = self._block_number_of(end - 1)
@@ -106,20 +107,14 @@ class RowBlocks:
         return parts
 
     def _block_number_of(self, row: int) -> int:
-        """Return the number of the block that holds a row.
-
-        `ends` begins with 0. With `ends = [0, 4, 10]`, block 0 holds the rows 0 to 3, and block 1 the rows 4 to 9.
-        """
-        n_blocks_begun = bisect_right(self.ends, row)  # those that begin at this row or before it
-        return n_blocks_begun - 1
+        return bisect_right(self.ends, row) - 1
 
     def address_of_shared_row(self, row: int) -> int | None:
         """Return the memory address of row number `row` if its whole block repeats one stored row, and else None."""
         block = self._blocks[self._block_number_of(row)]
         if isinstance(block, Deferred):
             return None
-        repeats_one_row = alike(block)
-        return block.data_ptr() if repeats_one_row else None
+        return block.data_ptr() if alike(block) else None
 
     def uses_of_shared_rows(self) -> Counter[int]:
         """Return the number of stored blocks that repeat each row, by the memory address of that row."""
@@ -157,8 +152,7 @@ class RowBlocks:
             if is_left_out[begin]:
                 parts.append(repeated(zeros, end - begin))
             else:
-                only_part = self._parts_between(begin, end)[0]
-                parts.append(only_part)
+                parts += self._parts_between(begin, end)
         return RowBlocks(parts)
 
     def total(self, layout: Layout) -> NDArray:
@@ -166,19 +160,25 @@ class RowBlocks:
 
         Each rank first sums the subtrees that cover its rows. Only these sums leave a device.
         """
-        # `intervals` splits a rank's range of nodes into whole subtrees.
+        # A subtree `(height, index)` covers `2^height` node positions from `index * 2^height` on.
         subtrees_by_rank = [intervals(lo, hi, layout.n) for lo, hi in pairwise(layout.ranges)]
+        all_subtrees = [subtree for subtrees in subtrees_by_rank for subtree in subtrees]
         own_sums = self._subtree_sums(subtrees_by_rank[layout.rank], first_position=layout.lo)
-        return _total_of_subtrees(own_sums, subtrees_by_rank, layout)
+
+        def add_up_to_root(sums_of_all_subtrees: Sequence[NDArray] | NDArray) -> NDArray:
+            return finish(all_subtrees, sums_of_all_subtrees, layout.n)
+
+        if layout.size == 1:
+            return add_up_to_root(own_sums)
+        n_sums_by_rank = [len(subtrees) for subtrees in subtrees_by_rank]
+        return add_rows_of_all_ranks(own_sums, n_sums_by_rank, add=add_up_to_root, transport=layout.transport)
 
     def _subtree_sums(self, subtrees: list[tuple[int, int]], first_position: int) -> NDArray:
         """Return one sum of rows for each subtree, `[subtrees, d]`. The subtrees cover all rows, in their order.
 
-        A subtree `(height, index)` of the binary tree over all nodes begins at node position `index * 2^height`. Row 0
-        is at `first_position`.
+        Row 0 is at the node position `first_position`.
         """
         first_rows = [index * 2**height - first_position for height, index in subtrees]
-        # Sums of a repeated row, by the row's memory address and the number of repetitions.
         cached_sums: dict[tuple[int, int], torch.Tensor] = {}
         sums = [self._sum(begin, end, cached_sums) for begin, end in pairwise([*first_rows, len(self)])]
         return np.stack([subtree_sum.numpy(force=True) for subtree_sum in sums])
@@ -186,7 +186,7 @@ class RowBlocks:
     def _sum(self, begin: int, end: int, cached_sums: dict[tuple[int, int], torch.Tensor]) -> torch.Tensor:
         """Return the sum of the rows `begin:end`, added in pairs along a binary tree, whatever the blocks are.
 
-        `cached_sums` is only passed on to `_sum_within_block`.
+        `cached_sums` keeps the sums of repeated rows, by the row's memory address and the number of repetitions.
         """
         spans_blocks = bisect_right(self.ends, begin) != bisect_right(self.ends, end - 1)
         if not spans_blocks:
@@ -200,37 +200,11 @@ class RowBlocks:
         return torch.add(left_sum, right_sum, out=empty_rows(left_sum))
 
 
-def _total_of_subtrees(own_sums: NDArray, subtrees_by_rank: list[list[tuple[int, int]]], layout: Layout) -> NDArray:
-    """Return the sum `[d]` over all nodes, from the sums of the subtrees of a binary tree. All ranks call this.
-
-    Args:
-        own_sums: `[subtrees, d]`, one sum for each subtree of this rank.
-        subtrees_by_rank: each rank's subtrees. A subtree `(height, index)` covers `2^height` node positions from
-            `index * 2^height` on. For example, `(2, 1)` covers the positions 4:8.
-    """
-    all_subtrees = [subtree for subtrees in subtrees_by_rank for subtree in subtrees]
-
-    def add_up_to_root(sums_of_all_subtrees: Sequence[NDArray] | NDArray) -> NDArray:
-        """Add the sums of sibling subtrees, level by level, until only the sum of the whole tree remains."""
-        return finish(all_subtrees, sums_of_all_subtrees, layout.n)
-
-    has_single_rank = layout.size == 1
-    if has_single_rank:
-        return add_up_to_root(own_sums)
-    n_rows_by_rank = [len(subtrees) for subtrees in subtrees_by_rank]
-    return add_rows_of_all_ranks(own_sums, n_rows_by_rank, add=add_up_to_root, transport=layout.transport)
-
-
 def _sum_within_block(rows: torch.Tensor, cached_sums: dict[tuple[int, int], torch.Tensor]) -> torch.Tensor:
-    """Return the sum of some rows of one block.
-
-    A block may be a single row that is expanded to many. `cached_sums` keeps the sums of such rows, by the memory
-    address of the row and the number of repetitions.
-    """
+    """Return the sum of some rows of one block. That of a repeated row is computed once, and kept in `cached_sums`."""
     if len(rows) == 1:
         return rows[0]
-    is_one_expanded_row = alike(rows)
-    if not is_one_expanded_row:
+    if not alike(rows):
         return tree_sum(rows) if rows.is_cpu else rows.sum(dim=0)
     key = rows.data_ptr(), len(rows)
     if key not in cached_sums:
@@ -251,8 +225,7 @@ def deferred(own: Sequence[torch.Tensor], whole: Callable[[torch.Tensor], torch.
     blocks: list[Block] = []
     model_by_address: dict[int, torch.Tensor] = {}
     for rows in filter(len, own):
-        repeats_one_row = alike(rows)
-        if not repeats_one_row:
+        if not alike(rows):
             blocks += [Deferred(piece, whole) for piece in rows.cpu().split(rows_of_piece(row_bytes))]
             continue
         # Blocks that repeat the same row share one model. `own` keeps the rows alive, so no address is reused.
@@ -280,8 +253,7 @@ def combined(sources: Sequence[RowBlocks], whole: Callable[..., torch.Tensor], r
     # `deferred` only stores a row number for each node, in two kinds of blocks:
     #   [3, 4]       The nodes have different models. It calls `models_of([3, 4])` whenever they are read.
     #   [0, 0, 0]    The nodes all have the model of node 0. It calls `models_of([0])` now, and repeats the result.
-    row_numbers_by_block = _blocks_of_row_numbers(sources)
-    return deferred(row_numbers_by_block, models_of, row_bytes)
+    return deferred(_blocks_of_row_numbers(sources), models_of, row_bytes)
 
 
 def _blocks_of_row_numbers(sources: Sequence[RowBlocks]) -> list[torch.Tensor]:
@@ -296,25 +268,18 @@ def _blocks_of_row_numbers(sources: Sequence[RowBlocks]) -> list[torch.Tensor]:
     row_numbers = torch.arange(len(sources[0]))
     blocks = []
     first_node_by_addresses: dict[tuple[int | None, ...], int] = {}
-    for begin, end in _ranges_within_blocks(sources):
+    # The rows between two of these borders lie within one block of every source.
+    borders = sorted({border for source in sources for border in source.ends})
+    for begin, end in pairwise(borders):
         # Each source gives the address of the one row that the nodes `begin:end` share, or None if they share none.
         addresses = tuple(source.address_of_shared_row(begin) for source in sources)
         if None in addresses:
             blocks.append(row_numbers[begin:end])
             continue
         # An earlier range with the same addresses has the same model.
-        if addresses not in first_node_by_addresses:
-            first_node_by_addresses[addresses] = begin
-        first_node = first_node_by_addresses[addresses]
+        first_node = first_node_by_addresses.setdefault(addresses, begin)
         blocks.append(repeated(row_numbers[first_node : first_node + 1], end - begin))
     return blocks
-
-
-def _ranges_within_blocks(sources: Sequence[RowBlocks]) -> Iterator[tuple[int, int]]:
-    """Cut all rows into consecutive ranges `(begin, end)`, each of which lies within one block of every source."""
-    # `ends` has all borders of a source's blocks, from 0 to the number of rows.
-    borders = sorted({border for source in sources for border in source.ends})
-    return pairwise(borders)
 
 
 Models = torch.Tensor | RowBlocks
@@ -347,8 +312,7 @@ def each_model(models: Models, device_of_shared: str) -> Iterator[torch.Tensor]:
     n_blocks_left_by_address = rows.uses_of_shared_rows()
     copy_by_address: dict[int, torch.Tensor] = {}
     for block in rows.blocks:
-        repeats_one_model = alike(block)
-        if not repeats_one_model:
+        if not alike(block):
             yield from block
             continue
         address = block.data_ptr()
