@@ -22,17 +22,6 @@ from fedsim.errors import InputError, did_you_mean, few
 FAR = 1e4  # distance from the prototype of a class that no client has sent
 
 
-def _check_has_layer(problem: Problem, head: str) -> None:
-    """Raise an error unless the problem is a network with a layer of this name."""
-    # This call only serves as a check: `mask` raises an error if the problem is no network.
-    problem.mask(["*"], "algorithm.head")
-    layers = [] if problem.module is None else [name for name, _ in problem.module.named_modules()]
-    if head not in layers:
-        hint = did_you_mean(head, layers)
-        inner_layers = layers[1:]  # the first one is the whole model
-        raise InputError(f"algorithm.head: the model has no layer {head!r}{hint}. Use one of {few(inner_layers)}")
-
-
 @dataclass(frozen=True, kw_only=True)
 class OnFeatures(Personalised):
     """Base of methods that use the features of a network, which are the input of one of its layers.
@@ -45,11 +34,18 @@ class OnFeatures(Personalised):
 
     def resolve(self, setting: Setting) -> Self:
         """Find the head. Raise an error if the problem is no network, or if it has no such layer."""
+        problem = setting.problem
         head = self.head
         if head is None:
-            last_tensor = setting.problem.tensor_names[-1]
-            head, _, _ = last_tensor.rpartition(".")  # "fc2.bias" belongs to the layer "fc2"
-        _check_has_layer(setting.problem, head)
+            head, _, _ = problem.tensor_names[-1].rpartition(".")  # "fc2.bias" belongs to the layer "fc2"
+
+        # This call only serves as a check: `mask` raises an error if the problem is no network.
+        problem.mask(["*"], "algorithm.head")
+        layers = [] if problem.module is None else [name for name, _ in problem.module.named_modules()]
+        if head not in layers:
+            hint = did_you_mean(head, layers)
+            inner_layers = layers[1:]  # the first one is the whole model
+            raise InputError(f"algorithm.head: the model has no layer {head!r}{hint}. Use one of {few(inner_layers)}")
         return super().resolve(setting).derived(head=head)
 
 
@@ -112,68 +108,6 @@ class MOON(OnFeatures):
 
     def local_model(self, s: Any, f: Oracle) -> torch.Tensor:
         return s.x
-
-
-def _nearest_centre_layer(centres: torch.Tensor, is_known: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return the flat weights and the biases of a linear layer whose largest output marks the nearest centre.
-
-    For features z, the centre c with the smallest `mean((z - c)^2)` has the largest `2 mean(c z) - mean(c^2)`.
-    This is linear in z, with the weights `2 c / features` and the bias `-mean(c^2)`.
-
-    Args:
-        centres: one centre for each class, `[classes, features]`.
-        is_known: whether each class has a centre, `[classes]`. The others get the very low bias `-FAR`.
-    """
-    mean_squares = torch.where(is_known, centres.square().mean(1), FAR)
-    return 2 * centres.flatten() / centres.shape[1], -mean_squares
-
-
-def _tensor_name(layer: str, tensor: str) -> str:
-    """Return the full name of a layer's tensor, such as "fc.bias". A layer that is the whole model has the name ""."""
-    return f"{layer}.{tensor}".lstrip(".")
-
-
-def _linear_layer(problem: Problem, head: str) -> str:
-    """Return the name of the linear layer that gets the features.
-
-    `head` may name this layer itself. It may also name a container, or a dropout layer in front of it. So the search
-    starts at `head`, and skips layers that change no values in an evaluation: dropout, identity and flattening.
-
-    Raises:
-        InputError: the layer has no trained weight and bias, which `predict: nearest` needs to overwrite.
-    """
-    assert problem.module is not None
-    name = _first_active_layer(problem.module, head)
-    needed = {_tensor_name(name, "weight"), _tensor_name(name, "bias")}
-    trained_tensors = problem.tensor_names
-    if not needed.issubset(trained_tensors):
-        raise InputError("algorithm.predict: nearest needs a trained linear head with a bias. Name it as head")
-    return name
-
-
-def _first_active_layer(module: torch.nn.Module, head: str) -> str:
-    """Return the name of the first layer from the head onwards that is not dropout, identity or flattening.
-
-    Those three leave the values as they are in evaluation mode. An empty `head` means the whole model. If there is no
-    such layer, the result is "?", which matches no parameter.
-    """
-    passive_types = torch.nn.Dropout | torch.nn.Identity | torch.nn.Flatten
-    leaves = [(name, layer) for name, layer in module.named_modules() if not list(layer.children())]
-    has_reached_head = False
-    for name, layer in leaves:
-        if head == "" or name == head or name.startswith(f"{head}."):
-            has_reached_head = True
-        if has_reached_head and not isinstance(layer, passive_types):
-            return name
-    return "?"
-
-
-def _class_means(sums_and_counts: torch.Tensor) -> torch.Tensor:
-    """Turn each class's `[sum of features, count]` into `[mean features, 1]`, along the last axis.
-
-    A class with the count 0 keeps its zeros.
-    """
-    return sums_and_counts / sums_and_counts[..., -1:].clamp(min=1)
 
 
 @dataclass
@@ -303,9 +237,7 @@ class FedProto(OnFeatures):
         if self._attacked:
             prototypes_and_flags = await self._with_forged_features(prototypes_and_flags, s)
         flat_sum = await Sum(prototypes_and_flags.flatten(1))
-        received_parts = (flat_sum.reshape(1, *prototypes_and_flags.shape[1:]),)
-        changed_state_fields: dict[str, torch.Tensor] = {}
-        return received_parts, changed_state_fields
+        return (flat_sum.reshape(1, *prototypes_and_flags.shape[1:]),), {}
 
     async def _with_forged_features(self, message: torch.Tensor, s: PrototypeState) -> torch.Tensor:
         """Return the `message [clients, classes, features + 1]` after the Byzantine clients have forged their rows.
@@ -339,8 +271,7 @@ class FedProto(OnFeatures):
         if not replacements:
             return s.own
         # Clients that have never taken part share one stored row, which needs only one copy.
-        share_one_row = alike(s.own)
-        distinct_models = s.own[:1] if share_one_row else s.own
+        distinct_models = s.own[:1] if alike(s.own) else s.own
         x = distinct_models.clone()
         for columns, values in replacements:
             x[:, columns] = values
@@ -350,7 +281,8 @@ class FedProto(OnFeatures):
         """Return the changes that make a model predict the nearest prototype, as pairs (columns of x, new values).
 
         There is one pair for the weights of the linear head, and one for its biases. The list is empty with
-        `predict: head`, and before there are prototypes.
+        `predict: head`, and before there are prototypes. The engine also calls this, instead of `local_model`, if the
+        models are large.
         """
         if self.predict == "head" or s.prototypes is None:
             return []
@@ -370,3 +302,58 @@ class FedProto(OnFeatures):
 
     def models(self) -> Mapping[str, Model]:
         return {"tuned": lambda s, f: self.tuned(s.own, f)}
+
+
+def _class_means(sums_and_counts: torch.Tensor) -> torch.Tensor:
+    """Turn each class's `[sum of features, count]` into `[mean features, 1]`, along the last axis.
+
+    A class with the count 0 keeps its zeros.
+    """
+    return sums_and_counts / sums_and_counts[..., -1:].clamp(min=1)
+
+
+def _linear_layer(problem: Problem, head: str) -> str:
+    """Return the name of the linear layer that gets the features.
+
+    `head` may name this layer itself. It may also name a container, or a dropout layer in front of it. So the search
+    starts at `head`, and skips layers that change no values in an evaluation: dropout, identity and flattening.
+
+    Raises:
+        InputError: the layer has no trained weight and bias, which `predict: nearest` needs to overwrite.
+    """
+    assert problem.module is not None
+    passive_types = torch.nn.Dropout | torch.nn.Identity | torch.nn.Flatten
+    leaves = [(name, layer) for name, layer in problem.module.named_modules() if not list(layer.children())]
+    linear = None
+    has_reached_head = head == ""  # An empty name means the whole model.
+    for name, layer in leaves:
+        if name == head or name.startswith(f"{head}."):
+            has_reached_head = True
+        if has_reached_head and not isinstance(layer, passive_types):
+            linear = name
+            break
+
+    if linear is not None:
+        needed = {_tensor_name(linear, "weight"), _tensor_name(linear, "bias")}
+        if needed.issubset(problem.tensor_names):
+            return linear
+    raise InputError("algorithm.predict: nearest needs a trained linear head with a bias. Name it as head")
+
+
+def _tensor_name(layer: str, tensor: str) -> str:
+    """Return the full name of a layer's tensor, such as "fc.bias". A layer that is the whole model has the name ""."""
+    return f"{layer}.{tensor}".lstrip(".")
+
+
+def _nearest_centre_layer(centres: torch.Tensor, is_known: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return the flat weights and the biases of a linear layer whose largest output marks the nearest centre.
+
+    For features z, the centre c with the smallest `mean((z - c)^2)` has the largest `2 mean(c z) - mean(c^2)`.
+    This is linear in z, with the weights `2 c / features` and the bias `-mean(c^2)`.
+
+    Args:
+        centres: one centre for each class, `[classes, features]`.
+        is_known: whether each class has a centre, `[classes]`. The others get the very low bias `-FAR`.
+    """
+    mean_squares = torch.where(is_known, centres.square().mean(1), FAR)
+    return 2 * centres.flatten() / centres.shape[1], -mean_squares
