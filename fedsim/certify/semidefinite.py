@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -39,42 +39,24 @@ class Solver:
         else:
             scalings = [np.eye(block.shape[1]) for block in blocks]
             n_attempts = N_SCALING_ATTEMPTS
+
         for _ in range(n_attempts):
-            attempt = _attempt(blocks, scalings)
-            if attempt is None:
+            scaled = [scaling @ block @ scaling.T for scaling, block in zip(scalings, blocks, strict=True)]
+            theta = _maximise_margin(scaled)
+
+            spectra = [np.linalg.eigh(np.tensordot(theta, block, axes=1)) for block in scaled]
+            smallest = min(float(eigenvalues[0]) for eigenvalues, _ in spectra)
+            largest = max(float(eigenvalues[-1]) for eigenvalues, _ in spectra)
+            if not largest > 0:  # This includes NaN.
                 return None
-            scalings = attempt.better_scalings
-            if attempt.smallest_eigenvalue > MARGIN:
+
+            # The new scalings turn the matrices of this solution into identities.
+            whitenings = [_whitening(eigenvalues, eigenvectors, largest) for eigenvalues, eigenvectors in spectra]
+            scalings = [whitening @ scaling for whitening, scaling in zip(whitenings, scalings, strict=True)]
+            if smallest > MARGIN:
                 self._scalings = scalings
-                return attempt.theta
+                return theta
         return None
-
-
-class _Attempt(NamedTuple):
-    """A solution, the smallest eigenvalue of its scaled matrices, and scalings that turn these into identities."""
-
-    theta: Array
-    smallest_eigenvalue: float
-    better_scalings: list[Array]
-
-
-def _attempt(blocks: list[Array], scalings: list[Array]) -> _Attempt | None:
-    """Find weights theta that maximise the smallest eigenvalue of the matrices `sum_k theta[k] block[k]`.
-
-    Each block is `[weights, m, m]`, and is first transformed by its scaling `[m, m]`. The result has new scalings, with
-    which the next attempt is better conditioned. It is None if no eigenvalue is positive.
-    """
-    scaled = [scaling @ block @ scaling.T for scaling, block in zip(scalings, blocks, strict=True)]
-    theta = _maximise_margin_balanced(scaled)
-    spectra = [np.linalg.eigh(np.tensordot(theta, block, axes=1)) for block in scaled]  # with ascending eigenvalues
-    smallest = min(float(eigenvalues[0]) for eigenvalues, _ in spectra)
-    largest = max(float(eigenvalues[-1]) for eigenvalues, _ in spectra)
-    if not largest > 0:  # This includes NaN.
-        return None
-    better_scalings = []
-    for (eigenvalues, eigenvectors), scaling in zip(spectra, scalings, strict=True):
-        better_scalings.append(_whitening(eigenvalues, eigenvectors, largest_of_all=largest) @ scaling)
-    return _Attempt(theta, smallest, better_scalings)
 
 
 def _whitening(eigenvalues: Array, eigenvectors: Array, largest_of_all: float) -> Array:
@@ -91,16 +73,6 @@ def _whitening(eigenvalues: Array, eigenvectors: Array, largest_of_all: float) -
     return (eigenvectors / np.sqrt(np.maximum(eigenvalues, floor))).T
 
 
-def _maximise_margin_balanced(blocks: list[Array]) -> Array:
-    """Call `_maximise_margin` with unknowns of similar magnitude, and return `theta` in the original units.
-
-    For each unknown k, the matrices `block[k]` are divided by their largest absolute entry over all blocks.
-    """
-    scales = np.max([np.abs(block).max(axis=(1, 2)) for block in blocks], axis=0)
-    scales[scales == 0] = 1.0
-    return _maximise_margin([block / scales[:, None, None] for block in blocks]) / scales
-
-
 def _maximise_margin(blocks: list[Array]) -> Array:
     """Return the vector theta that maximises t, the smallest eigenvalue of several matrices.
 
@@ -111,7 +83,13 @@ def _maximise_margin(blocks: list[Array]) -> Array:
     from scipy.sparse import csc_matrix
 
     library: Any = clarabel  # clarabel has no type annotations
-    constraints, right_hand_side, cones = _conic_constraints(blocks, library)
+
+    # The solver needs unknowns of similar magnitude, so each one's matrices are divided by their largest entry.
+    scales = np.max([np.abs(block).max(axis=(1, 2)) for block in blocks], axis=0)
+    scales[scales == 0] = 1.0
+    balanced_blocks = [block / scales[:, None, None] for block in blocks]
+
+    constraints, right_hand_side, cones = _conic_constraints(balanced_blocks, library)
     objective = np.zeros(constraints.shape[1])  # The unknowns are `[theta, t]`.
     objective[-1] = -1.0  # Clarabel minimises, so this maximises t.
 
@@ -122,7 +100,7 @@ def _maximise_margin(blocks: list[Array]) -> Array:
         no_quadratic_term, objective, csc_matrix(constraints), right_hand_side, cones, settings
     )
     theta_and_t = np.array(solver.solve().x)
-    return theta_and_t[:-1]
+    return theta_and_t[:-1] / scales
 
 
 def _conic_constraints(blocks: list[Array], clarabel: Any) -> tuple[Array, Array, list[Any]]:
@@ -134,7 +112,7 @@ def _conic_constraints(blocks: list[Array], clarabel: Any) -> tuple[Array, Array
     scalar_blocks = [block for block in blocks if block.shape[1] == 1]
     # `M - t I` must be semidefinite. Clarabel subtracts A, so these rows of A hold `t I - M`, and b is 0 there.
     matrix_rows = [_triangle_rows(block) for block in matrix_blocks]
-    scalar_rows = [_scalar_row(block) for block in scalar_blocks]
+    scalar_rows = [np.append(-block[:, 0, 0], 1.0) for block in scalar_blocks]
     # The last row demands `1 - (traces @ theta + 0 t) >= 0`.
     traces = np.sum([np.trace(block, axis1=1, axis2=2) for block in blocks], axis=0)
     trace_row = np.append(traces, 0.0)
@@ -145,13 +123,6 @@ def _conic_constraints(blocks: list[Array], clarabel: Any) -> tuple[Array, Array
     cones = [clarabel.PSDTriangleConeT(block.shape[1]) for block in matrix_blocks]
     cones.append(clarabel.NonnegativeConeT(len(scalar_rows) + 1))  # for the scalar rows and the trace row
     return A, b, cones
-
-
-def _scalar_row(block: Array) -> Array:
-    """Return the coefficients of (theta, t) in `t - sum_k theta[k] * block[k]`, for a block `[len(theta), 1, 1]`."""
-    theta_coefficients = -block[:, 0, 0]
-    t_coefficient = 1.0
-    return np.append(theta_coefficients, t_coefficient)
 
 
 def _triangle_rows(block: Array) -> Array:
