@@ -49,24 +49,20 @@ class Answer:
 
         `file` is the file with the problem and the network on which the method is slowest.
         """
-        where = self._instance_phrase(file)  # such as " on 4 nodes, written to worst.yaml"
-        growth = self.worst_growth  # factor by which a round changes the distance on that problem
-        if growth is None:  # fedsim has not searched for the slowest problem
+        where = ""
+        if self.worst_scenario is not None:
+            written = f", written to {file}" if file else ""
+            where = f" on {self.worst_scenario['topology']['n']} nodes{written}"
+
+        growth = self.worst_growth
+        if growth is None:
             lines = [self._verdict_on_proof()]
         elif self.speed is None and growth > 1:
-            for_some_problem = self.scope_text("some")
-            lines = [f"Diverges {for_some_problem}: grows by {_format_factor(growth)} a round{where}"]
+            lines = [f"Diverges {self.scope_text('some')}: grows by {_format_factor(growth)} a round{where}"]
         else:
             lines = [self._verdict_on_proof(), f"Worst case found: {_format_factor(growth)}{where}"]
         lines += [f"Certified: {alternative}" for alternative in self.advice]
         return "\n".join(lines)
-
-    def _instance_phrase(self, file: Path | None) -> str:
-        """Return " on N nodes, written to FILE" for the slowest problem found, or "" if there is none."""
-        if self.worst_scenario is None:
-            return ""
-        written = f", written to {file}" if file else ""
-        return f" on {self.worst_scenario['topology']['n']} nodes{written}"
 
     def _verdict_on_proof(self) -> str:
         """Return a sentence that says how fast the method provably converges, or that there is no certificate.
@@ -76,10 +72,9 @@ class Answer:
         """
         for_every_problem = self.scope_text("every")
         if self.speed is None:
-            smallest_decrease_tried = float(SLOWEST)
             return (
                 f"No certificate {for_every_problem}: no quadratic measure of the distance was found to shrink by"
-                f" {smallest_decrease_tried:g}. The method may converge all the same"
+                f" {float(SLOWEST):g}. The method may converge all the same"
             )
         phrase = self.case.contraction(self.speed)  # such as "contracts by 0.99 a round"
         return f"{phrase[0].upper()}{phrase[1:]}, {for_every_problem} (proved in exact arithmetic)"
@@ -89,14 +84,8 @@ class Answer:
 
         `which` is "every" or "some", and the phrase is "for WHICH problem and WHICH network, from ...".
         """
-        if self.case.networks:
-            networks = f" and {which} {self.case.networks}"
-        else:
-            networks = ""
-        if self.case.prepared.setting.common_start:
-            start = "a common start"
-        else:
-            start = "starts that differ between nodes"
+        networks = f" and {which} {self.case.networks}" if self.case.networks else ""
+        start = "a common start" if self.case.prepared.setting.common_start else "starts that differ between nodes"
         return f"for {which} {self.case.problems}{networks}, from {start}"
 
     def as_dict(self, file: Path | None = None) -> dict[str, Any]:
@@ -125,24 +114,19 @@ def certify(case: Case) -> Answer:
 
     If there is no proof, the answer also suggests similar settings that have one.
     """
-    proved_speed = case.speed()  # searches for the proof
-    worst_growth, worst_scenario = _slowest_instance(case)
-    if proved_speed is None:
+    speed = case.speed()  # searches for the proof
+
+    # The search does not support methods that are asynchronous, use a Laplacian or compress messages.
+    growth = scenario = None
+    if isinstance(case, RoundCase) and case.supports_worst_search:
+        growth, slowest = worst(case.assumptions, case.mean, case.disagreement)
+        # `slowest` is a batch with one instance.
+        scenario = _scenario_of_instance(case, growth, slowest.curvature[0], slowest.mixing[0])
+
+    if speed is None:
         advice = tuple(_certified_instead(case))
-        return Answer(case, speed=None, worst_growth=worst_growth, worst_scenario=worst_scenario, advice=advice)
-    return Answer(case, speed=float(proved_speed), worst_growth=worst_growth, worst_scenario=worst_scenario)
-
-
-def _slowest_instance(case: Case) -> tuple[float | None, dict[str, Any] | None]:
-    """Return the largest factor found by which a round changes the distance, and a scenario that shows it.
-
-    Both are None if the method is asynchronous, uses a Laplacian or compresses messages.
-    """
-    if not (isinstance(case, RoundCase) and case.supports_worst_search):
-        return None, None
-    growth, slowest = worst(case.assumptions, case.mean, case.disagreement)
-    # `slowest` is a batch with one instance.
-    return growth, _scenario_of_instance(case, growth, slowest.curvature[0], slowest.mixing[0])
+        return Answer(case, speed=None, worst_growth=growth, worst_scenario=scenario, advice=advice)
+    return Answer(case, speed=float(speed), worst_growth=growth, worst_scenario=scenario)
 
 
 def try_quick_proof(p: Prepared) -> Answer | None:
@@ -157,38 +141,23 @@ def try_quick_proof(p: Prepared) -> Answer | None:
         case = read(p)
     except InputError:  # certificates do not support this method or problem
         return None
-    if _takes_too_long(case):
+    # The transition matrix of the nodes' disagreement has a column for each state and each input of a round.
+    if isinstance(case, RoundCase) and case.disagreement.transition.shape[1] > MAX_QUICK_SIZE:
         return None
 
     # The speed of an asynchronous method gets fewer digits, because its proofs take ten times as long.
     digits = DIGITS if isinstance(case, RoundCase) else 2
     try:
-        inequalities = case.proof_inequalities()
-        speed = fastest(inequalities, digits=digits)
+        speed = fastest(case.proof_inequalities(), digits=digits)
     except OverflowError:  # for example, if L is 1e300
         return None
     if speed is not None:
         return Answer(case, speed=float(speed))
-    if _has_untried_proofs(case):
+
+    # Only the first of `history_lengths` was tried. A full search may still find a proof that uses more past rounds.
+    if isinstance(case, RoundCase) and len(case.history_lengths) > 1:
         return None
     return Answer(case, speed=None)
-
-
-def _takes_too_long(case: Case) -> bool:
-    """Return whether a synchronous method's recursion is so large that a proof may take more than two seconds."""
-    if not isinstance(case, RoundCase):
-        return False
-    # The transition matrix of the nodes' disagreement has a column for each state and each input of a round.
-    n_states_and_inputs = case.disagreement.transition.shape[1]
-    return n_states_and_inputs > MAX_QUICK_SIZE
-
-
-def _has_untried_proofs(case: Case) -> bool:
-    """Return whether a full search has a second kind of proof to try, which uses more past rounds.
-
-    The quick search only tries the first of `history_lengths`.
-    """
-    return isinstance(case, RoundCase) and len(case.history_lengths) > 1
 
 
 def slope(p: Prepared) -> Guarantee | None:
@@ -247,17 +216,14 @@ def _scenario_of_instance(case: RoundCase, growth: float, curvatures: Any, mixin
     """
     uses_mixing = "W" in case.assumptions.spectrum
     sections = quadratics(case.method, curvatures, mixing if uses_mixing else None)
-    rounds = _rounds_to_show(growth)
+
+    log_growth = math.log(max(growth, 1e-9))  # the growth may be 0
+    log_change_per_round = max(abs(log_growth), 1e-3)  # limits the number of rounds for a growth near 1
+    rounds = math.ceil(TARGET_LOG_CHANGE / log_change_per_round)
+
     verb = "grows" if growth > 1 else "contracts"
     claim = f"{case.name} {verb} by {_format_factor(growth)} a round here"
     return {"name": "worst", "claim": claim, **sections, "schedule": {"horizon": rounds}}
-
-
-def _rounds_to_show(growth: float) -> int:
-    """Return after how many rounds with the factor `growth` the log of the distance changes by `TARGET_LOG_CHANGE`."""
-    log_growth = math.log(max(growth, 1e-9))  # the growth may be 0
-    log_change_per_round = max(abs(log_growth), 1e-3)  # limits the number of rounds for a growth near 1
-    return math.ceil(TARGET_LOG_CHANGE / log_change_per_round)
 
 
 def _certified_instead(case: Case) -> Iterator[str]:
