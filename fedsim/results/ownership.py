@@ -5,6 +5,8 @@ which differs in copies and unpacked archives.
 
 `components/trust.py` stops the code of other folders at the places where it would run, inside `guarded`.
 `reason_unsafe` only looks ahead, so that users are asked before a run has started.
+
+A folder also lacks the sections that were given as Python objects. The last functions ask the user for these again.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ import os
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -92,176 +95,19 @@ def reason_unsafe(folder: str | Path, plays: bool = False, allowed: Iterable[Cod
     results = load(folder)
     if is_own(results):
         return ""
-    links = list(_outward_links(results.folder))
-    unapproved_code = _unapproved_code(results, allowed) if plays else []
-    if links:
-        return distrust_message(folder, f"its link {links[0]} points outside of it")
+
+    root = results.folder.resolve()
+    links = [path for path in results.folder.rglob("*") if path.is_symlink()]
+    outward_links = [link for link in links if not link.resolve().is_relative_to(root)]
+    unapproved_code: set[str] = set()
+    if plays:
+        unapproved_code = set(_code_in_scenarios(results)) - {name for name, _base_folder in allowed}
+
+    if outward_links:
+        return distrust_message(folder, f"its link {outward_links[0]} points outside of it")
     if unapproved_code:
-        return distrust_message(folder, f"its scenario would run this code: {', '.join(unapproved_code)}")
+        return distrust_message(folder, f"its scenario would run this code: {', '.join(sorted(unapproved_code))}")
     return ""
-
-
-def _unapproved_code(result: Result | StudyResult, allowed: Iterable[Code]) -> list[str]:
-    """Return the sorted references to code in a folder's scenarios, apart from those that the user has allowed."""
-    code_in_folder = set(_code_in_scenarios(result))
-    allowed_names = {name for name, _base_folder in allowed}
-    return sorted(code_in_folder - allowed_names)
-
-
-def saved_scenario(run: Result) -> Scenario:
-    """Return the scenario that is saved in a run's folder.
-
-    Raises:
-        InputError: the scenario refers to code in a folder that is not trusted. Or the run was given some sections as
-            Python objects, which the folder does not contain.
-    """
-    from fedsim.scenario.load import load_study
-
-    refuse_objects(run.folder, run.facts)
-    # Loading a scenario may import the code that it refers to, so the folder is checked as if it were to be simulated
-    # (`plays`). This raises an error if a copied or foreign folder refers to code.
-    refuse_unsafe_folder(run.folder, plays=True)
-    # `guarded` blocks any code that this check has missed.
-    with guarded(run.folder):
-        return load_study(run.folder / SCENARIO, base=run.base).runs[0].with_pairs_of(run.facts)
-
-
-def refuse_objects(folder: Path, facts: Mapping[str, Any]) -> None:
-    """Raise an error if parts of a run's scenario were Python objects, so that it cannot be repeated.
-
-    Raises:
-        InputError: contains the names of these sections.
-    """
-    if facts.get("objects"):
-        raise InputError(
-            f"{folder}: {_were_objects_phrase(facts['objects'])}, which the folder does not contain. Run it again"
-        )
-
-
-def object_sections_by_variant(result: Result | StudyResult) -> dict[str | None, tuple[str, ...]]:
-    """Return the sections that were given as Python objects, by variant."""
-    return {run.facts.get("variant"): tuple(run.facts.get("objects", ())) for run in result.runs}
-
-
-def objects_needed_again(
-    result: Result | StudyResult, given: Mapping[str, Any], variants: Mapping[str, Mapping[str, Any]]
-) -> dict[str | None, dict[str, Any]]:
-    """Return the Python objects that a resumed run or study needs, as `{variant: {section: object}}`.
-
-    The variant is None for a run that has no variant.
-
-    Args:
-        result: the run or the study to resume.
-        given: the objects that the user passes for all variants, by section.
-        variants: the objects that the user passes for single variants.
-
-    Raises:
-        InputError: an object is missing, or is not needed. The message contains the correct call.
-    """
-    needed_by_variant = object_sections_by_variant(result)  # such as {"a": ("problem",), "b": ()}
-    passed_by_variant = {variant: _objects_passed_for(variant, given, variants) for variant in needed_by_variant}
-    has_missing = any(
-        _lacks_object(passed_by_variant[variant], sections, result.folder)
-        for variant, sections in needed_by_variant.items()
-    )
-    if complaint := _complaint_about_objects(needed_by_variant, given, variants, has_missing):
-        correct_call = resume_call_text(repr(str(result.folder)), needed_by_variant)
-        raise InputError(f"{result.folder}: {complaint}. To resume, call {correct_call}")
-    return {
-        variant: {section: passed_by_variant[variant][section] for section in sections}
-        for variant, sections in needed_by_variant.items()
-    }
-
-
-def _objects_passed_for(
-    variant: str | None, for_all: Mapping[str, Any], by_variant: Mapping[str, Mapping[str, Any]]
-) -> dict[str, Any]:
-    """Return the objects that the user passes for one variant, by section. Its own override those for all variants."""
-    # The keys of `by_variant` are names. A run without a variant has no entry there, so it gets the objects for all.
-    own_objects = by_variant.get(str(variant), {})
-    return {**for_all, **own_objects}
-
-
-def _lacks_object(passed: Mapping[str, Any], needed_sections: Sequence[str], folder: Path) -> bool:
-    """Return whether the user has `passed` no Python object for one of the `needed_sections`."""
-    from fedsim.scenario.provided_objects import objects_in
-
-    # A passed section may also be plain settings, so its key is not enough. `objects_in` builds the sections that
-    # involve objects, and looks up their relative file names in `folder`.
-    sections_with_objects = objects_in(passed, folder).names
-    return any(section not in sections_with_objects for section in needed_sections)
-
-
-def _complaint_about_objects(
-    sections_by_variant: Mapping[str | None, Sequence[str]],
-    for_all: Mapping[str, Any],
-    by_variant: Mapping[str, Mapping[str, Any]],
-    has_missing: bool,
-) -> str:
-    """Say why the Python objects that the user passes to resume a run do not fit. The text is empty if they fit.
-
-    Args:
-        sections_by_variant: the sections of the scenario that were objects in the original run.
-        for_all: the objects that the user passes for all variants, by section.
-        by_variant: the objects that the user passes for single variants.
-        has_missing: whether the user has left out an object that is needed.
-    """
-    needed = _distinct_sections(sections_by_variant.values())
-    passed = _distinct_sections([for_all, *by_variant.values()])
-    if has_missing:
-        return _description_of_needed_objects(needed)
-    if unneeded := set(passed) - set(needed):
-        return f"{' and '.join(sorted(unneeded))} was not an object. Remove it"
-    variant_names = {str(variant) for variant in sections_by_variant}  # `str` converts the None of a single run.
-    if any(name not in variant_names for name in by_variant):
-        # A general text is enough here: the caller appends the correct call, which names the right variants.
-        return _description_of_needed_objects(needed)
-    return ""
-
-
-def _distinct_sections(groups: Iterable[Iterable[str]]) -> list[str]:
-    """Return the names of the sections in all groups, in their order and without repetitions."""
-    return list(dict.fromkeys(section for group in groups for section in group))
-
-
-def _description_of_needed_objects(sections: Sequence[str]) -> str:
-    """Say that these sections of the original scenario were Python objects, or that none was."""
-    if not sections:
-        return "no section was an object"
-    return f"{_were_objects_phrase(sections)}, which the folder does not contain"
-
-
-def resume_call_text(folder: str, objects: Mapping[str | None, Sequence[str]]) -> str:
-    """Return the text of the Python call that resumes a run or a study, such as `fedsim.resume('run', problem=...)`.
-
-    A study gets `fedsim.resume('study', variants={'a': {'problem': ...}})`.
-
-    Args:
-        folder: the first argument as Python code, including any quotation marks.
-        objects: the names of the sections that were Python objects, by variant. A run without a variant has the key
-            None.
-    """
-    if objects.get(None):
-        arguments = [f"{section}=..." for section in objects[None]]
-        return f"fedsim.resume({', '.join([folder, *arguments])})"
-    variant_entries = [_variant_entry_text(variant, sections) for variant, sections in objects.items() if sections]
-    if not variant_entries:
-        return f"fedsim.resume({folder})"
-    dictionary = "{" + ", ".join(variant_entries) + "}"
-    return f"fedsim.resume({folder}, variants={dictionary})"
-
-
-def _variant_entry_text(variant: str | None, sections: Sequence[str]) -> str:
-    """Return an entry of a dictionary as Python code, such as `'a': {'problem': ..., 'topology': ...}`."""
-    section_entries = ", ".join(f"{section!r}: ..." for section in sections)
-    return repr(variant) + ": {" + section_entries + "}"
-
-
-def _were_objects_phrase(names: Sequence[str]) -> str:
-    """Return the beginning of a sentence about sections that were Python objects."""
-    if len(names) == 1:
-        return f"{names[0]} was an object from Python"
-    return f"{', '.join(names)} were objects from Python"
 
 
 def adopt(folder: str | Path) -> None:
@@ -273,12 +119,6 @@ def adopt(folder: str | Path) -> None:
     for part in parts:
         # Writing the facts records the folder's current inode number, which marks it as an original.
         write_facts(part.folder / (RUN if isinstance(part, Result) else STUDY), part.facts)
-
-
-def _outward_links(folder: Path) -> Iterator[Path]:
-    """Yield links in the folder that point outside of it."""
-    root = folder.resolve()
-    return (path for path in folder.rglob("*") if path.is_symlink() and not path.resolve().is_relative_to(root))
 
 
 def _code_in_scenarios(result: Result | StudyResult) -> Iterator[str]:
@@ -315,3 +155,119 @@ def _code_references(value: Any, key: str = "") -> Iterator[str]:
             yield from _code_references(inner, key)
     elif isinstance(value, str) and (":" in value or key in ("command", "app")):
         yield value
+
+
+def saved_scenario(run: Result) -> Scenario:
+    """Return the scenario that is saved in a run's folder.
+
+    Raises:
+        InputError: the scenario refers to code in a folder that is not trusted. Or the run was given some sections as
+            Python objects, which the folder does not contain.
+    """
+    from fedsim.scenario.load import load_study
+
+    refuse_objects(run.folder, run.facts)
+    # Loading a scenario may import the code that it refers to, so the folder is checked as if it were to be simulated
+    # (`plays`). This raises an error if a copied or foreign folder refers to code.
+    refuse_unsafe_folder(run.folder, plays=True)
+    # `guarded` blocks any code that this check has missed.
+    with guarded(run.folder):
+        return load_study(run.folder / SCENARIO, base=run.base).runs[0].with_pairs_of(run.facts)
+
+
+def refuse_objects(folder: Path, facts: Mapping[str, Any]) -> None:
+    """Raise an error if parts of a run's scenario were Python objects, so that it cannot be repeated.
+
+    Raises:
+        InputError: contains the names of these sections.
+    """
+    if facts.get("objects"):
+        raise InputError(f"{folder}: {_description_of_objects(facts['objects'])}. Run it again")
+
+
+def object_sections_by_variant(result: Result | StudyResult) -> dict[str | None, tuple[str, ...]]:
+    """Return the sections that were given as Python objects, by variant."""
+    return {run.facts.get("variant"): tuple(run.facts.get("objects", ())) for run in result.runs}
+
+
+def objects_needed_again(
+    result: Result | StudyResult, given: Mapping[str, Any], variants: Mapping[str, Mapping[str, Any]]
+) -> dict[str | None, dict[str, Any]]:
+    """Return the Python objects that a resumed run or study needs, as `{variant: {section: object}}`.
+
+    The variant is None for a run that has no variant.
+
+    Args:
+        result: the run or the study to resume.
+        given: the objects that the user passes for all variants, by section.
+        variants: the objects that the user passes for single variants.
+
+    Raises:
+        InputError: an object is missing, or is not needed. The message contains the correct call.
+    """
+    from fedsim.scenario.provided_objects import objects_in
+
+    needed_by_variant = object_sections_by_variant(result)  # such as {"a": ("problem",), "b": ()}
+    # A variant's own objects override those for all variants. `str` converts the None of a single run.
+    passed_by_variant = {variant: {**given, **variants.get(str(variant), {})} for variant in needed_by_variant}
+
+    def lacks_object(variant: str | None) -> bool:
+        # A passed section may also be plain settings, so its key is not enough. `objects_in` builds the sections that
+        # involve objects, and looks up their relative file names in the folder.
+        sections_with_objects = objects_in(passed_by_variant[variant], result.folder).names
+        return any(section not in sections_with_objects for section in needed_by_variant[variant])
+
+    def mismatch(complaint: str) -> InputError:
+        correct_call = resume_call_text(repr(str(result.folder)), needed_by_variant)
+        return InputError(f"{result.folder}: {complaint}. To resume, call {correct_call}")
+
+    needed = list(dict.fromkeys(chain(*needed_by_variant.values())))
+    if any(lacks_object(variant) for variant in needed_by_variant):
+        raise mismatch(_description_of_objects(needed))
+
+    passed = set(chain(given, *variants.values()))
+    if unneeded := passed - set(needed):
+        raise mismatch(f"{' and '.join(sorted(unneeded))} was not an object. Remove it")
+
+    variant_names = {str(variant) for variant in needed_by_variant}
+    if any(name not in variant_names for name in variants):
+        # A general text is enough here, because the correct call names the right variants.
+        raise mismatch(_description_of_objects(needed))
+
+    return {
+        variant: {section: passed_by_variant[variant][section] for section in sections}
+        for variant, sections in needed_by_variant.items()
+    }
+
+
+def resume_call_text(folder: str, objects: Mapping[str | None, Sequence[str]]) -> str:
+    """Return the text of the Python call that resumes a run or a study, such as `fedsim.resume('run', problem=...)`.
+
+    A study gets `fedsim.resume('study', variants={'a': {'problem': ...}})`.
+
+    Args:
+        folder: the first argument as Python code, including any quotation marks.
+        objects: the names of the sections that were Python objects, by variant. A run without a variant has the key
+            None.
+    """
+    if objects.get(None):
+        arguments = [f"{section}=..." for section in objects[None]]
+        return f"fedsim.resume({', '.join([folder, *arguments])})"
+
+    variant_entries = []
+    for variant, sections in objects.items():
+        if sections:
+            section_entries = ", ".join(f"{section!r}: ..." for section in sections)
+            variant_entries.append(repr(variant) + ": {" + section_entries + "}")
+    if not variant_entries:
+        return f"fedsim.resume({folder})"
+    dictionary = "{" + ", ".join(variant_entries) + "}"
+    return f"fedsim.resume({folder}, variants={dictionary})"
+
+
+def _description_of_objects(sections: Sequence[str]) -> str:
+    """Say that these sections of the original scenario were Python objects, or that none was."""
+    if not sections:
+        return "no section was an object"
+    were_objects = "was an object" if len(sections) == 1 else "were objects"
+    return f"{', '.join(sections)} {were_objects} from Python, which the folder does not contain"
