@@ -86,6 +86,7 @@ PREAMBLE = (
     r"\expandafter\ifx\csname f@encoding\endcsname\fedsimold#2\else"
     r"\ifcsname u8:\detokenize{#1}\endcsname#1\else#2\fi\fi\fi}%",
 )
+BETWEEN_PUNCTUATION = re.compile(r"(?<=[-,?!'])(?=[-,`'])")
 POWER = re.compile(r"(?<![\w.])(-?[\d.]+)e([-+]\d+)(?!\w)")
 VARIABLE_WITH_VALUE = re.compile(r"(?<!\w)([A-Za-z]) = ([\d.]+)(?!\w)")  # the value of a variable, such as n = 8
 PAGE_COLUMN_POINTS = 234.0  # points of the narrowest common column of two
@@ -98,66 +99,6 @@ WIDE_CHARACTERS = set("MWmw@%")
 NARROW_CHARACTERS = set("ijlI.,:;!'()[]| ")
 
 
-def escaped(text: str) -> str:
-    """Return LaTeX code that prints a text literally in text mode. Line breaks become spaces."""
-    text = unicodedata.normalize("NFC", " ".join(text.split()))
-    text = "".join(c if c.isascii() and c not in SPECIAL else _escaped_character(c) for c in text)
-    # TeX would join each of these pairs into one character (a ligature), such as two hyphens into a dash.
-    has_ligature = any(pair in text for pair in ("--", ",,", "?`", "!`"))
-    return _with_punctuation_separated(text) if has_ligature else text
-
-
-def _with_punctuation_separated(text: str) -> str:
-    """Put empty braces between adjacent punctuation marks, so that TeX cannot join them: `a--b` becomes `a-{}-b`."""
-    after_a_mark = r"(?<=[-,?!'])"
-    before_a_mark = r"(?=[-,`'])"
-    return re.sub(after_a_mark + before_a_mark, "{}", text)
-
-
-def _escaped_character(c: str) -> str:
-    """Return LaTeX code for a special or non-ASCII character."""
-    if c in SPECIAL:
-        return SPECIAL[c]
-    if c in SYMBOLS:
-        return SYMBOLS[c]
-    base, *marks = unicodedata.normalize("NFD", c)  # This splits a letter from its accents.
-    if base.isascii() and len(marks) == 1 and marks[0] in ACCENTS:
-        return "\\" + ACCENTS[marks[0]] + "{" + base + "}"  # such as \'{e}
-    if greek_name := re.fullmatch(r"GREEK (SMALL|CAPITAL) LETTER (FINAL )?(\w+)", unicodedata.name(c, "")):
-        case, final, letter = greek_name.groups()
-        latex_name = letter.lower().replace("lamda", "lambda")  # Unicode spells lambda without its b.
-        return _greek(latex_name, capital=case == "CAPITAL", final=bool(final))
-    if unicodedata.category(c) in ("Cf", "Mn"):  # invisible, or a second accent
-        return ""
-    return _uncommon_character(c)
-
-
-def _uncommon_character(c: str) -> str:
-    """Return LaTeX code for a character without a command of its own: a raised or lowered one, or a fallback."""
-    decomposed = unicodedata.normalize("NFKD", c).replace("\N{FRACTION SLASH}", "/")
-    ascii_text = decomposed.encode("ascii", "ignore").decode()
-    form = unicodedata.decomposition(c).partition(" ")[0]  # A raised 2 has the decomposition "<super> 0032".
-    if ascii_text and form in ("<super>", "<sub>"):
-        mark = "^" if form == "<super>" else "_"
-        return f"${mark}{{{ascii_text}}}$"
-    code_point = r"{\tiny " + f"{ord(c):X}" + "}"
-    fallback = escaped(ascii_text) if ascii_text.strip() else code_point
-    # The macro prints its first argument if the engine supports the character, and otherwise its second one.
-    return FALLBACK_MACRO + "{" + c + "}{" + fallback + "}"
-
-
-def _greek(name: str, capital: bool, final: bool) -> str:
-    """Return LaTeX code for a Greek letter. `final` selects the form at the end of a word, as in the final sigma."""
-    if capital:
-        if name not in LATIN_CAPITALS:
-            return f"$\\{name.capitalize()}$"
-        return f"$\\mathrm{{{LATIN_CAPITALS[name]}}}$"
-    if name == "omicron":
-        return "$o$"
-    prefix = "var" if final else ""
-    return rf"$\{prefix}{name}$"
-
-
 def tabular(section: Section) -> list[str]:
     """Return the LaTeX lines of a table, with headings that are wrapped to the width of their cells."""
     head = [_stacked_heading(heading_lines) for heading_lines in _lines_of_each_heading(section)]
@@ -167,19 +108,6 @@ def tabular(section: Section) -> list[str]:
         top += _spanning_headings(section.spans)
     body = [_row([row_name(name), *_cells(cells)]) for name, *cells in section.rows]
     return [*top, _row(head), r"\midrule", *body, r"\bottomrule", r"\end{tabular}"]
-
-
-def _spanning_headings(spans: Sequence[tuple[str, int]]) -> list[str]:
-    """Return a row of headings that each span several columns, and a line with the rules below them."""
-    column = 2  # LaTeX counts columns from 1, and the first one has the names.
-    rules = []
-    for _, n_columns in spans:
-        last_column = column + n_columns - 1
-        rules.append(rf"\cmidrule(lr){{{column}-{last_column}}}")  # such as \cmidrule(lr){2-4}
-        column += n_columns
-    # The span ("bytes", 3) gives \multicolumn{3}{c}{bytes}.
-    headings = [rf"\multicolumn{{{n_columns}}}{{c}}{{{escaped(text)}}}" for text, n_columns in spans]
-    return [_row(["", *headings]), "".join(rules)]
 
 
 def in_small_font(comment: str, lines: Sequence[str]) -> str:
@@ -195,8 +123,34 @@ def in_small_font(comment: str, lines: Sequence[str]) -> str:
         definitions.append(macro_definition)
     padding = f"{CELL_PADDING_POINTS:g}pt"
     group_start = r"{\footnotesize\setlength{\tabcolsep}{" + padding + "}%"
-    group_end = "}"
-    return "\n".join([*comments, group_start, *definitions, *lines, group_end])
+    return "\n".join([*comments, group_start, *definitions, *lines, "}"])
+
+
+def row_name(name: str) -> str:
+    r"""Return the first cell of a row. It is protected from `\\`, which reads a star or a bracket as its argument."""
+    text = escaped(name)
+    return f"{{}}{text}" if text[:1] in ("[", "*") else text
+
+
+def _cells(cells: Sequence[str]) -> list[str]:
+    """Return the values of a row. If all are the same text, such as `not reached (3 of 3)`, it appears only once."""
+    if len(cells) > 1 and len(set(cells)) == 1 and cells[0][:1].isalpha():
+        return [rf"\multicolumn{{{len(cells)}}}{{c}}{{{escaped(cells[0])}}}"]
+    return list(map(_value_cell, cells))
+
+
+def _value_cell(text: str) -> str:
+    """Return a cell such as `2 [1, 3]` as LaTeX, with the quartiles in a tiny font."""
+    median, has_quartiles, after_bracket = escaped(text).partition(" [")
+    code = "--" if median == "-" else median
+    if has_quartiles:
+        code += r" {\tiny [" + after_bracket + "}"
+    # This writes 3.2e-08 as 3.2e-8.
+    return POWER.sub(lambda m: f"{m[1]}e{int(m[2])}", code)
+
+
+def _row(cells: Iterable[str]) -> str:
+    return " & ".join(cells) + r" \\"
 
 
 def heading(text: str, width: float, below: Sequence[str] = ()) -> str:
@@ -208,13 +162,12 @@ def heading(text: str, width: float, below: Sequence[str] = ()) -> str:
     latex_lines += below
     if len(latex_lines) < 2:
         return "".join(latex_lines)
-    return "".join([r"\begin{tabular}[b]{@{}r@{}}", r"\\{}".join(latex_lines), r"\end{tabular}"])
+    return _stack(r"\\{}".join(latex_lines))
 
 
 def _wrap_to_points(text: str, width: float) -> list[str]:
     """Break a text into lines of about `width` points: after commas if possible, and never inside `n = 8`."""
-    longest_word = max(map(len, text.split()), default=0)
-    letters_per_line = max(int(width / HEADING_LETTER_POINTS), longest_word, MIN_HEADING_LETTERS)
+    letters_per_line = _letters_per_line(text, int(width / HEADING_LETTER_POINTS))
     if len(text) <= letters_per_line:
         return textwrap.wrap(text, letters_per_line, break_long_words=False)
     lines = []
@@ -222,6 +175,59 @@ def _wrap_to_points(text: str, width: float) -> list[str]:
     for part in re.split(space_after_comma, text.replace(" = ", _UNBREAKABLE_EQUALS)):
         lines += textwrap.wrap(part, letters_per_line, break_long_words=False)
     return [line.replace(_UNBREAKABLE_EQUALS, " = ") for line in lines]
+
+
+def _stacked_heading(lines: Sequence[str]) -> str:
+    """Return a heading as one LaTeX cell.
+
+    In a heading of one line, an equation such as `n = 8` is set in math mode. Several lines stay plain text, and are
+    stacked in a small right-aligned table.
+    """
+    if len(lines) == 1:
+        return _heading_line(lines[0])
+    return _stack(r"\\".join(map(escaped, lines)))
+
+
+def _lines_of_each_heading(section: Section) -> list[list[str]]:
+    """Return the lines of each heading, which is wrapped to about the width of the values below it."""
+    if section.rows:
+        columns = zip(*section.rows, strict=True)
+    else:
+        columns = ([""] for _ in section.head)
+    headings = []
+    for head, cells in zip(section.head, columns, strict=True):
+        letters_per_line = _letters_per_line(head, max(map(len, cells)))
+        headings.append(textwrap.wrap(head, letters_per_line, break_long_words=False) if head else [""])
+    return headings
+
+
+def _spanning_headings(spans: Sequence[tuple[str, int]]) -> list[str]:
+    """Return a row of headings that each span several columns, and a line with the rules below them."""
+    column = 2  # LaTeX counts columns from 1, and the first one has the names.
+    rules = []
+    for _, n_columns in spans:
+        last_column = column + n_columns - 1
+        rules.append(rf"\cmidrule(lr){{{column}-{last_column}}}")  # such as \cmidrule(lr){2-4}
+        column += n_columns
+    # The span ("bytes", 3) gives \multicolumn{3}{c}{bytes}.
+    headings = [rf"\multicolumn{{{n_columns}}}{{c}}{{{escaped(text)}}}" for text, n_columns in spans]
+    return [_row(["", *headings]), "".join(rules)]
+
+
+def _letters_per_line(text: str, column_letters: int) -> int:
+    """Return the length of a heading's lines: that of its column, but enough for its longest word."""
+    longest_word = max(map(len, text.split()), default=0)
+    return max(column_letters, longest_word, MIN_HEADING_LETTERS)
+
+
+def _heading_line(line: str) -> str:
+    """Return a line of a heading as LaTeX, with an equation such as `n = 8` in math mode."""
+    return VARIABLE_WITH_VALUE.sub(r"$\1 = \2$", escaped(line))
+
+
+def _stack(rows: str) -> str:
+    """Return a small right-aligned table with these rows, for use in a cell."""
+    return r"\begin{tabular}[b]{@{}r@{}}" + rows + r"\end{tabular}"
 
 
 def fit_to_page_column(section: Section) -> Section:
@@ -268,64 +274,56 @@ def _letter_points(letter: str) -> float:
     return 5.8 if letter.isupper() else 4.0
 
 
-def _lines_of_each_heading(section: Section) -> list[list[str]]:
-    """Return the lines of each heading, which is wrapped to about the width of the values below it."""
-    if section.rows:
-        columns = zip(*section.rows, strict=True)
-    else:
-        columns = ([""] for _ in section.head)
-    headings = []
-    for head, cells in zip(section.head, columns, strict=True):
-        longest_cell = max(map(len, cells))
-        longest_word = max(map(len, head.split()), default=0)
-        letters_per_line = max(longest_cell, longest_word, MIN_HEADING_LETTERS)
-        headings.append(textwrap.wrap(head, letters_per_line, break_long_words=False) if head else [""])
-    return headings
+def escaped(text: str) -> str:
+    """Return LaTeX code that prints a text literally in text mode. Line breaks become spaces."""
+    text = unicodedata.normalize("NFC", " ".join(text.split()))
+    text = "".join(c if c.isascii() and c not in SPECIAL else _escaped_character(c) for c in text)
+    # TeX would join each of these pairs into one character (a ligature), such as two hyphens into a dash.
+    if any(pair in text for pair in ("--", ",,", "?`", "!`")):
+        # Empty braces keep adjacent marks apart: `a--b` becomes `a-{}-b`.
+        return BETWEEN_PUNCTUATION.sub("{}", text)
+    return text
 
 
-def _heading_line(line: str) -> str:
-    """Return a line of a heading as LaTeX, with an equation such as `n = 8` in math mode."""
-    return VARIABLE_WITH_VALUE.sub(r"$\1 = \2$", escaped(line))
+def _escaped_character(c: str) -> str:
+    """Return LaTeX code for a special or non-ASCII character."""
+    if c in SPECIAL:
+        return SPECIAL[c]
+    if c in SYMBOLS:
+        return SYMBOLS[c]
+    base, *marks = unicodedata.normalize("NFD", c)  # This splits a letter from its accents.
+    if base.isascii() and len(marks) == 1 and marks[0] in ACCENTS:
+        return "\\" + ACCENTS[marks[0]] + "{" + base + "}"  # such as \'{e}
+    if greek_name := re.fullmatch(r"GREEK (SMALL|CAPITAL) LETTER (FINAL )?(\w+)", unicodedata.name(c, "")):
+        case, final, letter = greek_name.groups()
+        latex_name = letter.lower().replace("lamda", "lambda")  # Unicode spells lambda without its b.
+        return _greek(latex_name, capital=case == "CAPITAL", final=bool(final))
+    if unicodedata.category(c) in ("Cf", "Mn"):  # invisible, or a second accent
+        return ""
+    return _uncommon_character(c)
 
 
-def _stacked_heading(lines: Sequence[str]) -> str:
-    """Return a heading as one LaTeX cell.
-
-    In a heading of one line, an equation such as `n = 8` is set in math mode. Several lines stay plain text, and are
-    stacked in a small right-aligned table.
-    """
-    if len(lines) == 1:
-        return _heading_line(lines[0])
-    plain_lines = map(escaped, lines)
-    return "".join([r"\begin{tabular}[b]{@{}r@{}}", r"\\".join(plain_lines), r"\end{tabular}"])
-
-
-def row_name(name: str) -> str:
-    r"""Return the first cell of a row. It is protected from `\\`, which reads a star or a bracket as its argument."""
-    text = escaped(name)
-    return f"{{}}{text}" if text[:1] in ("[", "*") else text
+def _uncommon_character(c: str) -> str:
+    """Return LaTeX code for a character without a command of its own: a raised or lowered one, or a fallback."""
+    decomposed = unicodedata.normalize("NFKD", c).replace("\N{FRACTION SLASH}", "/")
+    ascii_text = decomposed.encode("ascii", "ignore").decode()
+    form = unicodedata.decomposition(c).partition(" ")[0]  # A raised 2 has the decomposition "<super> 0032".
+    if ascii_text and form in ("<super>", "<sub>"):
+        mark = "^" if form == "<super>" else "_"
+        return f"${mark}{{{ascii_text}}}$"
+    code_point = r"{\tiny " + f"{ord(c):X}" + "}"
+    fallback = escaped(ascii_text) if ascii_text.strip() else code_point
+    # The macro prints its first argument if the engine supports the character, and otherwise its second one.
+    return FALLBACK_MACRO + "{" + c + "}{" + fallback + "}"
 
 
-def _cells(cells: Sequence[str]) -> list[str]:
-    """Return the values of a row. If all are the same text, such as `not reached (3 of 3)`, it appears only once."""
-    if len(cells) > 1 and len(set(cells)) == 1 and cells[0][:1].isalpha():
-        return [rf"\multicolumn{{{len(cells)}}}{{c}}{{{escaped(cells[0])}}}"]
-    return list(map(_value_cell, cells))
-
-
-def _value_cell(text: str) -> str:
-    """Return a cell such as `2 [1, 3]` as LaTeX, with the quartiles in a tiny font."""
-    median, has_quartiles, after_bracket = escaped(text).partition(" [")
-    code = "--" if median == "-" else median
-    if has_quartiles:
-        code += r" {\tiny [" + after_bracket + "}"
-    return _shorten_exponents(code)
-
-
-def _shorten_exponents(text: str) -> str:
-    """Write 3.2e-08 as 3.2e-8."""
-    return POWER.sub(lambda m: f"{m[1]}e{int(m[2])}", text)
-
-
-def _row(cells: Iterable[str]) -> str:
-    return " & ".join(cells) + r" \\"
+def _greek(name: str, capital: bool, final: bool) -> str:
+    """Return LaTeX code for a Greek letter. `final` selects the form at the end of a word, as in the final sigma."""
+    if capital:
+        if name not in LATIN_CAPITALS:
+            return f"$\\{name.capitalize()}$"
+        return f"$\\mathrm{{{LATIN_CAPITALS[name]}}}$"
+    if name == "omicron":
+        return "$o$"
+    prefix = "var" if final else ""
+    return rf"$\{prefix}{name}$"
