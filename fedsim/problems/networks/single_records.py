@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from torch.func import grad, vmap
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
-from fedsim.api.per_record import CHUNK_BYTES, Explicit, Gradients, RecordGradients
+from fedsim.api.per_record import CHUNK_BYTES, Explicit, RecordGradients
 from fedsim.errors import Unsupported
 from fedsim.problems.networks.comparison import RELATIVE_STEP_LENGTH, close
 from fedsim.problems.networks.loop import Loop
@@ -48,22 +48,6 @@ class PlainRecords:
         for row, record in zip(gradients, record_numbers, strict=True):
             row.copy_(self.loop.gradient_of_record(x, record))
         return gradients
-
-
-def _stack_leaves(batches: list[Any]) -> tuple[list[torch.Tensor | None], Any]:
-    """Stack the corresponding tensors of nested batches, each of which has one record.
-
-    For example, m batches `(inputs [1, d], labels [1])` give the stacks `[m, 1, d]` and `[m, 1]`. An entry that is None
-    stays None. The second result is the structure that all batches must share, for `tree_unflatten`.
-    """
-    flattened = [tree_flatten(batch) for batch in batches]
-    leaves_by_batch, structures = zip(*flattened, strict=True)  # In the example, a batch's leaves are [inputs, labels].
-    are_tensors = all(isinstance(leaf, torch.Tensor | None) for leaves in leaves_by_batch for leaf in leaves)
-    if not are_tensors or any(structure != structures[0] for structure in structures):
-        raise ValueError("the records have different forms")
-    leaves_by_position = zip(*leaves_by_batch, strict=True)  # first the inputs of all batches, then their labels
-    stacks = [None if to_stack[0] is None else torch.stack(to_stack) for to_stack in leaves_by_position]
-    return stacks, structures[0]
 
 
 class MappedRecords(PlainRecords):
@@ -101,6 +85,22 @@ class MappedRecords(PlainRecords):
             return gradient_of_each_record(x.clone(), stacks)
 
 
+def _stack_leaves(batches: list[Any]) -> tuple[list[torch.Tensor | None], Any]:
+    """Stack the corresponding tensors of nested batches, each of which has one record.
+
+    For example, m batches `(inputs [1, d], labels [1])` give the stacks `[m, 1, d]` and `[m, 1]`. An entry that is None
+    stays None. The second result is the structure that all batches must share, for `tree_unflatten`.
+    """
+    flattened = [tree_flatten(batch) for batch in batches]
+    leaves_by_batch, structures = zip(*flattened, strict=True)  # In the example, a batch's leaves are [inputs, labels].
+    are_tensors = all(isinstance(leaf, torch.Tensor | None) for leaves in leaves_by_batch for leaf in leaves)
+    if not are_tensors or any(structure != structures[0] for structure in structures):
+        raise ValueError("the records have different forms")
+    leaves_by_position = zip(*leaves_by_batch, strict=True)  # first the inputs of all batches, then their labels
+    stacks = [None if to_stack[0] is None else torch.stack(to_stack) for to_stack in leaves_by_position]
+    return stacks, structures[0]
+
+
 @contextmanager
 def _without_random_numbers() -> Iterator[None]:
     """Raise Unsupported if the code in this context uses random numbers."""
@@ -127,22 +127,19 @@ def is_mean_of_records(loop: Loop, record_numbers: torch.Tensor) -> bool:
             float(weight) * loop.gradient_of_record(x, record)
             for weight, record in zip(weights, record_numbers, strict=True)
         )
-        # `gradient_of_record` has left x loaded in the model.
-        scaled_batch_gradient = _scaled_gradient_of_loaded_model(loop, record_numbers, factor=float(weights.sum()))
+
+        # With m records, the weights `1 / m` would give the mean loss. These give it times the total weight.
+        scaled_batch_gradient = torch.empty_like(loop.layout.initial)
+        equal_weight = float(weights.sum()) / len(record_numbers)
+        equal_weights = scaled_batch_gradient.new_full(record_numbers.shape, equal_weight)
+        # `gradient_of_record` has left x loaded in the model. The context only resets the model's Python attributes.
+        with loop.in_initial_state():
+            loop.write_gradient(record_numbers, weights=equal_weights, out=scaled_batch_gradient)
+
     # `epsilon` is the rounding error of the model's least precise type. The tolerance is 1e-4 for float64, and about
     # 2e-3 for float32.
     tolerance = max(1e-4, loop.effects.epsilon**0.4)
     return close(scaled_batch_gradient, torch.as_tensor(weighted_sum), tolerance)
-
-
-def _scaled_gradient_of_loaded_model(loop: Loop, record_numbers: torch.Tensor, factor: float) -> torch.Tensor:
-    """Return `factor` times the gradient `[dim]` of a batch's mean loss, at the parameters that the model has now."""
-    gradient = torch.empty_like(loop.layout.initial)
-    # With m records, the weights `1 / m` would give the mean loss. So `factor / m` gives `factor` times this mean.
-    weights = gradient.new_full(record_numbers.shape, factor / len(record_numbers))
-    with loop.in_initial_state():  # This resets the model's Python attributes, but not its parameters.
-        loop.write_gradient(record_numbers, weights=weights, out=gradient)
-    return gradient
 
 
 def _test_point_near_initial_model(loop: Loop) -> torch.Tensor:
@@ -159,34 +156,27 @@ def first_that_agrees(
 
     They are compared on the first and last record of node 0, at the initial model and after one gradient step.
     """
-    trial_records = np.array([0, n_records_by_node[0] - 1])
-    expected = _reference_results(plain, trial_records)
-    rounding_error = plain.loop.effects.epsilon
-    tolerance = rounding_error**0.5
+    records = np.array([0, n_records_by_node[0] - 1])
+    start = plain.loop.layout.initial
+    at_start = _result_at(plain, records, start)
+    step_length = RELATIVE_STEP_LENGTH * start.norm().clamp(min=1)
+    step_size = step_length / at_start.gradient_sum.norm().clamp(min=1e-6)  # The clamp avoids a division by 0.
+    after_step = _result_at(plain, records, start - step_size * at_start.gradient_sum)
+    expected = [at_start, after_step]
+    tolerance = plain.loop.effects.epsilon**0.5
+
     for shortcut in shortcuts:
         try:
-            actual = _results_of_shortcut(shortcut, plain, trial_records, points=[result.x for result in expected])
+            with warnings.catch_warnings(action="ignore"):  # torch warns that recurrent layers are slow with vmap
+                if isinstance(shortcut, MappedRecords):
+                    # This call only shows whether vmap fails. `shortcut.at` would hide that by using the slow loop.
+                    shortcut.vmapped_gradients(plain.table.of(node=0)[records], start)
+                actual = [_result_at(shortcut, records, result.x) for result in expected]
         except FAILURES:
             continue
         if all(one.agrees_with(other, tolerance) for one, other in zip(expected, actual, strict=True)):
             return shortcut
     return plain
-
-
-def _results_of_shortcut(
-    shortcut: RecordGradients, plain: PlainRecords, indices_in_node: NDArray[np.int64], points: list[torch.Tensor]
-) -> list[_TrialResult]:
-    """Return a shortcut's results for some records of node 0 at each point. Its errors are not caught."""
-    with warnings.catch_warnings(action="ignore"):  # torch warns that recurrent layers are slow with vmap
-        if isinstance(shortcut, MappedRecords):
-            numbers_in_data_set = plain.table.of(node=0)[indices_in_node]
-            _raise_if_vmap_fails(shortcut, numbers_in_data_set, points[0])
-        return [_result_at(shortcut, indices_in_node, x) for x in points]
-
-
-def _raise_if_vmap_fails(mapped: MappedRecords, record_numbers: torch.Tensor, x: torch.Tensor) -> None:
-    """Call vmap only to see whether it raises an error. `mapped.at` would hide that error by using the slow loop."""
-    mapped.vmapped_gradients(record_numbers, x)
 
 
 class _TrialResult(NamedTuple):
@@ -204,25 +194,7 @@ class _TrialResult(NamedTuple):
 def _result_at(method: RecordGradients, records: NDArray[np.int64], x: torch.Tensor) -> _TrialResult:
     """Return the sum and the norms of the gradients that a method computes at x for these records of node 0."""
     node = 0
-    gradient_sum, norms = _sum_and_norms(method.at(node, records, x))
-    return _TrialResult(x, gradient_sum, norms)
-
-
-def _reference_results(plain: PlainRecords, records: NDArray[np.int64]) -> list[_TrialResult]:
-    """Return the results that faster methods must reproduce: at the initial model, and after one gradient step.
-
-    `plain` computes the gradients of the `records` one by one.
-    """
-    start = plain.loop.layout.initial
-    at_start = _result_at(plain, records, start)
-    step_length = RELATIVE_STEP_LENGTH * start.norm().clamp(min=1)
-    step_size = step_length / at_start.gradient_sum.norm().clamp(min=1e-6)  # The clamp avoids a division by 0.
-    after_step = start - step_size * at_start.gradient_sum
-    return [at_start, _result_at(plain, records, after_step)]
-
-
-def _sum_and_norms(gradients: Gradients) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return the sum `[dim]` of the gradients of some records, and the norm of each."""
+    gradients = method.at(node, records, x)
     squared_norms = gradients.squared_norms()  # [records, layers]
     unit_factors = torch.ones_like(squared_norms)
-    return gradients.sum(unit_factors), squared_norms.sum(dim=1).sqrt()
+    return _TrialResult(x, gradient_sum=gradients.sum(unit_factors), norms=squared_norms.sum(dim=1).sqrt())
