@@ -31,6 +31,105 @@ ENORMOUS = 1e6  # factor of the record's gradient
 ROUNDS = 5
 
 
+def reach_of_own_records(
+    prepared: Prepared, noise_multipliers: dict[str, float], rounds: int, seed: int
+) -> dict[str, float]:
+    """Return, by kind of private output, the largest change by one real record, divided by the sensitivity.
+
+    Each value should be at most 1. The record's gradient is made enormous, so that only the clipping limits its effect.
+    No noise is added: the noise multipliers only serve to find the sensitivities. Kinds of outputs that do not
+    occur in the first rounds of the run are left out.
+    """
+    privacy = prepared.setting.privacy
+    assert privacy is not None
+    problem: Any = prepared.problem
+
+    # The worker with the largest weight per record is tested. With local trust, each worker releases separately, so its
+    # weight in the mean does not matter.
+    worker_weights = np.ones(problem.n) if privacy.trust == "local" else problem.shares
+    worker = int(np.argmax(worker_weights / problem.records))
+    last_record = int(problem.records[worker]) - 1
+
+    # In the neighbouring data set, the record has the opposite gradient, or none.
+    neighbour_factor = -ENORMOUS if privacy.relation == "replace_one" else 0.0
+    run = partial(_run_without_noise, prepared, noise_multipliers, rounds=min(rounds, ROUNDS), seed=seed)
+    largest_changes: dict[str, float] = {}
+    # Code that works in chunks may treat the first and the last record differently.
+    for record in sorted({0, last_record}):
+        original = run(_Magnification(worker, record, ENORMOUS))
+        # The algorithm gets the original's outputs again, so that only the record differs in each computed output.
+        neighbour = run(_Magnification(worker, record, neighbour_factor), replayed_answers=original.answers)
+        for kind, change in _relative_changes(original.releases, neighbour.releases, worker):
+            largest_changes[kind] = max(largest_changes.get(kind, 0.0), change)
+    return largest_changes
+
+
+def _run_without_noise(
+    prepared: Prepared,
+    noise_multipliers: dict[str, float],
+    magnification: _Magnification,
+    rounds: int,
+    seed: int,
+    replayed_answers: Sequence[list[Any]] = (),
+) -> _RunLog:
+    """Run the algorithm without noise, with the gradient of one record multiplied by a factor.
+
+    Return a log of the private outputs (releases) that the run computes.
+
+    Args:
+        noise_multipliers: only serve to find the sensitivity of each release, from the noise that it would have had.
+        replayed_answers: the `answers` in the log of an earlier run. If they are given, the algorithm receives them
+            instead of this run's releases.
+    """
+    from fedsim.engine.rounds.run import Rounds
+    from fedsim.parallel.layout import Layout
+    from fedsim.runtime.start import start_rows
+
+    layout = Layout(prepared.topology)
+    problem: Any = copy(prepared.problem)
+    record_gradients = prepared.problem.per_record()
+    assert record_gradients is not None
+    problem.per_record = lambda: Magnified(record_gradients, *magnification)
+
+    guard = ReplayingGuard(prepared.setting.privacy, noise_multipliers, problem, layout, seed)
+    guard.noise = ZeroNoiseFullSamples(layout, seed)
+    guard.answers_to_replay = replayed_answers
+    guard.answers = []
+    releases = []
+
+    def listen(request: Release | Perturb, seen: NDArray[np.float64]) -> None:
+        # The standard deviation of the noise is the sensitivity times the noise multiplier.
+        sensitivity = guard.deviations(request) / noise_multipliers[request.charge.name]
+        releases.append(_ObservedRelease(request, seen, sensitivity))
+
+    guard.audit_callbacks.append(listen)
+
+    algorithm: Any = prepared.algorithm
+    x0 = start_rows(prepared.scenario, problem, layout)
+    runner = Rounds(algorithm, problem, layout, matrices={}, x0=x0, seed=seed, features=[guard])
+    runner.start()
+    runner.advance(rounds)
+    return _RunLog(releases, guard.answers)
+
+
+def _relative_changes(
+    original: list[_ObservedRelease], neighbour: list[_ObservedRelease], worker: int
+) -> Iterator[tuple[str, float]]:
+    """For each release that contains data of `worker`, yield its kind and how much it differs between two runs.
+
+    The difference is the distance between the two versions of a row, divided by the row's sensitivity. The largest
+    difference of all rows with noise counts.
+    """
+    for release, other in zip(original, neighbour, strict=True):
+        charge = release.request.charge
+        is_of_all_workers = charge.worker is None
+        if is_of_all_workers or charge.worker == worker:
+            has_noise = release.sensitivity > 0
+            distances = np.linalg.norm(release.values - other.values, axis=1)
+            changes = distances[has_noise] / release.sensitivity[has_noise]
+            yield charge.name, float(changes.max(initial=0.0))
+
+
 class Magnified:
     """The gradients of a worker's records. That of one record is multiplied by a number."""
 
@@ -85,6 +184,14 @@ class ReplayingGuard(Guard):
         return self.answers_to_replay[release_number]
 
 
+class _Magnification(NamedTuple):
+    """A record of a worker, and the factor by which its gradient is multiplied."""
+
+    worker: int
+    record: int
+    factor: float
+
+
 class _ObservedRelease(NamedTuple):
     """A release: its request, its values `[rows, dim]`, and the sensitivity that the noise of each row covers."""
 
@@ -98,122 +205,3 @@ class _RunLog(NamedTuple):
 
     releases: list[_ObservedRelease]
     answers: list[list[Any]]
-
-
-class _Magnification(NamedTuple):
-    """A record of a worker, and the factor by which its gradient is multiplied."""
-
-    worker: int
-    record: int
-    factor: float
-
-
-def reach_of_own_records(
-    prepared: Prepared, noise_multipliers: dict[str, float], rounds: int, seed: int
-) -> dict[str, float]:
-    """Return, by kind of private output, the largest change by one real record, divided by the sensitivity.
-
-    Each value should be at most 1. The record's gradient is made enormous, so that only the clipping limits its effect.
-    No noise is added: the noise multipliers only serve to find the sensitivities. Kinds of outputs that do not
-    occur in the first rounds of the run are left out.
-    """
-    privacy = prepared.setting.privacy
-    assert privacy is not None
-    worker = _worker_with_heaviest_records(prepared.problem, has_local_trust=privacy.trust == "local")
-    last_record = int(prepared.problem.records[worker]) - 1
-    # In the neighbouring data set, the record has the opposite gradient, or none.
-    neighbour_factor = -ENORMOUS if privacy.relation == "replace_one" else 0.0
-    run = partial(_run_without_noise, prepared, noise_multipliers, rounds=min(rounds, ROUNDS), seed=seed)
-    largest_changes: dict[str, float] = {}
-    # Code that works in chunks may treat the first and the last record differently.
-    for record in sorted({0, last_record}):
-        original = run(_Magnification(worker, record, ENORMOUS))
-        # The algorithm gets the original's outputs again, so that only the record differs in each computed output.
-        neighbour = run(_Magnification(worker, record, neighbour_factor), replayed_answers=original.answers)
-        for kind, change in _relative_changes(original.releases, neighbour.releases, worker):
-            largest_changes[kind] = max(largest_changes.get(kind, 0.0), change)
-    return largest_changes
-
-
-def _worker_with_heaviest_records(problem: Any, has_local_trust: bool) -> int:
-    """Return the worker with the largest weight per record."""
-    # With local trust, each worker releases separately, so its weight in the mean does not matter.
-    worker_weights = np.ones(problem.n) if has_local_trust else problem.shares
-    return int(np.argmax(worker_weights / problem.records))
-
-
-def _relative_changes(
-    original: list[_ObservedRelease], neighbour: list[_ObservedRelease], worker: int
-) -> Iterator[tuple[str, float]]:
-    """For each release that contains data of `worker`, yield its kind and how much it differs between two runs.
-
-    The difference is the distance between the two versions of a row, divided by the row's sensitivity. The largest
-    difference of all rows with noise counts.
-    """
-    for release, other in zip(original, neighbour, strict=True):
-        charge = release.request.charge
-        is_of_all_workers = charge.worker is None
-        if is_of_all_workers or charge.worker == worker:
-            has_noise = release.sensitivity > 0
-            distances = np.linalg.norm(release.values - other.values, axis=1)
-            changes = distances[has_noise] / release.sensitivity[has_noise]
-            yield charge.name, float(changes.max(initial=0.0))
-
-
-def _run_without_noise(
-    prepared: Prepared,
-    noise_multipliers: dict[str, float],
-    magnification: _Magnification,
-    rounds: int,
-    seed: int,
-    replayed_answers: Sequence[list[Any]] = (),
-) -> _RunLog:
-    """Run the algorithm without noise, with the gradient of one record multiplied by a factor.
-
-    Return a log of the private outputs (releases) that the run computes.
-
-    Args:
-        noise_multipliers: only serve to find the sensitivity of each release, from the noise that it would have had.
-        replayed_answers: the `answers` in the log of an earlier run. If they are given, the algorithm receives them
-            instead of this run's releases.
-    """
-    from fedsim.engine.rounds.run import Rounds
-    from fedsim.parallel.layout import Layout
-    from fedsim.runtime.start import start_rows
-
-    layout = Layout(prepared.topology)
-    problem = _with_magnified_record(prepared.problem, magnification)
-    guard = ReplayingGuard(prepared.setting.privacy, noise_multipliers, problem, layout, seed)
-    guard.noise = ZeroNoiseFullSamples(layout, seed)
-    guard.answers_to_replay = replayed_answers
-    log = _start_log(guard, noise_multipliers)
-    algorithm: Any = prepared.algorithm
-    x0 = start_rows(prepared.scenario, problem, layout)
-    runner = Rounds(algorithm, problem, layout, matrices={}, x0=x0, seed=seed, features=[guard])
-    runner.start()
-    runner.advance(rounds)
-    return log
-
-
-def _with_magnified_record(problem: Any, magnification: _Magnification) -> Any:
-    """Return a copy of a problem in which the gradient of one record is multiplied by a factor."""
-    changed = copy(problem)
-    record_gradients = problem.per_record()
-    assert record_gradients is not None
-    changed.per_record = lambda: Magnified(record_gradients, *magnification)
-    return changed
-
-
-def _start_log(guard: ReplayingGuard, noise_multipliers: dict[str, float]) -> _RunLog:
-    """Return an empty log, to which `guard` adds every private output (release) that it computes from now on."""
-    log = _RunLog(releases=[], answers=[])
-
-    def listen(request: Release | Perturb, seen: NDArray[np.float64]) -> None:
-        # The standard deviation of the noise is the sensitivity times the noise multiplier.
-        noise_deviation = guard.deviations(request)
-        sensitivity = noise_deviation / noise_multipliers[request.charge.name]
-        log.releases.append(_ObservedRelease(request, seen, sensitivity))
-
-    guard.audit_callbacks.append(listen)
-    guard.answers = log.answers  # The guard itself appends to this list.
-    return log
