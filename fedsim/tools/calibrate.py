@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from itertools import permutations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -14,11 +15,10 @@ from fedsim.cluster.platform import Platform
 from fedsim.cluster.sites import MEGABIT
 from fedsim.cluster.wiring import Wiring
 from fedsim.errors import InputError
-from fedsim.parallel.transport import Transport, as_bytes
+from fedsim.parallel.transport import Bytes, Transport, as_bytes
 
 if TYPE_CHECKING:
     from fedsim.parallel.layout import Layout
-    from fedsim.runtime.prepared import Prepared
 
 Reals = NDArray[np.float64]
 LARGE_MESSAGE_BYTES = 1 << 21  # bytes of a message that measures the bandwidth
@@ -37,7 +37,7 @@ def calibrate(scenario: str | Path, overrides: Sequence[str] = ()) -> dict[str, 
     """
     from fedsim.parallel.collectives import connected
     from fedsim.parallel.machine import prepare as prepare_machine
-    from fedsim.runtime.build import prepare
+    from fedsim.runtime.build import gradient_seconds, prepare
     from fedsim.scenario.load import load_study
 
     prepare_machine()
@@ -48,42 +48,38 @@ def calibrate(scenario: str | Path, overrides: Sequence[str] = ()) -> dict[str, 
             f"calibrate: got {transport.size} processes for {prepared.topology.n} nodes. Start one process "
             "for each node, with mpirun or torchrun"
         )
-    return {"compute": _measure_compute(transport, prepared), "links": _measure_links(transport, prepared)}
+    rank_of_node = prepared.topology.position  # Each process has one node, so a node's position is its rank.
 
-
-def _measure_compute(transport: Transport, prepared: Prepared) -> dict[str, Any]:
-    """Return the section `cluster.compute`: the fastest node's time for a gradient, and each node's relative speed."""
-    from fedsim.runtime.build import gradient_seconds
-
+    # A gradient's time is that of the fastest node, and the speeds of all nodes are relative to it.
     own_seconds = gradient_seconds(prepared.scenario, prepared.problem, prepared.algorithm, prepared.layout)
-    rank_of_node = prepared.topology.position  # Each process has one node, so a node's position is its rank.
     seconds = _gather_by_rank(transport, own_seconds)[rank_of_node]
-    return {"gradient_seconds": float(seconds.min()), "speed": (seconds.min() / seconds).round(4).tolist()}
+    compute = {"gradient_seconds": float(seconds.min()), "speed": (seconds.min() / seconds).round(4).tolist()}
 
-
-def _measure_links(transport: Transport, prepared: Prepared) -> dict[str, Any]:
-    """Return the section `cluster.links`: each node's speeds under load in Mbit/s, and the latency in seconds."""
-    rank_of_node = prepared.topology.position  # Each process has one node, so a node's position is its rank.
-    speeds = _pairwise_speeds(transport)  # by sending and receiving rank
     # A pair is only as fast as its slower side, so a node's fastest pair is the best estimate of its own speed.
+    speeds = _pairwise_speeds(transport)  # by sending and receiving rank
     upload = speeds.max(axis=1)[rank_of_node]
     download = speeds.max(axis=0)[rank_of_node]
+
     # A message must be large, so that its time shows the bandwidth and not the latency.
     message_bytes = max(LARGE_MESSAGE_BYTES, prepared.problem.dim * prepared.problem.dtype.itemsize)
     share_of_speed = _share_under_load(transport, prepared.layout, upload, download, message_bytes)
-    exchange_small_messages = _ring_exchange(transport, SMALL_MESSAGE_BYTES)
-    latency = _time_on_slowest_rank(transport, exchange_small_messages, times=20)
-    return {
+    links = {
         "upload": (upload * share_of_speed / MEGABIT).round(3).tolist(),
         "download": (download * share_of_speed / MEGABIT).round(3).tolist(),
-        "latency": round(latency, 7),
+        "latency": round(_latency(transport), 7),
     }
+    return {"compute": compute, "links": links}
 
 
-def _gather_by_rank(transport: Transport, own_seconds: float) -> Reals:
-    """Return the durations that all processes pass to this function, in the order of their ranks."""
-    bytes_by_rank = transport.all_gather(as_bytes(np.array([own_seconds])))
-    return np.concatenate([part.view(np.float64) for part in bytes_by_rank])
+def _pairwise_speeds(transport: Transport) -> Reals:
+    """Return the speed between each pair of processes, measured separately, in bytes/s, `[size, size]`."""
+    speeds = np.zeros((transport.size, transport.size))
+    for source, target in permutations(range(transport.size), 2):
+        buffer = np.zeros(LARGE_MESSAGE_BYTES, np.uint8)
+        sends = {target: buffer} if transport.rank == source else {}
+        receives = {source: buffer} if transport.rank == target else {}
+        speeds[source, target] = LARGE_MESSAGE_BYTES / _exchange_seconds(transport, sends, receives)
+    return speeds
 
 
 def _share_under_load(transport: Transport, layout: Layout, upload: Reals, download: Reals, size: int) -> float:
@@ -102,7 +98,7 @@ def _share_under_load(transport: Transport, layout: Layout, upload: Reals, downl
     receives = {peer: np.zeros(size, np.uint8) for peer in peer_ranks}
 
     predicted = _predicted_seconds(sources, targets, upload, download, size)
-    measured = _time_on_slowest_rank(transport, lambda: transport.exchange(sends, receives), times=6, average=np.mean)
+    measured = _exchange_seconds(transport, sends, receives, times=6, average=np.mean)
     return min(1.0, predicted / measured)
 
 
@@ -134,49 +130,40 @@ def _predicted_seconds(
     return float(finish_times.max())
 
 
-def _pairwise_speeds(transport: Transport) -> Reals:
-    """Return the speed between each pair of processes, measured separately, in bytes/s, `[size, size]`."""
-    speeds = np.zeros((transport.size, transport.size))
-    for source in range(transport.size):
-        for target in range(transport.size):
-            if source != target:
-                seconds = _time_on_slowest_rank(transport, _pair_exchange(transport, source, target))
-                speeds[source, target] = LARGE_MESSAGE_BYTES / seconds
-    return speeds
-
-
-def _pair_exchange(transport: Transport, source: int, target: int) -> Callable[[], None]:
-    """Return a function with which one process sends a large message to another. The others do nothing."""
-    buffer = np.zeros(LARGE_MESSAGE_BYTES, np.uint8)
-    sends = {target: buffer} if transport.rank == source else {}
-    receives = {source: buffer} if transport.rank == target else {}
-
-    def exchange() -> None:
-        if sends or receives:
-            transport.exchange(sends, receives)
-
-    return exchange
-
-
-def _ring_exchange(transport: Transport, message_bytes: int) -> Callable[[], None]:
-    """Return a function with which every process sends to the next one, and receives from the previous one."""
+def _latency(transport: Transport) -> float:
+    """Return the seconds in which every process sends a small message to the next one in a ring."""
     next_rank = (transport.rank + 1) % transport.size
     previous_rank = (transport.rank - 1) % transport.size
-    sent = np.zeros(message_bytes, np.uint8)
-    received = np.zeros(message_bytes, np.uint8)
-    return lambda: transport.exchange({next_rank: sent}, {previous_rank: received})
+    sends = {next_rank: np.zeros(SMALL_MESSAGE_BYTES, np.uint8)}
+    receives = {previous_rank: np.zeros(SMALL_MESSAGE_BYTES, np.uint8)}
+    return _exchange_seconds(transport, sends, receives, times=20)
 
 
-def _time_on_slowest_rank(
-    transport: Transport, action: Callable[[], None], times: int = 3, average: Callable[[list[float]], Any] = np.median
+def _exchange_seconds(
+    transport: Transport,
+    sends: dict[int, Bytes],
+    receives: dict[int, Bytes],
+    times: int = 3,
+    average: Callable[[list[float]], Any] = np.median,
 ) -> float:
-    """Return the seconds that the slowest process needs for `action`, averaged over repetitions after a warm-up."""
+    """Return the seconds that the slowest process needs for an exchange, averaged over repetitions after a warm-up.
+
+    `sends` and `receives` have this process's messages by the rank of the peer. All processes call this, even if they
+    have no messages.
+    """
     durations = []
     for _ in range(times + 1):
         # This is a barrier, so that all processes start together.
         transport.all_gather(np.zeros(1, np.uint8))
         start = time.perf_counter()
-        action()
+        if sends or receives:
+            transport.exchange(sends, receives)
         seconds_by_rank = _gather_by_rank(transport, time.perf_counter() - start)
         durations.append(float(seconds_by_rank.max()))
     return float(average(durations[1:]))
+
+
+def _gather_by_rank(transport: Transport, own_seconds: float) -> Reals:
+    """Return the durations that all processes pass to this function, in the order of their ranks."""
+    bytes_by_rank = transport.all_gather(as_bytes(np.array([own_seconds])))
+    return np.concatenate([part.view(np.float64) for part in bytes_by_rank])
