@@ -46,22 +46,10 @@ def has_transform(data: Any) -> bool:
     return is_dataset(data) and data.format["type"] == "custom"
 
 
-def _label_column_and_names(data: Any, label: Label) -> LabelColumn | None:
-    """Return the label column of a data set with the names of its classes, or None if it names none."""
-    features = data.features if is_dataset(data) else {}
-    keys = (label,) if isinstance(label, str) else LABELS
-    column = next((key for key in keys if key in features), None)
-    if column is None or not hasattr(features[column], "names"):
-        return None
-    return LabelColumn(column, tuple(features[column].names))
-
-
-def _category_names_by_column(data: Any) -> dict[str, tuple[str, ...]]:
-    """Return the names of the categories in each column that has them, also in sequences."""
-    features = data.features if is_dataset(data) else {}
-    # For a column of sequences, the attribute `feature` is the type of their elements. A ClassLabel has `names`.
-    element_types = {column: getattr(kind, "feature", kind) for column, kind in features.items()}
-    return {column: tuple(kind.names) for column, kind in element_types.items() if hasattr(kind, "names")}
+def formatted_like(data: Any, other: Any) -> Any:
+    """Return a Dataset with the format or the transform of another one."""
+    form = other.format
+    return data.with_format(form["type"], form["columns"], form["output_all_columns"], **form["format_kwargs"])
 
 
 def class_names(parts: Collection[Any], label: Label) -> tuple[str, ...]:
@@ -75,33 +63,24 @@ def class_names(parts: Collection[Any], label: Label) -> tuple[str, ...]:
     """
     # A part may be a Subset or a ConcatDataset of torch. The names are stored in the Datasets inside it.
     datasets = [dataset for part in parts for dataset in sources(part)]
-    longest_names_by_column = _agreed_names_by_column(datasets)
-    label_column = _first_named_label_column(datasets, label)
-    return () if label_column is None else longest_names_by_column[label_column]
 
-
-def _first_named_label_column(datasets: list[Any], label: Label) -> str | None:
-    """Return the label column of the first data set whose classes have names, or None if there is no such data set."""
-    for dataset in datasets:
-        if classes := _label_column_and_names(dataset, label):
-            return classes.column
-    return None
-
-
-def _agreed_names_by_column(datasets: list[Any]) -> dict[str, tuple[str, ...]]:
-    """Return the longest list of category names of each column. Data sets that disagree raise an InputError."""
-    longest: dict[str, tuple[str, ...]] = {}
+    longest_by_column: dict[str, tuple[str, ...]] = {}
     for dataset in datasets:
         for column, names in _category_names_by_column(dataset).items():
             # A split may lack the last classes, so the shorter list must be the beginning of the longer one.
-            shorter, longer = sorted((longest.get(column, ()), names), key=len)
+            shorter, longer = sorted((longest_by_column.get(column, ()), names), key=len)
             if shorter != longer[: len(shorter)]:
                 raise InputError(
                     f"data: the splits or clients number the classes of {column} differently: {few(longer)},"
                     f" and {few(shorter)}. Call align_labels_with_mapping on each with the same mapping"
                 )
-            longest[column] = longer
-    return longest
+            longest_by_column[column] = longer
+
+    # The first data set whose classes have names decides which column has the labels.
+    for dataset in datasets:
+        if classes := _label_column_and_names(dataset, label):
+            return longest_by_column[classes.column]
+    return ()
 
 
 def harmonise_labels(parts: Mapping[Key, Any], label: Label, ignored: int) -> tuple[dict[Key, Any], tuple[str, ...]]:
@@ -118,35 +97,59 @@ def harmonise_labels(parts: Mapping[Key, Any], label: Label, ignored: int) -> tu
     Returns:
         The data sets, and notes on the changes.
     """
-    renumbered, numbering_notes = _with_common_numbering(parts)
-    labelled, removal_notes = _without_unlabelled_records(renumbered, label, ignored)
-    return labelled, (*numbering_notes, *removal_notes)
-
-
-def _with_common_numbering(parts: Mapping[Key, Any]) -> tuple[dict[Key, Any], list[str]]:
-    """Return data sets that number the categories of each column alike, and a note for each changed column."""
-    result = dict(parts)
+    renumbered = dict(parts)
     notes = []
     named_columns = dict.fromkeys(column for part in parts.values() for column in _category_names_by_column(part))
     for column in named_columns:
-        changed, names = _renumbered(result, column)
-        result |= changed
+        changed, names = _renumbered(renumbered, column)
+        renumbered |= changed
         if changed:
             notes.append(
                 f"the splits or clients number their classes differently, so all use this order in {column}: "
                 f"{few(names)}"
             )
-    return result, notes
+
+    labelled, removal_notes = _without_unlabelled_records(renumbered, label, ignored)
+    return labelled, (*notes, *removal_notes)
+
+
+def _renumbered(parts: Mapping[Key, Any], column: str) -> tuple[dict[Key, Any], list[str]]:
+    """Give the categories of a column one numbering. Return the changed data sets, and the names by number."""
+    names_by_part = {
+        key: classes.names for key, part in parts.items() if (classes := _label_column_and_names(part, column))
+    }
+    # The longest list decides the order, or in a tie the first one.
+    longest_first = sorted(names_by_part.values(), key=len, reverse=True)
+    common_names = list(dict.fromkeys(name for names in longest_first for name in names))
+    number_by_name = {name: number for number, name in enumerate(common_names)}
+
+    changed = {}
+    for key, old_names in names_by_part.items():
+        has_common_numbering = list(old_names) == common_names[: len(old_names)]
+        if has_common_numbering:
+            continue
+        # A missing label is -1. As an index, it selects the appended last entry, and so stays missing.
+        new_by_old_number = np.array([*(number_by_name[name] for name in old_names), NO_LABEL])
+        new_labels = new_by_old_number[_category_numbers(parts[key], column)]
+        changed[key] = _with_labels(parts[key], column, new_labels, common_names)
+    return changed, common_names
+
+
+def _with_labels(data: Any, column: str, labels: NDArray[np.int64], names: list[str]) -> Any:
+    """Return a copy of a Dataset in which `column` has new labels. The output format or transform is kept."""
+    from datasets import ClassLabel
+
+    # Flattening stores the rows in their visible order, which is that of `labels`.
+    plain = data.with_format(None).flatten_indices(keep_in_memory=True)
+    relabelled = plain.remove_columns(column).add_column(column, labels, feature=ClassLabel(names=names))
+    in_original_column_order = relabelled.select_columns(data.column_names)
+    return formatted_like(in_original_column_order, data)
 
 
 def _without_unlabelled_records(
     parts: Mapping[Key, Any], label: Label, ignored: int
 ) -> tuple[dict[Key, Any], list[str]]:
-    """Remove the records that have no label. Return the remaining data sets, and notes on the removals.
-
-    `ignored` is the label that the loss skips. If it is `NO_LABEL`, unlabelled records do no harm, and stay. A test or
-    validation split without any label is removed in either case.
-    """
+    """Remove the records that have no label. Return the remaining data sets, and notes on the removals."""
     result = dict(parts)
     notes = []
     n_removed = 0
@@ -169,35 +172,22 @@ def _without_unlabelled_records(
     return result, notes
 
 
-def _renumbered(parts: Mapping[Key, Any], column: str) -> tuple[dict[Key, Any], list[str]]:
-    """Give the categories of a column one numbering. Return the changed data sets, and the names by number."""
-    names_by_part = {
-        key: classes.names for key, part in parts.items() if (classes := _label_column_and_names(part, column))
-    }
-    common_names = _merged_names(names_by_part.values())
-    changed = {}
-    for key, old_names in names_by_part.items():
-        has_common_numbering = list(old_names) == common_names[: len(old_names)]
-        if not has_common_numbering:
-            new_labels = _translated_labels(_category_numbers(parts[key], column), old_names, common_names)
-            changed[key] = _with_labels(parts[key], column, new_labels, common_names)
-    return changed, common_names
+def _label_column_and_names(data: Any, label: Label) -> LabelColumn | None:
+    """Return the label column of a data set with the names of its classes, or None if it names none."""
+    features = data.features if is_dataset(data) else {}
+    keys = (label,) if isinstance(label, str) else LABELS
+    column = next((key for key in keys if key in features), None)
+    if column is None or not hasattr(features[column], "names"):
+        return None
+    return LabelColumn(column, tuple(features[column].names))
 
 
-def _merged_names(name_lists: Collection[tuple[str, ...]]) -> list[str]:
-    """Return the names of all lists, each once. The longest list decides the order, or in a tie the first one."""
-    longest_first = sorted(name_lists, key=len, reverse=True)
-    return list(dict.fromkeys(name for names in longest_first for name in names))
-
-
-def _translated_labels(
-    labels: NDArray[np.int64], old_names: tuple[str, ...], new_names: list[str]
-) -> NDArray[np.int64]:
-    """Convert labels from positions in `old_names` to the positions of the same names in `new_names`."""
-    new_number_by_name = {name: number for number, name in enumerate(new_names)}
-    new_by_old_number = [new_number_by_name[name] for name in old_names]
-    # A missing label is -1. As an index, it selects the appended last entry, and so stays missing.
-    return np.array([*new_by_old_number, NO_LABEL])[labels]
+def _category_names_by_column(data: Any) -> dict[str, tuple[str, ...]]:
+    """Return the names of the categories in each column that has them, also in sequences."""
+    features = data.features if is_dataset(data) else {}
+    # For a column of sequences, the attribute `feature` is the type of their elements. A ClassLabel has `names`.
+    element_types = {column: getattr(kind, "feature", kind) for column, kind in features.items()}
+    return {column: tuple(kind.names) for column, kind in element_types.items() if hasattr(kind, "names")}
 
 
 def _category_numbers(data: Any, column: str) -> NDArray[np.int64]:
@@ -205,39 +195,11 @@ def _category_numbers(data: Any, column: str) -> NDArray[np.int64]:
     return data.select_columns([column]).with_format("arrow")[:][column].fill_null(NO_LABEL).to_numpy()
 
 
-def _with_labels(data: Any, column: str, labels: NDArray[np.int64], names: list[str]) -> Any:
-    """Return a copy of a Dataset in which `column` has new labels. The output format or transform is kept."""
-    from datasets import ClassLabel
-
-    # Flattening stores the rows in their visible order, which is that of `labels`.
-    plain = data.with_format(None).flatten_indices(keep_in_memory=True)
-    relabelled = plain.remove_columns(column).add_column(column, labels, feature=ClassLabel(names=names))
-    in_original_column_order = relabelled.select_columns(data.column_names)
-    return formatted_like(in_original_column_order, data)
-
-
-def formatted_like(data: Any, other: Any) -> Any:
-    """Return a Dataset with the format or the transform of another one."""
-    form = other.format
-    return data.with_format(form["type"], form["columns"], form["output_all_columns"], **form["format_kwargs"])
-
-
-def _scalar_columns(data: Any) -> list[str]:
-    """Return the columns that have one number or text for each record."""
-    features = data.features if is_dataset(data) else {}
-    return [name for name, kind in features.items() if type(kind).__name__ in ("Value", "ClassLabel")]
-
-
 def columns(data: Any) -> dict[str, NDArray[Any]]:
     """Return the columns that a partition can use: those with one number or text for each record."""
     names = _scalar_columns(data)
     # Read the rows with `[:]`, because the underlying table `data.data` would ignore `shuffle` and `select`.
     return arrow_columns(data.select_columns(names).with_format("arrow")[:]) if names else {}
-
-
-def _visible_columns(data: Any) -> list[str]:
-    """Return the columns that the records have in their format."""
-    return data.column_names if data.format["output_all_columns"] else data.format["columns"]
 
 
 def is_table(data: Any, label: str | None, accepted: Accepted | None, drop: Collection[str]) -> bool:
@@ -291,3 +253,14 @@ def byte_columns(data: Any) -> list[str]:
     """Return the names of the columns that store uint8 arrays. Hugging Face returns these with a wider integer type."""
     features = data.features if is_dataset(data) and not has_transform(data) else {}
     return [name for name, kind in features.items() if hasattr(kind, "shape") and kind.dtype == "uint8"]
+
+
+def _scalar_columns(data: Any) -> list[str]:
+    """Return the columns that have one number or text for each record."""
+    features = data.features if is_dataset(data) else {}
+    return [name for name, kind in features.items() if type(kind).__name__ in ("Value", "ClassLabel")]
+
+
+def _visible_columns(data: Any) -> list[str]:
+    """Return the columns that the records have in their format."""
+    return data.column_names if data.format["output_all_columns"] else data.format["columns"]
