@@ -73,8 +73,7 @@ def sweep(
     workers = None if executor is None else Workers(executor, jobs)
     study = _load_as_sweep(scenario, sections, overrides, short)
     refuse_disagreement((*study.tuning, *study.runs), connected())
-    has_only_one_run = not study.is_sweep  # `_load_as_sweep` turns any study with several runs into a sweep.
-    if has_only_one_run:
+    if not study.is_sweep:
         raise InputError(
             "there is nothing to sweep. Give KEY=a,b,c or a sweep section in the scenario, or use `fedsim run`"
         )
@@ -109,7 +108,12 @@ def run_sweep(
 ) -> StudyResult:
     """Simulate the cells of a study that have not ended, or only the cell with the number `cell`; see `sweep`."""
     if cell is not None:
-        _check_single_cell(study, cell, workers)
+        last_number = max(last for _first, last in numbered(study).values())
+        if not 0 <= cell <= last_number:
+            raise InputError(f"--cell {cell}: there are cells 0 to {last_number}")
+        if workers:
+            raise InputError(f"--cell {cell}: a single cell runs in this process. Remove --cell, or the executor")
+
     study_folder = Path(folder or Path("runs") / study.name)
     on_root(lambda: _refuse_unusable(study_folder))  # Only the first process of a job checks the folder.
     with (
@@ -119,13 +123,26 @@ def run_sweep(
         return run_study(study, study_folder, progress, cell=cell, workers=workers)
 
 
-def _check_single_cell(study: Study, cell: int, workers: Workers | None) -> None:
-    """Raise an `InputError` if the study has no cell with this number, or if the cell would run on an executor."""
-    last_number = max(last for _first, last in numbered(study).values())
-    if not 0 <= cell <= last_number:
-        raise InputError(f"--cell {cell}: there are cells 0 to {last_number}")
-    if workers:
-        raise InputError(f"--cell {cell}: a single cell runs in this process. Remove --cell, or the executor")
+def continue_sweep(source: Mapping[str, Any], root: Path, progress: Progress | None) -> StudyResult:
+    """Continue an interrupted sweep from the `source` in its `study.json`."""
+    study = load_study(**source)
+    refuse_disagreement((*study.tuning, *study.runs), connected())
+    return run_sweep(study, root, progress=progress)
+
+
+def _refuse_unusable(root: Path) -> None:
+    """Check that a folder is writable, and contains no results except for an earlier sweep, which is continued."""
+    if _has_results_other_than_sweep(root):
+        raise InputError(
+            f"{root}: this folder contains results that are not a sweep. Choose another folder, or remove it"
+        )
+    refuse_unwritable(root)
+
+
+def _has_results_other_than_sweep(root: Path) -> bool:
+    if (root / RUN).exists():
+        return True
+    return (root / STUDY).exists() and "sweep" not in StudyResult(root).facts
 
 
 def _restricting_copied_code(study: Study, folder: Path) -> AbstractContextManager[None]:
@@ -133,11 +150,17 @@ def _restricting_copied_code(study: Study, folder: Path) -> AbstractContextManag
 
     The limit only applies if `folder` has results that were copied from elsewhere, whose files could name any code.
     """
-    allowed_code = _code_named_by(study)
+    runs = (*study.tuning, *study.runs)
+    allowed_code = {code for run in runs for code in named_by_user(run.sections, run.base)}
+    if runs:
+        allowed_code.update(named_by_user(study.source, runs[0].base))
 
     def check_copies() -> bool:
         """Raise an error if copied results are unsafe. Return whether there are any that need the limit."""
-        copies = _copies_without_limit(folder)
+        # The caller may have set a limit already: `resume` does so before it continues a copied sweep.
+        if is_distrusting():
+            return False
+        copies = _copied_folders(folder)
         for copy in copies:
             # With `plays`, the check also covers the custom code that a simulation of these results would execute.
             refuse_unsafe_folder(copy, plays=True, allowed=allowed_code)
@@ -147,34 +170,11 @@ def _restricting_copied_code(study: Study, folder: Path) -> AbstractContextManag
     return guarded(folder, allowed_code, is_trusted=False) if needs_limit else nullcontext()
 
 
-def _code_named_by(study: Study) -> set[Any]:
-    """Return the custom code that the user has named in the sections of a study's runs, or in its source."""
-    runs = (*study.tuning, *study.runs)
-    named_code = {code for run in runs for code in named_by_user(run.sections, run.base)}
-    if runs:
-        named_code.update(named_by_user(study.source, runs[0].base))
-    return named_code
-
-
-def _copies_without_limit(root: Path) -> list[Path]:
-    """Return the folders of copied results in `root`, or none if the code that may be loaded is already limited."""
-    # For example, `resume` checks a copied sweep and sets such a limit before it continues the sweep.
-    has_limit_already = is_distrusting()
-    return [] if has_limit_already else _copied_folders(root)
-
-
 def _copied_folders(root: Path) -> list[Path]:
     """Return the folders of results in `root` that were copied from elsewhere, or that another user has created."""
     # A study counts as a whole. Without a `study.json`, each run below `root` counts separately.
     folders = [root] if (root / STUDY).exists() else [file.parent for file in root.rglob(RUN)]
     return [folder for folder in folders if not is_own(load(folder))]
-
-
-def continue_sweep(source: Mapping[str, Any], root: Path, progress: Progress | None) -> StudyResult:
-    """Continue an interrupted sweep from the `source` in its `study.json`."""
-    study = load_study(**source)
-    refuse_disagreement((*study.tuning, *study.runs), connected())
-    return run_sweep(study, root, progress=progress)
 
 
 def counts(study: StudyResult) -> str:
@@ -197,18 +197,3 @@ def cell_line(study: StudyResult, number: int) -> str:
     return (
         f"cell {number} ({facts['variant']}, seed {facts['seed']}) {facts['status']}{error}\nresults  {facts['folder']}"
     )
-
-
-def _refuse_unusable(root: Path) -> None:
-    """Check that a folder is writable, and contains no results except for an earlier sweep, which is continued."""
-    if _has_results_other_than_sweep(root):
-        raise InputError(
-            f"{root}: this folder contains results that are not a sweep. Choose another folder, or remove it"
-        )
-    refuse_unwritable(root)
-
-
-def _has_results_other_than_sweep(root: Path) -> bool:
-    if (root / RUN).exists():
-        return True
-    return (root / STUDY).exists() and "sweep" not in StudyResult(root).facts
