@@ -116,7 +116,12 @@ class Origin:
             yield
         except InputError as error:
             if not error.placed:
-                self._prefix_position(error, section)
+                # The key that the error names gives a more exact line, if it lies in the same top-level section.
+                named_path = _path_named_by(error)
+                is_in_section = named_path[:1] == section[:1]
+                position, _ = self.of(named_path if is_in_section else section)
+                error.args = (f"{position}: {error}",)
+                error.placed = True
             raise
         except (MemoryError, OverflowError, ValueError, RuntimeError) as error:
             if not is_too_large(error):
@@ -126,14 +131,18 @@ class Origin:
                 f"{position}: {key}: too large for this machine: {str(error)[:200] or 'no memory'}"
             ) from error
 
-    def _prefix_position(self, error: InputError, section: KeyPath) -> None:
-        """Put the file and line in front of the message of an error in `section`, and mark the error as `placed`."""
-        # The key that the error names gives a more exact line, if it lies in the same top-level section.
-        named_path = _path_named_by(error)
-        is_in_section = named_path[:1] == section[:1]
-        position, _ = self.of(named_path if is_in_section else section)
-        error.args = (f"{position}: {error}",)
-        error.placed = True
+
+def _path_named_by(error: InputError) -> tuple[str, ...]:
+    """Return the path of the key that an error is about, or an empty one if it names none."""
+    if error.mistakes:
+        path, _message = error.mistakes[0]
+    elif leading_key := re.match(r"(\w+(?:\.[\w-]+)*): ", str(error)):  # as in `problem.data: ...`
+        path = tuple(leading_key[1].split("."))
+    else:
+        return ()
+    # Errors about `problem.data` and `problem.partition` may omit the name of their section.
+    is_inside_problem = bool(path) and path[0] in ("data", "partition")
+    return ("problem", *path) if is_inside_problem else path
 
 
 def is_too_large(error: Exception) -> bool:
@@ -161,19 +170,12 @@ class ValidationErrors:
     def _hint_on_missing_key(self, path: Sequence[str]) -> str:
         """Return a sentence that says how an override may have removed the key at `path`, or an empty text."""
         section, missing_key = path[:-1], path[-1]
-        if missing_key == "kind":
-            return self._hint_on_missing_kind(path)
-        if self.origin.has_new_kind(section):
+        if missing_key == "kind" and self.origin.is_replaced(section):
+            name = ".".join(section)
+            return f". The override replaces the whole section {name}. To change a single key, use {name}.KEY"
+        if missing_key != "kind" and self.origin.has_new_kind(section):
             return ". A new kind removes the other keys of its section, so give this key again"
         return ""
-
-    def _hint_on_missing_kind(self, path_of_kind: Sequence[str]) -> str:
-        """Return advice if a section lacks its `kind` because an override has replaced all of it, or an empty text."""
-        section = path_of_kind[:-1]
-        if not self.origin.is_replaced(section):
-            return ""
-        name = ".".join(section)  # such as "algorithm" or "algorithm.batch"
-        return f". The override replaces the whole section {name}. To change a single key, use {name}.KEY"
 
     def add_text(self, text: str) -> None:
         """Add an error, without a hint. Very long messages are shortened in the middle."""
@@ -242,19 +244,23 @@ def complete(
 
     Invalid values are reported to `errors`, and are returned unchanged, with None as the object.
     """
-    with errors.collecting():  # This records an `InputError` instead of raising it.
+    with errors.collecting():
         section = make(cls, values, at=(key,))
-        return _fields_with_values(section), section
+        # Keys whose value is None are left out, except `record.metrics`, where None stands for the default metrics.
+        completed = {
+            name: _without_none(value)
+            for name, value in asdict(section).items()
+            if value is not None or name == "metrics"
+        }
+        return completed, section
     return dict(values), None
 
 
-def _fields_with_values(section: Any) -> dict[str, Any]:
-    """Return a dataclass as a dictionary, without the keys whose value is None, at any depth.
-
-    The field `metrics` of the section `record` is always kept, since None there stands for the default metrics.
-    """
-    all_values = asdict(section)
-    return {name: _without_none(value) for name, value in all_values.items() if value is not None or name == "metrics"}
+def _without_none(value: Any) -> Any:
+    """Return a nested section without the keys whose value is None."""
+    if not isinstance(value, dict):
+        return value
+    return {k: _without_none(v) for k, v in value.items() if v is not None}
 
 
 def complete_cluster(
@@ -265,16 +271,9 @@ def complete_cluster(
     if written_cluster is None or "file" not in section:
         return section, written_cluster
     # The section names a file, so the real cluster must still be read from it.
-    with errors.collecting():  # This records an error in the file instead of raising it.
+    with errors.collecting():
         return section, cluster_of(section, base)
     return section, None
-
-
-def _without_none(value: Any) -> Any:
-    """Return a nested section without the keys whose value is None."""
-    if not isinstance(value, dict):
-        return value
-    return {k: _without_none(v) for k, v in value.items() if v is not None}
 
 
 def checked_component(section: str, values: Mapping[str, Any], base: Path, errors: ValidationErrors) -> Any | None:
@@ -292,7 +291,7 @@ def checked_component(section: str, values: Mapping[str, Any], base: Path, error
         if section == "topology":
             return check_topology(values)
         return make(GRAPH_SECTIONS[section], values, at=(section,))
-    return None  # `collecting` has caught an error.
+    return None
 
 
 def _build_algorithm(values: Mapping[str, Any], base: Path) -> Any:
@@ -346,19 +345,6 @@ def _example_of_section(path: KeyPath, value: Any) -> str:
     if isinstance(value, int | float) and path == ("schedule",):
         return f", such as schedule: {{horizon: {value}}}"
     return ""
-
-
-def _path_named_by(error: InputError) -> tuple[str, ...]:
-    """Return the path of the key that an error is about, or an empty one if it names none."""
-    if error.mistakes:
-        path, _message = error.mistakes[0]
-    elif leading_key := re.match(r"(\w+(?:\.[\w-]+)*): ", str(error)):  # as in `problem.data: ...`
-        path = tuple(leading_key[1].split("."))
-    else:
-        return ()
-    # Errors about `problem.data` and `problem.partition` may omit the name of their section.
-    is_inside_problem = bool(path) and path[0] in ("data", "partition")
-    return ("problem", *path) if is_inside_problem else path
 
 
 def check_start(values: Mapping[str, Any] | None, errors: ValidationErrors) -> None:
