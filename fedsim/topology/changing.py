@@ -114,23 +114,6 @@ def _averaging_with_peers(peers: Ints) -> Weights:
     return Weights(row=matrix, column=matrix)
 
 
-def _weights_of_used_edges(topology: Topology, used: NDArray[np.bool_], weight: float = 0.5) -> Weights:
-    """Return the weights `I - weight Lap`, where Lap is the Laplacian of the used edges."""
-    from scipy.sparse import coo_array
-
-    n = topology.n
-    nodes = np.arange(topology.n)
-    u, v = topology.edges[used].T
-    edge_weights = np.full(2 * len(u), weight)
-    # After the identity, each edge adds `weight` at (u, v) and (v, u), and subtracts it at (u, u) and (v, v).
-    # `tocsr` adds up the entries at the same position.
-    rows = np.concatenate([nodes, u, v, u, v])
-    columns = np.concatenate([nodes, v, u, u, v])
-    entries = np.concatenate([np.ones(n), edge_weights, -edge_weights])
-    matrix = coo_array((entries, (rows, columns)), shape=(n, n)).tocsr()
-    return Weights(matrix, matrix)
-
-
 def matchings(topology: Topology, draws: Draws) -> WeightSequence:
     """In every round, nodes exchange in random pairs.
 
@@ -152,40 +135,17 @@ def drawn_matching(topology: Topology, rng: np.random.Generator) -> NDArray[np.b
     # pass takes all such edges at once.
     while len(remaining):
         u, v = topology.edges[remaining].T
-        is_taken = _is_first_at_both_ends(topology, u, v, turn_of_edge[remaining])
+        turns = turn_of_edge[remaining]
+        first_turn_at_node = np.full(topology.n, topology.m)  # later than every turn
+        np.minimum.at(first_turn_at_node, u, turns)
+        np.minimum.at(first_turn_at_node, v, turns)
+        is_taken = (first_turn_at_node[u] == turns) & (first_turn_at_node[v] == turns)
+
         in_matching[remaining[is_taken]] = True
         is_node_free[u[is_taken]] = False
         is_node_free[v[is_taken]] = False
         remaining = remaining[is_node_free[u] & is_node_free[v]]
     return in_matching
-
-
-def _is_first_at_both_ends(topology: Topology, u: Ints, v: Ints, turns: Ints) -> NDArray[np.bool_]:
-    """Return for each edge `(u[k], v[k])` whether `turns[k]` is the earliest turn of the given edges at both its nodes.
-
-    The turns are distinct numbers below `topology.m`.
-    """
-    first_turn_at_node = np.full(topology.n, topology.m)
-    # Each edge lowers the entries of its two nodes to its own turn, unless they are already lower.
-    np.minimum.at(first_turn_at_node, u, turns)
-    np.minimum.at(first_turn_at_node, v, turns)
-    return (first_turn_at_node[u] == turns) & (first_turn_at_node[v] == turns)
-
-
-def split_into_matchings(topology: Topology) -> list[NDArray[np.bool_]]:
-    """Return one mask `[m]` for each matching. An edge joins the first matching in which both its nodes are free."""
-    busy_nodes: list[set[int]] = []  # of each matching
-    matching_of = np.empty(topology.m, np.int64)
-    for edge, (u, v) in enumerate(topology.edges.tolist()):
-        free_matchings = (i for i, busy in enumerate(busy_nodes) if u not in busy and v not in busy)
-        matching = next(free_matchings, None)
-        if matching is None:
-            # The edge starts a new matching.
-            matching = len(busy_nodes)
-            busy_nodes.append(set())
-        busy_nodes[matching] |= {u, v}
-        matching_of[edge] = matching
-    return [matching_of == i for i in range(len(busy_nodes))]
 
 
 def matcha(topology: Topology, draws: Draws, agree: Agree, budget: float) -> WeightSequence:
@@ -201,8 +161,14 @@ def matcha(topology: Topology, draws: Draws, agree: Agree, budget: float) -> Wei
     sampling*, 2019.
     """
     edge_masks = split_into_matchings(topology)  # one mask [m] for each matching
+
+    def solve() -> dict[str, Any]:
+        laplacians = np.array([laplacian(topology, mask.astype(float)).toarray() for mask in edge_masks])
+        chances = matching_chances(laplacians, budget, topology.name)
+        return {"chances": chances.tolist(), "weight": _best_exchange_weight(laplacians, chances, topology.n)}
+
     # A solver's result may differ between machines, so `agree` gives all processes the same one.
-    solution = agree(lambda: _matching_probabilities(topology, edge_masks, budget))
+    solution = agree(solve)
     chances = np.array(solution["chances"])
     weight = float(solution["weight"])  # the step a
 
@@ -212,16 +178,6 @@ def matcha(topology: Topology, draws: Draws, agree: Agree, budget: float) -> Wei
         return _weights_of_used_edges(topology, is_edge_used, weight)
 
     return WeightSequence(weights_in_round, period=None)
-
-
-def _matching_probabilities(topology: Topology, parts: list[NDArray[np.bool_]], budget: float) -> dict[str, Any]:
-    """Return the probability with which each matching in `parts` is used in a round, and the weight of an exchange.
-
-    `budget` limits the mean of these probabilities.
-    """
-    laplacians = np.array([laplacian(topology, matching.astype(float)).toarray() for matching in parts])
-    chances = matching_chances(laplacians, budget, topology.name)
-    return {"chances": chances.tolist(), "weight": _best_exchange_weight(laplacians, chances, topology.n)}
 
 
 def _best_exchange_weight(laplacians: NDArray[np.float64], chances: NDArray[np.float64], n: int) -> float:
@@ -248,3 +204,36 @@ def _best_exchange_weight(laplacians: NDArray[np.float64], chances: NDArray[np.f
 
     best: Any = minimize_scalar(expected_contraction, bounds=(0.0, 2.0), method="bounded", options={"xatol": 1e-10})
     return float(best.x)
+
+
+def split_into_matchings(topology: Topology) -> list[NDArray[np.bool_]]:
+    """Return one mask `[m]` for each matching. An edge joins the first matching in which both its nodes are free."""
+    busy_nodes: list[set[int]] = []  # of each matching
+    matching_of = np.empty(topology.m, np.int64)
+    for edge, (u, v) in enumerate(topology.edges.tolist()):
+        free_matchings = (i for i, busy in enumerate(busy_nodes) if u not in busy and v not in busy)
+        matching = next(free_matchings, None)
+        if matching is None:
+            # The edge starts a new matching.
+            matching = len(busy_nodes)
+            busy_nodes.append(set())
+        busy_nodes[matching] |= {u, v}
+        matching_of[edge] = matching
+    return [matching_of == i for i in range(len(busy_nodes))]
+
+
+def _weights_of_used_edges(topology: Topology, used: NDArray[np.bool_], weight: float = 0.5) -> Weights:
+    """Return the weights `I - weight Lap`, where Lap is the Laplacian of the used edges."""
+    from scipy.sparse import coo_array
+
+    n = topology.n
+    nodes = np.arange(topology.n)
+    u, v = topology.edges[used].T
+    edge_weights = np.full(2 * len(u), weight)
+    # After the identity, each edge adds `weight` at (u, v) and (v, u), and subtracts it at (u, u) and (v, v).
+    # `tocsr` adds up the entries at the same position.
+    rows = np.concatenate([nodes, u, v, u, v])
+    columns = np.concatenate([nodes, v, u, u, v])
+    entries = np.concatenate([np.ones(n), edge_weights, -edge_weights])
+    matrix = coo_array((entries, (rows, columns)), shape=(n, n)).tocsr()
+    return Weights(matrix, matrix)
