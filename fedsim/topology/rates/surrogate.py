@@ -68,74 +68,20 @@ def minimise(
     return arc_rates / largest_load, bound
 
 
-def _value_and_slope(arc_rates: Vector, topology: Topology, constraints: RateSet, power: float) -> tuple[float, Vector]:
-    """Return a smooth form of `log(sqrt(largest resistance / lambda_2) * largest load)`, and its gradient.
+def certified_lower_bound(topology: Topology, constraints: RateSet, arc_rates: Vector, power: float) -> float:
+    """Return a proven lower bound of the communication that any rates within the constraints need.
 
-    Each maximum is replaced by a p-norm with p = `power`. An edge has one or two arcs, whose rates add up.
+    The communication is `sqrt(largest effective resistance / lambda_2)`. `lower_bound` derives a bound from any weights
+    on the eigenvectors and on the edges. Here, the weights favour the smallest eigenvalues and the largest resistances
+    at the trial `arc_rates`. A larger `power` favours them more.
     """
-    eigenvalues, vectors, laplacian_inverse = decompose(topology, constraints.arcs_to_edges @ arc_rates)
-    log_chi1, chi1_slope = _smooth_log_chi1(topology, eigenvalues, vectors, power)
-    log_resistance, resistance_slope = _smooth_log_resistance(topology, laplacian_inverse, power)
-    log_load, load_slope = _smooth_log_load(constraints, arc_rates, power)
-    # `arcs_to_edges.T` gives each arc the two slopes of its edge.
-    gradient = constraints.arcs_to_edges.T @ (0.5 * chi1_slope + 0.5 * resistance_slope) + load_slope
-    return 0.5 * log_chi1 + 0.5 * log_resistance + log_load, gradient
-
-
-def _smooth_log_chi1(topology: Topology, eigenvalues: Vector, vectors: Matrix, power: float) -> tuple[float, Vector]:
-    """Return a smooth form of `log(1 / lambda_2)` of the Laplacian, and its gradient by the edge rates.
-
-    `eigenvalues` are the positive ones, of which lambda_2 is the smallest. `vectors [n, n - 1]` are their eigenvectors.
-    """
-    logs = -np.log(eigenvalues)  # The largest is `log(1 / lambda_2)`.
-    value, gradient_by_logs = _smooth_maximum(logs, power)
-    fall_per_eigenvalue = gradient_by_logs / eigenvalues  # `-log(x)` falls at the slope `1 / x`.
-    return value, -_gradient_of_eigenvalue_sum(topology, vectors, weights=fall_per_eigenvalue)
-
-
-def _gradient_of_eigenvalue_sum(topology: Topology, vectors: Matrix, weights: Vector) -> Vector:
-    """Return the gradient by the edge rates of a weighted sum of the Laplacian's eigenvalues.
-
-    Each column x of `vectors` is an eigenvector. Its eigenvalue grows with the rate of the edge (u, v) at the slope
-    `(x[u] - x[v])^2`, which is the edge's quadratic form of the matrix `x x'`.
-    """
-    return edge_quadratic_forms(_sum_of_outer_products(vectors, weights), topology)
-
-
-def _sum_of_outer_products(vectors: Matrix, weights: Vector) -> Matrix:
-    """Return the sum of `weight * x x'` over the columns x of `vectors`."""
-    return (vectors * weights) @ vectors.T
-
-
-def _smooth_log_resistance(topology: Topology, laplacian_inverse: Matrix, power: float) -> tuple[float, Vector]:
-    """Return a smooth form of `log(largest effective resistance)`, and its gradient by the edge rates."""
+    edge_rates = constraints.arcs_to_edges @ arc_rates
+    positive_eigenvalues, eigenvectors, laplacian_inverse = decompose(topology, edge_rates)
+    _, eigenvalue_weights = _smooth_maximum(-np.log(positive_eigenvalues), power)
     resistances = edge_quadratic_forms(laplacian_inverse, topology)
-    value, gradient_by_resistances = _smooth_log_of_largest(resistances, power)
-    return value, _gradient_of_resistance_sum(topology, laplacian_inverse, weights=gradient_by_resistances)
-
-
-def _gradient_of_resistance_sum(topology: Topology, laplacian_inverse: Matrix, weights: Vector) -> Vector:
-    """Return the gradient by the edge rates of a weighted sum of the edges' effective resistances.
-
-    With P = `laplacian_inverse`, the sum is `trace(W P)`, where W is the Laplacian of the `weights`. Its gradient by
-    the Laplacian of the rates is `-P W P`. Each edge's quadratic form of this matrix is the derivative by its rate.
-    """
-    laplacian_of_weights = weighted_laplacian(weights, topology)
-    return -edge_quadratic_forms(laplacian_inverse @ laplacian_of_weights @ laplacian_inverse, topology)
-
-
-def _smooth_log_load(constraints: RateSet, arc_rates: Vector, power: float) -> tuple[float, Vector]:
-    """Return a smooth form of `log(largest load / its limit)`, and its gradient by the arc rates."""
-    relative_loads = (constraints.arcs_to_loads @ arc_rates) / constraints.caps
-    value, gradient_by_relative_loads = _smooth_log_of_largest(relative_loads, power)
-    gradient_by_loads = gradient_by_relative_loads / constraints.caps
-    return value, constraints.arcs_to_loads.T @ gradient_by_loads
-
-
-def _smooth_log_of_largest(values: Vector, power: float) -> tuple[float, Vector]:
-    """Return a smooth form of `log(max(values))` for positive values, and its gradient by the values."""
-    smooth_log, gradient_by_logs = _smooth_maximum(np.log(values), power)
-    return smooth_log, gradient_by_logs / values  # The derivative of `log(x)` is `1 / x`.
+    _, resistance_weights = _smooth_maximum(np.log(resistances), power)
+    dual_matrix = _sum_of_outer_products(eigenvectors, eigenvalue_weights)
+    return lower_bound(topology, constraints, q=dual_matrix, p=resistance_weights, inverse=laplacian_inverse)
 
 
 def decompose(topology: Topology, weights: Vector) -> tuple[Vector, NDArray[np.float64], NDArray[np.float64]]:
@@ -149,6 +95,49 @@ def decompose(topology: Topology, weights: Vector) -> tuple[Vector, NDArray[np.f
     return values, vectors, (vectors / values) @ vectors.T
 
 
+def _value_and_slope(arc_rates: Vector, topology: Topology, constraints: RateSet, power: float) -> tuple[float, Vector]:
+    """Return a smooth form of `log(sqrt(largest resistance / lambda_2) * largest load)`, and its gradient.
+
+    Each maximum is replaced by a p-norm with p = `power`. An edge has one or two arcs, whose rates add up.
+    """
+    eigenvalues, vectors, laplacian_inverse = decompose(topology, constraints.arcs_to_edges @ arc_rates)
+
+    # The largest of the values `-log(eigenvalue)` is `log(1 / lambda_2)`. An eigenvalue with the eigenvector x grows
+    # with the rate of the edge (u, v) at the slope `(x[u] - x[v])^2`, which is the edge's quadratic form of `x x'`.
+    log_chi1, gradient_by_logs = _smooth_maximum(-np.log(eigenvalues), power)
+    fall_per_eigenvalue = gradient_by_logs / eigenvalues
+    chi1_slope = -edge_quadratic_forms(_sum_of_outer_products(vectors, fall_per_eigenvalue), topology)
+
+    resistances = edge_quadratic_forms(laplacian_inverse, topology)
+    log_resistance, gradient_by_resistances = _smooth_log_of_largest(resistances, power)
+    resistance_slope = _gradient_of_resistance_sum(topology, laplacian_inverse, weights=gradient_by_resistances)
+
+    # A load counts relative to its limit. Unlike the two slopes above, its slope is by the rates of the arcs.
+    relative_loads = (constraints.arcs_to_loads @ arc_rates) / constraints.caps
+    log_load, gradient_by_relative_loads = _smooth_log_of_largest(relative_loads, power)
+    load_slope = constraints.arcs_to_loads.T @ (gradient_by_relative_loads / constraints.caps)
+
+    # `arcs_to_edges.T` gives each arc the two slopes of its edge.
+    gradient = constraints.arcs_to_edges.T @ (0.5 * chi1_slope + 0.5 * resistance_slope) + load_slope
+    return 0.5 * log_chi1 + 0.5 * log_resistance + log_load, gradient
+
+
+def _gradient_of_resistance_sum(topology: Topology, laplacian_inverse: Matrix, weights: Vector) -> Vector:
+    """Return the gradient by the edge rates of a weighted sum of the edges' effective resistances.
+
+    With P = `laplacian_inverse`, the sum is `trace(W P)`, where W is the Laplacian of the `weights`. Its gradient by
+    the Laplacian of the rates is `-P W P`. Each edge's quadratic form of this matrix is the derivative by its rate.
+    """
+    laplacian_of_weights = weighted_laplacian(weights, topology)
+    return -edge_quadratic_forms(laplacian_inverse @ laplacian_of_weights @ laplacian_inverse, topology)
+
+
+def _smooth_log_of_largest(values: Vector, power: float) -> tuple[float, Vector]:
+    """Return a smooth form of `log(max(values))` for positive values, and its gradient by the values."""
+    smooth_log, gradient_by_logs = _smooth_maximum(np.log(values), power)
+    return smooth_log, gradient_by_logs / values  # The derivative of `log(x)` is `1 / x`.
+
+
 def _smooth_maximum(logs: Vector, power: float) -> tuple[float, Vector]:
     """Return a smooth maximum of `logs`, `log(sum(exp(power * logs))) / power`, and its gradient by `logs`.
 
@@ -160,23 +149,6 @@ def _smooth_maximum(logs: Vector, power: float) -> tuple[float, Vector]:
     return float(top + np.log(total) / power), weights / total
 
 
-def _softmax(logs: Vector, power: float) -> Vector:
-    """Return weights that are proportional to `exp(power * logs)` and sum to 1."""
-    _, weights = _smooth_maximum(logs, power)
-    return weights
-
-
-def certified_lower_bound(topology: Topology, constraints: RateSet, arc_rates: Vector, power: float) -> float:
-    """Return a proven lower bound of the communication that any rates within the constraints need.
-
-    The communication is `sqrt(largest effective resistance / lambda_2)`. `lower_bound` derives a bound from any weights
-    on the eigenvectors and on the edges. Here, the weights favour the smallest eigenvalues and the largest resistances
-    at the trial `arc_rates`. A larger `power` favours them more.
-    """
-    edge_rates = constraints.arcs_to_edges @ arc_rates
-    positive_eigenvalues, eigenvectors, laplacian_inverse = decompose(topology, edge_rates)
-    eigenvalue_weights = _softmax(-np.log(positive_eigenvalues), power)
-    resistances = edge_quadratic_forms(laplacian_inverse, topology)
-    resistance_weights = _softmax(np.log(resistances), power)
-    dual_matrix = _sum_of_outer_products(eigenvectors, eigenvalue_weights)
-    return lower_bound(topology, constraints, q=dual_matrix, p=resistance_weights, inverse=laplacian_inverse)
+def _sum_of_outer_products(vectors: Matrix, weights: Vector) -> Matrix:
+    """Return the sum of `weight * x x'` over the columns x of `vectors`."""
+    return (vectors * weights) @ vectors.T
