@@ -30,6 +30,39 @@ MIN_VARIANTS = 3  # variants that the end of a study shows on any screen
 Cell = str | tuple[str, str]  # a text, or a median with its quartiles
 
 
+def table(heads: Sequence[str], rows: Iterable[Sequence[Cell]], n_text_columns: int = 1) -> Table:
+    """Return a table whose first columns hold text, which may be wrapped. The others hold numbers, which never are."""
+    rich_table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, header_style="none", border_style="dim")
+    cells = [[_styled_cell(cell) for cell in row] for row in rows]
+    for k, head in enumerate(heads):
+        if k < n_text_columns:
+            rich_table.add_column(_styled_cell(head), justify="left", overflow="fold")
+        else:
+            min_width = _width_of_numbers(head, [row[k] for row in cells])
+            rich_table.add_column(_styled_cell(head), justify="right", min_width=min_width, overflow="fold")
+    for row in cells:
+        rich_table.add_row(*row)
+    return rich_table
+
+
+def _width_of_numbers(head: str, cells: Sequence[Text]) -> int:
+    """Return the smallest width of a column at which no cell is wrapped, and the heading only between its words."""
+    longest_line = max((len(line) for cell in cells for line in cell.plain.splitlines()), default=1)
+    longest_word = max(map(len, head.split()), default=0)
+    return max(longest_line, longest_word)
+
+
+def _styled_cell(cell: Cell) -> Text:
+    """Return a cell for rich. The second text of a pair is dimmed, and has its own line."""
+    first, second = (cell, "") if isinstance(cell, str) else cell
+    return Text.assemble(printable(first), (f"\n{second}" if second else "", "dim"))
+
+
+def _print_lines(console: Console, lines: Iterable[str], style: str = "") -> None:
+    for line in lines:
+        console.print(Text(printable(line), style))
+
+
 def print_answer(study_answer: Answer, n_lines_below: int) -> None:
     """Print the conclusion, one table and its notes. The table has as many variants as keep the conclusion visible."""
     from fedsim.results.answer import MAX_TABLE_ROWS
@@ -55,28 +88,33 @@ def _rendered_answer(study_answer: Answer, count: int, width: int) -> Group:
         conclusion.append(Text(str(study_answer.question)))
         sentences = [sentence.replace(f"{study_answer.question}: ", "", 1) for sentence in sentences]
     conclusion += [Text(printable(sentence), "bold") for sentence in sentences]
+    tables, n_shown = _tables_of_answer(study_answer, count, width)
+    notes = [Text(printable(note), "dim") for note in _notes_below_table(study_answer, n_shown)]
+    return Group(*conclusion, Text(), *tables, *notes, Text())  # An empty text is a blank line.
 
+
+def _tables_of_answer(study_answer: Answer, count: int, width: int) -> tuple[list[Table], int]:
+    """Return the tables of the `count` best variants, and the number of variants shown."""
     if not study_answer.views:
-        rows, tables = [], []
-    elif len(study_answer.views) == 1:  # A single comparison gets a full table.
+        return [], 0
+    if len(study_answer.views) == 1:  # A single comparison gets a full table.
         heads, rows = study_answer.table(study_answer.views[0], count)
-        tables = _tables_with_selected_values(study_answer, heads, rows, width)
-    else:  # Each comparison gets one column.
-        heads, rows = study_answer.overview(count)
-        tables = _side_by_side(heads, rows, width)
+        return _tables_with_selected_values(study_answer, heads, rows, width), len(rows)
+    heads, rows = study_answer.overview(count)  # Each comparison gets one column.
+    return _side_by_side(heads, rows, width), len(rows)
 
-    # Of the answer's notes, only the first is shown. If there are variants, it counts their seeds.
-    notes = []
-    if study_answer.notes:
-        seed_note = study_answer.notes[0]
-        if study_answer.n_variants > len(rows):
-            seed_note += f" {len(rows)} of {study_answer.n_variants} variants; `fedsim compare` shows all."
-        notes.append(seed_note)
-    notes += study_answer.caveats
-    dimmed_notes = [Text(printable(note), "dim") for note in notes]
 
-    blank_line = Text()
-    return Group(*conclusion, blank_line, *tables, *dimmed_notes, blank_line)
+def _notes_below_table(study_answer: Answer, n_shown: int) -> list[str]:
+    """Return the note on the number of seeds, and the caveats. The answer's other notes are left out.
+
+    If the table has room for only `n_shown` of the variants, a hint is added to the note on the seeds.
+    """
+    if not study_answer.notes:
+        return list(study_answer.caveats)
+    seed_note = study_answer.notes[0]  # If there are variants, the first note counts their seeds.
+    if study_answer.n_variants > n_shown:
+        seed_note += f" {n_shown} of {study_answer.n_variants} variants; `fedsim compare` shows all."
+    return [seed_note, *study_answer.caveats]
 
 
 def _side_by_side(heads: list[str], rows: Rows, width: int) -> list[Table]:
@@ -97,6 +135,10 @@ def _side_by_side(heads: list[str], rows: Rows, width: int) -> list[Table]:
     column_widths[0] = min(column_widths[0], NAME_WIDTH)  # Long names of variants are wrapped.
     columns_of_tables = split_columns(column_widths, width)
     return [_table_of_columns(heads, cells, columns) for columns in columns_of_tables]
+
+
+def _table_of_columns(heads: Sequence[str], rows: Sequence[Sequence[Cell]], columns: Sequence[int]) -> Table:
+    return table([heads[k] for k in columns], [[row[k] for k in columns] for row in rows])
 
 
 def _tables_with_selected_values(study_answer: Answer, heads: list[str], rows: Rows, width: int) -> list[Table]:
@@ -156,13 +198,11 @@ def print_comparison(frame: pd.DataFrame) -> None:
 
     console = Console(highlight=False)
     for section in (*final_values(frame), *tables(frame)):
-        title = section.title or frame.attrs["question"]
-        console.print(Text(printable(title), "bold"))
+        _print_lines(console, [section.title or frame.attrs["question"]], "bold")
         rows = [[name, *map(_on_two_lines, values)] for name, *values in section.rows]
         for columns in split_columns(_column_widths(section), console.width):
             console.print(_table_of_columns(section.flat_headings, rows, columns), "")
-    for note in frame.attrs.get("notes", []):
-        console.print(Text(printable(note), "dim"))
+    _print_lines(console, frame.attrs.get("notes", []), "dim")
 
 
 def _column_widths(section: Section) -> list[int]:
@@ -182,35 +222,3 @@ def _on_two_lines(text: str) -> tuple[str, str]:
     if place < 0:
         return (text, "")
     return (text[:place], text[place + 1 :])
-
-
-def table(heads: Sequence[str], rows: Iterable[Sequence[Cell]], n_text_columns: int = 1) -> Table:
-    """Return a table whose first columns hold text, which may be wrapped. The others hold numbers, which never are."""
-    rich_table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, header_style="none", border_style="dim")
-    cells = [[_styled_cell(cell) for cell in row] for row in rows]
-    for k, head in enumerate(heads):
-        if k < n_text_columns:
-            rich_table.add_column(_styled_cell(head), justify="left", overflow="fold")
-        else:
-            min_width = _width_of_numbers(head, [row[k] for row in cells])
-            rich_table.add_column(_styled_cell(head), justify="right", min_width=min_width, overflow="fold")
-    for row in cells:
-        rich_table.add_row(*row)
-    return rich_table
-
-
-def _table_of_columns(heads: Sequence[str], rows: Sequence[Sequence[Cell]], columns: Sequence[int]) -> Table:
-    return table([heads[k] for k in columns], [[row[k] for k in columns] for row in rows])
-
-
-def _width_of_numbers(head: str, cells: Sequence[Text]) -> int:
-    """Return the smallest width of a column at which no cell is wrapped, and the heading only between its words."""
-    longest_line = max((len(line) for cell in cells for line in cell.plain.splitlines()), default=1)
-    longest_word = max(map(len, head.split()), default=0)
-    return max(longest_line, longest_word)
-
-
-def _styled_cell(cell: Cell) -> Text:
-    """Return a cell for rich. The second text of a pair is dimmed, and has its own line."""
-    first, second = (cell, "") if isinstance(cell, str) else cell
-    return Text.assemble(printable(first), (f"\n{second}" if second else "", "dim"))
