@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, fields, replace
 from itertools import accumulate
 from typing import Annotated, Any, Literal, TypeVar
 
+import numpy as np
 import torch
 from pydantic import AfterValidator, Field
 
@@ -519,5 +520,5 @@ def _output_for(x: torch.Tensor, broadcast_with: torch.Tensor, reuse: bool) -> t
     """Return the tensor to write a result to: x with `reuse`, or else an empty one like `x + broadcast_with`."""
     if reuse:
         return x
-    shape = torch.broadcast_shapes(x.shape, broadcast_with.shape)
+    shape = np.broadcast_shapes(x.shape, broadcast_with.shape)  # The function of torch imports sympy.
     return torch.empty(shape, dtype=torch.promote_types(x.dtype, broadcast_with.dtype), device=x.device)
