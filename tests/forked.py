@@ -16,6 +16,7 @@ import select
 import signal
 import socket
 import sys
+from contextlib import suppress
 from functools import cache
 
 # These variables take effect before or during the imports, or name further open files (MPICH). If a client has other
@@ -136,9 +137,12 @@ def _supervise(client: socket.socket) -> None:
         os._exit(_play(**request))
 
     def forward() -> None:
-        while number := client.recv(1):
-            os.kill(program, number[0])
-        os.kill(program, signal.SIGKILL)  # The client was killed.
+        # The program may have ended at any of these points.
+        with suppress(OSError):
+            while number := client.recv(1):
+                os.kill(program, number[0])
+        with suppress(OSError):
+            os.kill(program, signal.SIGKILL)  # The client was killed.
 
     threading.Thread(target=forward, daemon=True).start()
     _, status = os.waitpid(program, 0)
