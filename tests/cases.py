@@ -1,5 +1,6 @@
 """Small things that many tests need."""
 
+import pickle
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -14,6 +15,7 @@ import torch
 from fedsim import testing
 from fedsim.api.algorithm import SyncAlgorithm
 from fedsim.api.requests import Mean, Mix, Rows, Shared
+from fedsim.certify.certificate import fastest
 from fedsim.components.factory import build
 from fedsim.data.source import LoadContext
 from fedsim.data.table import Data
@@ -39,6 +41,19 @@ without_trials = mock.patch("fedsim.study.variants.block_dependence_warning", mo
 def without_proofs() -> AbstractContextManager:
     """Return a context in which checks prepare their proof of convergence, but skip the costly search for it."""
     return mock.patch("fedsim.certify.answer.fastest", return_value=None)
+
+
+def with_each_proof_once() -> AbstractContextManager:
+    """Return a context in which checks search for a proof of convergence only once for the same inequalities."""
+    speeds = {}
+
+    def remembered(*arguments, **options):
+        key = pickle.dumps((arguments, options))
+        if key not in speeds:
+            speeds[key] = fastest(*arguments, **options)
+        return speeds[key]
+
+    return mock.patch("fedsim.certify.answer.fastest", remembered)
 
 
 def in_turn(first: Sequence, second: Sequence) -> list:

@@ -1,7 +1,6 @@
 """The common round of federated methods: every method with every common option, against one plain loop."""
 
 import math
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -15,6 +14,8 @@ from fedsim.errors import InputError
 from fedsim.runtime.build import prepare
 from fedsim.scenario.load import load_study
 
+HERE = "algorithms.test_common_round"  # A module is imported once, whereas a file would run for each scenario.
+SHARED = {}  # As in a study, runs with the same problem build it only once.
 SIZES = (3, 11, 1, 7, 9, 6)
 N = len(SIZES)
 ROUNDS = 3
@@ -91,7 +92,7 @@ METHODS = {
     "own_client": {"client": client, "report": ["node"]},
 }
 OPTIONS = {
-    "participants": f"{Path(__file__)}:chosen",
+    "participants": f"{HERE}:chosen",
     "optimiser": {"kind": "sgd", "step": 0.1, "momentum": 0.5},
     "epochs": 1,
     "clip_grad": 0.3,
@@ -119,10 +120,10 @@ def data(tmp_path_factory):
 def played(data, kind, options, weights="samples", model=None, local=(), **sections):
     """Return the models of the clients after some rounds, or that of the server if `model` says so."""
     records = [part.tolist() for part in np.split(np.arange(sum(SIZES)), np.cumsum(SIZES)[:-1])]
-    problem = {"kind": "module", "model": f"{Path(__file__)}:network", "data": data, "weights": weights}
+    problem = {"kind": "module", "model": f"{HERE}:network", "data": data, "weights": weights}
     problem |= {"partition": {"kind": "listed", "records": records}, "local": ["2"] if kind in PERSONAL else [*local]}
     if kind == "fedbn":
-        problem |= {"model": f"{Path(__file__)}:normed_network", "local": ["BatchNorm*"]}
+        problem |= {"model": f"{HERE}:normed_network", "local": ["BatchNorm*"]}
     steps = {"batch": {"size": 4}} if "epochs" in options else {"local_steps": 2}
     steps = {} if kind == "own_client" else {"optimiser": {"kind": "sgd", "step": 0.2}, **steps}
     scenario = {
@@ -131,7 +132,7 @@ def played(data, kind, options, weights="samples", model=None, local=(), **secti
         "algorithm": {"kind": kind, **steps, **options},
         "schedule": {"horizon": ROUNDS},
     }
-    prepared = prepare(load_study(scenario | sections).runs[0])
+    prepared = prepare(load_study(scenario | sections).runs[0], SHARED)
     runner = prepared.runner()
     runner.start()
     runner.advance(ROUNDS)
@@ -483,7 +484,7 @@ def test_heterofl_follows_the_forward_pass_and_counts_the_penalty_once(data):
     """The order of `__init__` does not matter, and `l2` shrinks a trained weight as in a whole model."""
     records = np.split(np.arange(sum(SIZES)), np.cumsum(SIZES)[:-1])
     partition = {"kind": "listed", "records": [part.tolist() for part in records]}
-    problem = {"kind": "module", "model": f"{Path(__file__)}:Backwards", "data": data, "partition": partition}
+    problem = {"kind": "module", "model": f"{HERE}:Backwards", "data": data, "partition": partition}
     models = played(data, "heterofl", {"rates": [0.5]}, problem=problem | {"l2": 0.1, "weights": "uniform"})
     loop, x = Loop("heterofl", {}, [1] * N), START
 

@@ -13,6 +13,7 @@ import networkx as nx
 import numpy as np
 import pandas as pd
 import pytest
+from cases import with_each_proof_once
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -117,4 +118,5 @@ def test_a_damaged_file_is_read_or_rejected(name, tmp_path):
         with suppress(InputError):
             check(file)
 
-    holds()
+    with with_each_proof_once():
+        holds()

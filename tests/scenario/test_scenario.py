@@ -6,6 +6,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import yaml
+from cases import with_each_proof_once
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -483,7 +484,8 @@ def test_mutated_scenarios_pass_or_are_refused_by_name():
     """For any values in a scenario, `check` passes or reports their place, without a traceback and without waiting."""
     import mutations
 
-    found = mutations.play(250, seed=26)
+    with with_each_proof_once():
+        found = mutations.play(250, seed=26)
     assert not found, found[0]
 
 
