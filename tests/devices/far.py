@@ -17,11 +17,12 @@ from collections import Counter
 
 import torch
 import torch.distributed as dist
-from torch.utils._pytree import tree_leaves, tree_map
 
 SETUP = getattr(torch.utils.backend_registration, "_setup_privateuseone_for_python_backend", None)
 NAME = "far:0"
 PRODUCTS = {"mm", "bmm", "addmm", "mv", "addmv", "baddbmm", "dot"}
+# Most operations only ask for the layout of one tensor.
+LAYOUT = {"dim", "size", "sym_size", "stride", "sym_stride", "numel", "sym_numel", "sym_storage_offset"}
 # Compiled code that reads such an address ends the process, as it would with an address of a GPU.
 UNREADABLE = 1 << 60
 _libraries = []
@@ -117,15 +118,32 @@ def _on_host(value):
     return isinstance(value, torch.Tensor) and not isinstance(value, Far)
 
 
+def _leaves(values):
+    """Yield the values in nested lists and tuples. This and `_mapped` are much faster than the pytrees of torch."""
+    for value in values:
+        if isinstance(value, list | tuple):
+            yield from _leaves(value)
+        else:
+            yield value
+
+
+def _mapped(function, value):
+    if type(value) in (list, tuple):
+        return type(value)([_mapped(function, part) for part in value])
+    return function(value)
+
+
 def _run(operation, args, kwargs):
     """Compute an operation on the CPU, or raise the error that CUDA would raise."""
     name = operation.overloadpacket.__name__
-    tensors = [t for t in tree_leaves((args, kwargs)) if isinstance(t, torch.Tensor)]
+    if name in LAYOUT:
+        return operation(args[0].inner, *args[1:], **kwargs)
+    tensors = [t for t in _leaves((*args, *kwargs.values())) if isinstance(t, torch.Tensor)]
     any_far = any(isinstance(t, Far) for t in tensors)
     if any_far and name not in ("copy_", "_to_copy"):
         # Indices may be on the CPU, and so may operands without dimensions.
         is_indexing = name in ("index", "index_put_", "index_put")
-        operands = tree_leaves(args[2:]) if is_indexing else tensors
+        operands = _leaves(args[2:]) if is_indexing else tensors
         changes_host = _on_host(args[0]) and (name.endswith("_") or is_indexing)
         if changes_host or any(_on_host(t) and t.dim() for t in operands):
             raise RuntimeError(f"{operation}: tensors on {NAME} and cpu, {[tuple(t.shape) for t in tensors]}")
@@ -138,12 +156,12 @@ def _run(operation, args, kwargs):
     options = kwargs if to is None else {**kwargs, "device": torch.device("cpu")}
     if name == "_to_copy":
         options = {**options, "non_blocking": False}
-    result = operation(*tree_map(inner, args), **tree_map(inner, options))
+    result = operation(*_mapped(inner, args), **{key: _mapped(inner, value) for key, value in options.items()})
     _count(name, args, to)
     if name.endswith("_") or "out" in kwargs:
         return kwargs.get("out", args[0])
     is_far = any_far if to is None else torch.device(to).type == "far"
-    return tree_map(lambda t: Far(t) if is_far and isinstance(t, torch.Tensor) else t, result)
+    return _mapped(lambda t: Far(t) if is_far and isinstance(t, torch.Tensor) else t, result)
 
 
 def _count(name, args, to):

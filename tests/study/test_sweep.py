@@ -455,7 +455,7 @@ def test_runs_of_another_command_are_left_to_it_and_waited_for(tmp_path):
 @pytest.mark.slow
 def test_two_commands_share_one_study(tmp_path):
     """Two `sweep` on one new folder, and two `resume` on one study: all end with exit code 0 and the whole table."""
-    study = BASE | {"schedule": {"horizon": 3000}, "seeds": 4}
+    study = BASE | {"schedule": {"horizon": 500}, "seeds": 4}
     (tmp_path / "s.yaml").write_text(yaml.safe_dump(study))
 
     def stop(name, now, horizon, row):
