@@ -13,6 +13,7 @@ from fedsim.api.requests import Gather, Mean, Mix, Rows, Sum
 from fedsim.api.rows import joined
 from fedsim.engine.network.mixing import by_position, mix_rows
 from fedsim.engine.network.row_addresses import addresses_of
+from fedsim.engine.rounds.rules import MOST_KEPT_NUMBERS
 from fedsim.engine.rounds.run import Rounds
 from fedsim.errors import Diverged, InputError, RunError
 from fedsim.parallel.layout import Layout
@@ -58,14 +59,15 @@ class Sparing(Tracking):
 
 def test_a_round_can_free_the_old_state():
     """Fields that a round deletes use no memory, unless a bound may undo the round; then the old state is restored."""
-    plain, algorithm = player(Tracking(0.05), block=12), Sparing(0.05)
-    free = player(algorithm, block=12)
+    large = {"dim": MOST_KEPT_NUMBERS, "block": 12}  # Small tensors are kept, to watch them for changes.
+    plain, algorithm = player(Tracking(0.05), **large), Sparing(0.05)
+    free = player(algorithm, **large)
     plain.advance(4)
     free.advance(4)
     assert algorithm.kept == [False] * 4
     assert (plain.outputs() == free.outputs()).all()
 
-    limited = player(Sparing(0.05), block=12, stop={"gradients": free.counts.gradients + 1})
+    limited = player(Sparing(0.05), **large, stop={"gradients": free.counts.gradients + 1})
     limited.advance(9)
     assert limited.now == 4
     assert limited.reached_limit == "gradients"
