@@ -79,7 +79,7 @@ def play(place, kind, deed, rank, delay):
 
     None: it did not end.
     """
-    job = start(kind, SIZE, "run", "s.yaml", "--folder", "out", "--json", cwd=place)
+    job = start(kind, SIZE, "run", "s.yaml", "--folder", "out", "--json", cwd=place, fresh=True)
     files = [place / f"rank-{r}" for r in range(SIZE)]
     while not all(file.exists() and file.read_text() for file in files):
         time.sleep(0.05)
