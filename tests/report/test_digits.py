@@ -8,6 +8,7 @@ import written_results
 import fedsim
 from fedsim.cli.printing import print_result
 from fedsim.cli.terminal import print_last
+from fedsim.columns import rounded_up
 from fedsim.report import runs, sources, sweeps
 from fedsim.report.page import _headlines
 from fedsim.results import clients
@@ -30,6 +31,12 @@ def test_epsilon_is_rounded_up(tmp_path, capsys):
     assert "10.01" in capsys.readouterr().out
     study.facts["select"] = {}
     assert "(10.01, 1e-05)-DP" in privacy_notes(study)[0]
+
+
+def test_a_rounding_error_does_not_raise_epsilon():
+    """A run that is calibrated to 3 does not seem to exceed its budget, but one that exceeds it by 1e-9 does."""
+    assert rounded_up(3.0000000000000013, digits=3) == 3
+    assert rounded_up(3.000000001, digits=3) == 3.01
 
 
 def test_settings_keep_their_digits(tmp_path):
