@@ -10,12 +10,12 @@ data_seed: each
 topology: {kind: server, n: 10}
 problem: {kind: attack, epsilon: 0.25, data: {kind: digits}, partition: {kind: shards, shards: 7, seed: 0}}
 start: {kind: problem}
-algorithm: {kind: fzoos, features: 2000}
+algorithm: {kind: fzoos}
 schedule: {horizon: 10}
 record: {metrics: [loss, success]}
 variants:
-  FZooS: {}
-  FZooS, gamma 1: {algorithm.gamma: 1.0}
+  FZooS: {algorithm.features: 2000}
+  FZooS, gamma 1: {algorithm.features: 2000, algorithm.gamma: 1.0}
   FedZO: {algorithm.kind: fedzo}
   FedProx: {algorithm.kind: fedprox_zo}
   SCAFFOLD-I: {algorithm.kind: scaffold_zo, algorithm.option: 1}

@@ -16,12 +16,12 @@ problem:
   data: {kind: digits}
   partition: {kind: shards, shards: 3}
 start: {kind: problem}
-algorithm: {kind: fzoos, features: 2000}
+algorithm: {kind: fzoos}
 schedule: {horizon: 15}
 record: {metrics: [loss, f1]}
 variants:
-  FZooS: {}
-  FZooS, gamma 1: {algorithm.gamma: 1.0}
+  FZooS: {algorithm.features: 2000}
+  FZooS, gamma 1: {algorithm.features: 2000, algorithm.gamma: 1.0}
   FedZO: {algorithm.kind: fedzo, schedule.horizon: 8}
   FedProx: {algorithm.kind: fedprox_zo, schedule.horizon: 8}
   SCAFFOLD-I: {algorithm.kind: scaffold_zo, algorithm.option: 1, schedule.horizon: 8}
