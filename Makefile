@@ -12,7 +12,7 @@ PIP    := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 # Hundreds of tests start processes, which would compile the project anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: quickstart check test test-slow test-ci test-long search search-methods mutants lint docs bench clean
+.PHONY: quickstart check test test-slow test-long search search-methods mutants lint docs bench clean
 
 # A stamp, so that the environment is made once and refreshed when the pins change.
 $(VENV)/.installed: pyproject.toml constraints.txt
@@ -40,11 +40,6 @@ test: $(VENV)/.test
 test-slow: $(VENV)/.test
 	$(PYTEST) -m "slow and not long" $(ASIDE)
 	$(PYTEST) -m "slow and not long" tests/distributed/test_faults.py tests/distributed/test_live.py
-
-# The quick and the slow tests together, whose processes then import their libraries only once.
-test-ci: $(VENV)/.test
-	$(PYTEST) -m "not long" $(ASIDE)
-	$(PYTEST) -m "not long" tests/distributed/test_faults.py tests/distributed/test_live.py
 
 # Whole experiments of papers, and large samples on several processes or on the imitated GPU. CI has no time for
 # them, so run them before a release.
