@@ -7,6 +7,7 @@ import pytest
 import fedsim
 from fedsim.engine.rounds.run import Rounds
 from fedsim.errors import Stopped
+from fedsim.parallel.signals import handled_by
 
 TINY = {
     "name": "tiny",
@@ -47,6 +48,7 @@ def test_a_signal_at_the_last_observation_is_passed_on(tmp_path):
         if now == horizon:
             signal.raise_signal(signal.SIGINT)
 
-    with pytest.raises(KeyboardInterrupt):
+    # A process that a shell has started in the background ignores SIGINT.
+    with handled_by(signal.default_int_handler, signal.SIGINT), pytest.raises(KeyboardInterrupt):
         fedsim.run(TINY, folder=tmp_path, progress=interrupt)
     assert fedsim.load(tmp_path).facts["status"] == "finished"
