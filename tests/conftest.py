@@ -19,7 +19,7 @@ from fedsim.parallel.machine import prepare
 gc.set_threshold(50_000, 20, 100)  # Imports and the compiler create millions of objects.
 prepare()
 
-from forked import interpreter  # noqa: E402 (its server gets the environment that is now set)
+from forked import interpreter, restore_environment  # noqa: E402 (its server gets the environment that is now set)
 
 settings.register_profile("the same every time", derandomize=True, deadline=None)  # on a busy machine, too
 settings.load_profile("the same every time")
@@ -62,6 +62,7 @@ def _forked_workers():
 
     with mock.patch.object(worker_pool, "_worker", forked):
         yield
+    restore_environment()  # Dask sets the numbers of threads for the whole process.
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -66,6 +66,13 @@ def interpreter() -> str:
     return str(client)
 
 
+def restore_environment() -> None:
+    """Undo changes of the variables that would keep later programs from being forks."""
+    for name in _early(os.environ):
+        del os.environ[name]
+    os.environ.update(_early(ENVIRONMENT))
+
+
 def _early(environment) -> dict[str, str]:
     return {name: value for name, value in environment.items() if name.startswith(EARLY) and name not in LATE}
 
@@ -75,10 +82,10 @@ def call(folder: str, arguments: list[str]) -> int:
     with open(os.path.join(folder, "early.json")) as file:
         is_alike = json.load(file) == _early(os.environ)
     inherits_files = any(argument.startswith("from multiprocessing.") for argument in arguments)
-    if inherits_files or not is_alike:
-        os.execv(sys.executable, [sys.executable, *arguments])
     # torchrun starts its processes with PYTHON_EXEC.
     environment = {**os.environ, "PYTHON_EXEC": os.path.join(folder, "python")}
+    if inherits_files or not is_alike:
+        os.execve(sys.executable, [sys.executable, *arguments], environment)
     request = json.dumps({"arguments": arguments, "environment": environment, "folder": os.getcwd()}).encode()
     with socket.socket(socket.AF_UNIX) as server:
         server.connect(os.path.join(folder, "socket"))
