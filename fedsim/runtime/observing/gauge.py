@@ -156,6 +156,7 @@ def observations(p: Prepared, runner: Runner) -> Iterator[dict[str, Any]]:
         previous = untimed_row
         if observation.is_last:
             break
+        del observation  # Its models would keep the next round from freeing the old state.
     runner.finish()
 
 
