@@ -75,8 +75,9 @@ class DIFF2GD(PrivateAlgorithm):
 
     Attributes:
         eta: step size, a number or a schedule. `auto` is 1/L.
-        restart_period: number of rounds from one full gradient to the next, T. By default (`auto`), fedsim computes it,
-            which needs `privacy.epsilon`, `clip_grad` and `clip_diff`.
+        restart_period: number of rounds from one full gradient to the next, T. The default, `auto`, is half of the
+            period after which the noise would grow, and at most a tenth of all rounds. It needs `privacy.epsilon`,
+            `clip_grad` and `clip_diff`.
         clip_grad: clipping radius C1 of the gradient of a single record.
         clip_diff: clipping radius C2 of a gradient difference, per unit of distance between the two points.
         refresh_share: share of the privacy budget for full gradients. `auto` balances the two kinds of noise. The
@@ -296,12 +297,13 @@ class DIFF2GD(PrivateAlgorithm):
         return (*notes, *self._growing_noise_notes(setting))
 
     def _period_notes(self) -> tuple[str, ...]:
-        """Return the reason for the recommended `restart_period`, if there is a recommendation."""
-        if self._recommendation is None:
+        """Return a note if another `restart_period` is recommended, or if differences of gradients cannot help."""
+        advice = self._recommendation
+        if advice is None:
             return ()
-        is_advised = self._recommendation.period == int(self.restart_period)
-        contrast = "" if is_advised else f"restart_period is {self.restart_period}, but "
-        return (contrast + self._recommendation.why,)
+        if advice.period != int(self.restart_period):
+            return (f"restart_period is {self.restart_period}, but {advice.why}",)
+        return (advice.why,) if advice.stable_period < 2 else ()
 
     def _growing_noise_notes(self, setting: Setting) -> tuple[str, ...]:
         """Return a warning if the noise grows between two full gradients.

@@ -10,7 +10,6 @@ from fedsim.algorithms.diff2 import DIFF2GD
 from fedsim.algorithms.own_client import OwnClient
 from fedsim.api.traits import Traits
 from fedsim.columns import column_of, score_in
-from fedsim.components import registry
 from fedsim.errors import InputError, few
 from fedsim.invariants.own_classes import block_dependence_warning
 from fedsim.results.comparison.question import Question
@@ -167,7 +166,6 @@ def notes(prepared: Prepared) -> list[str]:
     guarantee = prepared.algorithm.guarantee(prepared.setting)
     note_on_processes = _warning_on_number_of_processes(prepared)
     lines = [
-        *_meaning_of_alias(prepared),
         *prepared.scenario.warnings,
         *unused_keys(prepared),
         *prepared.topology.notes,
@@ -194,13 +192,6 @@ def _warning_on_number_of_processes(p: Prepared) -> str | None:
     # The classes of fedsim are tested, so only custom classes are checked.
     is_built_in = all(type(part).__module__.startswith("fedsim.") for part in (p.problem, p.algorithm))
     return None if is_built_in else block_dependence_warning(p)
-
-
-def _meaning_of_alias(p: Prepared) -> list[str]:
-    """Return a note with the method and keys that the algorithm's kind stands for, if it is an alias."""
-    kind = str((p.scenario.algorithm or {}).get("kind"))
-    meaning = registry.describe_alias("algorithm", kind)
-    return [f"{kind} is {meaning}"] if meaning else []
 
 
 def _tuning_on_test_records(prepared: Prepared) -> list[str]:

@@ -230,7 +230,7 @@ def test_a_prox_of_own_data_is_what_it_says():
 
 
 def test_an_alias_says_its_order(tmp_path):
-    """`dgd` and `atc` are one method. The run notes the order that the name implies, and rejects another one."""
+    """`dgd` and `atc` are one method. The run records the order that the name implies, and rejects another one."""
     scenario = {
         "topology": {"kind": "ring", "n": 5},
         "problem": {"kind": "consensus", "dim": 2},
@@ -239,7 +239,8 @@ def test_an_alias_says_its_order(tmp_path):
     }
     made = fedsim.run(scenario, folder=tmp_path / "out")
     assert made.facts["algorithm"] == "decentralized_sgd"
-    assert "dgd is decentralized_sgd with order: mix_first" in made.facts["notes"][0]
+    assert made.facts["parameters"]["order"] == "mix_first"
+    assert not made.facts["notes"]
     with pytest.raises(InputError, match=r"algorithm\.order: dgd is .*\. Remove order"):
         fedsim.run(scenario, overrides=["algorithm.order=step_first"], folder=tmp_path / "no")
 

@@ -672,8 +672,8 @@ def test_unequal_workers_pay_by_their_weight(tmp_path):
     assert equal["broadcasts"] == pytest.approx([2.0] * 5, rel=1e-6)
 
 
-def test_auto_says_why(tmp_path):
-    """`auto` fills in step, period and split from the promise; the result and `check` say why."""
+def test_auto_follows_the_recommendation(tmp_path):
+    """`auto` fills in step, period and split from the promise. Only another period, or a useless one, gets a note."""
     from fedsim.study.check import check
 
     content = scenario(
@@ -681,10 +681,13 @@ def test_auto_says_why(tmp_path):
         {"kind": "shared_curvature"}, {"epsilon": 3.0}, n=10, rounds=400,
     )  # fmt: skip
     (facts,) = check(content)
-    assert any(
-        note.startswith("the recommended restart_period is 40: half of the stable period") for note in facts["warnings"]
-    )
-    assert {c["name"] for c in facts["constants"]} >= {"T", "eta", "kappa T", "stable period", "z refresh"}
+    constants = {constant["name"]: constant["value"] for constant in facts["constants"]}
+    assert constants["T"] == 40
+    assert constants.keys() >= {"eta", "kappa T", "stable period", "z refresh"}
+    assert not any("restart_period" in note for note in facts["warnings"])
+    content["algorithm"]["restart_period"] = 7
+    (other,) = check(content)
+    assert any("restart_period is 7, but the recommended restart_period is 40" in note for note in other["warnings"])
     asked = {**CLIPPED, "eta": 1.0, "clip_diff": 1.0, "restart_period": "auto"}
     (small,) = check(scenario(asked, NETWORK, {"epsilon": 3.0}, rounds=200))
     assert any("DIFF2 does not help here" in note for note in small["warnings"])
