@@ -21,6 +21,7 @@ from fedsim.parallel.machine import prepare
 
 prepare()
 
+from cases import with_each_proof_once  # noqa: E402
 from search.explore import compare_processes, explore  # noqa: E402
 from search.properties import SEEN  # noqa: E402
 
@@ -38,7 +39,7 @@ def main():
     if "TMPDIR" not in os.environ and os.access("/dev/shm", os.W_OK):
         tempfile.tempdir = "/dev/shm"  # Every scenario writes dozens of small files.
     print(f"The first scenario is {options.first}.", flush=True)
-    waiting, sizes = [], itertools.cycle((2, 3))
+    waiting = []
 
     def attempt(what, check, *arguments):
         try:
@@ -47,13 +48,13 @@ def main():
             SEEN["faults"] += 1
             print(f"FAULT in {what}:", *traceback.format_exception(error, limit=-3, chain=False), sep="\n", flush=True)
 
-    def start_job():
-        size = next(sizes)
+    def start_job(number):
+        size = 2 + number % 2
         attempt(f"a job of {size} processes", compare_processes, waiting, size)
         SEEN["in several processes"] += len(waiting)
         waiting.clear()
 
-    with suppress(KeyboardInterrupt, Stopped):
+    with suppress(KeyboardInterrupt, Stopped), with_each_proof_once():
         for number in itertools.islice(itertools.count(options.first), options.count):
             outcome = attempt(f"scenario {number}", explore, number, options.count == 1)
             SEEN["run"] += 1
@@ -61,7 +62,7 @@ def main():
             if outcome and options.mpi and (SEEN["in several processes"] + len(waiting)) * options.mpi < SEEN["run"]:
                 waiting.append(outcome)
             if len(waiting) == JOB:
-                start_job()
+                start_job(number)
             if SEEN["run"] % 10 == 1:
                 # Imported and compiled code stays, so the garbage collector need not look through it again and again.
                 gc.collect()
@@ -69,7 +70,7 @@ def main():
             if SEEN["run"] % 100 == 0:
                 print(summary(), flush=True)
         if waiting:
-            start_job()
+            start_job(number)
     print(f"At the end, {summary()}")
     return bool(SEEN["faults"])
 
