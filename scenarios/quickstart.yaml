@@ -19,4 +19,4 @@ seeds: 3
 variants:
   uniform rates: {rates.kind: uniform}
   SDP rates: {rates.kind: sdp}
-short: {schedule.horizon: 5, seeds: 1}
+short: {stop.distance: 0.01, seeds: 1}
