@@ -11,10 +11,10 @@ class Layers(nn.Module):
     def __init__(self, features, outputs, norm=False, dropout=0.0, frozen=False, counts=False):
         super().__init__()
         self.steps = 0 if counts else None
-        self.first = nn.Linear(features, 4).requires_grad_(not frozen)
-        self.norm = nn.BatchNorm1d(4) if norm else nn.Identity()
+        self.first = nn.Linear(features, 2).requires_grad_(not frozen)
+        self.norm = nn.BatchNorm1d(2) if norm else nn.Identity()
         self.drop = nn.Dropout(dropout) if dropout else nn.Identity()
-        self.middle, self.head = nn.Linear(4, 4), nn.Linear(4, outputs)
+        self.middle, self.head = nn.Linear(2, 2), nn.Linear(2, outputs)
 
     def forward(self, x):
         if self.steps is not None:

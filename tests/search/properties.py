@@ -14,7 +14,7 @@ from pathlib import Path
 from unittest import mock
 
 import numpy as np
-import pandas as pd
+import pyarrow.parquet as pq
 import yaml
 from cases import without_proofs
 from launching import cli
@@ -25,6 +25,7 @@ import fedsim
 from fedsim.columns import COUNTS, column_of, recorded_as
 from fedsim.data.source import Source
 from fedsim.engine.rounds.stack import Siblings
+from fedsim.problems.networks.proof import why_unproved
 from fedsim.runtime.build import prepare
 from fedsim.scenario.load import load_study
 from fedsim.study.check import describe
@@ -168,7 +169,7 @@ def saved(result):
         with np.load(file) as arrays:
             contents |= {(file.name, name): (array.shape, array.tobytes()) for name, array in arrays.items()}
     for file in result.folder.glob("*.parquet"):
-        contents[file.name, ""] = pd.read_parquet(file).to_csv()
+        contents[file.name, ""] = repr(pq.read_table(file).to_pydict())
     # The first has real times, and the second is ordered by the times at which it was collected.
     return {key: content for key, content in contents.items() if key[0] not in ("metrics.parquet", "activity.npz")}
 
@@ -280,9 +281,22 @@ def without_expected_warnings():
         yield
 
 
+def with_each_trace_once():
+    """Return a context in which the runs of one scenario trace their network only once, which is slow."""
+    reasons = {}
+
+    def remembered(model, inputs):
+        key = repr(model), getattr(model, "steps", None), inputs.shape, inputs.dtype
+        if key not in reasons:
+            reasons[key] = why_unproved(model, inputs)
+        return reasons[key]
+
+    return mock.patch("fedsim.problems.networks.forms.why_unproved", remembered)
+
+
 def check_all(draft, figures_every=20):
     """Check all properties of one process. Return the scenario, its digest and its table if it has finished."""
-    with tempfile.TemporaryDirectory() as folder, without_expected_warnings():
+    with tempfile.TemporaryDirectory() as folder, without_expected_warnings(), with_each_trace_once():
         scenario = accepted(draft, folder)
         if scenario is None:
             SEEN["rejected"] += 1
