@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim import __version__
 from fedsim.errors import InputError
-from fedsim.results.folder import CHECKPOINT, RUN, SCENARIO, RunFolder, from_json, to_json
-from fedsim.results.models import allow_rebuilding, move_cached_module
+from fedsim.results.folder import CHECKPOINT, CLIENTS, RUN, SCENARIO, RunFolder, from_json, to_json
+from fedsim.results.models import MEAN_FILE, NODES_FILE, POINTS_FILE, allow_rebuilding, move_cached_module
 from fedsim.results.result import Result
 from fedsim.results.versions import version_of
 from fedsim.runtime.build import prepare
@@ -37,6 +37,8 @@ HORIZON = "schedule.horizon"
 LONGER_SUFFIX = ".longer"  # of the copy that is extended
 SHORTER_SUFFIX = ".shorter"  # of the original, while it is replaced
 NEW_RUN_ADVICE = "Start a new run with this horizon"
+# These files describe the end of the shorter run, and the longer one need not write all of them again.
+FINAL_FILES = MEAN_FILE, NODES_FILE, POINTS_FILE, CLIENTS, "report.html"
 
 
 def longer_scenario(run: Result, objects: Mapping[str, Any], overrides: Mapping[str, Any]) -> Scenario | None:
@@ -194,8 +196,8 @@ def _copy_as_interrupted(scenario: Scenario, folder: Path, copy: Path) -> None:
     if is_already_copied:
         return
     shutil.rmtree(copy, ignore_errors=True)
-    # Two files are not copied: the report would be outdated, and `run.json` is written last to mark a complete copy.
-    shutil.copytree(folder, copy, symlinks=True, ignore=shutil.ignore_patterns(RUN, "report.html"))
+    # `run.json` is written last, to mark a complete copy.
+    shutil.copytree(folder, copy, symlinks=True, ignore=shutil.ignore_patterns(RUN, *FINAL_FILES))
     files = RunFolder(copy)
     usable_checkpoints = _usable_checkpoints(run, scenario, files)
     if usable_checkpoints:

@@ -53,6 +53,24 @@ def test_an_extended_run_equals_a_long_one(tmp_path, changes, first):
     assert sorted(path.name for path in tmp_path.iterdir()) == ["a", "b"]
 
 
+def test_an_extended_run_keeps_no_model_of_the_shorter_one(tmp_path):
+    """The clients of ProxSkip differ at the old horizon. At the new one, they have just received the server's model."""
+    scenario = BASE | {
+        "topology": {"kind": "server", "n": 4},
+        "algorithm": {"kind": "proxskip", "eta": 0.1, "probability": 0.5},
+        "record": {"every": 1},
+    }
+    metrics = fedsim.run(scenario, folder=tmp_path / "all").metrics
+    has_communicated = metrics["communications"].diff().iloc[1:] > 0
+    first, last = has_communicated.idxmin(), has_communicated[::-1].idxmax()
+    short = fedsim.run(scenario, overrides={"schedule.horizon": int(first)}, folder=tmp_path / "short")
+    assert (short.model(1) != short.model(2)).any()
+
+    extended = fedsim.resume(short.folder, overrides={"schedule.horizon": int(last)})
+    assert (extended.model(1) == extended.model()).all()
+    assert not (extended.folder / "nodes.npy").exists()
+
+
 def test_an_interrupted_extension_of_a_study_loses_nothing(tmp_path):
     """The finished runs stay until the longer ones have finished, and the same call continues, also with objects."""
     objects = {"algorithm": DecentralizedSGD(eta=0.1)}
