@@ -16,7 +16,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 # A stamp, so that the environment is made once and refreshed when the pins change.
 $(VENV)/.installed: pyproject.toml constraints.txt
-	@echo "Making a virtual environment in $(VENV) (about a minute)..."
+	@echo "Making a virtual environment in $(VENV) (a few minutes)..."
 	@test -x $(BIN)/pip || $(PYTHON) -m venv $(VENV)
 	@$(PIP) --constraint constraints.txt torch -e ".[mpi,dp,tune,slurm]"
 	@touch $@
@@ -31,7 +31,7 @@ $(VENV)/.docs: $(VENV)/.installed
 	@touch $@
 
 quickstart: $(VENV)/.installed
-	@echo "Running scenarios/quickstart.yaml (the very first run compiles kernels for some seconds)..."
+	@echo "Running scenarios/quickstart.yaml (the very first run compiles kernels for up to a minute)..."
 	@$(BIN)/fedsim run scenarios/quickstart.yaml
 
 test: $(VENV)/.test
