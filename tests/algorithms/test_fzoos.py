@@ -7,6 +7,7 @@ import pytest
 import torch
 from played_clients import Recorded, play
 
+import fedsim
 from fedsim.algorithms.fzoos import FZooS
 from fedsim.algorithms.optimisers import SGD
 from fedsim.engine.streams import START, RoundDraws, Streams
@@ -412,3 +413,16 @@ def test_the_reference_results_are_reproduced():
             player.advance(r)
             got.append(float(p.loss(player.outputs()[:1], np.arange(5)).mean()))
         assert np.allclose(got, expected, atol=0.1), (kind, option, got)
+
+
+def test_check_rejects_an_unknown_metric_without_a_query():
+    """FZooS starts with queries, which `check` avoids. Its own quantity is accepted, and a misspelt one is not."""
+    content = {
+        "topology": {"kind": "server", "n": 2},
+        "problem": {"kind": "test_function", "function": "rastrigin", "dim": 3},
+        "algorithm": {"kind": "fzoos", "initial": 3, "features": 20},
+        "schedule": {"horizon": 2},
+    }
+    assert fedsim.check(content | {"record": {"metrics": ["loss", "noise_raised"]}})
+    with pytest.raises(InputError, match="noise_risen"):
+        fedsim.check(content | {"record": {"metrics": ["loss", "noise_risen"]}})

@@ -30,6 +30,8 @@ class Quantities:
 
     def __init__(self, algorithm: Algorithm | None = None) -> None:
         self.exist = has_state_metrics(algorithm)
+        # A subclass may have further quantities, so it does not inherit this list.
+        self._known_in_advance = vars(type(algorithm)).get("_quantity_names")
         self.names: list[str] = []
         self.notes: list[str] = []
         self._error_by_name: dict[str, InputError] = {}
@@ -43,7 +45,8 @@ class Quantities:
         try:
             yield
         except InputError as error:
-            if not self.exist:
+            is_ruled_out = self._known_in_advance is not None and name not in self._known_in_advance
+            if not self.exist or is_ruled_out:
                 raise
             self._error_by_name.setdefault(name, error)
 
