@@ -38,7 +38,7 @@ LONGER_SUFFIX = ".longer"  # of the copy that is extended
 SHORTER_SUFFIX = ".shorter"  # of the original, while it is replaced
 NEW_RUN_ADVICE = "Start a new run with this horizon"
 # These files describe the end of the shorter run, and the longer one need not write all of them again.
-FINAL_FILES = MEAN_FILE, NODES_FILE, POINTS_FILE, CLIENTS, "report.html"
+FINAL_FILES = MEAN_FILE, NODES_FILE, POINTS_FILE, CLIENTS, "plots", "report.html"
 
 
 def longer_scenario(run: Result, objects: Mapping[str, Any], overrides: Mapping[str, Any]) -> Scenario | None:

@@ -5,6 +5,7 @@ import pytest
 import fedsim
 from fedsim.algorithms.sgd import DecentralizedSGD
 from fedsim.errors import InputError
+from fedsim.report.page import write as write_page
 
 BASE = {
     "topology": {"kind": "ring", "n": 4},
@@ -69,6 +70,17 @@ def test_an_extended_run_keeps_no_model_of_the_shorter_one(tmp_path):
     extended = fedsim.resume(short.folder, overrides={"schedule.horizon": int(last)})
     assert (extended.model(1) == extended.model()).all()
     assert not (extended.folder / "nodes.npy").exists()
+
+
+def test_an_extended_run_keeps_no_figure_of_the_shorter_one(tmp_path):
+    """Figures and the page would show the old horizon. The user's own files stay."""
+    short = fedsim.run(BASE, folder=tmp_path / "a")
+    fedsim.plot(short)
+    write_page(short.folder)
+    (short.folder / "remarks.txt").write_text("mine")
+    long = fedsim.run(BASE, overrides=LONGER, folder=tmp_path / "b")
+    fedsim.resume(short.folder, overrides=LONGER)
+    assert {file.name for file in short.folder.iterdir()} == {"remarks.txt", *(f.name for f in long.folder.iterdir())}
 
 
 def test_an_interrupted_extension_of_a_study_loses_nothing(tmp_path):
