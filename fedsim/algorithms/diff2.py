@@ -303,7 +303,7 @@ class DIFF2GD(PrivateAlgorithm):
             return ()
         if advice.period != int(self.restart_period):
             return (f"restart_period is {self.restart_period}, but {advice.why}",)
-        return (advice.why,) if advice.stable_period < 2 else ()
+        return (advice.why,) if advice.is_too_noisy else ()
 
     def _growing_noise_notes(self, setting: Setting) -> tuple[str, ...]:
         """Return a warning if the noise grows between two full gradients.
