@@ -71,9 +71,13 @@ def describe(p: Prepared, precision: float, ranks: int | None = None) -> dict[st
     """Return the facts of one prepared run as plain data."""
     # The rehearsal of a round is not the user's run, so prints and breakpoints in custom classes are suppressed.
     with unseen() if p.has_custom_classes else nullcontext():
-        rehearse(p)
+        unconfirmed = rehearse(p)
         bound = guarantee_of(p)
         facts = _description(p)
+        if unconfirmed:
+            facts["warnings"].append(
+                f"only the run can tell whether the method's state_metrics has {few(unconfirmed)}. Check the spelling"
+            )
 
         # A Flower app hides its models, which the two forecasts need.
         if ranks is not None and p.kind.has_models:

@@ -415,7 +415,7 @@ def test_the_reference_results_are_reproduced():
         assert np.allclose(got, expected, atol=0.1), (kind, option, got)
 
 
-def test_check_rejects_an_unknown_metric_without_a_query():
+def test_check_rejects_an_unknown_metric_without_a_query(tmp_path):
     """FZooS starts with queries, which `check` avoids. Its own quantity is accepted, and a misspelt one is not."""
     content = {
         "topology": {"kind": "server", "n": 2},
@@ -423,6 +423,8 @@ def test_check_rejects_an_unknown_metric_without_a_query():
         "algorithm": {"kind": "fzoos", "initial": 3, "features": 20},
         "schedule": {"horizon": 2},
     }
-    assert fedsim.check(content | {"record": {"metrics": ["loss", "noise_raised"]}})
+    right = content | {"record": {"metrics": ["loss", *FZooS._quantity_names]}}
+    assert "state_metrics" not in str(fedsim.check(right)[0]["warnings"])
+    assert "noise_raised" in fedsim.run(right, folder=tmp_path).metrics
     with pytest.raises(InputError, match="noise_risen"):
         fedsim.check(content | {"record": {"metrics": ["loss", "noise_risen"]}})

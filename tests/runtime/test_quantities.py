@@ -135,3 +135,12 @@ def test_a_quantity_has_no_mean_while_a_node_has_no_value(tmp_path, block):
     """This holds however the nodes are divided."""
     result = fedsim.run(**SCENARIO | {"algorithm": Late()}, engine={"block": block}, folder=tmp_path)
     np.testing.assert_allclose(result.column("position"), [np.nan, np.nan, 2, 3, 4, 5])
+
+
+def test_check_names_the_metrics_that_it_could_not_confirm():
+    """A run with thousands of nodes is too large for a trial, so `check` cannot learn the names of its quantities."""
+    large = SCENARIO | {"topology": {"kind": "ring", "n": 2001}}
+    (facts,) = fedsim.check(**large, record={"metrics": ["loss", "hight"]})
+    assert "only the run can tell whether the method's state_metrics has hight" in str(facts["warnings"])
+    for scenario, name in (large, "loss"), (SCENARIO, "height"):
+        assert "state_metrics" not in str(fedsim.check(**scenario, record={"metrics": [name]})[0]["warnings"])

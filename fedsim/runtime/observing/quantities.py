@@ -39,6 +39,11 @@ class Quantities:
     def __contains__(self, name: str) -> bool:
         return name in self._error_by_name
 
+    @property
+    def unconfirmed(self) -> list[str]:
+        """The names that may still turn out to be wrong."""
+        return [] if self._known_in_advance is not None else [*self._error_by_name]
+
     @contextmanager
     def may_provide(self, name: str) -> Iterator[None]:
         """Keep an error about the metric `name` for `confirm`, if the algorithm may have such a quantity."""

@@ -11,13 +11,12 @@ from copy import copy
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from fedsim.api.algorithm import DynamicsAlgorithm
+from fedsim.api.algorithm import DynamicsAlgorithm, has_state_metrics
 from fedsim.errors import Diverged
 from fedsim.parallel.collectives import reduce_counts
 from fedsim.problems.black_boxes.base import BlackBox
 from fedsim.problems.regularised import Regularised
 from fedsim.runtime.observing.gauge import Gauge, observer_of
-from fedsim.runtime.observing.quantities import Quantities
 from fedsim.runtime.start import start_rows
 
 if TYPE_CHECKING:
@@ -37,25 +36,32 @@ class _BlackBoxQueried(BaseException):
     """The method has asked for a value of a black box, which may be expensive."""
 
 
-def rehearse(p: Prepared) -> None:
+def rehearse(p: Prepared) -> list[str]:
     """Try the start of a run without saving anything, to raise the errors that the real run would raise.
 
     Large runs are skipped, because a check should take seconds. So are Flower apps, which keep their models to
     themselves. A black box may be expensive, so its first evaluation deliberately ends the trial.
     Divergence ends it too, and is no error in the setup.
+
+    Returns:
+        The metrics that only the method's `state_metrics` could provide, if the trial has not got as far as a state.
     """
+    observer = observer_of(p) if has_state_metrics(p.algorithm) else None
+    unconfirmed = observer.quantities.unconfirmed if observer else []
     if _is_too_large(p) or not p.kind.has_models:
-        return
+        return unconfirmed
     trial = replace(p, problem=_aborting_if_black_box(p.problem))
     with suppress(Diverged, _BlackBoxQueried):
         if not p.kind.in_rounds:
             _try_first_gradient(trial)
-            return
+            return unconfirmed
         runner = trial.runner()
         runner.start()
-        if Quantities(p.algorithm).exist:
-            Gauge(p, runner, observer_of(p)).confirm_quantities()
+        if observer:
+            Gauge(p, runner, observer).confirm_quantities()
+            unconfirmed = []
         _try_until_first_active_round(runner, p)
+    return unconfirmed
 
 
 def _is_too_large(p: Prepared) -> bool:
