@@ -67,7 +67,7 @@ def exact_assignment(scores: NDArray, top_k: int, rounds: int = 200) -> Assignme
     base_load, n_permits = divmod(n_tokens * top_k, n_experts)
     has_permit = np.zeros(n_experts, np.bool_)
     has_permit[np.argsort(bias, kind="stable")[:n_permits]] = True
-    prices = _balance_by_paths(scores, chosen, has_permit, base_load)
+    prices = _balance_by_paths(scores, chosen, has_permit, chosen.sum(axis=0) - base_load - has_permit)
     prices -= prices.mean()
 
     value = float(scores[chosen].sum())
@@ -123,11 +123,11 @@ def _subgradient_biases(scores: Floats, top_k: int, rounds: int) -> Floats:
 
 
 @njit(cache=True)
-def _balance_by_paths(scores, chosen, has_permit, base_load):  # pragma: no cover - compiled
+def _balance_by_paths(scores, chosen, has_permit, excess):  # pragma: no cover - compiled
     """Change `chosen [T, E]` and `has_permit [E]` until the loads are balanced. Return the optimal biases `[E]`.
 
-    An expert's target load is `base_load`, plus one if it has a permit. Each iteration passes a surplus of one token
-    along the cheapest path from an overloaded to an underloaded expert.
+    `excess [E]` has each expert's load minus its target, which a permit raises by one. Each iteration passes a surplus
+    of one token along the cheapest path from an overloaded to an underloaded expert.
     """
     experts = scores.shape[1]
     pool = experts
@@ -136,7 +136,6 @@ def _balance_by_paths(scores, chosen, has_permit, base_load):  # pragma: no cove
     cheapest_token = np.empty((experts, experts), np.int64)
     for k in range(experts):
         _find_cheapest_moves(scores, chosen, k, cost, cheapest_token)
-    excess = chosen.sum(axis=0) - base_load - has_permit
     is_source = np.zeros(experts + 1, np.bool_)
     moves = np.empty((experts + 1, 3), np.int64)
     while True:
@@ -167,7 +166,8 @@ def _balance_by_paths(scores, chosen, has_permit, base_load):  # pragma: no cove
                 token = cheapest_token[start, end]
                 chosen[token, start] = False
                 chosen[token, end] = True
-                moves[n_moves] = token, start, end
+                # To assign the row at once would take seconds to compile.
+                moves[n_moves, 0], moves[n_moves, 1], moves[n_moves, 2] = token, start, end
                 n_moves += 1
             end = start
         excess[end] -= 1
