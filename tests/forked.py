@@ -28,8 +28,11 @@ FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signa
 IMPORTS = """
 fedsim.cli.main fedsim.cli.printing fedsim.cli.progress fedsim.study.run fedsim.study.sweep fedsim.results.answer
 fedsim.results.plots fedsim.report.page fedsim.problems.network fedsim.problems.analytic.quadratic
-fedsim.training.optimizer matplotlib.figure matplotlib.backends.backend_agg networkx pandas pyarrow.parquet
-scipy.sparse.csgraph sklearn.datasets torch._dynamo torch.distributed.run
+fedsim.training.optimizer fedsim.problems.build fedsim.problems.analytic.least_squares fedsim.data.known
+fedsim.algorithms.fedavg fedsim.algorithms.sgd fedsim.algorithms.dadao fedsim.engine.events.run fedsim.cluster.platform
+fedsim.invariants.algorithms fedsim.topology.rates.build pydantic.type_adapter dp_accounting matplotlib.figure
+matplotlib.backends.backend_agg matplotlib.backends.backend_pdf networkx pandas pyarrow.parquet scipy.sparse.csgraph
+sklearn.datasets torch._dynamo torch.distributed.run
 """
 ENVIRONMENT = dict(os.environ)  # as it is before any test changes it
 
@@ -111,7 +114,8 @@ def serve(listener: socket.socket) -> None:
     gc.disable()
     prepare()
     for module in IMPORTS.split():
-        import_module(module)
+        with suppress(ModuleNotFoundError):  # The tests of the oldest versions lack the extras.
+            import_module(module)
     gc.freeze()
     gc.enable()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)

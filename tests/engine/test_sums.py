@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fractions import Fraction
+import math
 from itertools import pairwise
 
 import numpy as np
@@ -74,7 +74,7 @@ def test_tiles_cover_once_and_are_few(n, data):
 def test_error_is_that_of_pairwise_summation():
     """A million numbers of one sign are summed to log2(n) roundings, not n."""
     values = np.random.default_rng(0).random((2**20, 1))
-    exact = float(sum(map(Fraction, values[:, 0])))
+    exact = math.fsum(values[:, 0])
     got = float(tree_sum(torch.from_numpy(values))[0])
     assert abs(got - exact) <= 20 * np.finfo(np.float64).eps * exact
 

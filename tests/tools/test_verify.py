@@ -11,7 +11,7 @@ from pathlib import Path
 import pandas as pd
 import pytest
 from forked import interpreter
-from launching import needs_mpi
+from launching import MPIRUN, needs_mpi
 from private_cases import scenario as private_run
 from typer.testing import CliRunner
 
@@ -38,8 +38,10 @@ def scenario(tmp_path):
 
 @pytest.mark.slow
 @needs_mpi
-def test_one_scenario_by_three_launchers_is_found_the_same(scenario):
+def test_one_scenario_by_three_launchers_is_found_the_same(scenario, monkeypatch):
     """Each entry is a separate job. Equal digests and metrics end with exit code 0."""
+    monkeypatch.setattr(sys, "executable", interpreter())
+    monkeypatch.setenv("PATH", str(MPIRUN.parent), prepend=os.pathsep)
     done = CliRunner().invoke(app, ["verify", str(scenario), "--on", "local,mpi:2,torch:2", "--json"])
     assert done.exit_code == 0, done.output
     found = json.loads(done.stdout)

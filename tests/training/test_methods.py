@@ -1,5 +1,6 @@
 """In a training loop on three processes, the methods have the numbers and the costs of their simulations."""
 
+import gc
 import warnings
 from dataclasses import dataclass, fields
 from typing import NamedTuple
@@ -88,14 +89,14 @@ def case(name, lr=0.1):
 
 
 def trained(name, rank, saved=None, step_sizes=None):
-    """Return the results of a loop, with its state at the start of each round."""
+    """Return the results of a loop. A plain loop also saves its state at the starts of the first and the last round."""
     model, algorithm, topology, local = case(name)
     optimizer = fedsim.Optimizer(model, algorithm, topology, records=len(RECORDS[rank][0]), local=local)
     if saved is not None:
         optimizer.load_state_dict(saved)
     states = {}
     while optimizer.round < ROUNDS:
-        if optimizer.round not in states:
+        if saved is None and not step_sizes and optimizer.round in {0, ROUNDS - 1} - {*states}:
             states[optimizer.round] = through_file(optimizer.state_dict())
         if step_sizes:
             optimizer.param_groups[0]["lr"] = step_sizes[optimizer.steps if name in BY_STEP else optimizer.round]
@@ -109,8 +110,9 @@ def train_all(rank, names):
     results = {}
     for name in names:
         result = results[name] = trained(name, rank)
-        result["resumed"] = [trained(name, rank, state) for state in (result["states"][0], result["states"][2])]
+        result["resumed"] = [trained(name, rank, state) for state in result["states"].values()]
         result["scheduled"] = trained(name, rank, step_sizes=STEP_SIZES)
+        gc.freeze()  # Every optimiser searches all other objects for wrappers of its model.
     return results
 
 
@@ -131,6 +133,7 @@ def compare(name, loops, tmp_path):
     for column in {"gradients", "messages", "bytes", "bytes_up", "bytes_down"} & set(result.metrics):
         assert sum(loop["counts"][column] for loop in loops) == result.metrics[column].iloc[-1], column
     for loop in loops:
+        assert len(loop["resumed"]) == 2
         for resumed in loop["resumed"]:
             assert torch.equal(resumed["model"], loop["model"])
             assert resumed["counts"] | {"wire_bytes": 0} == loop["counts"] | {"wire_bytes": 0}
