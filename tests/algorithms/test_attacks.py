@@ -46,6 +46,7 @@ def first_five(inputs, labels, rng):
     return inputs[:5], labels[:5]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["flip_labels", "backdoor", "custom"])
 def test_an_attack_on_records_equals_a_run_on_changed_records(tmp_path, kind):
     """Only the attacker's training records change, and the success of a backdoor is that of a plain evaluation."""

@@ -288,6 +288,7 @@ def test_too_bold_compression_is_reported_as_divergence():
         played(bold, 5000)
 
 
+@pytest.mark.slow
 def test_a_coarse_compressor_gossips_by_the_step_that_it_allows(tmp_path):
     """Nodes that send 1 % of their coordinates stay together by default; gamma = 0.5 tears them apart, with a note."""
     scenario = {

@@ -182,6 +182,7 @@ def test_identical_clients_with_identical_histories_are_not_corrected():
     assert correction.norm() <= 1e-12 * history.gradient(points[0]).norm()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("more", "first", "each"), [({}, 55, 530), ({"preset": "reference_code"}, 50, 535 + 10)])
 def test_counts_of_queries_and_numbers_are_exact(more, first, each):
     """11 once and 6 T + 46 per client and round, numbers dim + M + 16 up and down; the authors' code: 10, 6 T + 47."""
@@ -272,6 +273,7 @@ def test_a_flat_function_leaves_the_point_where_it_is():
     assert torch.allclose(x, p.start(np.arange(5))[0], rtol=1e-14)
 
 
+@pytest.mark.slow
 def test_draws_follow_from_the_seed_alone():
     """The same seed gives the same bits in any blocks, another seed other points."""
     p = problem()

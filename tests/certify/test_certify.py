@@ -74,6 +74,7 @@ def case(kind, L=10, mu=1, span=(-0.8, 0.8), changing=False, composite=False, **
     return read(prepare(load_study(content).runs[0]), changing)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kappa", "sigma", "beta", "published"), [(10, 0.8, 0.2, 0.94283), (100, 0.5, 0.5, 0.98020)])
 def test_published_rates(kappa, sigma, beta, published):
     """The certificate of SVL on networks that change is the rate that its authors publish."""
@@ -131,6 +132,7 @@ def second_moments(p, curvatures):
     return -np.linalg.eigvals(np.kron(kept, kept) @ generator @ np.kron(kept, kept).T).real.max()
 
 
+@pytest.mark.slow
 def test_dadao_by_events():
     """DADAO's certificate is faster than its theorem, and within a per cent of what quadratics do in expectation."""
     scenario = {
@@ -146,6 +148,7 @@ def test_dadao_by_events():
     assert 0.99 * slowest < speed < slowest
 
 
+@pytest.mark.slow
 def test_compressed_messages():
     """BEER is certified for every compressor of a contraction: as fast as its step allows where much is kept."""
     answer = certify(case("beer", span=(0, 0.5), eta=0.005, gamma=0.5, compress={"kind": "natural"}))
@@ -189,6 +192,7 @@ def test_the_quality_of_a_compressor_is_that_for_the_real_model():
     assert [delta for _, _, delta in compression_errors(algorithm, dim=200)] == [0.1]
 
 
+@pytest.mark.slow
 def test_another_gap_replaces_a_single_eigenvalue():
     """A case that starts from the complete graph gets the rate of the new gap, also after its step has changed."""
     complete = case("gradient_tracking", span=(0, 0), eta=0.002)
@@ -200,6 +204,7 @@ def test_another_gap_replaces_a_single_eigenvalue():
     assert sparse.with_parameter("eta", 0.03).speed() is None
 
 
+@pytest.mark.slow
 def test_gaps_without_a_certificate_do_not_end_the_figure_or_the_advice(monkeypatch):
     """CHOCO-SGD reaches the minimiser only if `gamma (1 - eigenvalue)` is 1, so other networks are left out."""
     from fedsim.certify import answer, pictures
@@ -212,6 +217,7 @@ def test_gaps_without_a_certificate_do_not_end_the_figure_or_the_advice(monkeypa
     assert not any("lazy" in advice for advice in answer._certified_instead(negative))
 
 
+@pytest.mark.slow
 def test_a_run_diverges_as_foretold(tmp_path):
     """Where a method is said to diverge, `fedsim run` shows it on the instance, at the rate that was said."""
     tracking = certify(case("gradient_tracking", eta=0.03))
@@ -224,6 +230,7 @@ def test_a_run_diverges_as_foretold(tmp_path):
     assert (distance[-1] / distance[-11]) ** (1 / 20) == pytest.approx(tracking.worst_growth, rel=1e-3)
 
 
+@pytest.mark.slow
 def test_a_wrong_sign_is_caught():
     """EXTRA with one sign wrong has no certificate at any step, and an instance that shows why."""
     answer = certify(case(WrongExtra, eta=0.01))
@@ -298,6 +305,7 @@ def test_a_proof_may_need_the_past():
     assert float(case("k_gt", eta=0.01, span=(0, 0.8)).speed(digits=2)) == pytest.approx(0.049, abs=1e-3)
 
 
+@pytest.mark.slow
 def test_a_list_of_equal_steps_is_one_step():
     """What is certified for a step holds where a scenario lists it for every round."""
     assert case("extra", eta=[0.05] * 100).speed() == case("extra", eta=0.05).speed()
@@ -344,6 +352,7 @@ def test_command(tmp_path, monkeypatch, capsys):
         cases(["scenario.yaml"], Constants(L=1), False)
 
 
+@pytest.mark.slow
 def test_the_best_step_is_found():
     """`--tune eta` ends where a slower and a faster step are both worse: EXTRA at sigma = 0.8 near 0.06."""
     best, speed = tuned(case("extra", eta=0.3), "eta")
@@ -351,6 +360,7 @@ def test_the_best_step_is_found():
     assert float(speed) == pytest.approx(0.06, abs=1e-3)
 
 
+@pytest.mark.slow
 def test_json_has_the_tuned_value_and_nothing_else_follows_it(tmp_path, monkeypatch, capsys):
     """The name of a figure goes to stderr. The search and the drawing, which take seconds, have their own tests."""
     from fedsim.cli.main import app
@@ -365,6 +375,7 @@ def test_json_has_the_tuned_value_and_nothing_else_follows_it(tmp_path, monkeypa
     assert "rate.png" in printed.err
 
 
+@pytest.mark.slow
 def test_check_and_pictures_show_the_certified_rate(tmp_path):
     """`fedsim check` prints what is proved for a scenario, and `fedsim plot --certified` draws it as a slope."""
     from fedsim.cli.main import app
@@ -441,6 +452,7 @@ class LateMixing(SyncAlgorithm):
         return TwoRows(mixed - self.eta * f.gradient(s.x), s.w)
 
 
+@pytest.mark.slow
 def test_first_rounds_without_mixing_do_not_change_the_rate():
     """The rate is that of the later rounds."""
     late, at_once = (case(LateMixing, span=(0, 0.5), eta=0.05, first_mixing=k).speed() for k in (2, 0))

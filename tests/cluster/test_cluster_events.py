@@ -69,6 +69,7 @@ def _without_what_is_under_way(node, kind, edge, number):
     return keep
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compiled", [True, False])
 def test_ranks_and_resumed_runs_have_the_bits_of_one_process(compiled):
     """Three ranks from the start, and three that take over what is under way: states, counts and seconds are the same.
@@ -110,6 +111,7 @@ def test_constants_follow_from_the_exchanges_that_links_allow():
     assert found["rates"]["chi1"] > 2 * wide["rates"]["chi1"]
 
 
+@pytest.mark.slow
 def test_a_run_by_events_stops_within_its_budget():
     """Bounds of gradients, exchanges and simulated seconds hold to the last event."""
     for stop in ({"gradients": 50}, {"communications": 33}, {"cluster_seconds": 0.5}):

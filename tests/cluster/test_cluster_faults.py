@@ -100,6 +100,7 @@ def test_a_trace_says_when_nodes_are_there(tmp_path):
             read_spells(file, path)
 
 
+@pytest.mark.slow
 def test_who_is_away_neither_computes_nor_is_heard():
     """Absent nodes keep their rows and count no gradients, trackers keep their mean, and a seed has one weather."""
     counts = {}
@@ -117,6 +118,7 @@ def test_who_is_away_neither_computes_nor_is_heard():
     assert ((made.outputs() == before.outputs()).all(dim=1).numpy() == away).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cluster", "changes"),
     [({"churn": CHURN}, {}), ({"churn": CHURN, "deadline": 1.0, "compute": SLOW}, SERVER), ({"churn": CHURN}, GOSSIP)],
@@ -146,6 +148,7 @@ def test_ranks_and_resumed_runs_have_the_same_weather(cluster, changes):
     assert 0 < costs["gradients"] < 22 * 8 * (3 if changes is SERVER else 1)
 
 
+@pytest.mark.slow
 def test_a_server_goes_on_without_late_clients(tmp_path):
     """At a deadline of 1 s two clients that need 3 s are left out, and charged what they finished and received."""
     made = played(20, {"deadline": 1.0, "compute": SLOW}, **SERVER)
@@ -174,6 +177,7 @@ def seconds_of_rounds(rounds, cluster, **changes):
     return [run.state_metrics()["cluster_seconds"] for run in runs]
 
 
+@pytest.mark.slow
 def test_the_first_deadline_counts_from_the_end_of_the_start():
     """The start of FZooS takes 0.5 s, longer than the deadline. Every round then adds one deadline."""
     fzoos = {"kind": "fzoos", "initial": 4, "features": 20, "length_scale": 0.5, "local_steps": 5, "optimiser": SGD}
@@ -227,6 +231,7 @@ def test_late_clients_are_charged_the_passes_of_every_kind_that_they_finished(sp
     assert [last.gradients, last.hessian_products, last.dual_gradients] == expected
 
 
+@pytest.mark.slow
 def test_a_client_that_left_and_returned_between_two_rounds_starts_at_its_return():
     """All clients are often away at once. Every round still takes its three gradients."""
     seconds = seconds_of_rounds(12, {"churn": {"up": 0.1, "down": 2.0}})

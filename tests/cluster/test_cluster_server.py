@@ -42,6 +42,7 @@ def prepared(step=0.01, **changes):
     return prepare(load_study(content).runs[0])
 
 
+@pytest.mark.slow
 def test_fast_clients_count_more():
     """FedBuff ends near the optimum weighted by how often clients come, 1/T_i, and not near the common one."""
     made, found = prepared().runner(), []

@@ -165,6 +165,7 @@ def test_the_rates_of_dadao_respect_the_links():
     assert fast.setting.rates[1] > 5 * p.setting.rates[1]
 
 
+@pytest.mark.slow
 def test_asynchronous_clients_queue_on_a_link():
     """Clients c and d share 8 Mbit/s to the server at b, so together they train at most once in a second."""
     method = {**FEDAVG, "kind": "fedasync"}

@@ -125,6 +125,7 @@ SCENARIO = {
 }
 
 
+@pytest.mark.slow
 def test_a_run_with_a_delay_can_be_resumed_and_timed_on_another_cluster(tmp_path):
     """A checkpoint, the record of a finished run and its timeline know about the messages that are on their way."""
     prepared = prepare(load_study(SCENARIO).runs[0])

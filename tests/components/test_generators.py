@@ -137,6 +137,7 @@ def test_rounds_without_any_client_are_noted(folder):
         assert any("no client took part" in note for note in run.facts["notes"]) == (not first)
 
 
+@pytest.mark.slow
 def test_draws_of_ones_own_algorithm_follow_the_seed(folder):
     """In one process, a custom algorithm repeats its results, also after an interruption. A note names the limits."""
     own = {

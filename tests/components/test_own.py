@@ -382,6 +382,7 @@ def test_every_kind_describes_itself():
             describe(section, kind)
 
 
+@pytest.mark.slow
 def test_a_shipped_scenario_is_described_by_its_file(capsys):
     """With --json, the description stands where the summary stands in the list of a section."""
     list_("scenario", "quickstart", as_json=True)
@@ -439,6 +440,7 @@ def test_a_class_that_breaks_bit_equality_runs_and_the_result_says_so(tmp_path, 
     assert all(word in note for word, note in zip(words, notes, strict=True))
 
 
+@pytest.mark.slow
 def test_gradients_that_take_long_are_not_looked_at_before_the_run(tmp_path):
     """A custom problem with gradients of 0.2 s computes two of them before the run, and not a hundred."""
     asked = []

@@ -76,6 +76,7 @@ def test_lead_warns_of_biased_compressors():
     player(LEAD(0.1, compress=LowPrecision())).advance(1)
 
 
+@pytest.mark.slow
 def test_compressors_that_do_not_fit_are_notes_of_the_result(tmp_path):
     """`check` says it before the run, and the result afterwards: bold steps, and compressors that were scaled."""
     scenario = {

@@ -78,6 +78,7 @@ def packed(how, v, seed=0, step=0):
 numbers = st.floats(-1e6, 1e6, width=32) | st.just(0.0) | st.sampled_from([1.0, -1.0, 1e-30, -3e-200])
 
 
+@pytest.mark.slow
 @settings(max_examples=20, deadline=None)
 @given(data=st.data())
 def test_decoding_gives_the_very_bits(data):
@@ -302,6 +303,7 @@ def test_a_run_whose_packets_cost_more_says_so_once(tmp_path):
     assert result.facts["compression_ratio"] == pytest.approx((17 + 65) / 128)
 
 
+@pytest.mark.slow
 def test_a_resumed_run_weighs_all_its_packets(tmp_path):
     """The ratio of a run that went on from a checkpoint is that of the whole run, though messages differ in length."""
     problem, compress = {"kind": "quadratic", "dim": 400}, {"kind": "top_k", "k": 2}

@@ -38,6 +38,7 @@ def pixels_of(problem):
     ]
 
 
+@pytest.mark.slow
 def test_all_forms_give_every_user_the_same_images():
     """This includes a shuffled Dataset, whose table in memory still has the old order."""
     expected, users = [{one.tobytes() for one in PIXELS[8 * k : 8 * k + 8]} for k in range(3)], range(0, 24, 8)

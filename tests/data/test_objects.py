@@ -185,6 +185,7 @@ def test_a_frame_of_text_and_numbers_is_read_as_its_csv_file_is(tmp_path):
         fedsim.run(scenario, problem={"kind": "multinomial", "data": (frame, y)}, folder=tmp_path / "c")
 
 
+@pytest.mark.slow
 def test_a_notebook_shows_the_numbers_and_what_is_wrong_with_them(tmp_path):
     """The result of a cell is a table: of a run its last values and notes, of a study its comparison."""
     import fedsim

@@ -50,6 +50,7 @@ def assert_exact(parts: list[np.ndarray], data: Data, n: int) -> None:
     assert all(len(part) and np.all(np.diff(part) > 0) for part in parts)
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(
     labels=st.lists(st.integers(0, 6), min_size=1, max_size=60),

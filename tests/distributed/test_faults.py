@@ -253,6 +253,7 @@ def test_sigterm_checkpoints_and_the_run_goes_on_elsewhere_to_the_same_bits(here
     assert again.metrics[columns].equals(whole.metrics[columns])
 
 
+@pytest.mark.slow
 def test_ctrl_c_checkpoints_in_one_process(here):
     """The first Ctrl-C ends the run after a checkpoint between two observations; resume gives the same bits."""
     events = {**SLOW, "algorithm": {"kind": "dadao"}, "schedule": {"horizon": 400000}, "record": {"every": 100}}

@@ -86,6 +86,7 @@ def test_ranks_replay_to_the_bit(file, kind, size):
     assert sum(edge[3] for edge in live["edges"]) == printed["totals"]["communications"]
 
 
+@pytest.mark.slow
 def test_a_replay_ends_where_the_run_did(file):
     """Of a run that `stop` ended before its horizon, a replay has the metrics that were recorded last."""
     result = fedsim.run(file, stop={"gradients": 1}, folder="out")
@@ -93,6 +94,7 @@ def test_a_replay_ends_where_the_run_did(file):
     assert replay(result.folder)["last"] == result.summary()["last"]
 
 
+@pytest.mark.slow
 def test_a_changed_trace_is_noticed(file):
     """A gradient applied a thousandth later: another state, exit code 1; one message misnamed: a torn trace."""
     result = fedsim.run(file, folder="out")
@@ -244,6 +246,7 @@ def test_what_cannot_live_is_refused(file, overrides, message):
         fedsim.run(file, overrides=overrides, folder="out")
 
 
+@pytest.mark.slow
 def test_a_replay_prints_its_own_last_observation(file):
     """The last row is observed on the replayed state: where the recorded one was changed, the two differ."""
     result = fedsim.run(file, overrides=["schedule.horizon=15"], folder="out")
@@ -262,6 +265,7 @@ def test_a_run_without_a_trace_is_not_replayed(file):
         replay(file.parent / "out")
 
 
+@pytest.mark.slow
 def test_messages_larger_than_any_buffer_cross_without_waiting_for_each_other():
     """Two ranks that send 32 MB at the same moment, twice, both get all of it, in order."""
     dim = 4_000_000

@@ -206,6 +206,7 @@ def test_a_problem_with_records_but_without_gradients_is_asked_for_none(monkeypa
     assert "minibatch gradient" not in str(testing.check(problem))
 
 
+@pytest.mark.slow
 @given(st.integers(2, 24), st.integers(1, 25), st.integers(1, 9), st.integers(0, 2**32))
 @settings(max_examples=40, deadline=None)
 def test_no_block_size_on_any_graph_changes_a_bit(n, block, dim, seed):
@@ -345,6 +346,7 @@ class AsksEverything(SyncAlgorithm):
         return One((await Mix(s.x - 0.1 * f.gradient(some))) + 0.01 * (total + one + shift))
 
 
+@pytest.mark.slow
 def test_every_request_and_draw_keeps_the_laws():
     """Gather, weighted and masked sums, broadcast, per-node and shared draws: the same bits in any block."""
     # In eleven rounds, each of the eleven nodes broadcasts once.

@@ -28,6 +28,7 @@ def study(tmp_path_factory):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("metric", ["load", "bias", "regret", "maxvio"])
 def test_every_picture_is_drawn(study, metric, tmp_path):
     """The SVG names every variant."""
@@ -47,6 +48,7 @@ def test_every_picture_is_drawn_as_png(study, metric, tmp_path):
     assert png.stat().st_size > 5000
 
 
+@pytest.mark.slow
 def test_the_page_shows_the_recorded_loads_and_biases(study):
     """Their columns name a layer and an expert."""
     page = write(study.folder).read_text()
@@ -54,6 +56,7 @@ def test_the_page_shows_the_recorded_loads_and_biases(study):
     assert "bias of every expert" in page
 
 
+@pytest.mark.slow
 def test_the_terms_of_the_lagrangian_are_drawn(tmp_path):
     """One batch again and again has switching benefits; a run of fresh ones has none to draw."""
     result = fedsim.run(

@@ -152,6 +152,7 @@ def test_dual_bound_gap_identity_and_certificate():
                 assert found.score == pytest.approx(OPT_SMALL, abs=1e-9)
 
 
+@pytest.mark.slow
 def test_change_of_the_lagrangian_and_the_preference_rule():
     """D rises by sum b_i - sum eps (A - L)^2, b_i >= 0; few switches mean no rise; tokens go where T2 says."""
     u, held = 1e-3, 0
@@ -228,6 +229,7 @@ def test_the_band_of_the_sign_rule(tokens, experts, top_k):
     assert (error == 0).all()
 
 
+@pytest.mark.slow
 def test_without_a_whole_target_the_sign_rule_never_rests():
     """T = 509: the envelope of MaxVio stays at 0.0138 (u = 1e-3) and 0.0688 (1e-2), prop reaches ceil(L)/L - 1."""
     _, scores = instance(509, 8)
@@ -295,6 +297,7 @@ def test_the_exact_assignment_within_group_limits(limits):
         assert set(found.loads.tolist()) <= {tokens * top_k // experts, -(-tokens * top_k // experts)}
 
 
+@pytest.mark.slow
 def test_the_exact_assignment_of_the_reference_instances():
     """The optima of the reference table, one by the assignment problem as well; prices have the table's values."""
     found = exact_assignment(SMALL, 2)
@@ -385,6 +388,7 @@ def test_forced_balance_is_equal_per_expert_and_per_host(tokens, experts, top_k,
     assert all(len(set(row)) == top_k for row in made)
 
 
+@pytest.mark.slow
 def test_stale_loads_destabilise_where_predicted():
     """T = 4096: prop 0.2 rests and 0.3 swings at once; loads two steps old: 0.05 rests, 0.1 swings."""
     _, scores = instance(4096, 8)
@@ -543,6 +547,7 @@ def test_predictions_have_the_closed_forms():
     assert law("sign", "inv_n", 0.1, "relative").rate == pytest.approx(0.3133 * 8 * 0.1 * decay / (decay - 1), rel=1e-3)
 
 
+@pytest.mark.slow
 def test_the_predicted_regret_of_sign_steps_that_shrink_is_that_of_a_simulation():
     """With the steps 0.05 / n, the error lags behind, and the regret is 1.6 times that of settled errors."""
     bend = theory.Curvature(2.0, 2.0, np.array([2.0]), np.array([0.5]), np.eye(2))

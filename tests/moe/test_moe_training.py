@@ -136,6 +136,7 @@ def test_gates_do_not_see_the_bias():
     assert torch.equal(one.gates, scores.gather(1, one.experts))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("accumulation", [1, 3])
 @pytest.mark.parametrize("scope", ["micro_batch", "global_batch"])
 def test_auxiliary_and_z_losses_reach_the_router(scope, accumulation):
@@ -270,6 +271,7 @@ def test_the_step_rises_stays_or_falls_by_a_cosine():
         MoETraining(learning_rate_end=0.0, warmup=200).resolve(setting)
 
 
+@pytest.mark.slow
 def test_micro_batches_add_up_to_one_batch():
     """Four micro-batches of one sequence: the gradient, loads and bias of one batch of four; one update of the bias."""
     problem = made()
@@ -282,6 +284,7 @@ def test_micro_batches_add_up_to_one_batch():
     assert np.abs(parts[1]["bias"]).max() <= 0.02  # one centred step
 
 
+@pytest.mark.slow
 def test_biases_follow_the_loads_of_all_hosts():
     """After every step each host's bias is the rule applied to the sum of all hosts' selections, to the bit."""
     problem, algorithm = made(), MoETraining(bias_rule="prop", bias_update_rate=0.05, sequences=2)
@@ -297,6 +300,7 @@ def test_biases_follow_the_loads_of_all_hosts():
             assert row.tobytes() == bias[0].numpy().tobytes()
 
 
+@pytest.mark.slow
 def test_observing_leaves_loads_and_biases_alone():
     """Evaluation is no training: the same final state whether the run is observed or not."""
     problem, algorithm = made(), MoETraining(bias_rule="sign", sequences=2)

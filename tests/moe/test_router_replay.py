@@ -84,6 +84,7 @@ def test_every_stream_reports_the_gap(tmp_path, problem):
     assert not {"gap", "score_ratio"} & set(none)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_sample")
 def test_large_streams_say_that_they_leave_the_gap_out():
     """Above 2^17 scores in every step the oracle is asked for by name; `check` says so."""
@@ -249,6 +250,7 @@ def test_fresh_batches_belong_to_the_seed(tmp_path):
     assert (each["gap"] > 0).all()
 
 
+@pytest.mark.slow
 def test_group_limits_report_score_and_load_apart(tmp_path):
     """Under group limits there is no gap; score ratio and loads are there, and a token touches at most M groups."""
     problem = {**SCORES, "num_expert_groups": 4, "num_limited_groups": 1}

@@ -110,6 +110,7 @@ def networks():
     ]
 
 
+@pytest.mark.slow
 def test_a_network_counts_by_its_architecture_and_its_functions():
     """Its random initial weights do not count, and a run leaves no trace in it."""
     first = networks()

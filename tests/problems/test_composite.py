@@ -219,6 +219,7 @@ def test_a_step_that_is_too_long_is_refused_before_anything_runs(tmp_path, chang
     assert not (tmp_path / "out").exists()
 
 
+@pytest.mark.slow
 def test_the_step_of_the_recorded_mapping_is_recorded(tmp_path):
     """`stationarity` is for a step that a reader can find, also where it is the default 1/L."""
     found = {}

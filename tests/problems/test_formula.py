@@ -37,6 +37,7 @@ def test_newton_solves_a_quadratic_in_one_round(tmp_path):
     assert (last.hessian_products, last.gradients) == (2 * 4 * 3, 4)
 
 
+@pytest.mark.slow
 def test_private_variables_are_compared_and_returned_by_node(tmp_path):
     """Dual diffusion finds every node's amounts. The mean model has only the price."""
     method = {"kind": "dual_diffusion", "primal": 0.3, "dual": 0.5}
@@ -71,6 +72,7 @@ def test_combinations_without_a_meaning_are_rejected(algorithm, problem, section
         run(algorithm, problem, tmp_path, **sections)
 
 
+@pytest.mark.slow
 def test_fednl_refuses_hessians_beyond_the_memory(tmp_path):
     """Four Hessians of a million parameters have 4e12 numbers of 8 bytes."""
     file = tmp_path / "wide.svm"

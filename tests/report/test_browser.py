@@ -190,6 +190,7 @@ def test_the_live_page_of_a_tuning_has_details_before_a_cell_is_selected(tmp_pat
     assert f"algorithm.eta</th><td>{result.runs[0].settings['algorithm']['eta']}" in seen[-1]
 
 
+@pytest.mark.slow
 def test_the_server_answers_two_paths_and_writes_nothing(study):
     """It listens on the loopback address, and needs the token and a local host name."""
     files = {file: file.stat().st_mtime_ns for file in study.folder.rglob("*")}

@@ -276,6 +276,7 @@ def test_graph_is_drawn_with_its_rates(tmp_path):
     assert "degree gossip rates" in drawn[1]
 
 
+@pytest.mark.slow
 def test_graph_that_cannot_be_made_again_is_named(steps, tmp_path):
     """A graph file that is gone leaves a sentence, not an error."""
     _copied(steps, tmp_path / "s")

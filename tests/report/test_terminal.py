@@ -29,6 +29,7 @@ def study(tmp_path_factory):
     return fedsim.run(STUDY, folder=tmp_path_factory.mktemp("terminal"))
 
 
+@pytest.mark.slow
 def test_a_terminal_and_a_log_get_the_answer_first_and_aligned_tables(study, capsys, monkeypatch):
     """All numbers of `compare` fit 80 columns without a break. Names are no markup."""
     print_result(study, as_json=False, with_figures=False)
@@ -52,6 +53,7 @@ def test_a_terminal_and_a_log_get_the_answer_first_and_aligned_tables(study, cap
     assert {word for word in repr(study.compare(**question)).split() if word[-1] in ",]0123456789"} <= set(text.split())
 
 
+@pytest.mark.slow
 def test_the_end_of_a_large_study_fits_on_one_screen(tmp_path, capsys, monkeypatch):
     """The answer is first, notes break between words, and runs of earlier commands are named."""
     note = "several words that are longer than a line of the terminal " * 2

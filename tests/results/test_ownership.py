@@ -80,6 +80,7 @@ def test_a_copied_folder_runs_its_code_only_where_it_is_trusted(made, tmp_path):
     assert fedsim.resume(folder).digest == made[1]
 
 
+@pytest.mark.slow
 def test_what_is_drawn_of_a_copied_folder_stays_in_it(made, tmp_path):
     """A link that leads elsewhere is rejected; pictures still go where one says. Nor are runs named outside a study."""
     folder, elsewhere = from_elsewhere(made, tmp_path), tmp_path / "elsewhere"

@@ -65,6 +65,7 @@ def everything(scenario, folder, **options):
     return facts, run.metrics.drop(columns="wall_seconds").map(repr).to_dict(), frames, models
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_groups_of_observations_change_no_result(tmp_path, monkeypatch, case):
     """Table, frames, saved models, costs and the reason for the end are those of a run that a hook watches."""

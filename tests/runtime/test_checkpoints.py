@@ -76,6 +76,7 @@ def states_on_disk(monkeypatch, root, make):
         return make(), copies
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "scenario", [ROUNDS, PRIVATE | {"schedule": {"horizon": 3}, "record": {"every": 3}, "checkpoint": {"every": 1}}]
 )
@@ -202,6 +203,7 @@ def test_a_run_of_the_first_version_keeps_its_defaults(tmp_path, monkeypatch):
     assert (started.version, prepared.algorithm.order, prepared.algorithm.eta) == ("0.1.0", "diging", 0.02)
 
 
+@pytest.mark.slow
 def test_checkpoints_on_a_cluster_do_not_grow_with_the_rounds(tmp_path, monkeypatch):
     """The record of all transfers is appended to, and a run that is killed at any of them ends as the whole one."""
     cluster = {"compute": {"gradient_seconds": 0.1, "straggler": {"lognormal": 0.5}}, "links": {"upload": 20}}

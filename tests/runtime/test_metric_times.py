@@ -54,6 +54,7 @@ def test_an_interval_that_would_be_ignored_is_rejected(record, message):
         fedsim.check(SECTIONS | {"record": record})
 
 
+@pytest.mark.slow
 def test_slow_metrics_are_named_once(tmp_path, monkeypatch, capsys):
     """The advice has the key that cures it."""
     loss = CompiledProblem.loss

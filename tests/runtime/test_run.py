@@ -286,6 +286,7 @@ def test_a_mistake_exits_with_2_and_a_failed_run_with_1(tmp_path):
     assert cli("nonsense", cwd=tmp_path).returncode == 2
 
 
+@pytest.mark.slow
 def test_check_prints_constants_with_formulas_and_the_guarantee(tmp_path, monkeypatch):
     """check --json holds the derived constants, the rates and the bound with rate and prefactor apart."""
     from fedsim.certify.answer import try_quick_proof
@@ -329,6 +330,7 @@ def test_rates_prints_one_object_and_writes_a_file_that_a_scenario_uses(tmp_path
     assert facts["rates"]["communications"] == pytest.approx(9.8337, rel=1e-4)
 
 
+@pytest.mark.slow
 def test_light_commands_import_nothing_heavy():
     """--help, list and schema answer without torch, numba, scipy, pandas, cvxpy, networkx or pyplot."""
     code = (
@@ -412,6 +414,7 @@ def test_results_are_never_overwritten(tmp_path):
     assert not (tmp_path / "s").exists()
 
 
+@pytest.mark.slow
 def test_the_partition_is_drawn_beside_the_metrics(tmp_path):
     """A run on data leaves a picture of records per node and class; a run without data leaves none."""
     data = {"kind": "iris", "normalise": "columns"}
@@ -543,6 +546,7 @@ def test_an_error_in_one_variant_leaves_the_others_to_be_played(tmp_path):
     assert fedsim.resume(tmp_path / "out").status == "finished"
 
 
+@pytest.mark.slow
 def test_a_run_killed_at_any_moment_is_read_and_resumed(tmp_path, monkeypatch):
     """Whatever the disk held when the process died, the folder loads, and resume ends with the same digest.
 
@@ -680,6 +684,7 @@ def test_results_moved_with_the_files_that_they_name_are_played_there(tmp_path):
     assert fedsim.resume(there / "out/run").digest == digest
 
 
+@pytest.mark.slow
 def test_a_run_whose_scenario_code_or_data_changed_is_not_resumed(tmp_path):
     """If a file has changed, `resume` reports an error that names it. With the old file, the run continues."""
     (tmp_path / "own.py").write_text(
@@ -749,6 +754,7 @@ def test_a_run_of_objects_goes_on_once_they_are_handed_back(tmp_path):
     assert fedsim.resume(tmp_path / "run", **given).digest == digest
 
 
+@pytest.mark.slow
 def test_variants_may_be_objects(tmp_path):
     """Each is played as if it were given alone; resume takes them back by variant, to the same digest."""
     graphs = {"ring": nx.cycle_graph(9), "torus": nx.grid_2d_graph(3, 3, periodic=True)}
@@ -765,6 +771,7 @@ def test_variants_may_be_objects(tmp_path):
     assert fedsim.resume(tmp_path / "part", variants=own).digest == whole.digest
 
 
+@pytest.mark.slow
 def test_a_folder_is_played_by_one_process_at_a_time(tmp_path):
     """A resume of what is being played is rejected: both would write the same files."""
     words = []

@@ -30,6 +30,7 @@ def client(seed, labels=lambda x: x[:, :3].argmax(1)):
     return {split: (x, labels(x)) for split, x in inputs.items()}
 
 
+@pytest.mark.slow
 def test_scores_equal_those_of_scikit_learn_for_the_saved_models(tmp_path):
     """Every scope uses the model and the records that its name says."""
     clients, model = [client(i) for i in range(4)], nn.Sequential(nn.Linear(4, 5), nn.Linear(5, 3)).double()

@@ -3,9 +3,12 @@
 import json
 from pathlib import Path
 
+import pytest
+
 from fedsim.scenario.load import load_study
 
 
+@pytest.mark.slow
 def test_scenarios_of_a_release_keep_their_digests():
     """Random scenarios have the digests that 0.3.0 gave them. A new key must have the default None to keep them."""
     stored = map(json.loads, Path(__file__).with_name("digests_0.3.0.jsonl").read_text().splitlines())

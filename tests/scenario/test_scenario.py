@@ -386,6 +386,7 @@ def test_the_values_of_a_file_are_counted_before_they_become_objects(tmp_path, m
     assert "s.yaml:8: start: more than 1,000 values in this file" in mistakes(tmp_path, GOOD + text)
 
 
+@pytest.mark.slow
 def test_each_section_is_built_once(tmp_path, monkeypatch):
     """From the file to the player, and over all seeds and cells that share a section, it becomes an object once."""
     from fedsim.components import factory
@@ -471,6 +472,7 @@ def test_shipped_scenarios_load_and_name_the_schema(file):
     load_study(file, short=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [{"problem.condition": 1}, {"algorithm.gamma": 1e300}])
 def test_checks_pass_at_the_ends_of_what_is_allowed(change):
     """What a certificate has no words for is no reason not to play."""

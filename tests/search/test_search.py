@@ -230,6 +230,7 @@ def test_a_run_whose_start_meets_its_stop_rejects_what_check_rejects(tmp_path):
         fedsim.run(sections, folder=tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("clocks", [{}, {"cluster": CLUSTER}])
 def test_a_budget_between_two_events_ends_at_one_time(clocks, tmp_path):
     """It does not matter whether an observation lies between the last allowed event and the first one that is not."""
@@ -241,6 +242,7 @@ def test_a_budget_between_two_events_ends_at_one_time(clocks, tmp_path):
     assert rarely.metrics["time"].iloc[-1] == often.metrics["time"].iloc[-1]
 
 
+@pytest.mark.slow
 def test_a_timeline_continues_beyond_rounds_that_all_nodes_miss(tmp_path):
     """No time passes in the first three rounds, which it shows by default."""
     fedavg = "algorithm: {kind: fedavg, local_steps: 1, optimiser: {kind: sgd, step: 0.03}}\n"
@@ -257,6 +259,7 @@ def test_a_budget_below_one_round_is_noted(tmp_path):
     assert any("before its first round" in note for note in result.facts["notes"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changing", "rounds"), [({"cluster": CLUSTER | {"loss": 0.3}}, 450), ({"mixing": {"kind": "matchings"}}, 250)]
 )
@@ -317,6 +320,7 @@ def test_a_key_without_an_effect_has_a_note(key, tmp_path):
     assert [note.startswith(key) for note in {*one.facts["notes"]} - {*other.facts["notes"]}] == [True]
 
 
+@pytest.mark.slow
 def test_centralised_training_has_a_timeline_and_the_note_on_a_budget(tmp_path):
     """Its single node has the commands and notes of all other runs."""
     pooled = scenario(f"{LOGISTIC}algorithm: {{kind: centralised, optimiser: {{kind: sgd, step: 0.1}}}}\ncluster: {{}}")

@@ -92,6 +92,7 @@ def without_block_trials():
         yield
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("without_block_trials")
 @pytest.mark.parametrize("way", WAYS)
 def test_a_sweep_repeats_the_runs_whose_code_has_changed(way, tmp_path, capsys):
@@ -106,6 +107,7 @@ def test_a_sweep_repeats_the_runs_whose_code_has_changed(way, tmp_path, capsys):
     fedsim.sweep(write(tmp_path, way, 4), folder="study", executor=Inline(lambda: pytest.fail("nothing has changed")))
 
 
+@pytest.mark.slow
 def test_a_module_that_one_variant_imports_by_name_and_another_by_a_statement(tmp_path):
     """Both are repeated after an edit."""
     (tmp_path / "other.py").write_text(METHOD.format(top="from rules import FACTOR", inside=""))
@@ -163,6 +165,7 @@ def test_a_run_resumes_without_the_hashes_that_released_versions_lack(tmp_path):
     assert fedsim.resume("run").status == "finished"
 
 
+@pytest.mark.slow
 def test_a_single_cell_of_variants_that_lacks_memory_is_an_error(tmp_path):
     """A sweep without axes reports the missing run, too."""
     scenario = write(tmp_path, "module", 2)
@@ -172,6 +175,7 @@ def test_a_single_cell_of_variants_that_lacks_memory_is_an_error(tmp_path):
         fedsim.sweep(scenario, folder="study", cell=0)
 
 
+@pytest.mark.slow
 def test_two_folders_have_their_own_modules(tmp_path, monkeypatch):
     """A module of the same name from an earlier scenario is not used."""
     for factor in (2, 4):
@@ -182,6 +186,7 @@ def test_two_folders_have_their_own_modules(tmp_path, monkeypatch):
         assert study.runs[0].last("distance") == distance(0.01 * factor)
 
 
+@pytest.mark.slow
 def test_a_module_that_the_script_has_imported_is_noticed(tmp_path):
     """After an edit, the run has the new code, although Python has cached the old one."""
     scenario = write(tmp_path, "import", 2)
@@ -194,6 +199,7 @@ def test_a_module_that_the_script_has_imported_is_noticed(tmp_path):
     assert second.runs[0].last("distance") == distance(0.04)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["import", "module", "by name"])
 @pytest.mark.usefixtures("without_block_trials")
 def test_an_interrupted_run_is_not_resumed_with_other_code(way, tmp_path):

@@ -13,6 +13,7 @@ from types import ModuleType
 import numpy as np
 import pytest
 import torch
+from forked import interpreter
 
 import fedsim
 from fedsim.algorithms.sgd import DecentralizedSGD
@@ -163,6 +164,7 @@ def test_threads_are_no_executor(tmp_path):
         fedsim.sweep(GRID, folder=tmp_path, executor=threads)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("executor", [None, Inline()], ids=["here", "executor"])
 def test_the_keys_of_objects_are_tuned(tmp_path, executor):
     """Each cell equals the run of objects that were made with its values, also if the variants weigh differently."""
@@ -186,6 +188,7 @@ def test_the_keys_of_objects_are_tuned(tmp_path, executor):
     )
 
 
+@pytest.mark.slow
 def test_runs_are_reused_only_for_equal_objects(tmp_path):
     """The same network, also a new object or a used one, needs no run. Other data need new runs."""
 
@@ -200,6 +203,7 @@ def test_runs_are_reused_only_for_equal_objects(tmp_path):
         fedsim.resume(tmp_path)
 
 
+@pytest.mark.slow
 def test_a_search_chooses_among_objects(tmp_path):
     """The objects of an axis are numbered in tables."""
     axes = {"problem": [network(l2=3.0), network()], "algorithm.eta": {"uniform": [0.1, 0.2]}}
@@ -261,7 +265,7 @@ if __name__ == "__main__":
 def test_a_class_of_a_script_reaches_other_processes(tmp_path):
     """A process pool gives the digests of one process, and another call of the script finds the same folders."""
     (tmp_path / "script.py").write_text(SCRIPT % GRID)
-    lines = [[sys.executable, "script.py", where] for where in ("pool", "here")]
+    lines = [[sys.executable, "script.py", "pool"], [interpreter(), "script.py", "here"]]
     pool, here = (subprocess.run(line, cwd=tmp_path, capture_output=True, text=True, check=True) for line in lines)
     assert pool.stdout == here.stdout
     assert "None" not in pool.stdout

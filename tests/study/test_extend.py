@@ -83,6 +83,7 @@ def test_an_extended_run_keeps_no_figure_of_the_shorter_one(tmp_path):
     assert {file.name for file in short.folder.iterdir()} == {"remarks.txt", *(f.name for f in long.folder.iterdir())}
 
 
+@pytest.mark.slow
 def test_an_interrupted_extension_of_a_study_loses_nothing(tmp_path):
     """The finished runs stay until the longer ones have finished, and the same call continues, also with objects."""
     objects = {"algorithm": DecentralizedSGD(eta=0.1)}

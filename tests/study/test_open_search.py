@@ -95,6 +95,7 @@ def outcome(study):
     return [(run.facts["cell"], run.digest) for run in study.cells], study.facts["select"]["choices"], study.digest
 
 
+@pytest.mark.slow
 @without_trials
 def test_a_custom_method_is_tuned_like_the_baseline_that_it_equals(tmp_path, capsys):
     """As an object and in two panels, it gets the same cells as EXTRA, and the answer finds no difference."""
@@ -192,6 +193,7 @@ def test_an_open_search_records_the_metric_of_its_question():
     assert {(*run.record["metrics"],) for run in study.runs} == {("consensus", "suboptimality")}
 
 
+@pytest.mark.slow
 def test_new_data_get_a_smaller_step_size_and_rejected_values_end_nothing(tmp_path):
     """The search passes `beta: 1`, the largest valid value, and the reported run has 0.9 times the tuned step."""
     changes = {"problem": {"kind": "quadratic"}, "data_seed": "each", "baselines": [], "schedule": {"horizon": 4}}
@@ -216,6 +218,7 @@ def test_a_table_of_tuned_private_methods_says_that_the_tuning_spent_privacy(tmp
         assert "All 3 private runs together" in text
 
 
+@pytest.mark.slow
 def test_the_page_of_a_tuning_shows_the_best_cells_under_true_labels(tuned, tmp_path):
     """It pools no cells as seeds, and a method has the same colour in both figures."""
     facts = tuned.facts | {"runs": [], "select": tuned.facts["select"] | {"choices": []}}

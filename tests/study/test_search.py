@@ -60,6 +60,7 @@ def searched(tmp_path_factory, in_this_process):
     return fedsim.sweep(SEARCH, folder=tmp_path_factory.mktemp("search"))
 
 
+@pytest.mark.slow
 def test_every_variant_has_the_same_budget_and_the_best_third_continues(searched):
     """Of four cells, the two best at round 2 reach round 4, and the best of these ends like an ordinary run."""
     assert searched.status == searched.tuning.status == "finished"
@@ -90,6 +91,7 @@ def test_a_repeated_search_needs_neither_runs_nor_optuna(searched, monkeypatch):
         fedsim.sweep(SEARCH, folder=searched.folder.with_name("without"))
 
 
+@pytest.mark.slow
 def test_the_sampler_moves_towards_good_values_and_pruned_runs_can_return(tmp_path):
     """The second generation has step sizes beyond the best one of the first. Without halving, all cells end."""
     one = SEARCH | {"variants": None, "sweep": {"algorithm.eta": {"log_uniform": [1e-6, 0.1]}}}
@@ -101,6 +103,7 @@ def test_the_sampler_moves_towards_good_values_and_pruned_runs_can_return(tmp_pa
     assert sum(step > max(steps[:6]) for step in steps[6:]) >= 2
 
 
+@pytest.mark.slow
 def test_a_small_space_is_tried_completely_and_once(tmp_path):
     """No cell is proposed twice, also if there are more trials than cells."""
     select = {"to": "distance=1e-2", "cost": "round", "seeds": 1, "trials": 20, "generation": 4}

@@ -83,6 +83,7 @@ def test_a_cell_equals_the_lone_run_with_its_values(tmp_path):
     assert counts(study) == "3 cells: 2 finished, 1 diverged"
 
 
+@pytest.mark.slow
 def test_what_has_ended_is_kept_and_only_what_is_new_is_played(tmp_path):
     """Called again, no run is touched; with a value more, that one alone is played; with other metrics, all are."""
     first = times(fedsim.sweep(GRID, folder=tmp_path))
@@ -95,6 +96,7 @@ def test_what_has_ended_is_kept_and_only_what_is_new_is_played(tmp_path):
     assert not set(other) & set(first)
 
 
+@pytest.mark.slow
 def test_a_study_without_a_grid_takes_another_method_without_playing_the_others_again(tmp_path):
     """Variants and seeds are cells, too: one is added, one left out, and only the runs of the new one are played."""
     methods = {kind: {"algorithm": {"kind": kind, "eta": 0.05}} for kind in ("extra", "nids", "decentralized_sgd")}
@@ -275,6 +277,7 @@ def test_selection_by_what_was_spent_and_by_the_highest(tmp_path):
         assert high["value"] > low["value"]
 
 
+@pytest.mark.slow
 def test_nothing_is_picked_by_an_untrained_model(tmp_path):
     """Tuning runs are observed at what may be spent, whatever `record.every` says; less than a round is rejected."""
     rarely = TUNED | {"variants": {}, "record": {"every": 12, "metrics": ["loss"]}}
@@ -310,6 +313,7 @@ def test_ties_are_told_and_not_left_to_the_order(tmp_path):
     assert choice["decided"] == "test_loss"
 
 
+@pytest.mark.slow
 def test_diverged_cells_are_never_picked(tmp_path):
     """A cell that diverges on one tuning seed of one does not win, and is counted."""
     scenario = TUNED | {"sweep": {"algorithm.eta": [1e40, 0.2]}, "select": {"metric": "loss", "seeds": [7]}}

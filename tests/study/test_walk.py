@@ -37,6 +37,7 @@ def test_a_good_step_is_found_between_a_plateau_and_divergence(best):
     assert searched({"eta": Around(0.1)}, error)[0]["eta"] == pytest.approx(best, rel=0.1)
 
 
+@pytest.mark.slow
 def test_numbers_counts_and_choices_are_tuned_together():
     """The best step depends on the count, and the best choice is the last one."""
 

@@ -234,6 +234,7 @@ def test_the_attack_itself_certifies_the_worst_defects(monkeypatch, defect, time
     assert verdict.broken is not None
 
 
+@pytest.mark.slow
 def test_the_certified_bound_is_valid_for_known_gaussians():
     """For two Gaussians mu apart the bound stays below the exact epsilon, and the separation is mu."""
     from fedsim.privacy.gaussian import epsilon_of

@@ -85,6 +85,7 @@ def test_matrices_in_turn_contract_by_the_spectral_radius_of_their_product():
     assert sequence.contraction == pytest.approx(radii[-2] ** (1 / 3), rel=1e-12)
 
 
+@pytest.mark.slow
 def test_matcha_has_the_chances_and_the_weight_of_its_paper():
     """A ring is two matchings, each on half of the time; the weight shrinks the expected squared error most."""
     sequence = build_mixing({"kind": "matcha", "budget": 0.5}, build("ring:12"))
@@ -95,6 +96,7 @@ def test_matcha_has_the_chances_and_the_weight_of_its_paper():
     assert len(split_into_matchings(build("complete:8"))) == 7
 
 
+@pytest.mark.slow
 def test_only_edges_that_are_used_are_charged(tmp_path):
     """One peer: twelve messages a round instead of the whole graph's 72; a gradient step converges as on paper."""
     made = run(

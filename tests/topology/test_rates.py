@@ -172,6 +172,7 @@ def test_given_constants_are_used_and_not_called_exact():
     assert (rates.chi1, rates.chi2, rates.chi.exact) == (3.0, 2.0, False)
 
 
+@pytest.mark.slow
 def test_the_same_question_is_solved_once(monkeypatch):
     """A second call reads the cache. Other sets, costs and solvers are solved separately, as are damaged files."""
     from fedsim.files import cache_folder
@@ -195,6 +196,7 @@ def test_the_same_question_is_solved_once(monkeypatch):
         assert not gossip_rates(topology).cached
 
 
+@pytest.mark.slow
 def test_the_table_holds_what_the_command_prints():
     """The table's object has n, edges and schemes with chi1, chi2, communications, gap; pruned only when asked."""
     found = rates_table(build("barbell:5"), prune=True)
@@ -227,6 +229,7 @@ def test_the_table_says_that_the_solver_was_switched():
     assert any("surrogate" in n and "up to 20" not in n for n in forced.notes())
 
 
+@pytest.mark.slow
 def test_the_printed_table_has_every_column(tmp_path, monkeypatch, capsys):
     """The table of per-node sets has the slowdown, and the cost in addition to the communications."""
     import yaml

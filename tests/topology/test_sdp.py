@@ -152,6 +152,7 @@ def test_solvers_agree_and_certificates_hold(question):
         assert required_communication(topology, affordable, other) >= bound * (1 - 1e-9)
 
 
+@pytest.mark.slow
 def test_rates_are_inside_the_set_and_constants_are_their_own():
     """The returned rates fill the budget, and chi1, chi2 are recomputed from them."""
     topology = build("grid:4,5")
@@ -182,6 +183,7 @@ def test_prune_and_resolve(text):
     assert pruned.communications <= whole.communications * (1 + 1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "set"), [(4, "node_rate"), (4, "node_bandwidth"), (5, "node_rate")])
 def test_costs_and_caps_of_six_decades_still_get_an_answer(seed, set):
     """Where cvxpy certifies little or fails, or rounding ends the interior point early, `auto` answers all the same."""
@@ -194,6 +196,7 @@ def test_costs_and_caps_of_six_decades_still_get_an_answer(seed, set):
     assert rates.bound <= rates.chi.communications * (1 + 1e-9)
 
 
+@pytest.mark.slow
 def test_quickstart_graph_saves_more_than_half():
     """On the quickstart's geometric graph of 50 nodes SDP rates need 55 to 70 % fewer communications."""
     topology = build("geometric-50")

@@ -96,6 +96,7 @@ def weighted_graphs(draw):
     return topology, np.array(rates)
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(weighted_graphs(), st.floats(0.1, 10))
 def test_laws_of_chi(graph, scale):

@@ -113,6 +113,7 @@ def test_integers_beyond_the_largest_float_keep_their_digits(separator: str, hea
     assert list(csv_columns(text.replace(" ", separator).encode())["0"]) == names
 
 
+@pytest.mark.slow
 def test_a_large_file_is_read_as_pandas_reads_it(tmp_path: Path) -> None:
     """Line breaks in quotes, gaps, and columns whose type changes far below the beginning do not move any cell."""
     n = 40_000

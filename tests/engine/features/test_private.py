@@ -251,6 +251,7 @@ class Network(Problem):
         return DenseRecords(self.layers, "softplus", cross_entropy_slope, of)
 
 
+@pytest.mark.slow
 def test_random_neighbours_never_move_a_release_further():
     """A network's records, one replaced by a random other: within 2 C/(P n_min) for gradients and differences."""
     rng = np.random.default_rng(0)
@@ -400,6 +401,7 @@ def test_places_without_noise_of_their_own_are_refused(number, step):
         made._network.answer([Release(number, torch.zeros(5, 30, dtype=torch.float64), charge, 1.0)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trust", ["central", "secagg", "local"])
 def test_blocks_change_no_bit_of_a_private_run(trust):
     """Blocks of 1, 2, 3 rows and all give the same bits under every trust model, sampling included."""
@@ -706,6 +708,7 @@ def test_the_random_answer_is_one_of_the_points(tmp_path):
     assert any(torch.equal(answer(played(p, 12, 2)), x) for x in path)
 
 
+@pytest.mark.slow
 def test_the_paper_calibration_reports_its_true_epsilon(tmp_path):
     """The closed form asks for more noise than its epsilon: the reported one is what it really spends."""
     result = run(tmp_path, "out", privacy={"epsilon": 3.0, "calibration": "paper"}, rounds=100)

@@ -180,6 +180,7 @@ def test_a_sampled_client_that_a_mean_leaves_out_is_not_charged(tmp_path):
     assert result.metrics["bytes"].iloc[-1] == (2 + 2) * 3 * 8
 
 
+@pytest.mark.slow
 def test_running_statistics_of_a_late_client_do_not_reach_the_others(tmp_path):
     """Whatever its records are, the other clients continue with the same statistics after the server's reply."""
 

@@ -112,6 +112,7 @@ def attack():
     return problem(4, kind="attack", image=2, **DIGITS)
 
 
+@pytest.mark.slow
 def test_an_attack_starts_at_an_image_that_is_classified_rightly(attack):
     """The mean margin is positive at the image; clients know different classes; another image is another record."""
     x = torch.full((1, 64), 0.5).double()
@@ -138,6 +139,7 @@ def test_an_attack_succeeds_within_a_budget(attack, tmp_path):
     assert run.metrics.success.iloc[-1] == 1
 
 
+@pytest.mark.slow
 def test_black_boxes_keep_the_laws(attack, tmp_path):
     """No value depends on the block; there are no gradients."""
     (tmp_path / "mine.py").write_text("def f(x, node):\n    return float(((x - node) ** 2).sum())\n")
@@ -167,6 +169,7 @@ def test_a_custom_black_box_can_have_gradients():
     assert Smooth(2, 3, 0.0).gradient(x, np.arange(2)).tolist() == [[1.0] * 3, [0.5] * 3]
 
 
+@pytest.mark.slow
 def test_a_users_function_is_mapped_from_its_box(tmp_path, monkeypatch):
     """The function sees its own units; worker processes give the same values; start is given in the user's units."""
     (tmp_path / "mine.py").write_text("def f(x, node):\n    return float(100 * node + x[0] + 10 * x[1])\n")
@@ -182,6 +185,7 @@ def test_a_users_function_is_mapped_from_its_box(tmp_path, monkeypatch):
     assert torch.equal(many.values(x.expand(3, -1, -1), np.arange(3)), p.values(x.expand(3, -1, -1), np.arange(3)))
 
 
+@pytest.mark.slow
 def test_points_come_back_in_the_users_units(tmp_path):
     """Last and best model, the exported one and the log of queries are points that the function can be asked for."""
     (tmp_path / "far.py").write_text(
@@ -344,6 +348,7 @@ def f(x, node):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*raised ValueError")
 def test_methods_live_with_gaps(tmp_path):
     """A quarter of all evaluations fails: every method still finds the minimum, and counts what failed."""
@@ -475,6 +480,7 @@ def test_a_command_that_cannot_work_is_refused_before_the_run(command, words, tm
         problem(3, tmp_path, kind="command", command=command, dim=2)
 
 
+@pytest.mark.slow
 def test_a_command_that_takes_too_long_ends_with_all_it_started(tmp_path):
     """What a command has started itself does not outlive the time it was given."""
     command = "sh -c 'sleep 60 & echo $! > child; wait; echo 1'"
@@ -533,6 +539,7 @@ RUN = {
 }
 
 
+@pytest.mark.slow
 def test_every_query_is_logged_and_a_budget_is_kept_to_the_query(tmp_path):
     """The log has as many rows as the counter says, with points and values; the run stops at the exact number."""
     run = fedsim.run({**RUN, "stop": {"queries": 200}}, folder=tmp_path / "b")
@@ -583,6 +590,7 @@ def test_long_points_are_not_logged(tmp_path):
     assert "x" not in fedsim.run(wide, folder=tmp_path / "w").queries
 
 
+@pytest.mark.slow
 def test_a_resumed_run_has_the_log_of_an_uninterrupted_one(tmp_path):
     """Stopped after a checkpoint and resumed: the same digest, the same log."""
 

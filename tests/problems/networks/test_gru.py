@@ -107,6 +107,7 @@ def test_checkpointed_layers_use_torch():
     torch.testing.assert_close(*gradients)
 
 
+@pytest.mark.slow
 def test_runs_do_not_depend_on_the_block(tmp_path):
     """The digest of a run with a GRU is the same for any number of nodes that are computed together."""
     torch.manual_seed(0)

@@ -2,6 +2,7 @@
 
 import gc
 
+import pytest
 import torch
 from language import Tied, texts
 
@@ -20,6 +21,7 @@ def models_in_memory(size):
     return sum(storages.values()) / size
 
 
+@pytest.mark.slow
 def test_a_run_holds_few_copies_of_a_large_model(tmp_path, monkeypatch):
     """A worker needs four models: parameters, gradient and AdamW's two moments. The process needs seven others."""
     counts, gradient = [], ModuleProblem.gradient
@@ -45,6 +47,7 @@ def test_a_run_holds_few_copies_of_a_large_model(tmp_path, monkeypatch):
     assert max(counts[-2:]) - before <= 3 * 4 + 7.1
 
 
+@pytest.mark.slow
 def test_a_language_model_with_tied_weights_trains_as_it_is(tmp_path):
     """Named inputs, an object as output and tied weights work; the digest does not depend on the blocks."""
     digests = set()

@@ -47,6 +47,7 @@ def test_a_diverged_common_model_is_never_right():
     assert problem.metrics()["accuracy"](torch.nan * problem.initial[None]) == 0
 
 
+@pytest.mark.slow
 def test_a_large_node_does_not_pad_all_others():
     """A table of 5,000 nodes with 5,000 places would take 200 MB."""
     problem_of(np.array([2, 2]))

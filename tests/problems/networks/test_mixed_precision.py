@@ -54,6 +54,7 @@ def test_a_large_batch_is_computed_in_parts_that_fit_into_the_memory(monkeypatch
     assert [len(call.args[1]) for call in problem._gradient_engine.step.call_args_list[:3]] == [5, 5, 2]
 
 
+@pytest.mark.slow
 def test_mixed_precision_is_refused_where_it_does_not_work(tmp_path):
     """Other parameters, differences of function values, and gradients of single records need more precision."""
     server = {"kind": "server", "n": 2}

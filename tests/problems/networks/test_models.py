@@ -229,6 +229,7 @@ def test_an_empty_batch_has_no_gradient(kind):
     assert all(g[i].any() for i in (0, 1, 3, 4))
 
 
+@pytest.mark.slow
 def test_convolutions_are_played_alone_and_the_transformer_together():
     """Which way is a property of the module, and `facts` says it."""
     assert PROBLEMS["lenet5"]().rows_alone

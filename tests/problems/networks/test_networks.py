@@ -64,6 +64,7 @@ def measured(model):
     return float((output.argmax(dim=1) == labels).double().mean()), float(nn.functional.cross_entropy(output, labels))
 
 
+@pytest.mark.slow
 def test_the_model_that_comes_back_scores_what_the_run_reported(result):
     """Mean and best model, loaded strictly into the user's class; every node's differs from the mean."""
     last, own = result.metrics.iloc[-1], network(seed=5)
@@ -103,6 +104,7 @@ def test_a_shipped_model_computes_in_another_process(model, tmp_path):
     assert torch.equal(fedsim.load(tmp_path).model()(records), trained(records))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("block", [1, 3])
 def test_statistics_and_dropout_do_not_depend_on_the_block(block, tmp_path):
     """Running statistics and masks follow node and draw: one digest for any block."""
@@ -147,6 +149,7 @@ def test_what_travels_is_parameters_and_statistics(result):
     assert result.metrics["exchanges"].iloc[-1] == 24 * 2
 
 
+@pytest.mark.slow
 def test_local_layers_stay_with_their_node(tmp_path):
     """A personal head is neither sent nor averaged, and still learns; methods that cannot keep it refuse it."""
     problem = fedsim.Network(network(), TRAIN, test=TEST, local=["1.2", "BatchNorm2d"])
@@ -162,6 +165,7 @@ def test_local_layers_stay_with_their_node(tmp_path):
         play(tmp_path / "wrong", fedsim.Network(network(), TRAIN, local=["heed"]))
 
 
+@pytest.mark.slow
 def test_nodes_are_tested_on_records_of_their_own_kind(tmp_path):
     """The accuracy of each node's model on a fifth of its records, which are not used for training."""
     split = {"kind": "sorted", "held_out": 0.2}
@@ -258,6 +262,7 @@ def sentences():
     return {"input_ids": tokens, "attention_mask": mask}, ((tokens < 5) * mask).mean(axis=1) > mask.mean(axis=1) / 2
 
 
+@pytest.mark.slow
 def test_adapters_of_a_transformer_are_all_that_is_trained_and_sent(tmp_path):
     """On 4 nodes a node's row is its adapters and head; the frozen body exists once, on disk, too, and comes back."""
     records = inputs, labels = sentences()
@@ -287,6 +292,7 @@ def test_adapters_of_a_transformer_are_all_that_is_trained_and_sent(tmp_path):
         fedsim.Network(model, records, local=["up"]).problem(2, 0, Path())
 
 
+@pytest.mark.slow
 def test_gradients_of_single_records_need_no_vmap():
     """Of a network that looks at values as it goes they are taken one after another, and their mean is the gradient.
 
@@ -465,6 +471,7 @@ def test_losses_of_numbers_leave_out_places_without_a_label():
     assert float(p.loss(p.start(np.arange(1)), np.arange(1))) == pytest.approx(expected.item())
 
 
+@pytest.mark.slow
 def test_allreduce_sgd_keeps_local_layers_apart(tmp_path):
     """Averaging gradients before the step equals averaging models after it, and every node has its own last layer."""
     model = nn.Sequential(nn.Flatten(), nn.Linear(64, 4), nn.Linear(4, 3)).double()

@@ -138,6 +138,7 @@ def test_models_of_transformers_and_peft_train_as_in_plain_torch(name, method, t
     compare(OF_LIBRARIES[name], method, tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["class weights", "dice", "own loss", "padding 0"])
 def test_little_memory_does_not_change_the_result(name, tmp_path, monkeypatch):
     """With room for a single record, batches are divided, and a loss that needs all outputs still gets them."""

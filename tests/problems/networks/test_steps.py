@@ -111,6 +111,7 @@ def test_nodes_are_weighted_by_count_if_the_advice_of_the_note_is_followed(tmp_p
     assert not any("count" in note for note in result.facts.get("notes", []))
 
 
+@pytest.mark.slow
 def test_the_predictions_of_a_method_are_weighted_by_count(tmp_path):
     """With a method's own `prediction`, the test loss of several batches is also the mean over all tokens."""
 
@@ -225,6 +226,7 @@ def test_no_record_influences_the_gradient_of_another():
         torch.testing.assert_close(gradients.at(0, np.arange(5), problem.initial).gradients, torch.stack(expected))
 
 
+@pytest.mark.slow
 def test_the_plain_loop_has_the_hessian_and_the_batches_of_the_shortcuts(tmp_path):
     """A full gradient does not shift the minibatches, although the plain loop seeds it."""
     problems = [fedsim.Network(mlp(), (X, Y), shortcuts=shortcuts) for shortcuts in (True, False)]
@@ -299,6 +301,7 @@ def test_clients_and_classes_may_have_the_names_of_numbers(tmp_path):
     assert result.classes == ["dog", "inf", "nan"]
 
 
+@pytest.mark.slow
 def test_a_model_is_exported_by_the_name_of_its_client_with_its_classes(tmp_path):
     """The names are in the order of the outputs."""
     names = np.array(["owl", "cat", "dog"])[Y]
@@ -365,6 +368,7 @@ def test_the_state_of_a_step_belongs_to_its_node(tmp_path):
     assert_same(result.model(), trained(mlp(), lambda m: own(m, (X, Y))))
 
 
+@pytest.mark.slow
 def test_observations_leave_the_attributes_of_nodes_alone(tmp_path):
     """The steps that tune a model for its metrics are forgotten, so the result does not depend on their number."""
     problem = fedsim.Network(mlp(), (X, Y), step=Smoothed(), partition={"kind": "iid", "held_out": 0.2})

@@ -91,6 +91,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., tuple[
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", [FEDAVG, DSGD], ids=["fedavg", "dsgd"])
 def test_threads_keep_all_bits(run: Any, method: dict[str, Any]) -> None:
     """With dropout and batch norm, digest and metrics are the same for one and for three threads."""
@@ -99,6 +100,7 @@ def test_threads_keep_all_bits(run: Any, method: dict[str, Any]) -> None:
     assert run(Plain, method, FEDSIM_CORES="3") == (expected, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", [Counting, Logging, Recomputing, AlwaysRandom, NoisyGradient])
 def test_side_effects_stay_in_one_thread(run: Any, model: type[nn.Module]) -> None:
     """A model that stores values, or uses random numbers outside of a training pass, is computed by one thread."""

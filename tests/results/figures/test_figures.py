@@ -29,6 +29,7 @@ def many(tmp_path_factory):
     return study(tmp_path_factory.mktemp("many"), runs)
 
 
+@pytest.mark.slow
 def test_a_figure_has_the_width_of_the_page_and_one_legend(many, tmp_path):
     """`column` is 3.25 in and `text` 6.75 in wide, in PDF and SVG, and the legend has each variant once."""
     both = ["bytes", "gradients"]
@@ -58,6 +59,7 @@ def test_a_figure_is_fit_for_a_journal(tmp_path):
     assert drawn.notes == ["lines: medians over runs; bands: both runs"]
 
 
+@pytest.mark.slow
 def test_characters_without_a_font_are_named_once(tmp_path, caplog):
     """If no installed font has the characters of a name, a message says which package to install, and nothing fails."""
     from fedsim.results.figures import fonts
@@ -70,6 +72,7 @@ def test_characters_without_a_font_are_named_once(tmp_path, caplog):
     assert "Install fonts-noto-core" in record.getMessage()
 
 
+@pytest.mark.slow
 def test_a_name_with_a_format_is_one_file(many, tmp_path):
     """`out="figure.pdf"` writes that file and no other."""
     out = tmp_path / "figures" / "figure.pdf"
@@ -77,6 +80,7 @@ def test_a_name_with_a_format_is_one_file(many, tmp_path):
     assert list(out.parent.iterdir()) == [out]
 
 
+@pytest.mark.slow
 def test_a_notebook_keeps_its_backend_and_gets_the_figure(tmp_path):
     """Drawing leaves pyplot's backend as it is; what comes back shows the figure as it is by then, title and all."""
     import matplotlib.pyplot as plt
@@ -94,6 +98,7 @@ def test_a_notebook_keeps_its_backend_and_gets_the_figure(tmp_path):
     assert drawn._repr_png_() != plain
 
 
+@pytest.mark.slow
 def test_large_costs_do_not_run_into_each_other(tmp_path):
     """Millions of bytes under a panel of 2.2 in are written with M, and no two labels touch."""
     found = study(tmp_path, [("A", 0, [9, 5, 1])])
@@ -107,6 +112,7 @@ def test_large_costs_do_not_run_into_each_other(tmp_path):
     assert all(left[2] < right[0] for left, right in itertools.pairwise(boxes))
 
 
+@pytest.mark.slow
 def test_lines_are_told_apart_by_more_than_colour(many, tmp_path):
     """Of ten variants no two share marker and dashes; fewer than nine never share a colour or a marker."""
     lines = many.plot(metric="loss", against="bytes", out=tmp_path / "a.svg").figure.axes[0].get_lines()
@@ -122,6 +128,7 @@ def test_equal_curves_have_their_markers_at_different_points(tmp_path):
     assert sorted(line.get_markevery() for line in lines) == [(0, 3), (1, 3), (2, 3)]
 
 
+@pytest.mark.slow
 def test_bands_are_what_the_caption_says(tmp_path):
     """Quartiles from three runs on, both runs of two, none of one."""
     for count, said in ((4, "bands: quartiles"), (2, "bands: both runs"), (1, None)):
@@ -130,6 +137,7 @@ def test_bands_are_what_the_caption_says(tmp_path):
         assert (said in text) if said else ("bands" not in text)
 
 
+@pytest.mark.slow
 def test_several_studies_metrics_and_costs_stand_in_one_figure(tmp_path):
     """Two studies and two costs share one legend, each line with its study's name where a variant's occurs twice."""
     one = study(tmp_path / "one", [("A", 0, [9, 5, 1])])
@@ -173,6 +181,7 @@ def test_the_caption_names_who_needs_less(tmp_path):
     assert "In bytes to loss <= 1: A (10), then B (20)" in shown
 
 
+@pytest.mark.slow
 def test_the_same_results_give_the_same_files(many, tmp_path):
     """SVG and PDF are equal byte for byte when drawn again: no dates, no random names."""
     first = many.plot(out=tmp_path / "a", metric="loss", against="bytes")
@@ -200,6 +209,7 @@ def test_what_cannot_be_drawn_is_refused(tmp_path):
         fedsim.load(empty.folder).plot()
 
 
+@pytest.mark.slow
 def test_a_format_that_is_not_written_is_refused(many, tmp_path):
     """For `--out figure.jpg`, the error lists the supported formats, and no `figure.jpg.png` is written."""
     with pytest.raises(InputError, match=r"figure\.jpg: this format is not supported\. Use \.png, \.svg, \.pdf"):
@@ -252,6 +262,7 @@ def test_counts_can_be_per_node(tmp_path):
         found.plot(against="steps_per_node")
 
 
+@pytest.mark.slow
 def test_powers_of_ten_are_text(tmp_path):
     """Logarithmic axes say `10⁻²` and `4×10⁻⁵` in letters, which can be searched; labels such as `10k` stay."""
     with panels(1, 2, (4, 2)) as (figure, axes):
@@ -265,6 +276,7 @@ def test_powers_of_ten_are_text(tmp_path):
     assert {"10⁻²", "4×10⁻⁵", "10k"} <= set(words(file))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("values", "expected"),
     [
@@ -291,6 +303,7 @@ def test_an_axis_that_ends_at_a_power_of_ten_is_labelled_there():
     assert min(FewDecades().tick_values(0.001, 0.004)) > 0
 
 
+@pytest.mark.slow
 def test_costs_of_different_size_have_a_logarithmic_axis(tmp_path):
     """Methods can be compared if their costs differ by a factor of ten. Lines begin after cost 0."""
     runs = [(name, 0, [1 / (1 + k) for k in range(count)]) for name, count in (("A", 5), ("B", 61))]

@@ -177,6 +177,7 @@ def test_directions_are_kept_on_request(tmp_path):
         gossip_rates(topology, "uniform")
 
 
+@pytest.mark.slow
 @given(
     n=st.integers(2, 7),
     seed=st.integers(0, 10_000),
