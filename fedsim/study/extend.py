@@ -37,8 +37,9 @@ HORIZON = "schedule.horizon"
 LONGER_SUFFIX = ".longer"  # of the copy that is extended
 SHORTER_SUFFIX = ".shorter"  # of the original, while it is replaced
 NEW_RUN_ADVICE = "Start a new run with this horizon"
+PAGE = "report.html"
 # These files describe the end of the shorter run, and the longer one need not write all of them again.
-FINAL_FILES = MEAN_FILE, NODES_FILE, POINTS_FILE, CLIENTS, "plots", "report.html"
+FINAL_FILES = MEAN_FILE, NODES_FILE, POINTS_FILE, CLIENTS, PAGE
 
 
 def longer_scenario(run: Result, objects: Mapping[str, Any], overrides: Mapping[str, Any]) -> Scenario | None:
@@ -196,8 +197,9 @@ def _copy_as_interrupted(scenario: Scenario, folder: Path, copy: Path) -> None:
     if is_already_copied:
         return
     shutil.rmtree(copy, ignore_errors=True)
-    # `run.json` is written last, to mark a complete copy.
-    shutil.copytree(folder, copy, symlinks=True, ignore=shutil.ignore_patterns(RUN, *FINAL_FILES))
+    # `run.json` is written last, to mark a complete copy. Files with these names in subfolders are the user's.
+    left_out = {folder: (RUN, *FINAL_FILES)}
+    shutil.copytree(folder, copy, symlinks=True, ignore=lambda place, _: left_out.get(Path(place), ()))
     files = RunFolder(copy)
     usable_checkpoints = _usable_checkpoints(run, scenario, files)
     if usable_checkpoints:

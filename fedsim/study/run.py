@@ -36,7 +36,7 @@ from fedsim.scenario.load import Study, load_study
 from fedsim.scenario.overrides import as_plain_data, parse_overrides
 from fedsim.scenario.shipped import located
 from fedsim.study.driver import end_study, final_row_reporter, run_study, simulate
-from fedsim.study.extend import extend_run, finish_swaps, longer_scenario
+from fedsim.study.extend import PAGE, extend_run, finish_swaps, longer_scenario
 from fedsim.study.folder import attach_folder_to_errors, readable_everywhere, refuse_unwritable, usable_folder
 from fedsim.study.loading import study_of
 from fedsim.study.pending import has_ended, read_pending_run
@@ -370,6 +370,7 @@ class _SavedRuns:
                 continue
             named_scenario, folder = self._with_real_folder(scenario, run)
             extend_run(named_scenario, folder, progress)
+            on_root(lambda: (self.root / PAGE).unlink(missing_ok=True))  # The page of a study shows its runs.
         return Result(self.root) if self.is_single_run else end_study(self.root, errors=())
 
     def sweep_source(self) -> dict[str, Any] | None:

@@ -72,15 +72,19 @@ def test_an_extended_run_keeps_no_model_of_the_shorter_one(tmp_path):
     assert not (extended.folder / "nodes.npy").exists()
 
 
-def test_an_extended_run_keeps_no_figure_of_the_shorter_one(tmp_path):
-    """Figures and the page would show the old horizon. The user's own files stay."""
-    short = fedsim.run(BASE, folder=tmp_path / "a")
-    fedsim.plot(short)
-    write_page(short.folder)
-    (short.folder / "remarks.txt").write_text("mine")
-    long = fedsim.run(BASE, overrides=LONGER, folder=tmp_path / "b")
+@pytest.mark.parametrize("seeds", [1, 2])
+def test_an_extension_drops_the_page_and_keeps_the_files_of_the_user(tmp_path, seeds):
+    """The page would show the old horizon. Copies of fedsim's files in subfolders belong to the user."""
+    short = fedsim.run(BASE, seeds=seeds, folder=tmp_path / "a")
+    page = write_page(short.folder)
+    names = "remarks.txt", "plots/figure.py", "backup/model.npz", "backup/run.json", "backup/report.html"
+    own = [short.runs[0].folder / name for name in names]
+    for file in own:
+        file.parent.mkdir(exist_ok=True)
+        file.write_text("mine")
     fedsim.resume(short.folder, overrides=LONGER)
-    assert {file.name for file in short.folder.iterdir()} == {"remarks.txt", *(f.name for f in long.folder.iterdir())}
+    assert [file.read_text() for file in own] == ["mine"] * 5
+    assert not page.exists()
 
 
 @pytest.mark.slow
