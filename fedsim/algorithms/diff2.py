@@ -297,13 +297,13 @@ class DIFF2GD(PrivateAlgorithm):
         return (*notes, *self._growing_noise_notes(setting))
 
     def _period_notes(self) -> tuple[str, ...]:
-        """Return a note if another `restart_period` is recommended, or if differences of gradients cannot help."""
+        """Return a note if another `restart_period` is recommended, or if the recommended one is 1."""
         advice = self._recommendation
         if advice is None:
             return ()
         if advice.period != int(self.restart_period):
             return (f"restart_period is {self.restart_period}, but {advice.why}",)
-        return (advice.why,) if advice.is_too_noisy else ()
+        return (f"restart_period is 1, so no differences are used: {advice.why}",) if advice.period == 1 else ()
 
     def _growing_noise_notes(self, setting: Setting) -> tuple[str, ...]:
         """Return a warning if the noise grows between two full gradients.

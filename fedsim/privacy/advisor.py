@@ -22,14 +22,12 @@ class Advice:
         stable_period: period T at which `kappa T = 1`.
         period, refresh_share: values that `auto` uses. With a period of 1, DIFF2 has no advantage.
         why: explanation in one sentence.
-        is_too_noisy: whether the noise of differences grows at every period above 1.
     """
 
     stable_period: float
     period: int
     refresh_share: float
     why: str
-    is_too_noisy: bool = False
 
 
 _SHARE_IN_PAPER = 0.8  # of the budget for refreshes, as in the paper
@@ -199,7 +197,7 @@ def _explained(stable_period: float, period: int, share: float, rounds: int) -> 
             " Set restart_period: 1, which is DP-GD, or use more records, fewer rounds or parameters, or a smaller"
             " eta * clip_diff"
         )
-        return Advice(stable_period, period=1, refresh_share=1.0, why=why, is_too_noisy=True)
+        return Advice(stable_period, period=1, refresh_share=1.0, why=why)
     why = (
         f"the recommended restart_period is {period}: half of the stable period {stable_period:.3g}, and at most a"
         f" tenth of {rounds} rounds. Full gradients use {share:.0%} of the privacy budget"
