@@ -425,9 +425,6 @@ class FZooS(Federated):
             Constant("numbers sent per client and round", n_sent, "dim + M, and 16 likelihoods"),
         )
 
-    # The start queries the black box, which `check` must not do. So it cannot learn these names from a state.
-    _quantity_names = ("noise_raised",)
-
     def state_metrics(self, s: FZooSState, f: Oracle) -> dict[str, torch.Tensor]:
         """Return the number of times that a surrogate needed more noise to stay positive definite."""
         return {"noise_raised": s.raised.double()}

@@ -74,10 +74,7 @@ def describe(p: Prepared, precision: float, ranks: int | None = None) -> dict[st
         unconfirmed = rehearse(p)
         bound = guarantee_of(p)
         facts = _description(p)
-        if unconfirmed:
-            facts["warnings"].append(
-                f"only the run can tell whether the method's state_metrics has {few(unconfirmed)}. Check the spelling"
-            )
+        facts["warnings"] += unconfirmed
 
         # A Flower app hides its models, which the two forecasts need.
         if ranks is not None and p.kind.has_models:

@@ -417,16 +417,18 @@ def test_the_reference_results_are_reproduced():
         assert np.allclose(got, expected, atol=0.1), (kind, option, got)
 
 
-def test_check_rejects_an_unknown_metric_without_a_query(tmp_path):
-    """FZooS starts with queries, which `check` avoids. Its own quantity is accepted, and a misspelt one is not."""
+def test_check_leaves_the_quantities_to_the_run(tmp_path):
+    """FZooS starts with queries, which `check` avoids. The run accepts its own columns and those of a cluster."""
     content = {
         "topology": {"kind": "server", "n": 2},
         "problem": {"kind": "test_function", "function": "rastrigin", "dim": 3},
         "algorithm": {"kind": "fzoos", "initial": 3, "features": 20},
+        "cluster": {"compute": {"gradient_seconds": 0.1}, "links": {"upload": 10}},
         "schedule": {"horizon": 2},
     }
-    right = content | {"record": {"metrics": ["loss", *FZooS._quantity_names]}}
-    assert "state_metrics" not in str(fedsim.check(right)[0]["warnings"])
-    assert "noise_raised" in fedsim.run(right, folder=tmp_path).metrics
-    with pytest.raises(InputError, match="noise_risen"):
-        fedsim.check(content | {"record": {"metrics": ["loss", "noise_risen"]}})
+    run = fedsim.run(content, record={"metrics": ["noise_raised", "cluster_seconds"]}, folder=tmp_path / "right")
+    assert run.last("cluster_seconds") > run.last("noise_raised") == 0
+    misspelt = content | {"record": {"metrics": ["loss", "noise_risen"]}}
+    assert "only the run can tell whether the method records noise_risen" in str(fedsim.check(misspelt)[0]["warnings"])
+    with pytest.raises(InputError, match=r"noise_risen.*The method records noise_raised"):
+        fedsim.run(misspelt, folder=tmp_path / "wrong")

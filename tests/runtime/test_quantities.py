@@ -141,6 +141,6 @@ def test_check_names_the_metrics_that_it_could_not_confirm():
     """A run with thousands of nodes is too large for a trial, so `check` cannot learn the names of its quantities."""
     large = SCENARIO | {"topology": {"kind": "ring", "n": 2001}}
     (facts,) = fedsim.check(**large, record={"metrics": ["loss", "hight"]})
-    assert "only the run can tell whether the method's state_metrics has hight" in str(facts["warnings"])
+    assert "the method records hight. If it does not, the run fails with: record.metrics" in str(facts["warnings"])
     for scenario, name in (large, "loss"), (SCENARIO, "height"):
-        assert "state_metrics" not in str(fedsim.check(**scenario, record={"metrics": [name]})[0]["warnings"])
+        assert "only the run" not in str(fedsim.check(**scenario, record={"metrics": [name]})[0]["warnings"])

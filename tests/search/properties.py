@@ -308,6 +308,13 @@ def check_all(draft, figures_every=20):
                 SEEN["diverged"] += 1
                 command("report", error.folder, cwd=folder)
                 return None
+            except fedsim.InputError as error:
+                # `check` cannot learn the quantities of a method that starts with queries. It must have said so.
+                warned = [line for facts in fedsim.check(copy.deepcopy(scenario)) for line in facts["warnings"]]
+                if not any(reason in str(error) for line in warned for reason in line.split("fails with: ")[1:]):
+                    raise
+                SEEN["rejected"] += 1
+                return None
             SEEN["finished"] += 1
             ends_for_a_reason(scenario, result)
             does_not_depend_on_the_engine(scenario, result, folder)

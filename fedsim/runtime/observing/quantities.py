@@ -30,8 +30,6 @@ class Quantities:
 
     def __init__(self, algorithm: Algorithm | None = None) -> None:
         self.exist = has_state_metrics(algorithm)
-        # A subclass may have further quantities, so it does not inherit this list.
-        self._known_in_advance = vars(type(algorithm)).get("_quantity_names")
         self.names: list[str] = []
         self.notes: list[str] = []
         self._error_by_name: dict[str, InputError] = {}
@@ -39,10 +37,12 @@ class Quantities:
     def __contains__(self, name: str) -> bool:
         return name in self._error_by_name
 
-    @property
-    def unconfirmed(self) -> list[str]:
-        """The names that may still turn out to be wrong."""
-        return [] if self._known_in_advance is not None else [*self._error_by_name]
+    def warnings(self) -> list[str]:
+        """Return a warning for each name that `confirm` would have to look for."""
+        return [
+            f"only the run can tell whether the method records {name}. If it does not, the run fails with: {error}"
+            for name, error in self._error_by_name.items()
+        ]
 
     @contextmanager
     def may_provide(self, name: str) -> Iterator[None]:
@@ -50,8 +50,7 @@ class Quantities:
         try:
             yield
         except InputError as error:
-            is_ruled_out = self._known_in_advance is not None and name not in self._known_in_advance
-            if not self.exist or is_ruled_out:
+            if not self.exist:
                 raise
             self._error_by_name.setdefault(name, error)
 

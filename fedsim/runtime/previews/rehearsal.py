@@ -44,24 +44,24 @@ def rehearse(p: Prepared) -> list[str]:
     Divergence ends it too, and is no error in the setup.
 
     Returns:
-        The metrics that only the method's `state_metrics` could provide, if the trial has not got as far as a state.
+        Warnings on metrics that only the method's `state_metrics` could provide, if the trial has not reached a state.
     """
     observer = observer_of(p) if has_state_metrics(p.algorithm) else None
-    unconfirmed = observer.quantities.unconfirmed if observer else []
+    warnings = observer.quantities.warnings() if observer else []
     if _is_too_large(p) or not p.kind.has_models:
-        return unconfirmed
+        return warnings
     trial = replace(p, problem=_aborting_if_black_box(p.problem))
     with suppress(Diverged, _BlackBoxQueried):
         if not p.kind.in_rounds:
             _try_first_gradient(trial)
-            return unconfirmed
+            return warnings
         runner = trial.runner()
         runner.start()
         if observer:
             Gauge(p, runner, observer).confirm_quantities()
-            unconfirmed = []
+            warnings = []
         _try_until_first_active_round(runner, p)
-    return unconfirmed
+    return warnings
 
 
 def _is_too_large(p: Prepared) -> bool:
