@@ -117,6 +117,7 @@ def serve(listener: socket.socket) -> None:
         with suppress(ModuleNotFoundError):  # The tests of the oldest versions lack the extras.
             import_module(module)
     gc.freeze()
+    gc.set_threshold(50_000, 20, 100)  # as in conftest.py
     gc.enable()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     while 0 not in select.select([listener, 0], [], [])[0]:
@@ -135,7 +136,7 @@ def _supervise(client: socket.socket) -> None:
     """Start the program that a client asks for, send it the client's signals, and tell the client how it has ended."""
     import threading
 
-    os.setsid()  # Signals come from the client alone.
+    os.setpgid(0, 0)  # Signals come from the client alone.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     header, streams, _, _ = socket.recv_fds(client, 8, 3)
     request = json.loads(client.recv(int.from_bytes(header, "big"), socket.MSG_WAITALL))

@@ -124,7 +124,7 @@ def test_clients_and_splits_that_do_not_fit_are_rejected(options, words):
 @pytest.mark.filterwarnings("ignore::FutureWarning")
 def test_partitioners_of_flower_give_their_own_partitions():
     """fedsim leaves the user's object without a data set, so that every run can use it."""
-    flower = pytest.importorskip("flwr_datasets.partitioner", reason="it needs older packages; see .ci/oldest")
+    flower = pytest.importorskip("flwr_datasets.partitioner", reason="it needs older packages; see .ci/older-libraries")
     for partitioner in (flower.NaturalIdPartitioner("user"), flower.ShardPartitioner(3, "label", 2, seed=1)):
         problem = problem_of(images(), partition={"kind": "flower", "partitioner": partitioner, "seed": 0})
         assert pixels_of(problem) == pixels_of(problem_of(images(), partition=partitioner))
