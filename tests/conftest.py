@@ -1,4 +1,4 @@
-"""The machine is set as a run sets it, before any test computes anything."""
+"""Sets the machine as a run sets it, and keeps down the time that tests spend on imports and garbage."""
 
 import gc
 import os
@@ -14,12 +14,7 @@ from hypothesis import settings
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("FEDSIM_CORES", "1")  # tests run beside each other: their studies start no further processes
 
-from fedsim.parallel.machine import prepare
-
 gc.set_threshold(50_000, 20, 100)  # Imports and the compiler create millions of objects.
-prepare()
-
-from forked import interpreter, restore_environment  # noqa: E402 (its server gets the environment that is now set)
 
 settings.register_profile("the same every time", derandomize=True, deadline=None)  # on a busy machine, too
 settings.load_profile("the same every time")
@@ -31,6 +26,23 @@ if hasattr(providers, "_get_local_constants"):
 
 # No test cuts the power, so none needs to wait for the disk.
 os.fsync = lambda descriptor: None
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_setupnodes(specs):
+    """The processes that share the tests are forks, so the libraries are imported once for them and all their jobs."""
+    from forked import interpreter
+
+    for spec in specs:
+        spec.python = interpreter()
+
+
+def pytest_collectstart():
+    """The machine is set before any test file is imported. The process that only hands out tests needs no torch."""
+    from fedsim.parallel.machine import prepare
+
+    prepare()
+    import forked  # noqa: F401 (its server gets the environment that is now set)
 
 
 def pytest_collection_finish():
@@ -49,6 +61,8 @@ def _small_heap():
 @pytest.fixture(scope="module", autouse=True)
 def _forked_workers():
     """The workers of sweeps are forks that have their libraries already. `search/test_methods.py` starts a real one."""
+    from forked import interpreter, restore_environment
+
     from fedsim.study import worker_pool
 
     start = worker_pool._worker

@@ -6,7 +6,8 @@ as mpirun start the client. This saves about six seconds of every process.
 
 `interpreter()` is the client, to be used in place of `python`, with a script, `-m MODULE` or `-c CODE`. Use a real
 interpreter to test what is imported, how the interpreter ends, or what a process knows of its parent. Forks of one
-server also agree on the hashes of strings, which new interpreters do not.
+server also agree on the hashes of strings, which new interpreters do not. The variable `PRELOAD` names further modules
+for the server.
 """
 
 import atexit
@@ -30,32 +31,34 @@ fedsim.cli.main fedsim.cli.printing fedsim.cli.progress fedsim.study.run fedsim.
 fedsim.results.plots fedsim.report.page fedsim.problems.network fedsim.problems.analytic.quadratic
 fedsim.training.optimizer fedsim.problems.build fedsim.problems.analytic.least_squares fedsim.data.known
 fedsim.algorithms.fedavg fedsim.algorithms.sgd fedsim.algorithms.dadao fedsim.engine.events.run fedsim.cluster.platform
-fedsim.invariants.algorithms fedsim.topology.rates.build pydantic.type_adapter dp_accounting matplotlib.figure
+fedsim.invariants.algorithms fedsim.topology.rates.build matplotlib.figure
 matplotlib.backends.backend_agg matplotlib.backends.backend_pdf networkx pandas pyarrow.parquet scipy.sparse.csgraph
-sklearn.datasets torch._dynamo torch.distributed.run
+sklearn.datasets torch._dynamo torch.distributed.run pytest
 """
 ENVIRONMENT = dict(os.environ)  # as it is before any test changes it
 
 
 @cache
 def interpreter() -> str:
-    """Return the path of the client. The first call starts the server, which ends with this process."""
+    """Return the path of the client. Unless this is a fork, the first call starts a server, which ends with it."""
+    if "FORKED_BY" in ENVIRONMENT:
+        return ENVIRONMENT["FORKED_BY"]
+
     import shlex
     import shutil
     import subprocess
     import tempfile
+    import time
     from pathlib import Path
 
     folder = tempfile.mkdtemp(prefix="forked")
     client = Path(folder, "python")
     client.write_text(f'#!/bin/sh\nexec {shlex.join([sys.executable, "-SE", __file__, folder])} "$@"\n')
     client.chmod(0o755)
-    Path(folder, "early.json").write_text(json.dumps(_early(ENVIRONMENT)))
-    # Clients that come during the server's imports wait in the queue.
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(os.path.join(folder, "socket"))
         listener.listen(64)
-        line = [sys.executable, __file__, "serve", str(listener.fileno())]
+        line = [sys.executable, __file__, "serve", str(listener.fileno()), folder]
         server = subprocess.Popen(line, stdin=subprocess.PIPE, env=ENVIRONMENT, pass_fds=[listener.fileno()])
 
     def end() -> None:
@@ -65,7 +68,14 @@ def interpreter() -> str:
 
     atexit.register(end)
     # Tests with a limit of time should not pay for the imports.
-    subprocess.run([client, "-c", ""], env=ENVIRONMENT, check=True)
+    early = Path(folder, "early.json")
+    while not early.exists():
+        assert server.poll() is None, "the server of the forks has ended during its imports"
+        time.sleep(0.05)
+    # `prepare` has set variables in the server, which its clients need, too.
+    added = {name: value for name, value in json.loads(early.read_text()).items() if name not in ENVIRONMENT}
+    ENVIRONMENT.update(added)
+    os.environ.update(added)
     return str(client)
 
 
@@ -86,7 +96,7 @@ def call(folder: str, arguments: list[str]) -> int:
         is_alike = json.load(file) == _early(os.environ)
     inherits_files = any(argument.startswith("from multiprocessing.") for argument in arguments)
     # torchrun starts its processes with PYTHON_EXEC.
-    environment = {**os.environ, "PYTHON_EXEC": os.path.join(folder, "python")}
+    environment = os.environ | dict.fromkeys(("PYTHON_EXEC", "FORKED_BY"), os.path.join(folder, "python"))
     if inherits_files or not is_alike:
         os.execve(sys.executable, [sys.executable, *arguments], environment)
     request = json.dumps({"arguments": arguments, "environment": environment, "folder": os.getcwd()}).encode()
@@ -104,18 +114,15 @@ def call(folder: str, arguments: list[str]) -> int:
     return code
 
 
-def serve(listener: socket.socket) -> None:
+def serve(listener: socket.socket, folder: str) -> None:
     """Fork a process for every client until the standard input is closed."""
     import gc
-    from importlib import import_module
-
-    from fedsim.parallel.machine import prepare
+    from pathlib import Path
 
     gc.disable()
-    prepare()
-    for module in IMPORTS.split():
-        with suppress(ModuleNotFoundError):  # The tests of the oldest versions lack the extras.
-            import_module(module)
+    _preload()
+    Path(folder, "early.part").write_text(json.dumps(_early(os.environ)))
+    Path(folder, "early.part").rename(Path(folder, "early.json"))
     gc.freeze()
     gc.set_threshold(50_000, 20, 100)  # as in conftest.py
     gc.enable()
@@ -130,6 +137,31 @@ def serve(listener: socket.socket) -> None:
                 os._exit(0)
         client.close()
     os._exit(0)
+
+
+def _preload() -> None:
+    """Do the work that most programs would repeat."""
+    import weakref
+    from importlib import import_module
+    from importlib.util import find_spec
+
+    from fedsim.parallel.machine import prepare
+
+    prepare()
+    for module in (*IMPORTS.split(), *os.environ.get("PRELOAD", "").split()):
+        import_module(module)
+    if find_spec("dp_accounting"):  # The tests of the oldest versions lack the extras.
+        import_module("dp_accounting")
+
+    from fedsim.components.factory import adapter
+    from fedsim.components.registry import find, kinds
+
+    for kind in kinds("algorithm"):
+        adapter(find("algorithm", kind, None))
+    # torch would remove its operators one by one at the end of every fork.
+    for finalizer in weakref.finalize._registry:
+        finalizer.atexit = False
+    os.fsync = lambda descriptor: None  # as in conftest.py
 
 
 def _supervise(client: socket.socket) -> None:
@@ -223,6 +255,6 @@ def _run_as_main(arguments: list[str]) -> None:
 
 if __name__ == "__main__":
     if sys.argv[1] == "serve":
-        serve(socket.socket(fileno=int(sys.argv[2])))
+        serve(socket.socket(fileno=int(sys.argv[2])), sys.argv[3])
     else:
         sys.exit(call(sys.argv[1], sys.argv[2:]))

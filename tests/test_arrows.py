@@ -5,6 +5,7 @@ import importlib
 import re
 import subprocess
 import sys
+from functools import cache
 from pathlib import Path
 
 import networkx as nx
@@ -41,13 +42,15 @@ def imports(path):
     return found
 
 
-MODULES = {path.relative_to(ROOT): imports(path) for path in ROOT.rglob("*.py")}
+@cache
+def modules():
+    return {path.relative_to(ROOT): imports(path) for path in ROOT.rglob("*.py")}
 
 
 def packages():
     """Return the graph of fedsim's packages (and modules at the root): an arrow from who imports to what."""
     graph = nx.DiGraph()
-    for path, found in MODULES.items():
+    for path, found in modules().items():
         if len(path.parts) > 1:
             own = path.parts[0]
             graph.add_edges_from((own, name.split(".")[1]) for name in found if name.startswith("fedsim."))
@@ -70,7 +73,7 @@ def test_the_layers_of_the_design_are_the_real_ones():
     design = (ROOT.parent / "docs" / "design.md").read_text()
     rows = re.findall(r"^\|.*\|(.*`.*)\|$", design[design.index("## Layers") : design.index("## Kinds of run")], re.M)
     depth = {name: number for number, row in enumerate(rows) for name in re.findall(r"`(\w+)`", row)}
-    assert {path.parts[0] for path in MODULES if len(path.parts) > 1} <= depth.keys()
+    assert {path.parts[0] for path in modules() if len(path.parts) > 1} <= depth.keys()
     assert [(a, b) for a, b in packages().edges if b in depth and depth[b] < depth[a]] == []
 
 
@@ -84,7 +87,7 @@ def test_a_plain_run_imports_nothing_of_flower(tmp_path):
 
 def test_modules_import_in_one_direction():
     """So it is among the modules of a package: each can be read with what it imports, and nothing else."""
-    names = {".".join(("fedsim", *path.with_suffix("").parts)): found for path, found in MODULES.items()}
+    names = {".".join(("fedsim", *path.with_suffix("").parts)): found for path, found in modules().items()}
     graph = nx.DiGraph((name, other) for name, found in names.items() for other in found & names.keys() - {name})
     assert circles(graph) == []
 
@@ -98,7 +101,7 @@ def test_modules_import_in_one_direction():
 )
 def test_experts_and_reports_have_no_back_door(package, allowed):
     """They are written against what a user's own code has, too: no engine, no private name."""
-    used = {name for path, found in MODULES.items() if path.parts[0] == package for name in found}
+    used = {name for path, found in modules().items() if path.parts[0] == package for name in found}
     used = {tuple(name.split(".")) for name in used if name.startswith("fedsim.")}
     assert {parts[1] for parts in used} <= {package, *allowed}
     assert not [parts for parts in used if parts[-1].startswith("_")]
@@ -134,7 +137,7 @@ def test_engines_know_no_command_line():
 )
 def test_folders_import_what_they_say(folder, forbidden):
     """A subfolder imports none of the packages that its `__init__.py` excludes."""
-    used = {name for path, names in MODULES.items() if path.is_relative_to(folder) for name in names}
+    used = {name for path, names in modules().items() if path.is_relative_to(folder) for name in names}
     assert used
     assert not [name for name in used for other in forbidden if f"{name}.".startswith(f"fedsim.{other}.")]
 
@@ -152,7 +155,7 @@ def test_moved_modules_keep_their_released_paths():
 @pytest.mark.parametrize("module", ["mpi4py", "torch.distributed", "cvxpy", "clarabel", "dp_accounting"])
 def test_foreign_worlds_enter_at_one_place(module):
     """mpi4py, torch.distributed, cvxpy, Clarabel and dp-accounting are each imported by one file at most."""
-    at = [str(path) for path, found in MODULES.items() if any(f"{name}.".startswith(f"{module}.") for name in found)]
+    at = [str(path) for path, found in modules().items() if any(f"{name}.".startswith(f"{module}.") for name in found)]
     assert len(at) <= 1, at
 
 
@@ -164,7 +167,7 @@ PLAIN_ENGINE = ("engine/rounds/run.py", "engine/network/answers.py", "engine/ora
 @pytest.mark.parametrize("file", PLAIN_ENGINE)
 def test_the_plain_engine_knows_no_feature(file):
     """Rounds, network and oracle import no feature, also not for types."""
-    assert not MODULES[Path(file)] & FEATURE_MODULES
+    assert not modules()[Path(file)] & FEATURE_MODULES
 
 
 def test_a_plain_run_executes_no_feature(tmp_path):
