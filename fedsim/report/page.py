@@ -27,11 +27,11 @@ from fedsim.results.comparison.grouping import RunsByVariant
 from fedsim.results.comparison.notes import notes_of, overlap_notes
 from fedsim.results.comparison.question import Question
 from fedsim.results.comparison.tables import spread_text, texts
-from fedsim.results.folder import write_whole
+from fedsim.results.folder import PAGE, write_whole
 from fedsim.results.ownership import refuse_unsafe_folder
 from fedsim.results.result import ENDED_STATUSES, Result, StudyResult, load, with_runs
 
-FILE = "report.html"
+FILE = PAGE
 
 
 def write(folder: str | Path, out: str | Path | None = None) -> Path:

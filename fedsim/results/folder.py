@@ -40,6 +40,7 @@ HASH_ENTRY = ',\n  "sha256": "{}"\n}}\n'  # the end of `run.json` and `study.jso
 MODELS = ("model.npz", "nodes.npy", "best.npy", "frozen.npz", "points.npz")
 CLIENTS = "clients.npz"  # final metrics of each client on its own held-out records
 FRAMES = "frames.npz"  # errors of nodes and traffic of edges
+PAGE = "report.html"
 KEYS_OF_NAMES = ("name", "variant", "folder", "claim", "names", "classes", "header")
 WRITTEN = (  # what runs and studies write into their folder
     *(RUN, SCENARIO, CHECKPOINT, *MODELS, "study.json", "ledger.jsonl", "metrics.arrows", "metrics.parquet"),

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim import __version__
 from fedsim.errors import InputError
-from fedsim.results.folder import CHECKPOINT, CLIENTS, RUN, SCENARIO, RunFolder, from_json, to_json
+from fedsim.results.folder import CHECKPOINT, CLIENTS, PAGE, RUN, SCENARIO, RunFolder, from_json, to_json
 from fedsim.results.models import MEAN_FILE, NODES_FILE, POINTS_FILE, allow_rebuilding, move_cached_module
 from fedsim.results.result import Result
 from fedsim.results.versions import version_of
@@ -37,7 +37,6 @@ HORIZON = "schedule.horizon"
 LONGER_SUFFIX = ".longer"  # of the copy that is extended
 SHORTER_SUFFIX = ".shorter"  # of the original, while it is replaced
 NEW_RUN_ADVICE = "Start a new run with this horizon"
-PAGE = "report.html"
 # These files describe the end of the shorter run, and the longer one need not write all of them again.
 FINAL_FILES = MEAN_FILE, NODES_FILE, POINTS_FILE, CLIENTS, PAGE
 

@@ -20,7 +20,7 @@ from fedsim.parallel.collectives import connected
 from fedsim.parallel.machine import free_cores
 from fedsim.parallel.machine import prepare as prepare_machine
 from fedsim.results.comparison.choices import stated_question
-from fedsim.results.folder import RUN, SCENARIO, RunFolder
+from fedsim.results.folder import PAGE, RUN, SCENARIO, RunFolder
 from fedsim.results.ownership import (
     adopt,
     guarded,
@@ -36,7 +36,7 @@ from fedsim.scenario.load import Study, load_study
 from fedsim.scenario.overrides import as_plain_data, parse_overrides
 from fedsim.scenario.shipped import located
 from fedsim.study.driver import end_study, final_row_reporter, run_study, simulate
-from fedsim.study.extend import PAGE, extend_run, finish_swaps, longer_scenario
+from fedsim.study.extend import extend_run, finish_swaps, longer_scenario
 from fedsim.study.folder import attach_folder_to_errors, readable_everywhere, refuse_unwritable, usable_folder
 from fedsim.study.loading import study_of
 from fedsim.study.pending import has_ended, read_pending_run
