@@ -39,8 +39,9 @@ class Squares(Problem):
         self.n, m, self.dim = a.shape
         self.a, self.b, self._compiles = a, b, compiles
         self.records = np.full(self.n, m)
-        eigenvalues = np.linalg.eigvalsh(2.0 * np.einsum("imp,imq->ipq", a, a) / m)
-        self.mu, self.L = eigenvalues[:, 0], eigenvalues[:, -1]
+        eigenvalues = 2.0 * np.linalg.svd(a, compute_uv=False) ** 2 / m  # of the Hessians, apart from zeros
+        self.L = eigenvalues[:, 0]
+        self.mu = eigenvalues[:, -1] if m >= self.dim else np.zeros(self.n)
 
     def gradient(self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None) -> torch.Tensor:
         if batch is None:

@@ -31,9 +31,9 @@ fedsim.cli.main fedsim.cli.printing fedsim.cli.progress fedsim.study.run fedsim.
 fedsim.results.plots fedsim.report.page fedsim.problems.network fedsim.problems.analytic.quadratic
 fedsim.training.optimizer fedsim.problems.build fedsim.problems.analytic.least_squares fedsim.data.known
 fedsim.algorithms.fedavg fedsim.algorithms.sgd fedsim.algorithms.dadao fedsim.engine.events.run fedsim.cluster.platform
-fedsim.invariants.algorithms fedsim.topology.rates.build matplotlib.figure
-matplotlib.backends.backend_agg matplotlib.backends.backend_pdf networkx pandas pyarrow.parquet scipy.sparse.csgraph
-sklearn.datasets torch._dynamo torch.distributed.run pytest
+fedsim.invariants.algorithms fedsim.topology.rates.build matplotlib.figure matplotlib.backends.backend_agg
+matplotlib.backends.backend_pdf cvxpy networkx pandas pyarrow.parquet scipy.sparse.csgraph sklearn.datasets
+torch._dynamo torch.distributed.run pytest
 """
 ENVIRONMENT = dict(os.environ)  # as it is before any test changes it
 

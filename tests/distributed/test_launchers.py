@@ -26,9 +26,10 @@ def alone(tmp_path_factory):
 @pytest.mark.parametrize(
     ("kind", "size"),
     [
-        pytest.param("mpi", 2, marks=[needs_mpi, pytest.mark.long]),
-        pytest.param("mpi", 4, marks=needs_mpi),
-        ("torch", 3),
+        pytest.param("mpi", 3, marks=needs_mpi),
+        ("torch", 2),
+        pytest.param("mpi", 4, marks=[needs_mpi, pytest.mark.long]),
+        pytest.param("torch", 3, marks=pytest.mark.long),
     ],
 )
 def test_every_launcher_gives_the_results_of_one_process(alone, tmp_path, kind, size):

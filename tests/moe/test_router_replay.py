@@ -241,8 +241,9 @@ def test_fresh_batches_belong_to_the_seed(tmp_path):
     """Two seeds draw different streams, one seed the same; the regret is counted against the best fixed bias."""
     problem = {**SCORES, "tokens": 128, "fresh": True}
     rule = {"bias_rule": "prop", "bias_update_rate": 0.1, "bias_schedule": "inv_n", "regret": True}
-    one, two = (play(tmp_path / f"{s}", 30, rule, problem, seed=s, data_seed=0) for s in (1, 2))
-    again = play(tmp_path / "again", 30, rule, problem, seed=1, data_seed=0)
+    one, again = (play(tmp_path / name, 30, rule, problem, seed=1, data_seed=0) for name in ("one", "again"))
+    rule["regret"] = False  # The search for the best fixed bias takes seconds.
+    two = play(tmp_path / "two", 30, rule, problem, seed=2, data_seed=0)
     assert one.drop(columns="wall_seconds").equals(again.drop(columns="wall_seconds"))
     assert not one["maxvio"].equals(two["maxvio"])
     assert one["regret"].iloc[-1] > 0

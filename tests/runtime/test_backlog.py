@@ -46,7 +46,7 @@ CASES = {
     "infinite state": {"problem": QUADRATIC, "algorithm": {"kind": "extra", "eta": 1e20}},
     # The length of these packets depends on the values, and so the ratio of a run depends on where it ends.
     "compressed": {
-        "problem": QUADRATIC | {"dim": 600},
+        "problem": QUADRATIC | {"dim": 600, "shape": "diagonal"},
         "algorithm": {"kind": "choco_sgd", "eta": 1e3, "gamma": 0.1, "compress": {"kind": "top_k", "k": 3}},
     },
 }

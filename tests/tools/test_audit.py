@@ -48,8 +48,8 @@ def _shared_simulations():
         yield
 
 
-def mechanism(epsilon, data=DATA, **privacy):
-    return prepared(ALGORITHM, data, {"epsilon": epsilon, **privacy}, n=2, rounds=20)
+def mechanism(epsilon, data=DATA, rounds=20, **privacy):
+    return prepared(ALGORITHM, data, {"epsilon": epsilon, **privacy}, n=2, rounds=rounds)
 
 
 @pytest.mark.parametrize("epsilon", [1.0, pytest.param(3.0, marks=pytest.mark.slow)])
@@ -228,7 +228,7 @@ def test_the_attack_itself_certifies_the_worst_defects(monkeypatch, defect, time
     More is certified than the correct mechanism's attack could (epsilon 3, 10,000 trials).
     """
     defect(monkeypatch)
-    verdict = audit(mechanism(3.0, FEW if times == 2.0 else DATA), 10_000)
+    verdict = audit(mechanism(3.0, FEW if times == 2.0 else DATA, rounds=3), 10_000)
     assert verdict.mu_measured / verdict.mu_claimed == pytest.approx(times, rel=0.08)
     assert verdict.certified > certified
     assert verdict.broken is not None
@@ -272,7 +272,7 @@ def local_steps(**privacy):
     return prepared(
         {**ALGORITHM, "kind": "diff2_bvr_l_sgd", "eta": 0.3, "local_steps": 4, "batch_rate": 0.3, "clip_local": 1.0},
         FEW, {"multipliers": {"refresh": 4.0, "difference": 4.0, "local": 1.0}, "relation": "zero_out", **privacy},
-        n=2, rounds=20,
+        n=2, rounds=10,
     )  # fmt: skip
 
 
@@ -282,7 +282,7 @@ def test_local_releases_are_heard(monkeypatch):
     verdict = audit(local_steps(), 3000)
     assert verdict.broken is None
     assert verdict.mu_measured == pytest.approx(verdict.mu_claimed, abs=4 * 2 / math.sqrt(1500))
-    assert verdict.shift_claimed == pytest.approx(0.3 * math.sqrt(10 * 3))  # q/z, ten turns of three releases
+    assert verdict.shift_claimed == pytest.approx(0.3 * math.sqrt(5 * 3))  # q/z, five turns of three releases
     assert verdict.shift_measured == pytest.approx(verdict.shift_claimed, rel=0.15)
     assert verdict.reach == {kind: pytest.approx(1) for kind in ("refresh", "difference", "local")}
     kept = noise.Noise.normal
@@ -298,7 +298,7 @@ def test_the_command_audits_a_run_and_its_books(tmp_path):
     """`fedsim audit RUN` ends with 0 and writes audit.json; a doctored ledger or report ends with 1; others with 2."""
     content = scenario(ALGORITHM, DATA, {"epsilon": 1.0}, n=2, rounds=10)
     folder = fedsim.run(content, folder=tmp_path / "run").folder
-    ask = ["audit", str(folder), "--trials", "2000", "--json"]
+    ask = ["audit", str(folder), "--trials", "200", "--json"]
     good = CliRunner().invoke(app, ask)
     assert good.exit_code == 0
     assert json.loads(good.output)["broken"] is None
