@@ -7,6 +7,8 @@ PYTEST := $(BIN)/python -m pytest -q -p no:benchmark
 SHARED := -n 2 --dist worksteal
 # The slow tests of jobs whose processes watch each other need the whole machine, and come after the others.
 ASIDE  := $(SHARED) --ignore tests/distributed/test_faults.py --ignore tests/distributed/test_live.py
+# Several slow tests need these libraries on every rank. tests/forked.py imports them once.
+TRAINERS := PRELOAD="datasets lightning peft transformers.trainer transformers.models.gpt2.modeling_gpt2"
 PIP    := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 INSTALL_TOOLS ?= $(PIP)
 
@@ -28,7 +30,7 @@ $(VENV)/.test: $(VENV)/.installed
 	@touch $@
 
 $(VENV)/.docs: $(VENV)/.installed
-	@$(INSTALL_TOOLS) --constraint constraints.txt sphinx furo myst-parser sphinx-copybutton latex2mathml
+	@$(INSTALL_TOOLS) --constraint constraints.txt sphinx furo myst-parser sphinx-copybutton latex2mathml pystemmer
 	@touch $@
 
 quickstart: $(VENV)/.installed
@@ -39,7 +41,7 @@ test: $(VENV)/.test
 	$(PYTEST) -m "not slow" $(SHARED)
 
 test-slow: $(VENV)/.test
-	$(PYTEST) -m "slow and not long" $(ASIDE)
+	$(TRAINERS) $(PYTEST) -m "slow and not long" $(ASIDE)
 	$(PYTEST) -m "slow and not long" tests/distributed/test_faults.py tests/distributed/test_live.py
 
 # Whole experiments of papers, and large samples on several processes or on the imitated GPU. CI has no time for
