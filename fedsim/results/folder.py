@@ -252,11 +252,14 @@ def write_whole(path: Path, text: str) -> None:
 # `run.json` and `study.json`. Their last entry, "sha256", is the hash of `json.dumps` of all the others.
 
 
-def write_facts(file: Path, facts: Mapping[str, Any]) -> None:
-    """Write `run.json` or `study.json`, with the folder's inode to recognise a copy, and a hash to recognise damage."""
+def write_facts(file: Path, facts: Mapping[str, Any], destination: Path | None = None) -> None:
+    """Write `run.json` or `study.json`, with the folder's inode to recognise a copy, and a hash to recognise damage.
+
+    If the file will be moved to another folder, give that as `destination`.
+    """
     # A folder is trusted to run code if its inode equals the recorded one. While fedsim works on an untrusted copy,
     # neither it nor the folders made from its scenarios may become trusted.
-    inode = None if is_distrusting() else file.parent.stat().st_ino
+    inode = None if is_distrusting() else (destination or file.parent).stat().st_ino
     without_old_hash = {name: fact for name, fact in facts.items() if name != "sha256"}
     text = to_json(without_old_hash | {"inode": inode})
     write_whole(file, text.removesuffix("\n}") + HASH_ENTRY.format(_hash(_on_one_line(text))))

@@ -1,11 +1,12 @@
 """Extends finished runs to a longer horizon, with the result of runs that had this horizon from the start.
 
-The longer run is made in a copy of the folder, which replaces the original when it has finished. An error or a kill
-therefore leaves the finished run as it was.
+The longer run is made in a subfolder, from copies of the run's files. Its files replace these when it has finished. An
+error or a kill therefore leaves the finished run as it was, and the files of the user are never touched.
 """
 
 from __future__ import annotations
 
+import filecmp
 import math
 import shutil
 import sys
@@ -16,7 +17,18 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim import __version__
 from fedsim.errors import InputError
-from fedsim.results.folder import CHECKPOINT, CLIENTS, PAGE, RUN, SCENARIO, RunFolder, from_json, to_json
+from fedsim.results.folder import (
+    CHECKPOINT,
+    CLIENTS,
+    PAGE,
+    RUN,
+    SCENARIO,
+    WRITTEN,
+    RunFolder,
+    from_json,
+    to_json,
+    write_facts,
+)
 from fedsim.results.models import MEAN_FILE, NODES_FILE, POINTS_FILE, allow_rebuilding, move_cached_module
 from fedsim.results.result import Result
 from fedsim.results.versions import version_of
@@ -34,11 +46,18 @@ if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
 
 HORIZON = "schedule.horizon"
-LONGER_SUFFIX = ".longer"  # of the copy that is extended
-SHORTER_SUFFIX = ".shorter"  # of the original, while it is replaced
+RUNNING = ".longer"  # the subfolder of the longer run
+FINISHED = ".longer-finished"  # its name while its files are moved up
+# Version 0.4.0 made the longer run beside the folder, and renamed both.
+LONGER_SUFFIX = ".longer"
+SHORTER_SUFFIX = ".shorter"
 NEW_RUN_ADVICE = "Start a new run with this horizon"
 # These files describe the end of the shorter run, and the longer one need not write all of them again.
 FINAL_FILES = MEAN_FILE, NODES_FILE, POINTS_FILE, CLIENTS, PAGE
+REPLACED = {*WRITTEN, PAGE} - {
+    RUN,
+    "plots",
+}  # `run.json` is always written last, and `plots` may have the user's files.
 
 
 def longer_scenario(run: Result, objects: Mapping[str, Any], overrides: Mapping[str, Any]) -> Scenario | None:
@@ -169,8 +188,7 @@ def _differences(recorded: Mapping[str, Any], now: Mapping[str, Any]) -> Iterato
 
 def extend_run(scenario: Scenario, folder: Path, progress: Progress | None) -> None:
     """Simulate the rest of a longer run, and replace the finished run in `folder` by it."""
-    folder = folder.resolve()
-    copy = folder.with_name(folder.name + LONGER_SUFFIX)
+    copy = folder / RUNNING
     on_root(lambda: _copy_as_interrupted(scenario, folder, copy))
     run_one(scenario, copy, progress=progress, again=True)  # `again` resumes the copy from its last checkpoint.
     on_root(lambda: _swap(folder, copy))
@@ -196,10 +214,10 @@ def _copy_as_interrupted(scenario: Scenario, folder: Path, copy: Path) -> None:
     if is_already_copied:
         return
     shutil.rmtree(copy, ignore_errors=True)
-    # `run.json` is written last, to mark a complete copy. Files with these names in subfolders are the user's.
-    left_out = {folder: (RUN, *FINAL_FILES)}
-    shutil.copytree(folder, copy, symlinks=True, ignore=lambda place, _: left_out.get(Path(place), ()))
     files = RunFolder(copy)
+    for path in folder.iterdir():
+        if path.name in REPLACED and path.name not in FINAL_FILES:
+            (shutil.copytree if path.is_dir() else shutil.copy2)(path, copy / path.name)
     usable_checkpoints = _usable_checkpoints(run, scenario, files)
     if usable_checkpoints:
         _assign_checkpoints_to(scenario, usable_checkpoints, files)
@@ -246,43 +264,47 @@ def _observes_at(scenario: Scenario, time: float) -> bool:
 def _swap(folder: Path, copy: Path) -> None:
     """Replace the finished run in `folder` by the longer one in `copy`, which records where it came from."""
     short = Result(folder)
-    files = RunFolder(copy)
     origin = {"horizon": short.settings["schedule"]["horizon"], "digest": short.digest}
-    files.write_run({**files.read_run(), "extended_from": origin})
-    folder.rename(folder.with_name(folder.name + SHORTER_SUFFIX))
-    # The old run is now set aside. This moves `copy` to `folder`, and then deletes the old run.
-    finish_swaps(folder)
+    write_facts(copy / RUN, {**RunFolder(copy).read_run(), "extended_from": origin}, destination=folder)
+    _move_up(copy.rename(folder / FINISHED))
 
 
 def finish_swaps(folder: Path) -> None:
-    """Replace runs by their extended versions, also if a process was killed while it did that.
+    """Replace runs by their extended versions if a process was killed while it did that.
 
-    A swap has three steps: rename the old run X to `X.shorter`, rename `X.longer` to X, and delete `X.shorter`. Any
-    `X.shorter` thus marks an unfinished swap. `folder` is a run, or a study that contains runs.
+    `folder` is a run, or a study that contains runs.
     """
+    for longer in (folder / FINISHED, *folder.glob(f"*/{FINISHED}")):
+        if longer.is_dir() and not longer.is_symlink():
+            _move_up(longer)
+
     folder = folder.resolve()
-    old_single_run = folder.with_name(folder.name + SHORTER_SUFFIX)
-    old_runs_of_study = list(folder.glob(f"*{SHORTER_SUFFIX}"))
-    for old_run in (old_single_run, *old_runs_of_study):
-        _finish_swap(old_run)
+    for shorter in (folder.with_name(folder.name + SHORTER_SUFFIX), *folder.glob(f"*{SHORTER_SUFFIX}")):
+        place = shorter.with_suffix("")
+        longer = shorter.with_suffix(LONGER_SUFFIX)
+        if not place.exists() and (shorter / RUN).exists() and (longer / RUN).exists():
+            longer.rename(place)
 
 
-def _finish_swap(old_run: Path) -> None:
-    """Do the remaining steps of a swap, given the path `X.shorter` of the old run.
+def _move_up(longer: Path) -> None:
+    """Replace the files of a run by those in its subfolder `longer`. After a kill, another call does the rest.
 
-    Nothing changes unless both the old run and its extended version exist.
+    While the files of both runs are mixed, the folder has no `run.json`, so nobody takes it for a run.
     """
-    destination = old_run.with_suffix("")  # X
-    is_already_in_place = destination.exists()
-    extended_run = destination if is_already_in_place else old_run.with_suffix(LONGER_SUFFIX)  # X or X.longer
-    both_runs_exist = (old_run / RUN).exists() and _is_extended_run(extended_run)
-    if not both_runs_exist:
-        return
-    if not is_already_in_place:
-        extended_run.rename(destination)
-    shutil.rmtree(old_run)
+    folder = longer.parent
+    has_moved_nothing = (folder / RUN).exists() and (longer / RUN).exists()
+    if has_moved_nothing:
+        for name in REPLACED:
+            if (folder / name).is_dir():
+                shutil.rmtree(folder / name)
+            elif not (longer / name).exists():
+                (folder / name).unlink(missing_ok=True)
+        (folder / RUN).unlink()
 
-
-def _is_extended_run(folder: Path) -> bool:
-    """Return whether a folder has a run that records from which shorter run it was extended."""
-    return (folder / RUN).exists() and "extended_from" in Result(folder).facts
+    for new in sorted(longer.iterdir(), key=lambda path: path.name == RUN):
+        old = folder / new.name
+        if old.is_file() and filecmp.cmp(old, new, shallow=False):
+            new.unlink()  # The old file may be a hard link, by which the runs of a study share large tensors.
+        else:
+            new.replace(old)
+    longer.rmdir()

@@ -8,6 +8,7 @@ import threading
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -35,7 +36,7 @@ from fedsim.runtime.play import Progress
 from fedsim.scenario.load import Study, load_study
 from fedsim.scenario.overrides import as_plain_data, parse_overrides
 from fedsim.scenario.shipped import located
-from fedsim.study.driver import end_study, final_row_reporter, run_study, simulate
+from fedsim.study.driver import end_study, final_row_reporter, run_study, simulate, write_digests
 from fedsim.study.extend import extend_run, finish_swaps, longer_scenario
 from fedsim.study.folder import attach_folder_to_errors, readable_everywhere, refuse_unwritable, usable_folder
 from fedsim.study.loading import study_of
@@ -370,7 +371,7 @@ class _SavedRuns:
                 continue
             named_scenario, folder = self._with_real_folder(scenario, run)
             extend_run(named_scenario, folder, progress)
-            on_root(lambda: (self.root / PAGE).unlink(missing_ok=True))  # The page of a study shows its runs.
+            on_root(partial(_update_study, folder.resolve().parent))
         return Result(self.root) if self.is_single_run else end_study(self.root, errors=())
 
     def sweep_source(self) -> dict[str, Any] | None:
@@ -395,6 +396,13 @@ class _SavedRuns:
         if isinstance(self.results, StudyResult):
             scenario = replace(scenario, folder=run.folder.name)
         return scenario, self.root / run.folder.relative_to(self.readable)
+
+
+def _update_study(folder: Path) -> None:
+    """If this folder is a study, let its digests include a run that was extended, and remove its outdated page."""
+    if (folder / STUDY).exists():
+        (folder / PAGE).unlink(missing_ok=True)
+        write_digests(folder)
 
 
 def _check_sweep_can_resume(results: Result | StudyResult, changes: Mapping[str, Any]) -> None:

@@ -1,11 +1,17 @@
 """Finished runs are extended to the result of runs that had the longer horizon from the start."""
 
+import os
+import shutil
+from pathlib import Path
+
 import pytest
 
 import fedsim
 from fedsim.algorithms.sgd import DecentralizedSGD
 from fedsim.errors import InputError
 from fedsim.report.page import write as write_page
+from fedsim.results.ownership import is_own
+from fedsim.study.extend import FINISHED
 
 BASE = {
     "topology": {"kind": "ring", "n": 4},
@@ -50,8 +56,9 @@ def test_an_extended_run_equals_a_long_one(tmp_path, changes, first):
     long = fedsim.run(BASE | changes, overrides=LONGER, folder=tmp_path / "b")
     assert (extended.digest, extended.settings, seen[0]) == (long.digest, long.settings, first)
     assert extended.metrics.drop(columns="wall_seconds").equals(long.metrics.drop(columns="wall_seconds"))
+    assert is_own(extended)
     assert extended.facts["extended_from"] == {"horizon": 10, "digest": digest}
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["a", "b"]
+    assert {path.name for path in extended.folder.iterdir()} == {path.name for path in long.folder.iterdir()}
 
 
 def test_an_extended_run_keeps_no_model_of_the_shorter_one(tmp_path):
@@ -106,15 +113,67 @@ def test_an_interrupted_extension_of_a_study_loses_nothing(tmp_path):
     assert fedsim.resume(study.folder, overrides=LONGER, **objects).digest == long.digest
 
 
-def test_a_kill_between_the_renames_is_repaired(tmp_path):
+def test_files_that_the_user_writes_during_an_extension_stay(tmp_path, monkeypatch):
+    """So do folders beside the run, whatever their names are, and the run's folder may be the current one."""
+    monkeypatch.chdir(fedsim.run(BASE, folder=tmp_path / "a").folder)
+    others = [fedsim.run(BASE, folder=tmp_path / name) for name in ("a.longer", "a.shorter")]
+    Path("notes.txt").write_text("old")
+
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        fedsim.resume(".", interrupt, overrides=LONGER)
+    Path("notes.txt").write_text("new")
+    assert fedsim.resume(".", lambda *_: Path("analysis.py").touch(), overrides=LONGER).last("round") == 18
+    assert fedsim.resume(".").last("round") == 18
+    assert Path("notes.txt").read_text() == "new"
+    assert Path("analysis.py").exists()
+    assert [fedsim.load(other.folder).last("round") for other in others] == [10, 10]
+
+
+def test_a_study_follows_the_extension_of_its_runs_one_by_one(tmp_path):
+    """It gets the digest of the long study, and loses its page."""
+    study = fedsim.run(BASE, seeds=2, folder=tmp_path / "a")
+    page = write_page(study.folder)
+    for run in study.runs:
+        fedsim.resume(run.folder, overrides=LONGER)
+    assert not page.exists()
+    assert fedsim.load(study.folder).digest == fedsim.run(BASE, seeds=2, overrides=LONGER, folder=tmp_path / "b").digest
+
+
+def test_a_kill_at_any_step_of_the_replacement_is_repaired(tmp_path, monkeypatch):
+    """A copy of the folder before each step stands for a kill. The next `resume` gives the files of the longer run."""
+    short = fedsim.run(BASE, folder=tmp_path / "a")
+    write_page(short.folder)
+    killed = []
+
+    def after_a_copy(step):
+        def copy_and_step(*arguments, **options):
+            if (short.folder / FINISHED).exists():
+                killed.append(shutil.copytree(short.folder, tmp_path / f"killed {len(killed)}"))
+            return step(*arguments, **options)
+
+        return copy_and_step
+
+    def contents(folder):
+        return {path.relative_to(folder): path.is_file() and path.read_bytes() for path in folder.rglob("*")}
+
+    with monkeypatch.context() as patch:
+        for name in ("unlink", "replace", "rmdir"):
+            patch.setattr(os, name, after_a_copy(getattr(os, name)))
+        extended = fedsim.resume(short.folder, overrides=LONGER)
+    assert len(killed) > 10
+    for folder in killed:
+        assert fedsim.resume(folder).digest == extended.digest
+        assert contents(folder) == contents(extended.folder)
+
+
+def test_a_kill_between_the_renames_of_version_0_4_is_repaired(tmp_path):
     """The next `resume` puts the longer run into place."""
-    fedsim.run(BASE, folder=tmp_path / "old")
-    fedsim.run(BASE, folder=tmp_path / "a")
-    digest = fedsim.resume(tmp_path / "a", overrides=LONGER).digest
-    (tmp_path / "a").rename(tmp_path / "a.longer")
-    (tmp_path / "old").rename(tmp_path / "a.shorter")
+    fedsim.run(BASE, folder=tmp_path / "a.shorter")
+    digest = fedsim.run(BASE, overrides=LONGER, folder=tmp_path / "a.longer").digest
     assert fedsim.resume(tmp_path / "a").digest == digest
-    assert [path.name for path in tmp_path.iterdir()] == ["a"]
 
 
 PRIVATE = {"topology": {"kind": "server", "n": 4}, "algorithm": {"kind": "dp_gd", "eta": 0.1, "clip_grad": 1.0}}
