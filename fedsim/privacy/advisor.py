@@ -190,16 +190,17 @@ def _advice_with_best_share(noise_model: _NoiseModel) -> Advice:
 
 
 def _explained(stable_period: float, period: int, share: float, rounds: int) -> Advice:
-    """Return a recommendation with its reason, or the advice to use DP-GD if the stable period is below 2."""
+    """Return a recommendation with its reason, or the advice to use no differences if the stable period is below 2."""
     if stable_period < 2:
         why = (
             f"DIFF2 does not help here, because the noise of its differences grows after {stable_period:.3g} rounds."
-            " Set restart_period: 1, which is DP-GD, or use more records, fewer rounds or parameters, or a smaller"
-            " eta * clip_diff"
+            " A restart_period above 1 needs more records, fewer rounds or parameters, or a smaller eta * clip_diff"
         )
         return Advice(stable_period, period=1, refresh_share=1.0, why=why)
     why = (
         f"the recommended restart_period is {period}: half of the stable period {stable_period:.3g}, and at most a"
-        f" tenth of {rounds} rounds. Full gradients use {share:.0%} of the privacy budget"
+        f" tenth of {rounds} rounds"
     )
+    if period > 1:
+        why += f". Full gradients use {share:.0%} of the privacy budget"
     return Advice(stable_period, period, share, why)

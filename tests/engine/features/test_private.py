@@ -692,7 +692,8 @@ def test_auto_follows_the_recommendation(tmp_path):
     assert any("restart_period is 7, but the recommended restart_period is 40" in note for note in other["warnings"])
     content["algorithm"]["restart_period"] = "auto"
     (short,) = check(content | {"schedule": {"horizon": 19}})
-    assert any("restart_period is 1, so no differences are used" in note for note in short["warnings"])
+    (note,) = (note for note in short["warnings"] if "restart_period is 1, so no differences are used" in note)
+    assert note.endswith("a tenth of 19 rounds")
     asked = {**CLIPPED, "eta": 1.0, "clip_diff": 1.0, "restart_period": "auto"}
     (small,) = check(scenario(asked, NETWORK, {"epsilon": 3.0}, rounds=200))
     assert any("DIFF2 does not help here" in note for note in small["warnings"])
