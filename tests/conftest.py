@@ -12,6 +12,7 @@ import pytest
 from hypothesis import settings
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
 os.environ.setdefault("FEDSIM_CORES", "1")  # tests run beside each other: their studies start no further processes
 
 gc.set_threshold(50_000, 20, 100)  # Imports and the compiler create millions of objects.

@@ -141,10 +141,17 @@ def serve(listener: socket.socket, folder: str) -> None:
 
 def _preload() -> None:
     """Do the work that most programs would repeat."""
+    import warnings
     import weakref
     from importlib import import_module
     from importlib.util import find_spec
 
+    # Another checkout may be the installed one.
+    sys.path.insert(1, os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+    warnings.filterwarnings("error", module="fedsim")  # pytest does not see these imports.
+    strict = warnings.filters[0]
+    from fedsim.components.factory import adapter
+    from fedsim.components.registry import find, kinds
     from fedsim.parallel.machine import prepare
 
     prepare()
@@ -152,12 +159,10 @@ def _preload() -> None:
         import_module(module)
     if find_spec("dp_accounting"):  # The tests of the oldest versions lack the extras.
         import_module("dp_accounting")
-
-    from fedsim.components.factory import adapter
-    from fedsim.components.registry import find, kinds
-
     for kind in kinds("algorithm"):
         adapter(find("algorithm", kind, None))
+    warnings.filters.remove(strict)
+
     # torch would remove its operators one by one at the end of every fork.
     for finalizer in weakref.finalize._registry:
         finalizer.atexit = False

@@ -30,7 +30,6 @@ def interrupt():
 
 def trainer_of(folder, method=DILOCO, name=None, stop=None, callback=True, **options):
     """Return a Trainer of a tiny or a pretrained language model with LoRA. `stop` is a step and a function."""
-    os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
     import peft
     import transformers
 

@@ -1,7 +1,5 @@
 """Hugging Face's Trainer and Lightning wrap the model in DistributedDataParallel, which must average nothing."""
 
-import os
-
 import pytest
 import torch
 from training.jobs import returned
@@ -36,7 +34,6 @@ class OwnRecords(torch.nn.Module):
 
 
 def with_transformers(rank):
-    os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
     from transformers import Trainer, TrainingArguments
 
     model = OwnRecords(rank)
