@@ -80,6 +80,7 @@ def test_what_windows_cannot_do_is_refused_in_words(monkeypatch):
         connect()
 
 
+@pytest.mark.slow
 def test_text_is_utf8_whatever_the_system_takes_it_for():
     """No text file is opened without its encoding: Windows would read and write another one."""
     calls = re.compile(r"\.read_text\((?!.*encoding=)|\.write_text\((?!.*encoding=)|open\((?:|.*\"[rwax]\+?\")\)")

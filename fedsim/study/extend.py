@@ -54,10 +54,7 @@ SHORTER_SUFFIX = ".shorter"
 NEW_RUN_ADVICE = "Start a new run with this horizon"
 # These files describe the end of the shorter run, and the longer one need not write all of them again.
 FINAL_FILES = MEAN_FILE, NODES_FILE, POINTS_FILE, CLIENTS, PAGE
-REPLACED = {*WRITTEN, PAGE} - {
-    RUN,
-    "plots",
-}  # `run.json` is always written last, and `plots` may have the user's files.
+REPLACED = {*WRITTEN, PAGE} - {RUN, "plots"}  # `run.json` is written last, and `plots` may have the user's files.
 
 
 def longer_scenario(run: Result, objects: Mapping[str, Any], overrides: Mapping[str, Any]) -> Scenario | None:

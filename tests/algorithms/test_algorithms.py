@@ -111,6 +111,7 @@ def test_dadao_slows_down_by_c_when_the_network_is_slow(slower, rate):
     assert exact == pytest.approx(rate, rel=2e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("graph", "largest", "threshold"), [("path2", 4, 0.7717), ("path3", 100, 0.9032), ("star4", 4, 0.8054)]
 )
@@ -353,6 +354,7 @@ def test_msda_reproduces_the_published_trace():
     assert made.counts.dual_gradients == 41 * 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("multi", "errors", "mixings"),
     [
@@ -388,6 +390,7 @@ def test_adom_plus_conserves_the_sum_of_z():
     assert np.abs(made.final()["z"].sum(axis=0)).max() < 1e-12
 
 
+@pytest.mark.slow
 def test_on_the_complete_graph_one_exchange_averages():
     """MSDA does not divide by zero there, and ADOM+ with multi-consensus is ADOM+."""
     problem = quadratic(5, 3)

@@ -69,6 +69,7 @@ def test_an_attack_on_records_equals_a_run_on_changed_records(tmp_path, kind):
         assert attacked.metrics["test_backdoor_accuracy"].iloc[-1] == pytest.approx(float(success))
 
 
+@pytest.mark.slow
 def test_a_further_test_set_has_all_scores(tmp_path):
     """A function makes it from the test records, and may change their number."""
     record = {"tests": {"few": {"kind": first_five}}, "metrics": ["test_few_loss", "test_few_f1", "test_loss"]}
@@ -152,6 +153,7 @@ class Proximal(FedAvg):
         return model.loss(model(inputs), labels) + 0.25 * (model.x - server).square().sum()
 
 
+@pytest.mark.slow
 def test_a_local_loss_needs_no_round(tmp_path):
     """A proximal term in the method `loss` gives FedProx, with the common options."""
     options = STEPS | {"participants": 3, "server": {"kind": "sgd", "step": 0.5}}
@@ -189,6 +191,7 @@ class Halved(FedAvg):
         return s.x + received[0] / 2, {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"robust": {"kind": "bucketing", "then": {"kind": "median"}}}])
 @without_trials
 def test_a_custom_server_always_receives_changes(tmp_path, options):

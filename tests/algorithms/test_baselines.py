@@ -102,6 +102,7 @@ def test_exact_methods_equal_their_common_primal_dual_form(graph):
         assert np.abs(after(method, graph) - suda(*matrices)).max() < 1e-12
 
 
+@pytest.mark.slow
 def test_special_cases_are_each_other():
     """One local step, no momentum, no compression, matrices that do both: what papers call special cases is equal."""
     starts = np.sin(np.arange(N * DIM, dtype=float)).reshape(N, DIM)
@@ -142,6 +143,7 @@ def test_admm_with_local_steps_is_its_loop_over_edges():
     assert np.abs(after(method, LOLLIPOP, 30) - x).max() < 1e-12
 
 
+@pytest.mark.slow
 def test_momentum_stops_where_it_should():
     """Plain momentum has the bias of a larger step, and DecentLaM and quasi-global momentum have other biases."""
     plain = DecentralizedSGD(0.01, optimiser=SGD(momentum=0.9))
@@ -150,6 +152,7 @@ def test_momentum_stops_where_it_should():
     assert found == pytest.approx([1.658189e-1, 4.383727e-3, 4.383727e-3], rel=1e-5)
 
 
+@pytest.mark.slow
 def test_a_prox_finds_exact_zeros():
     """With l1 both reach the sparse minimiser, the same coordinate exactly 0 at every node."""
     best = np.array([0.24820482, 0.02556967, 0.0, 0.06103381, 0.21104373])
@@ -173,6 +176,7 @@ def test_single_records_are_enough_to_be_exact(method, estimator):
     assert made.counts.samples < 4 * N * made.now
 
 
+@pytest.mark.slow
 def test_pushing_is_exact_where_edges_point_one_way():
     """Weights add up to n, trackers to the gradients; with one of the two matrices tracking ends at a wrong point."""
     for method, rounds, bias in ((SGP(0.05), 200, 5.877e-2), (PushDIGing(0.1), 650, 0.0), (AB(0.03), 800, 0.0)):
@@ -292,6 +296,7 @@ def test_the_dual_step_of_lead_is_the_largest_that_its_theorem_allows(eta):
     assert stable_gamma(C, eta, setting) == pytest.approx(min(2 / ((3 * C + 1) * beta), 2 * q / ((2 - q) * C * beta)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("eta", "origin"), [("auto", "by default half"), (0.0123, "from the scenario")])
 def test_check_says_where_a_step_size_comes_from(eta, origin):
     """A given step size is not called half of the bound from theory."""

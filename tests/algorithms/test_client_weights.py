@@ -80,6 +80,7 @@ def test_a_weight_counts_like_as_many_equal_clients(kind, options):
         assert_close(models(kind, options, weights).x[0], expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", WITH_LAYERS)
 def test_a_weight_counts_like_equal_clients_in_methods_for_networks(kind):
     """The models of the last client are compared, since personal layers differ."""

@@ -559,6 +559,7 @@ def with_unseen_clients(algorithm, n_unseen, **sections):
     return prepare(load_study({**scenario, "algorithm": algorithm, **sections}).runs[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["ef21", "scaffold_zo"])
 def test_unseen_clients_change_neither_the_model_nor_the_costs(kind):
     """They are no part of the first mean of EF21, and their `weights` do not lower the share of the participants."""

@@ -99,6 +99,7 @@ def test_custom_steps_train_with_the_custom_loss(cls):
     assert_equal(last(cls(**STEP), 1).state.x, sum(trained(START, i, doubled_loss) for i in range(N)) / N)
 
 
+@pytest.mark.slow
 def test_methods_with_their_own_gradients_use_the_custom_loss():
     """This holds for the inner steps of pFedMe, and for the control variates of SCAFFOLD at the server's point."""
 
@@ -156,6 +157,7 @@ def test_a_server_optimiser_needs_its_moments():
         last(Forgetting(**STEP, server=SGD(step=1.0, momentum=0.9)))
 
 
+@pytest.mark.slow
 def test_a_weight_that_counts_twice_gets_a_note():
     """With `self.gradient`, the weights only act in the mean."""
 
@@ -223,6 +225,7 @@ class TwoModels(FedAvg):
         return Update(self.train(s.x, k, f, rng).x, kept={"mine": mine})
 
 
+@pytest.mark.slow
 def test_a_second_model_keeps_its_personal_layers_if_it_is_declared():
     """Without the declaration, a note says that they were replaced."""
     assert "pass personal=True" in last(TwoModels(**STEP, declares=False), local=["2"]).notes[0]
@@ -242,6 +245,7 @@ class WithCounts(FedAvg):
         return s.x + received[0], {"own": received[1].expand(len(f.nodes), -1)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "sections"), [({}, FLIP), ({"compress": TopK(k=3)}, {}), ({"robust": CentredClipping(0.1)}, {})]
 )
@@ -258,6 +262,7 @@ def test_the_parts_that_are_changes_are_declared(options, sections):
     assert_equal(state.x, last(FedAvg(**STEP, **options), **sections).state.x)
 
 
+@pytest.mark.slow
 def test_a_rule_remembers_every_change_of_a_message():
     """Clipping starts each part from its own last result."""
 
@@ -279,6 +284,7 @@ class Renamed:
     model: Shared
 
 
+@pytest.mark.slow
 def test_an_attack_acts_on_changes_or_says_that_it_cannot():
     """Models that `train` has returned have a known origin. For other models, the run has a note."""
 
@@ -315,6 +321,7 @@ def test_an_attack_on_fedproto_forges_features_and_no_counts():
     assert_equal(last(method, 1, **FLIP).state.prototypes[:, 1, :-1], (features[1] - features[0]) / 2)
 
 
+@pytest.mark.slow
 def test_batches_are_new_after_epochs_and_with_unequal_steps():
     """Neither a later call of `f.sample` nor the next round repeats the batch of a local step."""
     batches = []
@@ -362,6 +369,7 @@ class WithMomentum(FedAvg):
         return ServerState(x0[:1], change=torch.zeros_like(x0[:1]))
 
 
+@pytest.mark.slow
 def test_sampled_clients_that_read_more_than_they_receive_get_a_note():
     """A field that only the server reads, or that clients download, gives none. Nor does full participation."""
     (note,) = last(WithMomentum(**STEP, reader="clients", participants=2)).notes
@@ -395,6 +403,7 @@ def test_local_steps_leave_the_old_moments_of_a_custom_method_unchanged():
     assert all(are_unchanged)
 
 
+@pytest.mark.slow
 def test_only_custom_methods_pass_the_guards():
     """FedAvg calls none of them, also with an attack, compression and personal layers. An empty subclass does."""
 

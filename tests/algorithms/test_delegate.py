@@ -43,6 +43,7 @@ def test_mistakes_in_a_client_are_told_in_its_own_terms(client, said):
         player(OwnClient(client=client), Topology.server(N)).advance(1)
 
 
+@pytest.mark.slow
 def test_a_function_given_from_python_takes_its_time_on_a_cluster(tmp_path):
     """A section may hold the function itself; a call lasts as long as a gradient over the samples that it returns."""
     result = fedsim.run(
@@ -57,6 +58,7 @@ def test_a_function_given_from_python_takes_its_time_on_a_cluster(tmp_path):
     assert any("as long as one gradient" in note for note in result.facts["notes"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("data", "loss"), [("digits", "cross_entropy"), ("diabetes", "mse_loss")])
 def test_records_have_the_type_of_the_model(data, loss, tmp_path):
     """What a table holds in float64 goes into a float32 model as it is given; so do targets into its loss."""

@@ -205,6 +205,7 @@ def ista(rounds, eta, problem):
     return x.numpy()[0]
 
 
+@pytest.mark.slow
 def test_with_the_complete_average_it_is_centralised_proximal_gradient():
     """W = J: the paper's form is ISTA; the other form is so only without a term; so is all-reduce."""
     from scipy.sparse import csr_array
@@ -240,6 +241,7 @@ def test_tracking_is_exact_where_nodes_differ_and_averaging_is_not():
     assert SMOOTH.gradient(torch.from_numpy(smooth), np.arange(5)).mean(dim=0).abs().max() < 1e-12
 
 
+@pytest.mark.slow
 def test_beer_shifted_by_half_a_round_is_the_compressed_method():
     """With BEER's gradient and tracker moved behind gossip, and no prox, CDProxSGT's bits come out to 1e-11."""
     top = TopK(k=2)
@@ -505,6 +507,7 @@ def test_the_number_of_mixings_does_not_hang_on_rounding():
 HALF = Sampling(3)
 
 
+@pytest.mark.slow
 def test_nodes_count_alike_however_many_records_they_have(tmp_path):
     """Sizes from 2 to 30 with minibatches of an epoch: no node waits, and the objective is `(1/n) sum f_i`."""
     sizes = [2, 3, 7, 30, 11]

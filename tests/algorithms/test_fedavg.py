@@ -37,6 +37,7 @@ from fedsim.topology.topology import Topology
 SERVER = Topology.server(N)
 
 
+@pytest.mark.slow
 def test_sample_weights_are_those_of_the_paper():
     """With 2 to 10 records a client, McMahan's method ends where the reference says, near the pooled optimum."""
     sizes = 2 + np.arange(N) % 9
@@ -107,6 +108,7 @@ def test_fednova_ends_at_the_optimum_that_uneven_steps_hide_from_fedavg():
         assert distance(answers(made), best) == pytest.approx(expected, rel=1e-6)
 
 
+@pytest.mark.slow
 def test_feddyn_is_exact():
     """It reaches the common optimum to 1e-20 in the reference's 57 rounds; scaffold in 98."""
     assert rounds_to(player(FedDyn(alpha=1.0, local_steps=5, optimiser=SGD(step=0.1)), SERVER)) == 57
@@ -259,6 +261,7 @@ def test_a_rule_of_ones_own_applies_what_it_is_given_or_refuses_it():
     assert np.array_equal(ends(Elsewhere(**halved)), ends(FedAvg(**halved)))
 
 
+@pytest.mark.slow
 def test_bad_nodes_are_left_out_of_the_metrics(tmp_path):
     """Loss, distance and consensus are those of the honest nodes and their own optimum."""
     curvatures, centres = [[1.0], [2.0], [3.0], [4.0]], [[0.0], [1.0], [2.0], [50.0]]
@@ -303,6 +306,7 @@ def network(method, problem, rounds, **engine):
     return made
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("optimiser", "theirs"),
     [
@@ -403,6 +407,7 @@ def test_gradients_of_clients_are_clipped():
     assert torch.allclose(step, -0.1 * torch.tensor([[1.8, 2.4], [0.3, 0.4]]))
 
 
+@pytest.mark.slow
 def test_uneven_clients_have_one_result_in_blocks_of_any_size():
     """State and counts of scaffold with epochs do not depend on how many clients share a call."""
     method = Scaffold(epochs=2, batch=Sampling(4, "epoch"), optimiser=SGD(step=0.3), participants=5)
@@ -413,6 +418,7 @@ def test_uneven_clients_have_one_result_in_blocks_of_any_size():
         assert cut.counts == whole.counts
 
 
+@pytest.mark.slow
 def test_running_statistics_are_the_servers_and_dropout_follows_the_client():
     """A network with batch norm and dropout has one result in any block, and statistics of those who took part."""
     layers = [torch.nn.Linear(4, 6), torch.nn.BatchNorm1d(6), torch.nn.ReLU(), torch.nn.Dropout(0.3)]
@@ -512,6 +518,7 @@ def two_steps(model, data, rng):
     return model, len(labels), {"train_loss": loss.item(), "draw": rng.random()}
 
 
+@pytest.mark.slow
 def test_a_client_may_be_ones_own_function():
     """Two steps by torch's own optimiser are fedavg's, with its bytes; what the clients report is their mean."""
     made = images()

@@ -51,6 +51,7 @@ class Linear(BlackBox):
         return points @ self.slope
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "dim", "expected"),
     [("gaussian", 30, 1.0), ("sphere", 30, 1.0), ("coordinate", 30, 1.0), ("orthonormal", 300, 1 / 300)],
@@ -115,6 +116,7 @@ def test_processes_without_a_client_count_what_others_do():
     assert all(torch.equal(rank.outputs()[0], alone.outputs()[0]) for rank in ranks)
 
 
+@pytest.mark.slow
 def test_reductions():
     """FedProx with 0 = FedZO = SCAFFOLD with gamma 0, bit for bit; all coincide in round 1; N = 1 corrects nothing."""
     p = problem()
@@ -131,6 +133,7 @@ def test_reductions():
     assert torch.equal(point("fedzo", alone, local_steps=4), point("scaffold_zo", alone, local_steps=4))
 
 
+@pytest.mark.slow
 def test_counts_are_those_of_the_paper():
     """FedZO asks T (Q + 1) per client, 1055 r with the repeated query; SCAFFOLD-I's exchange costs 105 more."""
     p = problem(dim=30)
@@ -200,6 +203,7 @@ def test_no_point_outside_the_box_is_ever_asked(kind):
     assert points.max() <= 1
 
 
+@pytest.mark.slow
 def test_the_safeguard_never_lets_the_values_rise_and_is_counted():
     """With it, without noise, the loss falls or stays; two queries and two numbers per client and round."""
     p = problem(heterogeneity=50.0)
@@ -312,6 +316,7 @@ def test_methods_on_gradients_are_those_of_their_papers(how):
     assert np.allclose(got.numpy(), averaged(p, 10, 4, 0.05, how, x0), rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_scaffold_reaches_the_optimum_that_fedavg_misses():
     """With constant steps on different quadratics SCAFFOLD converges to x*, FedAvg to a neighbourhood."""
     p = quadratic(6, 4)

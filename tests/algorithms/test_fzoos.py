@@ -114,6 +114,7 @@ def from_the_paper(p, rounds, taking_part, weights, phi, T=3, scale=0.7, noise=1
     return x, correction
 
 
+@pytest.mark.slow
 def test_a_run_is_that_of_the_papers_formulas():
     """Four rounds, three of five clients with weights, a moving window: points and corrections as in plain NumPy."""
     p, weights = problem(), [1.0, 2.0, 0.5, 0.0, 3.0]
@@ -130,6 +131,7 @@ def test_a_run_is_that_of_the_papers_formulas():
     assert (final["scale"] == 0.7).all()
 
 
+@pytest.mark.slow
 def test_one_client_is_never_corrected():
     """With N = 1 the run is the same, bit for bit, for any gamma."""
     p = problem(1)
@@ -145,6 +147,7 @@ def test_one_client_asks_no_point_twice():
     assert len(torch.unique(points, dim=0)) == len(points) - 2  # the server's point is the last local one
 
 
+@pytest.mark.slow
 def test_round_one_has_no_correction_and_round_two_departs_as_gamma_says():
     """Trajectories coincide in round 1; gamma = 0 departs at the first step of round 2, 1/t and 1 at the second."""
     asked = {}
@@ -241,6 +244,7 @@ def test_those_who_sit_out_keep_their_state_and_newcomers_are_sent_the_point():
     assert player.counts.bytes_down - bytes_down == 3 * 8 * (3 + 60 + 16) + late * 8 * 3
 
 
+@pytest.mark.slow
 def test_a_bounded_memory_keeps_the_newest():
     """No client keeps more than it may; the kept ones are the last that were asked."""
     p = problem(dim=3)
@@ -346,6 +350,7 @@ def test_a_run_that_leaves_the_numbers_ends():
         play("fzoos", problem(), 2, clip=False, optimiser=SGD("sgd", 1e300), **SMALL)
 
 
+@pytest.mark.slow
 def test_raised_noise_is_in_the_record():
     """A surrogate that cannot be factored takes more noise, and the run says how often."""
     p = problem(dim=2)
@@ -417,6 +422,7 @@ def test_the_reference_results_are_reproduced():
         assert np.allclose(got, expected, atol=0.1), (kind, option, got)
 
 
+@pytest.mark.slow
 def test_check_leaves_the_quantities_to_the_run(tmp_path):
     """FZooS starts with queries, which `check` avoids. The run accepts its own columns and those of a cluster."""
     content = {

@@ -38,6 +38,7 @@ def vector(model):
     return nn.utils.parameters_to_vector(model.parameters()).detach().numpy() if isinstance(model, nn.Module) else model
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", [LocalOnly, Centralised])
 def test_both_keep_the_laws(method):
     """Blocks, processes and the order of nodes change no bit."""
@@ -63,6 +64,7 @@ def test_clients_that_train_alone_take_plain_steps(tmp_path, topology):
     assert run.facts["notes"] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("problem", [convex, network], ids=["convex", "network"])
 def test_centralised_training_is_that_of_one_client_with_all_records(tmp_path, problem):
     """It gives the bits of a single client that holds the records in the same order, with statistics of batch norm."""
@@ -86,6 +88,7 @@ def test_centralised_training_reaches_the_common_optimum(tmp_path, weights):
     assert run.metrics["distance"].iloc[-1] < 1e-20
 
 
+@pytest.mark.slow
 def test_statistics_of_batch_norm_stay_with_clients_that_train_alone(tmp_path):
     """Without a server, running means are neither averaged nor lost."""
     run = play(tmp_path / "run", "local_only", network(), algorithm={"batch": {"size": 5}})
@@ -113,6 +116,7 @@ def test_the_forecast_of_centralised_training_is_that_of_the_fastest_node():
     assert forecast["slowest"]["node"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["local_only", "centralised"])
 def test_resumed_runs_end_in_the_same_bits(tmp_path, kind):
     """Models, memories of optimisers and running means of batch norm are all part of a checkpoint."""
@@ -129,6 +133,7 @@ def test_resumed_runs_end_in_the_same_bits(tmp_path, kind):
     assert fedsim.resume(tmp_path / "part", problem=network()).digest == whole.digest
 
 
+@pytest.mark.slow
 def test_another_cluster_times_the_baselines_anew(tmp_path):
     """Variants that differ only in the cluster have the times of their clusters."""
     compute = {"compute": {"sample_seconds": 1.0}, "links": {"upload": 1, "download": 1}}

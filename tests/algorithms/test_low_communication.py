@@ -86,6 +86,7 @@ def test_workers_that_keep_their_models_never_hear_from_each_other():
     assert np.array_equal(models[0], models[2])
 
 
+@pytest.mark.slow
 def test_simple_cases_are_well_known_methods():
     """One worker is plain AdamW, single steps of SGD are all-reduce SGD, and a lossless compressor changes nothing."""
     alone = {"problem": Quadratic(H[:1], CENTRES[:1]), "topology": Topology.server(1)}
@@ -131,6 +132,7 @@ def test_compressed_messages_cost_what_is_sent():
     assert both.counts.bytes_up == both.counts.bytes_down == (dim // 2 + 4) * workers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("up", "down"),
     [(TopK(ratio=0.4, scope="tensor"), RandomK(k=2)), (Uniform(levels=7), Uniform(levels=7)), (TopK(k=1), None)],

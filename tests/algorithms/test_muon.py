@@ -66,6 +66,7 @@ def groups(model) -> list[dict]:
     ]
 
 
+@pytest.mark.slow
 def test_matrices_follow_muon_and_all_others_adamw():
     """Workers of diloco with a schedule end where plain torch does, to 1e-12, and keep their state between rounds.
 
@@ -105,6 +106,7 @@ def test_matrices_follow_muon_and_all_others_adamw():
     assert torch.allclose(run.outputs()[0], x.detach(), rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_all_reduce_with_muon_is_one_worker_with_all_records():
     """The mean gradient of three workers gives the steps of a single worker of diloco, also with weight decay."""
     options = {"weight_decay": DECAY, "decay_biases": False, "warm_up_steps": WARM_UP}
@@ -146,6 +148,7 @@ def test_muon_keeps_the_laws(fragments):
     testing.check(method, symbols("float32"))
 
 
+@pytest.mark.slow
 def test_a_resumed_run_with_muon_has_the_digest_of_an_uninterrupted_one(tmp_path):
     """The positions of matrices and biases are restored with a schedule, too."""
     network = {"kind": "module", "model": "mlp", "hidden": [4]}

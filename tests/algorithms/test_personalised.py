@@ -132,6 +132,7 @@ def client_round(kind, i, server, own, prototypes):
     return sent, own
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "keys"),
     [("ditto", {"gamma": 0.5}), ("pfedme", PFEDME), ("moon", {}), ("fedproto", {"predict": "nearest"})],
@@ -170,6 +171,7 @@ class Proximal(FedAvg):
         return ServerState(*await self.advance(s, k, await self.mean(x, f), f))
 
 
+@pytest.mark.slow
 @without_trials
 def test_a_custom_loss_has_the_result_and_the_costs_of_a_built_in_one(tmp_path):
     """A proximal term gives FedProx. Passes without a gradient are counted separately."""

@@ -200,6 +200,7 @@ def test_fedavg_on_a_game_is_local_descent_ascent():
     assert_ends_at(z, "fedavg", {"local_steps": 3, "optimiser": {"kind": "sgd", "step": 0.1}}, problem=game())
 
 
+@pytest.mark.slow
 def test_fednest():
     """Both levels have corrected local steps, and three terms of a series stand for the inverse Hessian."""
 

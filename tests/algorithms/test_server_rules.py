@@ -38,6 +38,7 @@ def test_fltrust_checks_the_clients_of_a_custom_function(tmp_path):
         fedsim.run(sections, algorithm=algorithm, schedule={"horizon": 1}, folder=tmp_path)
 
 
+@pytest.mark.slow
 def test_diff2_may_return_the_model_of_any_round(tmp_path):
     """Without noise and clipping, its models are those of gradient descent. The seed decides which one is returned."""
     generator = np.random.default_rng(0)

@@ -321,6 +321,7 @@ def test_numbers_stand_for_a_network_only_where_it_is_a_mixing_matrix():
             cases([kind], Constants(10, 1, 0.5))
 
 
+@pytest.mark.slow
 def test_admm_is_as_slow_as_proved():
     """ADMM's solves are implicit gradients: a run on the flattest functions is as slow as its certificate."""
     player = prepare(load_study(by_numbers("admm", Constants(1, 1, 0.5))).runs[0]).runner()
@@ -334,6 +335,7 @@ def test_admm_is_as_slow_as_proved():
     assert rate == pytest.approx(1 - float(case("admm", span=(-0.5, 0.5)).speed()), abs=2e-4)
 
 
+@pytest.mark.slow
 def test_command(tmp_path, monkeypatch, capsys):
     """`fedsim certify` takes methods with numbers, says what it proved of each, and replaces no file unasked."""
     from fedsim.cli.main import app

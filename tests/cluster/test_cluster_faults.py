@@ -65,6 +65,7 @@ def test_failures_come_as_often_as_they_should():
     assert failed[:-1].sum() / ends.sum() == pytest.approx(5, rel=0.1)
 
 
+@pytest.mark.slow
 def test_nodes_leave_and_come_back_after_their_mean_seconds():
     """Of 2,000 nodes three quarters are there at any time; who is away comes back after a second on average."""
     churn, moments = Churn(up=3, down=1), np.arange(0, 20, 0.5)
@@ -185,6 +186,7 @@ def test_the_first_deadline_counts_from_the_end_of_the_start():
     assert seconds == pytest.approx([0.5, 0.65, 0.8])
 
 
+@pytest.mark.slow
 def test_a_download_for_returning_clients_does_not_use_up_the_deadline():
     """FZooS first sends its model to the two slow clients, which missed the last round. They are then late again."""
     fzoos = {"kind": "fzoos", "features": 20, "active": 0, "server_active": 0, "local_steps": 3, "optimiser": SGD}
@@ -192,6 +194,7 @@ def test_a_download_for_returning_clients_does_not_use_up_the_deadline():
     assert run.state_metrics()["late"] == 2 * 4
 
 
+@pytest.mark.slow
 def test_late_forward_passes_are_not_taken_for_gradients():
     """A step of MOON is a gradient and further passes. Clients that finish only the first gradient count only that."""
     network = {"kind": "module", "hidden": [3], "data": {"kind": "synthetic_classification", "samples": 12, "dim": 3}}
@@ -339,6 +342,7 @@ def test_late_clients_keep_their_old_personal_layers():
     assert (run.outputs()[:, personal] != initial).any(dim=1).tolist() == [True] * 6 + [False] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [{"kind": "fedavg"}, {"kind": "scaffold", "option": 1}], ids=str)
 def test_a_deadline_that_nobody_misses_does_not_change_the_time(algorithm):
     """The running statistics take their time on slow links, in rounds with one sum and with two."""
@@ -371,6 +375,7 @@ def test_a_deadline_charges_no_download_to_clients_outside_a_sum(deadline, n_upl
     assert (counts.bytes_up, counts.bytes_down) == (n_uploads * 5 * 8, 4 * 5 * 8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [{"kind": "fedasync", "optimiser": SGD}, GOSSIP["algorithm"]], ids=str)
 @pytest.mark.parametrize(("kind", "n_records"), [("with_replacement", 64), ("full_batches", 8)])
 def test_an_asynchronous_gradient_takes_the_time_of_the_records_in_its_batch(algorithm, kind, n_records):

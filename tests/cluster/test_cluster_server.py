@@ -60,6 +60,7 @@ def test_fast_clients_count_more():
     assert ((mean - optimum(np.ones(12))) ** 2).sum() == pytest.approx(0.3, rel=0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["fedasync", "fedbuff"])
 def test_ranks_and_resumed_runs_have_the_bits_of_one_process(kind):
     """Five clients at a time, stragglers among them: three ranks, from the start or from a checkpoint, end alike."""
@@ -152,6 +153,7 @@ def test_no_client_moves_the_server_past_its_model():
         weighted(kind="fedasync")
 
 
+@pytest.mark.slow
 def test_a_checkpoint_may_find_nobody_at_work():
     """While all clients are unavailable, the server's state can be saved. The resumed run has the same digest."""
     away = prepared(cluster={**CLUSTER, "churn": {"up": 0.1, "down": 1000}}, stop=None)

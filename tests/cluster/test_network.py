@@ -156,6 +156,7 @@ def test_late_clients_release_their_links():
     assert clocks.server_time == pytest.approx(2 + 0.02 + 0.1 + 0.02 + 1)
 
 
+@pytest.mark.slow
 def test_the_rates_of_dadao_respect_the_links():
     """An exchange over the link of 8 Mbit/s takes 2.04 s, so its edge cannot have a higher rate."""
     p = prepared(PATH, {"kind": "dadao"}, LINE)
@@ -178,6 +179,7 @@ def test_asynchronous_clients_queue_on_a_link():
     assert 70 < c + d <= 102
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topology", "algorithm", "network", "cluster"),
     [
@@ -224,6 +226,7 @@ def test_a_finished_run_is_timed_on_another_network(tmp_path):
     assert retimed.facts["notes"] == new.facts["notes"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("algorithm", "notes"), [(GOSSIP, 2), ({"kind": "dadao"}, 2), (MEAN, 0), (FEDAVG, 0)])
 def test_keys_of_a_server_get_a_note_if_a_run_uses_none(algorithm, notes):
     """A mean on a graph uses the server."""
@@ -270,6 +273,7 @@ def test_a_graph_is_designed_again_after_its_network_has_changed(tmp_path):
     assert again.metrics["cluster_seconds"].iloc[-1] == pytest.approx(1.11)
 
 
+@pytest.mark.slow
 def test_check_names_the_server_and_the_slowest_link():
     """It also counts the pairs without a link, for synchronous and asynchronous methods."""
     for method in (FEDAVG, {**FEDAVG, "kind": "fedbuff", "buffer": 2}):
@@ -333,6 +337,7 @@ def test_a_network_must_fit_the_topology_and_the_cluster(topology, network, clus
         prepared(topology, GOSSIP, network, **cluster)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topology", "algorithm", "network", "links", "note"),
     [

@@ -151,6 +151,7 @@ def test_a_run_with_a_delay_can_be_resumed_and_timed_on_another_cluster(tmp_path
     assert file.stat().st_size > 5000
 
 
+@pytest.mark.slow
 def test_a_forecast_counts_messages_behind_only_while_nodes_wait():
     """With a delay that hides all messages, a round takes as long as its local steps."""
     algorithm = {**SCENARIO["algorithm"], "delay": 4}

@@ -368,6 +368,7 @@ def test_a_name_in_place_of_a_section_is_told_the_section():
         load_study(SCENARIO | {"mixing": "metropolis"})
 
 
+@pytest.mark.slow
 def test_every_kind_describes_itself():
     """`fedsim list SECTION KIND` works for every registered kind, and names the keys of a CSV table."""
     for section, kinds in kinds_by_section().items():

@@ -123,6 +123,7 @@ def test_lead_gossips_by_the_smallest_step_of_a_schedule():
     assert small == falling < large
 
 
+@pytest.mark.slow
 def test_nothing_is_concluded_from_runs_whose_nodes_drift_apart(tmp_path):
     """A note says so although only the mean model was observed, and comparisons count the run as diverged."""
     lead = {"kind": "lead", "eta": 0.1, "compress": {"kind": "qsgd", "levels": 4}}

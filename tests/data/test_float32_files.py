@@ -6,6 +6,7 @@ import pytest
 from fedsim.problems.build import build
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "of_data", "kept"),
     [

@@ -57,10 +57,8 @@ ALGORITHMS = {
 }
 
 
-@pytest.mark.parametrize(
-    "name",
-    [pytest.param(name, marks=[] if name in ("dadao", "averaging") else pytest.mark.slow) for name in ALGORITHMS],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ALGORITHMS)
 def test_one_process_replays_to_the_bit(file, name):
     """A live run of one process (its nodes still meet by offers) has the digest of its replay, costs included."""
     result = fedsim.run(file, overrides=ALGORITHMS[name], folder="out")

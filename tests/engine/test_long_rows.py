@@ -19,6 +19,7 @@ SCENARIO = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["scaffold", "ditto"])
 def test_long_rows_give_the_same_run_without_a_joined_message(method, monkeypatch, tmp_path):
     """The digest covers the state and the costs."""

@@ -79,6 +79,7 @@ def in_blocks(monkeypatch):
     return begin
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_runs_in_blocks_equal_those_with_one_tensor(name, in_blocks, tmp_path):
     """Digest, metrics and saved models are identical bit for bit."""
@@ -92,6 +93,7 @@ def test_runs_in_blocks_equal_those_with_one_tensor(name, in_blocks, tmp_path):
         assert (apart.folder / file.name).read_bytes() == file.read_bytes()
 
 
+@pytest.mark.slow
 def test_metrics_and_digest_copy_no_personal_models(in_blocks, monkeypatch, tmp_path):
     """No step of Ditto takes more rows from the store than a round has clients."""
     take = Store.take

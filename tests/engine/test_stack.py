@@ -71,6 +71,7 @@ def test_no_method_has_other_results_as_a_sibling(tmp_path, name):
         stacked_cells(with_steps(cell, [1.0, 0.7]), tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "sections"),
     [

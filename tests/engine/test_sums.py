@@ -40,6 +40,7 @@ def test_sum_is_the_tree_of_its_definition(n, dtype):
     assert np.array_equal(got, _by_recursion(values, 0, 1 << (n - 1).bit_length()))
 
 
+@pytest.mark.slow
 @given(st.integers(1, 70), st.data())
 @settings(max_examples=150, deadline=None)
 def test_any_partition_gives_the_same_bits(n, data):
@@ -55,6 +56,7 @@ def test_any_partition_gives_the_same_bits(n, data):
     assert np.array_equal(finish(tiles, np.concatenate(sums), n), tree_sum(torch.from_numpy(values)).numpy())
 
 
+@pytest.mark.slow
 @given(st.integers(1, 5000), st.data())
 @settings(max_examples=200, deadline=None)
 def test_tiles_cover_once_and_are_few(n, data):
@@ -101,6 +103,7 @@ def test_equal_rows_are_summed_as_the_tree_does(n):
     assert torch.equal(total_of_equal(row, n), tree_sum(row.expand(n, -1)))
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.integers(1, 120), st.integers(1, 5), st.integers(0, 1000))
 def test_a_cohort_sums_to_the_bits_of_everybody_else_at_zero(n, ranks, seed):

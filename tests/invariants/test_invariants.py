@@ -179,6 +179,7 @@ def test_every_algorithm_keeps_the_laws_with_minibatches(kind, sampling):
     check_laws(made, build(PLAYED_ON[kind], 5, 1, Path()) if kind in PLAYED_ON else network)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PROBLEMS)
 def test_every_problem_keeps_the_laws_and_its_word(name):
     """No row's gradient, loss or prox depends on its block; L, mu, optimum and dual are what they say."""
@@ -502,6 +503,7 @@ def test_what_is_neither_algorithm_nor_problem_is_refused():
         testing.check(3)  # pyright: ignore[reportArgumentType]
 
 
+@pytest.mark.slow
 def test_overrides_apply_to_the_check_of_a_problem() -> None:
     """They change a section. A problem that is already built cannot change, which gives a warning."""
     report = testing.check({"kind": "consensus", "dim": 3}, overrides=["problem.dim=5"])
@@ -536,6 +538,7 @@ def test_the_tolerances_of_a_check_follow_the_precision_of_the_problem() -> None
         testing.check(SinglePrecision(L=0.693))
 
 
+@pytest.mark.slow
 def test_a_wrong_compiled_gradient_is_reported_with_its_node(monkeypatch):
     """The check reverses the nodes, so the number of a node differs from its position."""
     problem = build(PROBLEMS["logistic"], 8, 1, Path())
@@ -578,6 +581,7 @@ class OnNetworks(SyncAlgorithm):
         return Weighted(await Mix(s.x - 0.01 * g))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("uses", ["statistic", "loss", "*"])
 def test_a_method_that_needs_a_network_is_checked_on_one(uses):
     """A problem that the user has chosen is not replaced."""

@@ -141,6 +141,7 @@ def test_units_of_the_error_are_one_rule():
     assert traces[0] == traces[1] == traces[2]
 
 
+@pytest.mark.slow
 def test_dual_bound_gap_identity_and_certificate():
     """D(p) >= OPT, D = score + sum p (A - L); all loads equal means the score is OPT."""
     for rule in (Balancing("sign", 1e-2), Balancing("prop", 0.1), Balancing("tanh", 0.05, kappa=2.0, momentum=0.5)):

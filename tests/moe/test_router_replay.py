@@ -438,6 +438,7 @@ def test_tokens_of_a_table_stand_in_their_order(tmp_path):
     assert recorded(tmp_path / "half.npy").dtype == np.float32
 
 
+@pytest.mark.slow
 def test_sizes_that_a_file_contradicts_are_refused(tmp_path):
     """Numbers of tokens, experts and layers are compared with those in the file, because axes are easily swapped."""
     np.save(tmp_path / "s.npy", np.random.default_rng(0).random((2, 8, 30)))

@@ -112,6 +112,7 @@ def test_releases_that_never_happen_need_no_multiplier():
     assert multipliers(privacy, (Planned("refresh", 5), Planned("difference", 0))) == {"refresh": 3.0}
 
 
+@pytest.mark.slow
 def test_a_tiny_epsilon_has_its_noise():
     """Where more noise spends nothing at all, the noise that spends just epsilon is found all the same."""
     z = multipliers(Privacy(0.01, 1e-3, relation="zero_out"), (Planned("gradient", 5, rate=0.1),))["gradient"]
@@ -180,6 +181,7 @@ def test_the_two_meanings_of_replace_one_in_dp_accounting():
     assert renyi(((10, 100),)) == pytest.approx(4.7285, abs=1e-3)
 
 
+@pytest.mark.slow
 def test_the_published_local_schedule_costs_three():
     """R = 300, T = 20, K = 4, q = 0.1 on ten workers: epsilon 3 by PLD, and calibration finds the same noise."""
     assert epsilon_of_events(((6.986, 1.0, 15), (52.74, 1.0, 285), (3.045, 0.1, 90)), DELTA, "zero_out") == (
@@ -196,6 +198,7 @@ def test_the_published_local_schedule_costs_three():
     assert 2.999 < epsilon_of_events(events, DELTA, "zero_out") <= 3.0
 
 
+@pytest.mark.slow
 def test_replacement_with_sampling_has_the_delta_of_its_two_densities():
     """One sampled release has the hockey-stick divergence of records at +C and -C. The sensitivity is 2 C."""
     z = multipliers(Privacy(1e-3, 1.5), (Planned("gradient", 1, rate=0.2),))["gradient"]
@@ -204,6 +207,7 @@ def test_replacement_with_sampling_has_the_delta_of_its_two_densities():
     assert np.maximum(up - math.exp(1.5) * down, 0).sum() * step == pytest.approx(1e-3, rel=0.01)
 
 
+@pytest.mark.slow
 def test_replacement_composes_sampled_releases_with_others():
     """Releases without sampling cost as much as their closed formula says, and a mixture as much as a simulation."""
     assert epsilon_of_events(((10.0, 1.0, 100),), DELTA, "replace_one") == pytest.approx(4.3772, abs=1e-3)
@@ -263,6 +267,7 @@ def test_a_budget_refuses_the_release_that_would_pass_it():
     assert ledger.by_worker() == [pytest.approx(3.0), pytest.approx(epsilon_of(mu / 2, DELTA))]
 
 
+@pytest.mark.slow
 def test_a_sampled_budget_is_kept_too():
     """With Poisson sampling the refusal comes where the accountant first exceeds, found with few calls of it."""
     ledger, played = Ledger(DELTA, "zero_out", [1.0]), 0

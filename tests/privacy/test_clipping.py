@@ -133,6 +133,7 @@ def network(features, activation):
     )
 
 
+@pytest.mark.slow
 def test_layers_are_the_same_by_factors_and_written_down():
     """Per layer a weight matrix and its biases are one group, whichever way the gradients are computed."""
     p = problem({**NETWORK, "hidden": [9, 7]})
@@ -207,6 +208,7 @@ def linear(features, targets):
     return LeastSquares(data, [np.arange(len(targets))])
 
 
+@pytest.mark.slow
 def test_inner_clipping_never_lengthens_a_difference():
     """Clipping both gradients first keeps every difference within what it was (projection onto a ball)."""
     p = problem(NETWORK)

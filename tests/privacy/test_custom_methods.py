@@ -47,6 +47,7 @@ def run(tmp_path):
     return result
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "trust"), [("Descent", "central"), ("LocalMedian", "local")])
 @without_trials
 def test_a_copy_of_private_descent_has_its_epsilon_and_passes_the_audit(run, name, trust):

@@ -69,6 +69,7 @@ def test_files_in_a_folder_count_by_their_content():
     assert hidden("/a", "1") == hidden("b/c", "1") != hidden("/a", "2")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "problem",
     [

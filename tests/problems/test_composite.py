@@ -182,6 +182,7 @@ GIVEN = {
 }
 
 
+@pytest.mark.slow
 def test_a_scenario_with_a_term_runs_to_its_optimum(tmp_path):
     """`problem.composite` reaches prox, loss, optimum and the columns of sparsity."""
     result = fedsim.run(GIVEN, folder=tmp_path / "out")

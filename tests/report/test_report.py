@@ -192,6 +192,7 @@ def test_runs_of_a_variant_without_axes_are_counted_once(tmp_path):
     assert [row[-2:] for row in table.rows] == [["2", "2 finished"], ["1", "1 finished"]]
 
 
+@pytest.mark.slow
 def test_page_says_what_was_run_and_what_came_out(private):
     """Claim, settings, comparison, costs, constants with formulas, versions and digests are those of the folder."""
     page, study = page_of(private), load(private)
@@ -291,6 +292,7 @@ def _copied(source, to):
     shutil.copytree(source, to)
 
 
+@pytest.mark.slow
 def test_runs_that_did_not_finish_are_named(steps, tmp_path):
     """Diverged runs are listed at the top with their message, their lines end, and the study has no digest."""
     page = page_of(steps)

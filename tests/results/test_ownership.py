@@ -97,6 +97,7 @@ def test_what_is_drawn_of_a_copied_folder_stays_in_it(made, tmp_path):
         fedsim.load(tmp_path).runs  # noqa: B018
 
 
+@pytest.mark.slow
 def test_ones_own_folder_goes_on_without_a_question(made):
     """fedsim does not ask users about their own runs, even if the folder was moved."""
     place, digest = made

@@ -119,6 +119,7 @@ def without_times(result):
     return result.metrics.drop(columns="wall_seconds")
 
 
+@pytest.mark.slow
 def test_a_resumed_private_run_records_the_epsilon_of_each_row(tmp_path):
     """Rounds that are repeated do not count the releases after them, although these are in the ledger already."""
     whole = fedsim.run(PRIVATE, folder=tmp_path / "whole")
@@ -129,6 +130,7 @@ def test_a_resumed_private_run_records_the_epsilon_of_each_row(tmp_path):
     assert without_times(fedsim.resume(tmp_path / "again")).equals(without_times(whole))
 
 
+@pytest.mark.slow
 def test_a_resumed_run_keeps_the_parameters_that_it_started_with(tmp_path, monkeypatch):
     """An update that derives other constants changes nothing of it, with a checkpoint or without one."""
     scenario = ROUNDS | {"algorithm": {"kind": "adom_plus"}, "schedule": {"horizon": 5}, "record": {"every": 1}}
@@ -158,6 +160,7 @@ def test_dictionaries_of_a_custom_algorithm_come_back_with_their_own_keys_and_va
     assert parameters._restored(algorithm, saved).phases == algorithm.phases
 
 
+@pytest.mark.slow
 def test_a_run_goes_on_although_a_later_version_fills_in_more_defaults(tmp_path, monkeypatch):
     """A new key with a default changes the digest of every scenario, and private noise is drawn from that."""
 
@@ -250,6 +253,7 @@ def activity_of(folder):
         ]
 
 
+@pytest.mark.slow
 def test_a_run_without_a_checkpoint_section_saves_by_the_clock(tmp_path, monkeypatch):
     """After ten minutes, between two observations, too; seldom if saving is slow; never if that is turned off."""
     clock, seconds, times, save = [0.0], [0.0], [], Journal.checkpoint

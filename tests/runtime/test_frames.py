@@ -34,6 +34,7 @@ def arrays(folder):
     return {name: np.asarray(value).tolist() for name, value in vars(read_frames(folder)).items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_frames_add_up_to_the_metrics_and_survive_a_resume(tmp_path, kind):
     """Errors average to `distance` and edges to `bytes`. The digest is that of a run without frames."""
@@ -85,6 +86,7 @@ def test_the_edges_of_a_live_run_add_up_to_its_bytes(tmp_path):
     assert (np.diff(traffic, axis=0) >= 0).all()
 
 
+@pytest.mark.slow
 def test_a_long_run_has_few_frames_and_a_private_one_none(tmp_path):
     """The frames are evenly spaced, and end with the last observation."""
     run = fedsim.run(BASE, schedule={"horizon": 301}, record={"metrics": ["consensus"]}, folder=tmp_path / "long")
@@ -126,6 +128,7 @@ def test_a_large_graph_gets_a_layout_in_which_neighbours_are_near():
     assert np.linalg.norm(places - np.roll(places, 1, axis=0), axis=1).max() < 0.02 * np.ptp(places, axis=0).min()
 
 
+@pytest.mark.slow
 def test_a_divergence_names_its_start_its_node_and_a_step_size(tmp_path):
     """Only node 2 has a curvature for which the step is too large. The advised step converges."""
     curvatures = [[1.0], [1.0], [30.0], [1.0], [1.0], [1.0]]
@@ -142,6 +145,7 @@ def test_a_divergence_names_its_start_its_node_and_a_step_size(tmp_path):
     assert fedsim.run(scenario, overrides=["algorithm.eta=auto"], folder=tmp_path / "auto").status == "finished"
 
 
+@pytest.mark.slow
 def test_a_divergence_of_a_network_names_a_layer_and_no_constant(tmp_path):
     """A network has no L."""
     problem = {"kind": "module", "model": "mlp", "hidden": [4], "loss": "mean_square", "data": {"kind": "diabetes"}}

@@ -61,6 +61,7 @@ def continued(scenario, folder):
     return fedsim.run(scenario, folder=folder)
 
 
+@pytest.mark.slow
 def test_a_limit_on_files_ends_a_run_with_a_message_wherever_it_is_met(tmp_path):
     """Scenario, ledger, metrics, checkpoint, model: each has its limit, and `resume` continues without it."""
     whole = fedsim.run(PRIVATE, folder=tmp_path / "whole")
@@ -70,6 +71,7 @@ def test_a_limit_on_files_ends_a_run_with_a_message_wherever_it_is_met(tmp_path)
         assert continued(PRIVATE, tmp_path / str(size)).digest == whole.digest
 
 
+@pytest.mark.slow
 def test_a_study_on_a_full_disk_goes_on_once_there_is_space(tmp_path, disk):
     """Whether its folders, a run or the note of a failure found no space."""
     resize, place = disk

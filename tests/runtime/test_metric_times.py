@@ -34,6 +34,7 @@ def test_a_metric_has_values_at_its_interval_and_in_the_last_row(tmp_path):
     assert rounds_with(fedsim.run(SECTIONS, overrides=stopped, folder=tmp_path / "stopped"), "loss") == [0, 4, 6]
 
 
+@pytest.mark.slow
 def test_tables_and_figures_use_the_rows_that_have_a_value(tmp_path):
     """The cost of a value is that of the first row in which it was seen."""
     seldom = {"record": {"intervals": {"loss": 4}}, "variants": {"a": {}, "b": {"algorithm": {"kind": "nids"}}}}

@@ -200,6 +200,7 @@ def test_a_graph_with_shuffled_numbers_keeps_its_order_with_a_note():
     assert sum("0 is 0, 1 is 2, 2 is 3, 3 is 1" in note for note in notes(p)) == 1
 
 
+@pytest.mark.slow
 def test_check_shows_the_pairs():
     """Here, they are made by position, because the nodes of a ring have no names."""
     (facts,) = fedsim.check(SCENARIO | {"topology": {"kind": "ring", "n": 4}})

@@ -82,6 +82,7 @@ def test_a_name_that_the_method_does_not_record_is_an_error_that_leaves_no_run(t
     assert fedsim.run(**SCENARIO, folder=tmp_path / "run").status == "finished"
 
 
+@pytest.mark.slow
 def test_a_ranking_follows_the_declared_direction(tmp_path):
     """After five rounds, the step 0.5 is nearer to the top than the step 1."""
     variants = {"long": {"algorithm": Walk(1.0)}, "short": {"algorithm": Walk(0.5)}}
@@ -110,6 +111,7 @@ class Sampled(Walk):
         return {"batch": torch.from_numpy(f.next_draws())}
 
 
+@pytest.mark.slow
 def test_a_quantity_takes_the_next_minibatch_at_each_observation(tmp_path):
     """Neither the check of its name nor a resume changes this sequence."""
 
@@ -137,6 +139,7 @@ def test_a_quantity_has_no_mean_while_a_node_has_no_value(tmp_path, block):
     np.testing.assert_allclose(result.column("position"), [np.nan, np.nan, 2, 3, 4, 5])
 
 
+@pytest.mark.slow
 def test_check_names_the_metrics_that_it_could_not_confirm():
     """A run with thousands of nodes is too large for a trial, so `check` cannot learn the names of its quantities."""
     large = SCENARIO | {"topology": {"kind": "ring", "n": 2001}}

@@ -48,6 +48,7 @@ def without_certificates(monkeypatch):
     monkeypatch.setattr("fedsim.study.check.try_quick_proof", lambda prepared: None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", [EVENTS, ROUNDS, BATCHES], ids=lambda s: s["name"])
 def test_the_same_scenario_gives_the_same_digest_and_another_seed_another(tmp_path, scenario):
     """A run is a function of its scenario: equal digests for equal seeds, and only then."""
@@ -74,6 +75,7 @@ def test_a_study_with_data_seeds_of_its_runs_draws_a_graph_for_each(tmp_path):
     assert together.runs[1].digest == alone.runs[0].digest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", [EVENTS, ROUNDS, BATCHES], ids=lambda s: s["name"])
 def test_a_resumed_run_equals_an_uninterrupted_one(tmp_path, scenario):
     """Killed after its second checkpoint and resumed, a run ends with the same digest, counts and metrics."""
@@ -128,6 +130,7 @@ def test_the_summary_is_what_json_promises(tmp_path):
     json.dumps(summary)
 
 
+@pytest.mark.slow
 def test_a_study_is_one_folder_per_run_and_one_digest(tmp_path):
     """Variants and seeds have separate folders. The study's frame has all runs, and its digest covers all of them."""
     study = EVENTS | {"seeds": 2, "variants": {"a": {}, "b": {"algorithm.gamma": 0.01}}}
@@ -148,6 +151,7 @@ def test_two_algorithms_of_a_study_see_the_same_clocks(tmp_path):
     assert a.metrics["gradients"].diff()[1:].equals(b.metrics["gradients"].diff()[1:])
 
 
+@pytest.mark.slow
 def test_live_objects_run_without_a_file(tmp_path):
     """A networkx graph, a problem object and an algorithm object are a scenario, too."""
     graph = nx.grid_2d_graph(3, 4)
@@ -450,6 +454,7 @@ def test_variants_that_cost_the_same_are_not_called_cheaper(tmp_path):
     assert text.count("no clear difference between one") == 2
 
 
+@pytest.mark.slow
 def test_an_interrupted_study_is_read_and_resumed_to_its_own_digest(tmp_path):
     """Stopped in its second run of three: it can be loaded, the third waits, and resume ends all with one digest."""
     given = {**EVENTS, "seeds": 3}
@@ -529,6 +534,7 @@ def test_every_run_that_diverged_is_named(tmp_path):
         fedsim.run({**EVENTS, "variants": {"a": wild, "b": wild, "c": {}}}, folder=tmp_path / "out")
 
 
+@pytest.mark.slow
 def test_an_error_in_one_variant_leaves_the_others_to_be_played(tmp_path):
     """The study ends with the error itself; the table says that this was no divergence."""
 
@@ -575,6 +581,7 @@ def test_a_run_killed_at_any_moment_is_read_and_resumed(tmp_path, monkeypatch):
         assert fedsim.resume(found.folder).digest == whole.digest
 
 
+@pytest.mark.slow
 def test_a_damaged_checkpoint_is_noticed_and_the_one_before_it_serves(tmp_path, capfd):
     """A flipped bit, a cut file, a missing one: said by name, and the same bits in the end; never used in silence."""
 
@@ -670,6 +677,7 @@ def interrupted(given, folder):
         fedsim.run(given, folder=folder, progress=stop)
 
 
+@pytest.mark.slow
 def test_results_moved_with_the_files_that_they_name_are_played_there(tmp_path):
     """A run's own scenario, and resume, find a data file where the run did, or else in a folder above the results."""
     here, there = tmp_path / "here", tmp_path / "there"
@@ -735,6 +743,7 @@ def test_settings_that_a_variant_lost_with_the_kind_are_named(tmp_path):
     assert read_pending_run(tmp_path).warnings == scenario.warnings
 
 
+@pytest.mark.slow
 def test_a_run_of_objects_goes_on_once_they_are_handed_back(tmp_path):
     """It is loaded like any other; resume names the call, refuses other objects, and ends as an uninterrupted run."""
     given = {"topology": nx.cycle_graph(12), "problem": quadratic()}
@@ -949,6 +958,7 @@ def test_perplexity_is_the_exponential_of_the_test_loss(tmp_path):
     assert np.allclose(result.metrics.test_perplexity, np.exp(result.metrics.test_loss), rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_tokens_are_the_positions_of_all_processed_sequences(tmp_path):
     """Tables and figures compute them on request."""
     (tmp_path / "t.txt").write_text("ababba" * 10)

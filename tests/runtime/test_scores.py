@@ -99,6 +99,7 @@ def test_validation_leaves_the_test_records_alone(tmp_path):
     np.testing.assert_array_equal(with_it.model(3), with_it.model())
 
 
+@pytest.mark.slow
 def test_unseen_clients_have_no_influence(tmp_path):
     """Model, objective and summaries are those of a run without them, and `.unseen` is their mean."""
     clients, model, scaffold = [client(i) for i in range(5)], nn.Linear(4, 3).double(), {**FEDAVG, "kind": "scaffold"}
@@ -217,6 +218,7 @@ def test_a_constant_target_has_no_r2(tmp_path):
     assert result.last("own_test_r2") == pytest.approx(np.mean(own))
 
 
+@pytest.mark.slow
 def test_a_client_whose_outputs_are_nan_is_the_worst(tmp_path):
     """Its largest output would be that of class 0, which is the right one."""
 
@@ -231,6 +233,7 @@ def test_a_client_whose_outputs_are_nan_is_the_worst(tmp_path):
     assert result.metrics[names].iloc[-1].tolist() == [0, 0, 0, 0]
 
 
+@pytest.mark.slow
 def test_a_score_has_its_declared_direction(tmp_path):
     """The worst client and the best model follow it, also in a loaded result. A guess from the name gets a note."""
     problem = fedsim.Network(nn.Linear(4, 3).double(), clients=[client(i) for i in range(4)])

@@ -41,6 +41,7 @@ def test_a_signal_is_seen_before_the_next_observation(tmp_path):
     assert fedsim.load(tmp_path).metrics["round"].tolist() == [0, 2, 4, 6]
 
 
+@pytest.mark.slow
 def test_a_signal_at_the_last_observation_is_passed_on(tmp_path):
     """The run finishes, and the caller still gets the Ctrl-C, so that a loop over many runs ends."""
 

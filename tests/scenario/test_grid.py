@@ -36,6 +36,7 @@ def test_a_grid_holds_every_combination_once(section):
     assert ranks == sorted(ranks)
 
 
+@pytest.mark.slow
 @example([1e-06, 1.0000000000000002e-06], [1])
 @given(
     st.lists(st.floats(1e-6, 1e6), min_size=1, max_size=5, unique=True),

@@ -423,6 +423,7 @@ def test_the_shipped_schema_is_current():
     assert json.loads(FILE.read_text()) == json.loads(text())
 
 
+@pytest.mark.slow
 def test_the_schema_accepts_all_that_is_shipped_and_rejects_typos():
     """Editors that read the schema show no error in a shipped scenario, and one under every misspelt key or kind."""
     jsonschema = pytest.importorskip("jsonschema")

@@ -21,7 +21,7 @@ from fedsim.study.timeline import timeline
 
 # The step is coprime to the number of kinds, so that the quick test has methods of all families.
 NUMBERS = [7 * k if len(KINDS) % 7 else 11 * k for k in range(len(KINDS))]
-QUICK = 4
+QUICK = 1
 IN_CI = 16
 
 
@@ -309,6 +309,7 @@ UNUSED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", UNUSED)
 def test_a_key_without_an_effect_has_a_note(key, tmp_path):
     """The run has the numbers that it has without the key, and only the run with the key has the note."""

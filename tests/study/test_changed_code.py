@@ -236,6 +236,7 @@ def test_workers_run_the_code_of_the_start_of_a_sweep(tmp_path):
     assert not list(study.folder.glob(".shipment*"))
 
 
+@pytest.mark.slow
 def test_a_sweep_repeats_the_runs_whose_data_in_the_home_folder_have_changed(tmp_path, monkeypatch):
     """The second sweep has the result of a run on the new file."""
     monkeypatch.setenv("HOME", str(tmp_path))

@@ -53,6 +53,7 @@ def network(seed=0, **keys):
     return fedsim.Network(torch.nn.Linear(3, 2), (x, (x[:, 0] > 0).long()), **keys)
 
 
+@pytest.mark.slow
 def test_lost_tasks_are_submitted_again_but_not_for_ever(tmp_path):
     """After two attempts without progress, the error gives the executor's reason, and a later call continues."""
     with pytest.raises(RunError, match=r"3 runs made no progress in two attempts.*OSError: the host is down"):
@@ -79,6 +80,7 @@ class Mortal:
         return future
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("jobs", [None, 1, 2])
 def test_a_killed_run_shows_its_own_reason(tmp_path, monkeypatch, jobs):
     """Two runs kill their tasks in different ways. Neither gets the other's reason, nor that of an earlier call."""

@@ -110,6 +110,7 @@ def test_a_custom_method_is_tuned_like_the_baseline_that_it_equals(tmp_path, cap
     assert printed.index("Mine: these keys are not tuned: half.") < printed.index("tuned    1 of 4")
 
 
+@pytest.mark.slow
 def test_every_method_is_tuned_or_left_out_with_a_reason():
     """On a graph with minibatches, methods need a batch and neighbours, and their work must count."""
     select = {"to": "distance=1e-4", "cost": "gradients"}
@@ -123,6 +124,7 @@ def test_every_method_is_tuned_or_left_out_with_a_reason():
         planned(GRAPH, baselines=["extra", "admm"], select=select)
 
 
+@pytest.mark.slow
 def test_every_search_space_has_only_keys_and_starts_that_its_method_accepts():
     """A wrong key would silently exclude a method from `all`."""
     cluster = {"cluster": {"file": "phones"}}
@@ -209,6 +211,7 @@ def test_new_data_get_a_smaller_step_size_and_rejected_values_end_nothing(tmp_pa
     assert choice["cell"]["algorithm.beta"] <= 1
 
 
+@pytest.mark.slow
 def test_a_table_of_tuned_private_methods_says_that_the_tuning_spent_privacy(tmp_path):
     """The total covers the tuning runs."""
     private = {"privacy": {"epsilon": 2, "delta": 1e-5}, "baselines": ["dp_gd"], "schedule": {"horizon": 2}}

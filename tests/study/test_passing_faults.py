@@ -102,6 +102,7 @@ def test_nothing_is_selected_while_a_run_is_missing(fault, executor, monkeypatch
     assert choice["cell"] == {"algorithm.eta": 0.05}
 
 
+@pytest.mark.slow
 def test_an_unknown_error_only_counts_if_it_repeats(monkeypatch):
     """After a single one, the cell has its result."""
     calls = itertools.count()
@@ -154,6 +155,7 @@ def test_a_search_with_random_faults_ends_like_an_undisturbed_one(tmp_path, monk
         assert outcome(study) == expected, kind
 
 
+@pytest.mark.slow
 def test_a_sweep_for_gpus_is_submitted_without_one(monkeypatch):
     """The submitter never asks for a device. A worker without one leaves its runs missing."""
     problem = {"kind": "module", "model": "softmax", "data": {"kind": "iris"}}

@@ -69,6 +69,7 @@ def times(study):
     return {run.folder.name: (run.folder / "run.json").stat().st_mtime_ns for run in study.runs}
 
 
+@pytest.mark.slow
 def test_a_cell_equals_the_lone_run_with_its_values(tmp_path):
     """Every cell has the digest of `fedsim run` with the same overrides; the cell that diverges is a result, too."""
     study = fedsim.sweep(GRID, folder=tmp_path / "sweep")
@@ -593,6 +594,7 @@ def test_an_override_of_a_swept_key_replaces_its_axis():
     assert steps("algorithm.eta=0.05", "sweep.algorithm.eta=0.3,0.4") == [0.3, 0.4]
 
 
+@pytest.mark.slow
 def test_the_runs_of_a_tuning_are_compared_at_its_goal(tmp_path):
     """Their table shows why a cell was selected."""
     ring = {"topology": {"kind": "ring", "n": 4}, "problem": {"kind": "quadratic"}, "schedule": {"horizon": 60}}

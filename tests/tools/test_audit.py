@@ -55,7 +55,12 @@ def mechanism(epsilon, data=DATA, rounds=20, **privacy):
 @pytest.mark.parametrize("epsilon", [1.0, pytest.param(3.0, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     ("trust", "relation"),
-    [("central", "replace_one"), ("central", "zero_out"), ("secagg", "replace_one"), ("local", "replace_one")],
+    [
+        ("central", "replace_one"),
+        pytest.param("central", "zero_out", marks=pytest.mark.slow),
+        pytest.param("secagg", "replace_one", marks=pytest.mark.slow),
+        pytest.param("local", "replace_one", marks=pytest.mark.slow),
+    ],
 )
 def test_a_right_mechanism_passes(epsilon, trust, relation):
     """One record moves releases as far as their noise is made for, which has its size; less is certified than claimed.

@@ -226,6 +226,7 @@ def test_check_says_after_how_many_rounds_the_average_is_exact():
         assert "directed edges between" in text
 
 
+@pytest.mark.slow
 def test_the_contraction_of_a_large_ring_with_one_peer_is_exact():
     """Two matchings of a ring in turn contract by cos(2 pi / n) in each round."""
     sequence = build_mixing({"kind": "one_peer"}, build("ring:1000"))

@@ -90,6 +90,7 @@ def test_theory_scaling_makes_the_product_one():
     assert scaled.rates.sum() == pytest.approx(rates.communications)
 
 
+@pytest.mark.slow
 def test_rates_survive_their_file_bit_for_bit(tmp_path):
     """A table written by `write_rates` is read back with the same bits, node names and all."""
     topology = build("florentine-families")
@@ -249,6 +250,7 @@ def test_the_printed_table_has_every_column(tmp_path, monkeypatch, capsys):
     assert {"communications", "cost"} <= set(capsys.readouterr().out.split())
 
 
+@pytest.mark.slow
 def test_per_node_sets_add_the_slowdown_and_costs_the_cost():
     """Node sets report max(1, sqrt(2 chi1 chi2)); edge costs report the cost."""
     wheel = build("wheel_graph:8")

@@ -118,6 +118,7 @@ def test_dadao_trace(player):
     assert (run.counts.gradients, run.counts.communications) == (200, 400)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("player", ["plain", "waves"])
 def test_continuized_trace(player):
     """The Continuized method's deterministic trace is reproduced: its errors, and y after one event."""
@@ -383,6 +384,7 @@ def test_a_function_of_rows_that_forgets_a_variable_is_named(function, body):
         play()
 
 
+@pytest.mark.slow
 def test_the_check_of_an_own_class_calls_its_start_with_what_it_takes():
     """`fedsim.testing.check` takes an asynchronous class whose start needs no gradients, as the guide writes it."""
     assert "identical results" in str(fedsim.testing.check(ClippedMomentum()))

@@ -107,6 +107,7 @@ def test_special_generators(name):
         assert np.abs(flow.at(t) - exact).max() <= 1e-9 * max(1.0, np.abs(exact).max())
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=12)
 @given(k=st.integers(1, 7), seed=st.integers(0, 10**6), s=st.floats(0, 2), t=st.floats(0, 2), sparse=st.booleans())
 @example(k=1, seed=0, s=0.0, t=2.0, sparse=True)

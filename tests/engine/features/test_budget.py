@@ -132,6 +132,7 @@ def test_a_metric_of_which_more_is_better_ends_a_run_from_below(tmp_path):
     assert 0 < last["round"] < 600
 
 
+@pytest.mark.slow
 def test_seconds_end_a_run_between_observations(tmp_path):
     """A run that would last for hours, observed at its end alone, is over after the seconds that it was given."""
     long = ROUNDS | {"schedule": {"horizon": 10**9}, "record": {"every": 10**9}}

@@ -37,6 +37,7 @@ def gd(p, rounds, eta, steps=1):
     return x
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("section", [{**NETWORK, "l2": 1e-3}, LOGISTIC, {**LOGISTIC, "weights": "samples"}], ids=str)
 def test_without_noise_diff2_is_gradient_descent(section):
     """z = 0, C infinite, one stage of 25 rounds: v is the gradient and x is GD's to 1e-11, relative."""
@@ -191,6 +192,7 @@ def test_sensitivity_by_brute_force(weights, relation):
     assert largest > 1 - 1e-3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["diff2_gd", "dp_fedavg"])
 def test_no_record_makes_a_release_infinite(kind):
     """A record of 1e200 in a network: releases stay finite, and within their radii of those without it."""
@@ -343,6 +345,7 @@ def test_promises_that_cannot_be_kept_are_refused(algorithm, privacy, words, tmp
     assert not (tmp_path / "out" / FILE).exists()
 
 
+@pytest.mark.slow
 def test_secure_aggregation_adds_shares_that_make_the_central_noise():
     """The sum's variance is the central one to 2 %; with h honest workers the shares are sqrt(P/h) larger."""
     n, dim = 8, 40_000
@@ -416,6 +419,7 @@ def run(tmp_path, name, algorithm=CLIPPED, privacy=None, **more):
     return fedsim.run(content, folder=tmp_path / name)
 
 
+@pytest.mark.slow
 def test_the_result_says_what_was_spent_and_against_whom(tmp_path):
     """Columns epsilon and epsilon_server, run.json per worker and observer, non-private columns, the ledger's sum."""
     for trust in ("central", "secagg", "local"):
@@ -443,6 +447,7 @@ def test_a_budget_ends_the_run_with_what_it_has(tmp_path):
     assert result.metrics["gradients"].iloc[-1] == 5 * (rounds + differences)  # none of the refused round
 
 
+@pytest.mark.slow
 def test_resuming_spends_nothing_twice_and_forgets_nothing(tmp_path, monkeypatch):
     """Killed after a checkpoint and resumed: the same digest, and the ledger charges replayed rounds once.
 
@@ -494,6 +499,7 @@ def test_observations_on_one_phase_of_a_restart_period_are_warned_of():
         assert any("same phase of a restart period of 5" in note for note in facts["warnings"]) is warned
 
 
+@pytest.mark.slow
 def test_a_ledger_that_is_gone_or_of_another_promise_stops_a_resume(tmp_path, monkeypatch):
     """Deleting the ledger, changing it, the weights or the promise does not give the budget back."""
     from fedsim.privacy import ledger
@@ -590,6 +596,7 @@ def test_starts_that_differ_are_averaged_by_the_server(tmp_path):
         assert first.outputs().numpy() == pytest.approx(np.tile(expected, (5, 1)))
 
 
+@pytest.mark.slow
 def test_secure_noise_is_not_reproducible_and_says_so(tmp_path):
     """Two runs from the operating system's entropy differ; the result says where its noise is from."""
     one, other = (run(tmp_path, name, privacy={"secure_noise": True}) for name in ("one", "other"))
@@ -608,6 +615,7 @@ def test_runs_never_share_noise(tmp_path):
     assert keys[0] != keys[1]
 
 
+@pytest.mark.slow
 def test_a_study_is_composed_and_must_promise_one_thing(tmp_path):
     """Four seeds spend four budgets; variants that mix relations or units are refused; unprotected runs are named.
 
@@ -633,6 +641,7 @@ def test_a_study_is_composed_and_must_promise_one_thing(tmp_path):
         )
 
 
+@pytest.mark.slow
 def test_check_tells_epsilon_for_noise_and_noise_for_epsilon():
     """The multipliers that an epsilon needs spend that epsilon, with sampling, too."""
     sampled = {"kind": "dp_sgd", "eta": 0.1, "clip_grad": 1.0, "batch_rate": 0.3}
@@ -664,6 +673,7 @@ def test_a_delta_that_allows_publishing_a_unit_is_told(algorithm, unit, units):
         assert any(f"sampled at random from {units}" in note for note in facts["warnings"]) is told
 
 
+@pytest.mark.slow
 def test_unequal_workers_pay_by_their_weight(tmp_path):
     """The record of the smallest worker counts; with weights by samples all records pay the same."""
     sizes = {**LOGISTIC, "partition": {"kind": "dirichlet_sizes", "alpha": 1.0, "min_size": 20}}
@@ -674,6 +684,7 @@ def test_unequal_workers_pay_by_their_weight(tmp_path):
     assert equal["broadcasts"] == pytest.approx([2.0] * 5, rel=1e-6)
 
 
+@pytest.mark.slow
 def test_auto_follows_the_recommendation(tmp_path):
     """`auto` fills in step, period and split from the promise. Only another period, or a useless one, gets a note."""
     from fedsim.study.check import check
@@ -699,6 +710,7 @@ def test_auto_follows_the_recommendation(tmp_path):
     assert any("DIFF2 does not help here" in note for note in small["warnings"])
 
 
+@pytest.mark.slow
 def test_the_random_answer_is_one_of_the_points(tmp_path):
     """`returned: random` answers with the candidate of a uniformly drawn round, the same on every block."""
     p = prepared({**GD, "returned": "random"}, rounds=12)

@@ -65,6 +65,7 @@ def test_the_node_of_the_server_computes_but_sends_nothing(tmp_path):
     assert last.cluster_seconds == pytest.approx(100 + 100 + 0.5 + 24)
 
 
+@pytest.mark.slow
 def test_compressed_uploads_and_replies_do_not_depend_on_the_blocks(tmp_path):
     """`Collect` accepts packets, and the server compresses a separate reply for each client."""
     third = RandomK(ratio=0.34)

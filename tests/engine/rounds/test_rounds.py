@@ -84,6 +84,7 @@ def test_rows_are_joined_without_a_copy_if_they_can_be():
         assert rows.data_ptr() not in {part.data_ptr() for part in parts}
 
 
+@pytest.mark.slow
 def test_gradient_tracking_finds_the_optimum():
     """The driver plays the method that the coroutine spells out: it converges to the known optimum."""
     made = player(Tracking())

@@ -178,6 +178,7 @@ class MeasuresGradients(Doing):
         return {"slope": f.gradient(s.x).norm(dim=1)}
 
 
+@pytest.mark.slow
 @without_trials
 def test_gradients_of_an_observation_do_not_change_the_attributes_of_a_network(tmp_path):
     """A network that counts its steps ends in the same state, whatever is observed."""
@@ -462,6 +463,7 @@ def test_notes_survive_a_checkpoint(tmp_path):
     assert any("in place in round 1" in note for note in longer.facts["notes"])
 
 
+@pytest.mark.slow
 def test_another_type_is_reported_with_its_field():
     """A message of a wider type is a note. If a field of another type makes a round fail, the error names it."""
 
@@ -517,6 +519,7 @@ def test_the_check_finds_an_observation_that_changes_the_run(when):
         testing.check(Observed(nothing), **PLAIN)
 
 
+@pytest.mark.slow
 def test_the_check_takes_the_arguments_of_a_run():
     """Sections, networks and scenarios with variants work, and a divergence is reported."""
     assert "on module, 2 rounds" in str(testing.check(Doing(nothing), network(torch.float32), length=2))
@@ -682,6 +685,7 @@ def test_clients_keep_a_field_whose_type_widens_and_cohort_sees_the_state():
     assert last(Counting()).state.m.tolist() == [1.5, 1.0, 1.0, 1.0]
 
 
+@pytest.mark.slow
 def test_prints_and_breakpoints_show_only_the_run(tmp_path, capsys, caplog, monkeypatch):
     """The checks before a run, and `fedsim.check`, are silent."""
     stops = []

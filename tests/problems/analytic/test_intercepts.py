@@ -74,6 +74,7 @@ def test_gradients_and_constants_follow(kind, labels, weight):
         assert torch.allclose(p.gradient(p.dual_gradient(s, nodes), nodes), s)
 
 
+@pytest.mark.slow
 def test_biases_of_networks_may_be_left_out():
     """Parameters called bias are without l2, in the loss, in gradients and in private methods."""
     data = torch.from_numpy(FEATURES), torch.from_numpy(RARE)

@@ -61,6 +61,7 @@ def many(records: list[int], dim: int = 4, seed: int = 0) -> tuple[Data, RecordL
     return data, RecordLists(rng.permutation(total), np.array(records))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("weights", ["uniform", "samples"])
 @pytest.mark.parametrize("least", [2, 6])
 def test_extreme_constants_are_those_of_all_nodes(monkeypatch: pytest.MonkeyPatch, weights: Any, least: int) -> None:

@@ -355,6 +355,7 @@ def test_a_model_in_single_precision_is_refused_in_words(what):
         getattr(problem, what)(points(problem).float(), np.arange(N))
 
 
+@pytest.mark.slow
 def test_building_a_module_leaves_global_randomness_alone():
     """Models are initialised from their own seed; torch's global generator is neither used nor moved."""
     before = torch.random.get_rng_state()

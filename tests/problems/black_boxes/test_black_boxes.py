@@ -443,6 +443,7 @@ def _simulator(tmp_path, mode, **more):
     return problem(3, tmp_path, kind="command", command=command, dim=2, **more)
 
 
+@pytest.mark.slow
 def test_a_command_reads_a_point_and_prints_a_value(tmp_path):
     """The last line is the value, the client's number is put in, several run side by side; a failure may be retried."""
     x = torch.tensor([[[0.25, 0.5]], [[0.5, 0.5]]]).double()
@@ -560,6 +561,7 @@ def test_every_query_is_logged_and_a_budget_is_kept_to_the_query(tmp_path):
         fedsim.run({**RUN, "stop": {"queries": 7}}, folder=tmp_path / "s")
 
 
+@pytest.mark.slow
 def test_other_bounds_hold_where_the_queries_end_a_run(tmp_path):
     """A round that the budget of queries ends midway is not charged for messages that would pass another bound."""
     free = fedsim.run({**RUN, "stop": {"queries": 200}}, folder=tmp_path / "f").metrics

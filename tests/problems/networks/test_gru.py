@@ -18,6 +18,7 @@ def _results(layer: nn.GRU, x: torch.Tensor, start: torch.Tensor | None) -> list
     return [output, last, *torch.autograd.grad(loss, [x, *layer.parameters()])]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -51,6 +52,7 @@ def test_packed_sequences_use_torch():
         assert torch.equal(layer(x)[0].data, expected)
 
 
+@pytest.mark.slow
 def test_gradients_of_gradients_equal_those_of_torch():
     """A model may use gradients of its layers, for example for a gradient penalty."""
     torch.manual_seed(0)

@@ -89,6 +89,7 @@ def by_autograd(problem, x, node):
     return torch.cat([leaf.grad.reshape(-1) for leaf in leaves.values()])
 
 
+@pytest.mark.slow
 def test_gradients_are_those_of_ordinary_autograd(problem):
     """Rows together or alone, a node's gradient is what a loop over nodes with autograd gives."""
     x = points(problem)
@@ -216,6 +217,7 @@ def test_shared_and_untrained_parameters_have_the_gradients_of_autograd(model, d
         assert torch.equal(problem.gradient(x[pair], pair)[0], g[row])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["lenet5", "transformer"])
 def test_an_empty_batch_has_no_gradient(kind):
     """If the Poisson batch of a node is empty, its gradient is 0, whether rows are computed together or not."""
@@ -247,6 +249,7 @@ def final_models(scenario, problem):
     return x
 
 
+@pytest.mark.slow
 def test_accuracy_is_of_the_average_and_of_every_node(tmp_path):
     """`test_accuracy` is the mean model's, `node_test_accuracy` the nodes' mean and, with a number, one node's."""
     problem = image_problem(torch.nn.Linear(64, 3), 8)
@@ -315,6 +318,7 @@ def test_a_network_that_starts_at_zero_is_told_of(start, told, composite):
     assert any("hidden layers cannot be trained from zeros" in note for note in found["warnings"]) == told
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("live", [True, False])
 def test_a_network_starts_from_its_own_first_weights_on_every_node(live):
     """Without a `start` section all nodes begin at the model's own parameters, given as an object or by kind."""

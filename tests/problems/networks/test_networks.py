@@ -78,6 +78,7 @@ def test_the_model_that_comes_back_scores_what_the_run_reported(result):
         result.model(4)
 
 
+@pytest.mark.slow
 def test_a_model_comes_back_without_its_class(result):
     """Where another process reads the folder, the tensors are there by their names, and computing says what to do."""
     known, expected = dict(_trained_modules), measured(result.model())
@@ -93,6 +94,7 @@ def test_a_model_comes_back_without_its_class(result):
         _trained_modules.update(known)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", [{"model": "mlp", "hidden": [5], "activation": "relu"}, {"model": "simple_cnn"}])
 def test_a_shipped_model_computes_in_another_process(model, tmp_path):
     """A folder contains everything that is needed to create its module again."""
@@ -111,6 +113,7 @@ def test_statistics_and_dropout_do_not_depend_on_the_block(block, tmp_path):
     assert play(tmp_path / "run", rounds=3, engine={"block": block}).digest == play(tmp_path / "whole", rounds=3).digest
 
 
+@pytest.mark.slow
 def test_a_resumed_network_is_an_uninterrupted_one():
     """Running statistics are part of a checkpoint, and so is what dropout draws next."""
     scenario = {"topology": {"kind": "ring", "n": N}, "algorithm": TRACKING, "schedule": {"horizon": 6}}
@@ -186,6 +189,7 @@ def test_nodes_are_tested_on_records_of_their_own_kind(tmp_path):
     assert not column_of("own_test_accuracy.spread").higher_is_better
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["choco_sgd", "beer", "lead"])
 def test_what_stays_is_neither_compressed_nor_lost(algorithm, tmp_path):
     """With a compressor that keeps all, a compressed method is played as if the head had no neighbours."""
@@ -400,6 +404,7 @@ def test_batch_norm_refuses_a_node_with_one_record():
     assert fedsim.Network(places, TRAIN, partition=parts).problem(3, 0, Path()).records[0] == 1
 
 
+@pytest.mark.slow
 def test_every_place_with_a_label_weighs_the_same():
     """Loss, gradients on minibatches and tests are torch's where some places, or whole records, have no label."""
     draws = torch.Generator().manual_seed(0)

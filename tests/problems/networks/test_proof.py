@@ -72,6 +72,7 @@ def test_the_proof_accepts_exactly_the_models_that_keep_records_apart(name):
     assert "len" not in globals()
 
 
+@pytest.mark.slow
 def test_a_veto_falls_back_to_the_plain_loop(monkeypatch):
     """The facts say why, and a note names the price."""
     records = torch.randn(12, 4), torch.arange(12) % 3

@@ -61,6 +61,7 @@ def assert_same(model, other):
     torch.testing.assert_close(model.state_dict(), other.state_dict(), rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_records_of_different_lengths_need_only_collate(tmp_path):
     """With `count`, loss and accuracy are means over all tokens, although the batches have different lengths."""
     texts = [torch.randint(5, (2 + k // 100 + k % 3,), generator=DRAWS) for k in range(300)]
@@ -275,6 +276,7 @@ def step(model, batch):
 """
 
 
+@pytest.mark.slow
 def test_a_scenario_names_step_collate_and_task(tmp_path):
     """Its source returns the records as they are. They can be held out, and partitioned by label."""
     (tmp_path / "own.py").write_text(CODE)
@@ -361,6 +363,7 @@ class Smoothed(nn.Module):
         return F.cross_entropy(model(batch[0] + 0.1 * slope.sign()), batch[1]) / (1 + float(self.calls))
 
 
+@pytest.mark.slow
 def test_the_state_of_a_step_belongs_to_its_node(tmp_path):
     """The second client does not see the buffer of the first one, nor the layer that this has frozen."""
     problem, own = fedsim.Network(mlp(), clients=[(X, Y)] * 2, step=Smoothed()), Smoothed()
@@ -416,6 +419,7 @@ class Noisy:
         return X[place] + self.rng.normal() + torch.randn(4), Y[place]
 
 
+@pytest.mark.slow
 def test_outer_variables_that_change_are_named(tmp_path):
     """This covers containers, teachers, attributes of classes and generators, also if they change late."""
     schedule, constants, rng = {"step": 0}, {"factor": 1}, np.random.default_rng(0)

@@ -111,6 +111,7 @@ def test_side_effects_stay_in_one_thread(run: Any, model: type[nn.Module]) -> No
     assert calls == CALLS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["OMP_NUM_THREADS", "FEDSIM_THREADS"])
 def test_limits_of_threads_hold(run: Any, limit: str) -> None:
     """A run starts no threads if a variable of the environment limits them to one."""

@@ -152,6 +152,7 @@ def test_an_unfinished_study_shows_what_its_finished_runs_have(tmp_path):
     assert "| B | 0 of 1 | - |" in markdown(found.compare(to=("loss", 1)))
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(-4, 4), min_size=1, max_size=8))
 def test_p_values_are_the_share_of_signs_that_are_as_extreme(differences):
     """Wilcoxon's test by its definition: of all signs of the ranks, ties sharing theirs, those as far out as these."""
@@ -214,6 +215,7 @@ def test_a_value_by_a_cost_is_never_that_of_an_untrained_model(tmp_path):
     assert "A: the first observation after the start is later than bytes = 5" in frame.attrs["notes"][0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("facts", [{"status": "killed"}, {"status": "failed", "diverged": False}])
 def test_a_run_that_was_killed_or_failed_is_not_called_diverged(tmp_path, facts):
     """Tables, notes and figures say what became of it."""
@@ -316,6 +318,7 @@ def test_quartiles_are_those_of_numpy(values):
     assert list(quartiles(values)) == np.quantile(values, [0.25, 0.5, 0.75]).tolist()
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(0, 2), min_size=1, max_size=20))
 def test_a_goal_is_reached_where_all_that_follows_is_within(losses):
     """The cost is the first from which every later value is at most the goal; none where the last one is above."""
@@ -325,6 +328,7 @@ def test_a_goal_is_reached_where_all_that_follows_is_within(losses):
         assert reaching_row(SimpleNamespace(column={"loss": np.array(values)}.get), "loss", 1.0, False) == expected
 
 
+@pytest.mark.slow
 def test_the_command_writes_each_format(tmp_path):
     """`--format` and `--out` write what Python's `compare` gives; a wrong format is rejected."""
     study(tmp_path / "s", [("A", 0, [9, 1]), ("B", 0, [9, 9, 1])])

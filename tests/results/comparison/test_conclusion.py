@@ -25,6 +25,7 @@ def test_a_cheap_variant_that_ends_worse_is_no_winner(tmp_path):
     assert "bytes" not in text
 
 
+@pytest.mark.slow
 @settings(max_examples=25, deadline=None)
 @given(better=st.floats(0.3, 0.9), gap=st.floats(0.02, 0.2), seeds=st.integers(1, 4), cheap=st.integers(0, 1))
 def test_who_ends_worse_beyond_the_noise_is_never_named_first(tmp_path_factory, better, gap, seeds, cheap):

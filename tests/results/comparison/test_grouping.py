@@ -67,6 +67,7 @@ def test_a_pivot_has_a_column_for_each_value(rings):
     assert '"n = 16": {' in as_json(frame)
 
 
+@pytest.mark.slow
 def test_methods_look_the_same_in_all_panels(rings, tmp_path):
     """One legend names each method once, although the second panel lacks the first method."""
     rings[1].facts["runs"].pop(0)
@@ -78,6 +79,7 @@ def test_methods_look_the_same_in_all_panels(rings, tmp_path):
     assert drawn.figure.axes[0].get_ylim()[0] == drawn.figure.axes[1].get_ylim()[0] == 0.5
 
 
+@pytest.mark.slow
 def test_a_study_that_reports_an_axis_is_shown_by_it(tmp_path):
     """`reported` in study.json gives panels, columns and a sentence for each value, unless another way is asked for."""
     runs = [(f"{name}, n={n}", 0, [9, end * n]) for n in (1, 2) for name, end in (("A", 1), ("B", 2))]

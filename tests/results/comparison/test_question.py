@@ -34,6 +34,7 @@ def needing(folder, **costs):
     return study(folder, runs, question=TO_1)
 
 
+@pytest.mark.slow
 def test_all_outputs_answer_at_the_budget(tmp_path):
     """The variant that is best at the budget wins in the sentence and the table, although the other one ends better."""
     runs = [(name, s, curve) for name, curve in (("late", [9, 8, 7, 1]), ("early", [9, 4, 3, 2])) for s in range(3)]
@@ -87,6 +88,7 @@ def stopping(folder, rival_stop="loss <= 1", **facts):
     return study(folder, runs, **facts)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("facts", [{}, {"question": AT_END}])
 def test_runs_that_stop_at_a_target_are_compared_by_their_costs(tmp_path, facts):
     """No output compares the final values. The table adds the one cost that ranks the variants differently."""
@@ -213,6 +215,7 @@ def test_a_tuning_that_does_not_carry_over_gets_a_note(tmp_path):
     assert "The tuned values of a do much worse" in str(fedsim.answer(result))
 
 
+@pytest.mark.slow
 def test_rounding_errors_of_a_large_objective_name_no_winner(tmp_path):
     """With a large l2, the first suboptimality is far below the objective, and so is no measure of its rounding."""
     problem = {"kind": "logistic", "l2": 1e5, "data": {"kind": "breast_cancer", "normalise": "columns"}}

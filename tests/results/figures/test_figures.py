@@ -43,6 +43,7 @@ def test_a_figure_has_the_width_of_the_page_and_one_legend(many, tmp_path):
         assert [word for word in words(svg) if word.startswith("V")] == [f"V{v}" for v in range(10)]
 
 
+@pytest.mark.slow
 def test_a_figure_is_fit_for_a_journal(tmp_path):
     """TrueType fonts, also if a script saves it again; axes in words, straight lines, no rounding errors, no text."""
     runs = [("A", s, [10.0 ** -min(k, 29) for k in range(40)], {"metric": "distance"}) for s in range(2)]
@@ -121,6 +122,7 @@ def test_lines_are_told_apart_by_more_than_colour(many, tmp_path):
     assert len({colour for colour, _, _ in looks[:8]}) == len({mark for _, mark, _ in looks[:8]}) == 8
 
 
+@pytest.mark.slow
 def test_equal_curves_have_their_markers_at_different_points(tmp_path):
     """Otherwise, the later one would hide the other completely. Here, every third point has a marker."""
     equal = study(tmp_path, [(name, 0, [9 / (1 + k) for k in range(26)]) for name in "ABC"])
@@ -150,6 +152,7 @@ def test_several_studies_metrics_and_costs_stand_in_one_figure(tmp_path):
     assert {"bytes sent", "round"} <= set(shown)
 
 
+@pytest.mark.slow
 def test_a_diverged_run_ends_in_a_cross_and_hides_no_other(tmp_path):
     """A run that grows to 1e300 leaves the others in view, and a variant that only diverged says so."""
     broken = {"status": "failed", "diverged": True}
@@ -174,6 +177,7 @@ def test_the_edge_of_a_grid_is_flagged_in_the_figure(tmp_path):
     assert "\N{DAGGER} A: a.eta at its upper end 1 of its grid; the best may lie beyond" in shown
 
 
+@pytest.mark.slow
 def test_the_caption_names_who_needs_less(tmp_path):
     """If the final values are equal, the variant with the lower cost comes first."""
     found = study(tmp_path, [("A", 0, [9, 1, 1]), ("B", 0, [9, 9, 1])])
@@ -228,6 +232,7 @@ def test_a_study_that_is_not_over_is_drawn_and_claims_nothing(tmp_path):
     assert not any("Final" in note for note in drawing.notes)
 
 
+@pytest.mark.slow
 def test_studies_of_one_name_are_told_apart(tmp_path):
     """Two folders called `out` are two lines."""
     found = [study(tmp_path / name / "out", [("A", 0, [9, 5, 1])]) for name in ("one", "two")]
@@ -250,6 +255,7 @@ def test_the_bound_of_a_line_holds_for_all_its_runs(tmp_path):
                 assert (line.values >= own["prefactor"] * first * np.exp(-own["rate"] * rounds) * (1 - 1e-12)).all()
 
 
+@pytest.mark.slow
 def test_counts_can_be_per_node(tmp_path):
     """Gradients per node are available as an axis and as a budget without being recorded."""
     node = {"topology": {"n": 4}}

@@ -221,6 +221,7 @@ def test_a_column_of_a_matrix_that_is_no_node_is_named(tmp_path):
         build({"file": "a.csv"}, tmp_path)
 
 
+@pytest.mark.slow
 def test_numbers_of_named_nodes_are_said_where_values_go_by_number(tmp_path):
     """Nodes of an edge list are numbered by name. Values per node use these numbers, and run.json has the names."""
     (tmp_path / "cities.edges").write_text("Zurich Bern\nBern Athens\n")
