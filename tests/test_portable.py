@@ -54,6 +54,7 @@ def windows(monkeypatch):
     monkeypatch.setattr(sys, "platform", "win32")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="asks /proc which files are open")
 def test_a_run_needs_nothing_that_only_unix_has(windows, tmp_path):
     """On Windows a scenario is played, interrupted, resumed from its checkpoint, and read."""

@@ -210,6 +210,7 @@ def test_dadaos_constants_follow_from_a_given_nu():
     assert DADAO(nu=nu).resolve(where).guarantee(where).broken == ("set in the scenario instead of derived: nu",)
 
 
+@pytest.mark.slow
 def test_dadao_plays_merely_convex_problems_by_a_nu_of_ones_own():
     """Without strong convexity a given nu is all that DADAO asks for; it converges, and promises nothing."""
     data = {"kind": "breast_cancer", "normalise": "columns"}

@@ -170,6 +170,7 @@ class Ensemble(FedAvg):
         return (model(inputs) + model(inputs, at=half)) / 2
 
 
+@pytest.mark.slow
 @without_trials
 def test_a_method_defines_its_predictions(tmp_path):
     """Scores are those of the mean outputs of two models, except for a model that the metric names."""

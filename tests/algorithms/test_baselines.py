@@ -60,6 +60,7 @@ UNBALANCED = nx.DiGraph([(i, (i + 1) % 12) for i in range(12)] + [(0, 3), (0, 6)
 ONE_WAY = Topology.from_networkx(UNBALANCED, "D")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", REFERENCE)
 def test_a_method_has_its_reference_numbers(name):
     """Six digits after 100 rounds, and as many rounds to 1e-20 as the formula takes."""

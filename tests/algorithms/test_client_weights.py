@@ -60,6 +60,7 @@ def assert_close(got, expected):
     torch.testing.assert_close(got, expected, rtol=1e-7, atol=1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "network"), [*((kind, kind == "ifca") for kind in WITHOUT_WEIGHTS), ("fltrust", True)]
 )

@@ -341,6 +341,7 @@ def test_an_option_without_a_meaning_is_rejected_with_the_reason(data, kind, nam
     assert "unknown" not in str(error.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["ditto", "pfedme"])
 def test_both_models_of_a_client_have_their_own_personal_layers(data, kind):
     """The head of the model for the server is never sent, and neither replaces the head of the personal model."""

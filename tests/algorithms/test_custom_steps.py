@@ -181,6 +181,7 @@ def distilled(x, i, steps=2):
     return trained(x, i, lambda u, i: plain_loss(u, i) + (outputs(u, i) - outputs(x, i)).square().sum(), steps)
 
 
+@pytest.mark.slow
 def test_the_teacher_of_a_client_has_its_personal_layers():
     """The server has no values for them."""
 
@@ -194,6 +195,7 @@ def test_the_teacher_of_a_client_has_its_personal_layers():
     assert_equal(last(Distil(**STEP), local=["2"]).state.x[:, :9], models[0][:9])
 
 
+@pytest.mark.slow
 def test_the_arguments_of_a_loss_follow_clients_with_unequal_epochs():
     """`train` sorts the rows by their numbers of steps."""
 

@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 
+import pytest
+
 import fedsim
 from fedsim import Mix, Rows, Sampling, SyncAlgorithm
 from fedsim.api.traits import Traits
@@ -28,6 +30,7 @@ class Named(SyncAlgorithm):
         return Model(await Mix(s.x - 0.1 * f.gradient(s.x)))
 
 
+@pytest.mark.slow
 def test_custom_parameters_with_the_names_of_built_in_options_change_nothing(tmp_path):
     """Parameters called batch, robust, delay and compress_down have no meaning, except for a `Sampling` as batch."""
     cluster = {"compute": {"gradient_seconds": 0.1}, "links": {"upload": 1}, "offline": 0.2}

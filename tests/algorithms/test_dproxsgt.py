@@ -184,6 +184,7 @@ def test_means_are_kept_by_any_compressor(how, graph):
     played(algorithm, 12, topology=graph, watch=watch)
 
 
+@pytest.mark.slow
 def test_identity_compression_is_the_uncompressed_method():
     """gamma = 1 gives DProxSGT, gamma = 1/2 gives it with (I + W)/2, to rounding."""
     identity = {"compress": Identity(), "gamma_x": 1.0, "gamma_y": 1.0}
@@ -273,6 +274,7 @@ def test_beer_reaches_the_minimiser_without_a_term():
     assert SMOOTH.gradient(torch.from_numpy(x), np.arange(5)).mean(dim=0).abs().max() < 1e-10
 
 
+@pytest.mark.slow
 def test_zeros_are_exact_before_mixing():
     """At rounds 20, 60 and 200 every node's point before mixing has exactly three zeros."""
     seen = {}

@@ -63,6 +63,7 @@ def test_a_client_without_weight_changes_nothing(method):
     assert answers(among)[0] == pytest.approx(answers(alone)[0], rel=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("step", "server", "expected"),
     [
@@ -342,6 +343,7 @@ def test_epochs_of_every_client_are_those_of_torch(optimiser, theirs):
     assert made.counts.samples == passes
 
 
+@pytest.mark.slow
 def test_workers_of_diloco_are_torchs_and_go_on_where_they_were():
     """AdamW keeps its state from round to round, also for workers that skip one. The server equals torch's Nesterov."""
     problem, batch = images(), Sampling(4)

@@ -176,6 +176,7 @@ def test_scaffold_with_absent_clients_keeps_the_mean_of_all_control_variates():
     assert np.allclose(final["mean"][0], final["own"].mean(0), rtol=1e-10)
 
 
+@pytest.mark.slow
 def test_weights_are_those_of_the_mean():
     """A client of weight 0 moves nothing; equal weights equal none."""
     p = problem()

@@ -201,6 +201,7 @@ def test_counts_of_queries_and_numbers_are_exact(more, first, each):
     assert counts.exchanges - before["exchanges"] == 2 * (4 if not more else 6)
 
 
+@pytest.mark.slow
 def test_messages_with_a_given_length_scale_are_point_and_weights_only():
     """dim up, M up, the same down; one exchange where nothing is asked around the server's point."""
     p = problem(dim=3)

@@ -80,6 +80,7 @@ def test_centralised_training_is_that_of_one_client_with_all_records(tmp_path, p
     assert not last[list(FREE)].any()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("weights", ["uniform", "samples"])
 def test_centralised_training_reaches_the_common_optimum(tmp_path, weights):
     """Its objective is that of the federated methods, whatever the clients weigh."""
@@ -97,6 +98,7 @@ def test_statistics_of_batch_norm_stay_with_clients_that_train_alone(tmp_path):
     assert all(mean.any() for mean in means)
 
 
+@pytest.mark.slow
 def test_time_on_a_cluster_is_that_of_computing(tmp_path):
     """Alone, the slowest client counts; in one place, the fastest node has all the work."""
     cluster = {"compute": {"sample_seconds": 1.0, "speed": [1, 2, 4]}, "links": {"upload": 1, "download": 1}}

@@ -71,6 +71,7 @@ REFERENCE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", REFERENCE)
 def test_a_method_gives_its_reference_value(kind, tmp_path):
     """Losses agree to nine digits, bytes exactly, and the saved models of the clients have these losses."""

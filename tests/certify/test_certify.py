@@ -102,6 +102,7 @@ def test_rates_are_tight(method, span, rate):
     assert 1 - answer.speed == pytest.approx(rate, abs=1e-4)
 
 
+@pytest.mark.slow
 def test_nesterovs_momentum():
     """MSDA's certificate is faster than `sqrt(1 - sqrt(mu/L))`, which its momentum is known for."""
     assert 1 - np.sqrt(1 / 100) < 1 - case("msda", L=100).speed() < np.sqrt(1 - np.sqrt(1 / 100))
@@ -239,6 +240,7 @@ def test_a_wrong_sign_is_caught():
     assert not answer.advice
 
 
+@pytest.mark.slow
 def test_what_ends_beside_the_minimiser_is_told_so():
     """D-PSGD contracts, but to a point that depends on its step; gradient tracking to the minimiser."""
     answer = certify(case("decentralized_sgd", eta=0.1))

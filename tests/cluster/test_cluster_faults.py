@@ -330,6 +330,7 @@ def with_batch_norm(**keys):
     return fedsim.Network(model, clients=clients, **keys)
 
 
+@pytest.mark.slow
 def test_late_clients_keep_their_old_personal_layers():
     """The two slow clients never finish a training, so their last layer stays the initial one."""
     changes = SERVER | {"algorithm": SERVER["algorithm"] | {"kind": "fedavg"}, "problem": with_batch_norm(local=["1"])}
@@ -352,6 +353,7 @@ def test_a_deadline_that_nobody_misses_does_not_change_the_time(algorithm):
     assert played(2, {**cluster, "deadline": 1e3}, **changes).state_metrics() == {**without, "late": 0}
 
 
+@pytest.mark.slow
 def test_a_forecast_allows_rounds_in_which_every_client_is_late():
     """It replays recorded uploads of running statistics with other stragglers, so that no client may be in time."""
     compute = {"gradient_seconds": 1, "straggler": {"probability": 0.3, "factor": 10}}
@@ -389,6 +391,7 @@ def test_an_asynchronous_gradient_takes_the_time_of_the_records_in_its_batch(alg
     assert run.state_metrics()["cluster_seconds"] == pytest.approx(0.001 * n_records)
 
 
+@pytest.mark.slow
 def test_statistical_attacks_know_only_the_messages_that_are_sent(tmp_path):
     """With offline nodes, `ipm` equals a custom attack with its formula."""
     (tmp_path / "own.py").write_text("def ipm(honest, own, strength):\n    return -strength * honest.mean(dim=0)\n")

@@ -63,6 +63,7 @@ def test_a_large_model_takes_as_long_as_an_independent_program_says(steps, fragm
         assert clocks.latest == pytest.approx(expected, abs=0.06)
 
 
+@pytest.mark.slow
 def test_ranks_agree_on_the_result_its_costs_and_its_time():
     """Two and three ranks send the same packets, and forward them to all workers, as one process does."""
     topology, problem = build("server:5"), Quadratic(np.ones((5, 1000)), np.arange(5000.0).reshape(5, 1000) % 7)

@@ -58,6 +58,7 @@ def test_no_compressor_tears_nodes_apart(method, compressor):
     assert spread(method(0.05, compress=compressor), quadratic(250), 100) < 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dim", [250, 640])
 def test_lead_is_exact_with_its_defaults(dim):
     """Nodes agree to many digits, and gamma is 1 as in the paper: norms of blocks keep the noise small."""
@@ -156,6 +157,7 @@ def test_nothing_is_concluded_from_runs_whose_nodes_drift_apart(tmp_path):
     assert "bold diverged" in conclusion(study, "loss", "bytes", reached)
 
 
+@pytest.mark.slow
 def test_a_run_that_overflows_names_its_compressor(tmp_path):
     """The step may be too large, or the compressor too coarse."""
     method = {"kind": "choco_sgd", "eta": 0.1, "gamma": 1.0, "compress": {"kind": "qsgd", "levels": 1}}

@@ -241,6 +241,7 @@ def test_few_places_travel_as_gaps():
     assert 10 * 8 + 10 <= packet.lengths()[0] <= 10 * 8 + 20
 
 
+@pytest.mark.slow
 def test_few_bits_cost_as_much_as_in_sparseloco():
     """3 % of a model in chunks of 4,096: 4 bits for a value, 12 for its place, and a norm for each chunk."""
     dim = 215_399

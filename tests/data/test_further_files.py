@@ -54,6 +54,7 @@ def patients(count: int, seed: int, towns: str) -> pd.DataFrame:
     })  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["csv", "parquet"])
 def test_tables_are_encoded_as_by_a_pipeline_that_was_fitted_on_the_training_file(tmp_path: Path, kind: str) -> None:
     """The other files have other orders, separators, categories, classes, gaps and constant columns."""

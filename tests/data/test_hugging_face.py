@@ -52,6 +52,7 @@ def test_all_forms_give_every_user_the_same_images():
     assert forms[0].data.node_names == forms[3].data.node_names == ("ann", "bob", "cem")
 
 
+@pytest.mark.slow
 def test_folders_and_parquet_files_are_read(tmp_path):
     """Splits become test and validation records, which are scaled like the training records."""
     splits = {"train": images(), "validation": images().select(range(5)), "test": images().select(range(7))}

@@ -87,6 +87,7 @@ def test_the_usual_methods_share_their_rounds(tmp_path, algorithm, sections):
     assert stacked_cells(cells, tmp_path) == [3, 3, 3]
 
 
+@pytest.mark.slow
 def test_schedules_and_diverging_cells_leave_the_others_alone(tmp_path):
     """A cell that diverges ends with its own message, in its own round."""
     steps = [{"kind": "cosine", "from": start} for start in (1e40, 0.1, 0.2)]

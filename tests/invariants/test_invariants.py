@@ -402,6 +402,7 @@ def report_of_sign_flow():
     return str(testing.check(SignFlow))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("breaker", "words"),
     [
@@ -590,6 +591,7 @@ def test_a_method_that_needs_a_network_is_checked_on_one(uses):
         testing.check(OnNetworks(uses), {"kind": "quadratic", "dim": 2}, length=1)
 
 
+@pytest.mark.slow
 def test_a_failure_on_the_default_network_says_how_to_give_another():
     """The check has no scenario that the user could change."""
     with pytest.raises(InputError, match=r"check\(method, problem="):

@@ -21,6 +21,7 @@ def logits(tokens=96, experts=16, seed=0):
     return draw + torch.linspace(1.0, -1.0, experts)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limits", [{}, {"groups": 4, "limited": 2}, {"groups": 8, "limited": 3}])
 @pytest.mark.parametrize("rule", ["sign", "mult"])
 def test_the_experts_are_those_of_the_scenarios(limits, rule):

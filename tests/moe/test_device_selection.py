@@ -8,6 +8,7 @@ from fedsim.moe.on_device import by_sorting
 from fedsim.moe.selection import select
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("groups", "limited", "multiply"), [(1, 1, False), (4, 2, True), (12, 5, False)])
 def test_sorting_selects_the_experts_of_the_cpu(groups, limited, multiply):
     """Experts and their order agree, also if many scores are equal."""

@@ -53,6 +53,7 @@ def test_the_instance_is_the_reference_one():
     assert SMALL[0, :2] == pytest.approx([0.294366627197, 0.300190563956], abs=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("multiply", [False, True])
 @pytest.mark.parametrize(("groups", "limited"), [(1, 1), (4, 2), (4, 4), (2, 1), (8, 5)])
 def test_selection_is_a_stable_sort(groups, limited, multiply):
@@ -74,6 +75,7 @@ def test_selection_is_a_stable_sort(groups, limited, multiply):
     assert found.biased_score == pytest.approx(np.take_along_axis(values, found.experts, 1).sum(), rel=1e-12)
 
 
+@pytest.mark.slow
 def test_groups_without_a_limit_restrict_nothing_and_limits_hold():
     """M = G gives the unrestricted selection; with M < G every token touches at most M groups."""
     free = select(SMALL, np.zeros(8), 2)

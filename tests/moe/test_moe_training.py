@@ -76,6 +76,7 @@ def dense_gradient(problem, per_host):
 PLAIN = MoETraining(bias_rule="none", sequences=3, clip=None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "keys",
     [
@@ -317,6 +318,7 @@ def test_observing_leaves_loads_and_biases_alone():
     assert seen.counts.as_dict() == unseen.counts.as_dict()
 
 
+@pytest.mark.slow
 def test_the_observed_model_is_the_model():
     """The mean of all answers holds the common weights and every expert in its place."""
     problem, algorithm = made(), MoETraining(bias_rule="sign", sequences=2)
@@ -327,6 +329,7 @@ def test_the_observed_model_is_the_model():
     assert mean[problem.n_common_weights : problem.dim].numpy() == pytest.approx(state["experts"].ravel(), abs=1e-15)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", ["probs", "position"])
 def test_dropping_bounds_what_an_expert_takes(policy):
     """With a capacity, slots are dropped, loads before dropping are recorded, and gradients stay finite."""
@@ -373,6 +376,7 @@ def test_communications_are_counted():
     assert after["samples"] == 12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("capacity", [None, 0.5])
 def test_bytes_of_an_all_to_all_are_those_that_travel(capacity):
     """`bytes_per_route` times the exchanges of rows is what was counted, with slots dropped and without."""
@@ -389,6 +393,7 @@ def test_bytes_of_an_all_to_all_are_those_that_travel(capacity):
     assert play.counts.as_dict()["bytes"] - before == sums + tables + 4 * 2 * 3 * rows
 
 
+@pytest.mark.slow
 def test_nothing_is_said_of_a_step_before_the_first(tmp_path):
     """Before any step there are no loads: MaxVio, losses and bytes of a step have no value, the evaluation has one."""
     scenario = {

@@ -57,6 +57,7 @@ def test_golden_loads_whatever_the_hosts(tmp_path, hosts):
     assert frame["bias.0.0"].iloc[1] == pytest.approx(0.75e-3)  # 5 experts up, 3 down, centred
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tokens", [512, 509])
 @pytest.mark.parametrize("centred", [True, False])
 def test_lagrangian_and_its_terms(tmp_path, tokens, centred):
@@ -211,6 +212,7 @@ def test_routing_looks_at_the_past_only(tmp_path):
     assert frames[0].filter(like="load.").equals(frames[1].filter(like="load."))
 
 
+@pytest.mark.slow
 def test_recordings_in_three_formats(tmp_path):
     """.npy, .npz and Parquet with steps and layers give the same replay."""
     scores = np.random.default_rng(0).random((3, 2, 20, 4))
@@ -261,6 +263,7 @@ def test_group_limits_report_score_and_load_apart(tmp_path):
     assert frame["score_ratio"].iloc[-1] == pytest.approx(1, abs=0.01)  # the optimum is that within the limits
 
 
+@pytest.mark.slow
 def test_check_prints_floor_curvature_and_growth(tmp_path):
     """`check` says the target load, the sampling floor, the stable rate and how the regret should grow."""
     scenario = {

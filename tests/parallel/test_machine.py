@@ -79,6 +79,7 @@ def test_a_switched_off_compiler_is_an_error_that_names_the_variable(monkeypatch
         prepare.__wrapped__()
 
 
+@pytest.mark.slow
 def test_what_all_processes_would_compile_one_of_them_does():
     """The second process waits until the first has finished. The lock belongs to the file, not to the process."""
     entered = threading.Event()

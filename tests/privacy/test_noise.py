@@ -45,6 +45,7 @@ def test_the_noise_is_the_multiplier_times_the_sensitivity(name):
     assert np.std([rows for _, rows in releases]) == pytest.approx(Z * RADIUS * sensitivity, rel=0.06)
 
 
+@pytest.mark.slow
 def test_local_steps_have_new_noise_of_the_right_size():
     """No two noisy rows of a run point in the same direction."""
     radii = {"clip_grad": RADIUS, "clip_diff": RADIUS, "clip_local": RADIUS}

@@ -156,6 +156,7 @@ def test_a_graph_counts_by_its_edges():
     assert seed_on(nx.path_graph(4)) == seed_on(nx.path_graph(4)) != seed_on(nx.star_graph(3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", ["0.4.0", fedsim.__version__])
 def test_an_interrupted_run_continues_with_its_own_noise(tmp_path, monkeypatch, version):
     """Another version has derived another seed. No release counts twice."""

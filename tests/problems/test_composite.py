@@ -261,6 +261,7 @@ def test_methods_without_a_prox_refuse_a_term(tmp_path, algorithm):
         fedsim.run({**GIVEN, "algorithm": algorithm}, folder=tmp_path / "out")
 
 
+@pytest.mark.slow
 def test_ones_own_constraint_may_forbid_the_start(tmp_path):
     """A term in a file next to the scenario excludes the start, where the loss is infinite, but not the end."""
     (tmp_path / "mine.py").write_text(

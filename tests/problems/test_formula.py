@@ -48,6 +48,7 @@ def test_private_variables_are_compared_and_returned_by_node(tmp_path):
     np.testing.assert_allclose(result.model(3), solution[3], atol=1e-8)
 
 
+@pytest.mark.slow
 def test_asynchronous_methods_solve_games(tmp_path):
     """They follow the operator, like synchronous ones."""
     result = run({"kind": "gossip_sgd", "step": 0.05}, {"kind": "game", "l2": 2}, tmp_path, 40, topology=RING)
@@ -144,6 +145,7 @@ def test_gradients_past_the_oracle_get_a_note(way, has_note, tmp_path):
     assert any("calls problem.gradient past the oracle" in note for note in notes) == has_note
 
 
+@pytest.mark.slow
 def test_a_round_with_a_gradient_for_each_coordinate_has_no_certificate():
     """Its recursion needs more vectors than there are coordinates, so the search for it must end."""
     assert not testing.check(Custom("coordinates"), length=2).certificate

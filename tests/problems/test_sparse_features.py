@@ -65,6 +65,7 @@ def test_runs_equal_those_on_dense_features(kind, algorithm, tmp_path):
     np.testing.assert_allclose(kept.column("distance"), dense.column("distance"), rtol=1e-10)
 
 
+@pytest.mark.slow
 def test_a_libsvm_file_with_unused_features_runs_and_resumes(tmp_path):
     """It needs no further key, and the loss at the start is log 2."""
     dump_svmlight_file(*records(), str(tmp_path / "a.svm"), zero_based=False)

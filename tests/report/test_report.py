@@ -172,6 +172,7 @@ def test_all_values_of_a_reported_axis_have_their_curves(tmp_path):
     assert looks == [[("A", 0), ("B", 1)]] * 4
 
 
+@pytest.mark.slow
 def test_the_tables_of_a_large_study_have_every_variant(tmp_path):
     """The comparisons, the settings and the constants of thirty variants name the worst one, too."""
     runs = [(f"v{k}", 0, [99, k + 1], {"constants": [{"name": "L", "value": k, "formula": ""}]}) for k in range(30)]

@@ -94,6 +94,7 @@ def test_a_kill_between_any_two_file_operations_loses_nothing(tmp_path, monkeypa
     assert "damaged" not in capfd.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("operation", "left"), [(1, 0), (2, 0), (3, 1), (4, 1)])
 def test_a_second_interrupt_while_a_checkpoint_is_saved_loses_nothing(tmp_path, monkeypatch, operation, left):
     """The checkpoint before serves, and the message knows whether there is one."""
@@ -175,6 +176,7 @@ def test_a_run_goes_on_although_a_later_version_fills_in_more_defaults(tmp_path,
     assert fedsim.resume(tmp_path / "run").digest == whole.digest
 
 
+@pytest.mark.slow
 def test_step_sizes_of_a_schedule_are_kept_as_well(tmp_path, monkeypatch):
     """They are recorded round by round, so that another formula does not change them."""
     eta = {"kind": "cosine", "from": 0.1, "to": 0.01}

@@ -246,6 +246,7 @@ def test_a_designed_graph_keeps_its_sites():
     assert sites(prepared(topology=topology, cluster=NETWORK | {"network": section})) == CLIENTS
 
 
+@pytest.mark.slow
 def test_a_finished_run_is_timed_again_with_its_pairs():
     """Its problem is not built for this."""
     fedsim.run(SCENARIO | {"cluster": NETWORK}, folder="first")

@@ -65,6 +65,7 @@ def test_a_run_stops_when_a_quantity_reaches_its_target(tmp_path, record, bound,
     assert any("lowest value of height" in note for note in result.facts.get("notes", ())) == (not record)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sections", "message"),
     [

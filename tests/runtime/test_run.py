@@ -235,6 +235,7 @@ def test_rows_that_start_apart_are_no_common_start(tmp_path, algorithm, message)
         fedsim.run(content, folder=tmp_path / "apart")
 
 
+@pytest.mark.slow
 def test_global_randomness_is_neither_used_nor_moved(tmp_path):
     """The global generators of NumPy and torch are unchanged after a run, and their seeds do not matter."""
     np.random.seed(1)  # noqa: NPY002 - the very thing that must not matter
@@ -473,6 +474,7 @@ def test_an_interrupted_study_is_read_and_resumed_to_its_own_digest(tmp_path):
     assert fedsim.resume(tmp_path / "out").digest == whole.digest
 
 
+@pytest.mark.slow
 def test_a_study_killed_before_its_first_run_is_no_study_yet(tmp_path, monkeypatch):
     """Killed while the folders of its runs are made, it leaves no study of which half cannot be read: run it again."""
     from fedsim.study import study_files
@@ -491,6 +493,7 @@ def test_a_study_killed_before_its_first_run_is_no_study_yet(tmp_path, monkeypat
     assert fedsim.run({**EVENTS, "seeds": 3}, folder=tmp_path / "out").status == "finished"
 
 
+@pytest.mark.slow
 def test_a_run_killed_before_its_folder_was_complete_is_resumed_or_run_again(tmp_path):
     """Whichever of `scenario.yaml` and `run.json` the killed process had written, the folder is of use."""
     digest = fedsim.run(EVENTS, folder=tmp_path / "whole").digest
@@ -507,6 +510,7 @@ def test_a_run_killed_before_its_folder_was_complete_is_resumed_or_run_again(tmp
     assert fedsim.run(EVENTS, folder=tmp_path / "alone").digest == digest
 
 
+@pytest.mark.slow
 def test_a_study_is_resumed_beyond_a_run_that_diverged(tmp_path):
     """Diverged runs are named again, but not repeated. Interrupted and pending runs are simulated."""
     wild = {"algorithm": {"kind": "gossip_sgd", "step": 1e6}, "schedule.horizon": 400}
@@ -608,6 +612,7 @@ def test_a_damaged_checkpoint_is_noticed_and_the_one_before_it_serves(tmp_path, 
         fedsim.resume(tmp_path / "killed")
 
 
+@pytest.mark.slow
 def test_a_full_disk_ends_the_run_with_a_readable_result(tmp_path, monkeypatch):
     """After a full disk, all written data are readable, the run is marked as failed, and can be resumed."""
     whole, message = fedsim.run(EVENTS, folder=tmp_path / "whole"), Recorder._serialised
@@ -627,6 +632,7 @@ def test_a_full_disk_ends_the_run_with_a_readable_result(tmp_path, monkeypatch):
     assert fedsim.resume(found.folder).digest == whole.digest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", [EVENTS, ROUNDS], ids=lambda s: s["name"])
 def test_checkpoints_come_as_often_as_they_are_asked_for(tmp_path, monkeypatch, scenario):
     """A run that is killed between two observations continues with the same digest and metrics."""

@@ -180,6 +180,7 @@ class Scored(fedsim.Problem):
         return {"test_f1": lambda mean: float(mean[0, 0]), "test_f1_gap": lambda mean: 1 - float(mean[0, 0])}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["test_f1", "test_f1_gap"])
 def test_a_metric_of_a_custom_problem_has_one_direction(tmp_path, name):
     """`keep.best`, `select` and the tables agree on the better run. A note says that the name has decided."""
@@ -194,6 +195,7 @@ def test_a_metric_of_a_custom_problem_has_one_direction(tmp_path, name):
     assert ": eta=0.5 (" in conclusion(tuned.tuning, name, "round")
 
 
+@pytest.mark.slow
 def test_undefined_scores_are_left_out_and_counted(tmp_path):
     """One client has no labels, so it has no test score and no validation score. A note counts it."""
     clients = [client(i) for i in range(4)]

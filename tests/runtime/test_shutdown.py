@@ -19,6 +19,7 @@ TINY = {
 }
 
 
+@pytest.mark.slow
 def test_many_small_rounds_take_few_calls(tmp_path, monkeypatch):
     """A thousand rounds that last some milliseconds in all take fewer than a dozen pieces."""
     calls, advance = [], Rounds.advance

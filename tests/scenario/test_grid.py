@@ -97,6 +97,7 @@ def test_keys_that_end_alike_are_written_whole():
     assert titles[1, 4] == "algorithm.eta=1, schedule.eta=4"
 
 
+@pytest.mark.slow
 @given(st.floats(1e-9, 1e3), st.floats(1.5, 1e6), st.integers(2, 12))
 def test_a_log_range_has_equal_ratios_and_exact_ends(first, factor, count):
     """Neighbours in a range have the same ratio, to the 12 digits that values are written with."""

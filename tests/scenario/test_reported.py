@@ -82,6 +82,7 @@ def test_what_cannot_be_reported_is_an_error(changes, overrides, message):
     assert message in str(error.value)
 
 
+@pytest.mark.slow
 def test_a_study_with_a_reported_axis_is_run_shown_and_resumed(tmp_path):
     """Figures have a panel and tables a column for each value; a key that another one depends on is named before."""
     file = tmp_path / "s.yaml"

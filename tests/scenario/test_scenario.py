@@ -492,6 +492,7 @@ def test_mutated_scenarios_pass_or_are_refused_by_name():
     assert not found, found[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "said"),
     [

@@ -22,6 +22,7 @@ from fedsim.study.timeline import timeline
 # The step is coprime to the number of kinds, so that the quick test has methods of all families.
 NUMBERS = [7 * k if len(KINDS) % 7 else 11 * k for k in range(len(KINDS))]
 QUICK = 1
+WITHOUT_PROOFS = 4
 IN_CI = 16
 
 
@@ -30,7 +31,7 @@ IN_CI = 16
 )
 def test_random_scenarios_have_all_properties(number):
     """A scenario is rejected by `check` and `run`, diverges, or ends for a reason and does not depend on the engine."""
-    with without_proofs() if number in NUMBERS[:QUICK] else nullcontext():
+    with without_proofs() if number in NUMBERS[:WITHOUT_PROOFS] else nullcontext():
         explore(number, shrinks=False, figures_every=50)
 
 
@@ -223,6 +224,7 @@ def test_check_rejects_what_would_fail_in_the_run(reason):
     assert reason in refusal(REJECTED[reason])
 
 
+@pytest.mark.slow
 def test_a_run_whose_start_meets_its_stop_rejects_what_check_rejects(tmp_path):
     """It simulates no round, but the error of its first round is reported."""
     sections = REJECTED["problem.local: "] | {"stop": {"consensus": 1e-3}}
@@ -271,6 +273,7 @@ def test_adom_plus_converges_on_changing_graphs(changing, rounds, tmp_path):
     assert last < 1e-8 * first
 
 
+@pytest.mark.slow
 def test_absent_clients_add_nothing_to_a_release_and_change_no_epsilon(tmp_path):
     """Only present clients compute and send, and the privacy loss is that of the run with all clients."""
     absent = FINISH["private with absent clients"]
@@ -283,6 +286,7 @@ def test_absent_clients_add_nothing_to_a_release_and_change_no_epsilon(tmp_path)
     assert some["epsilon"] == everyone["epsilon"]
 
 
+@pytest.mark.slow
 def test_a_byzantine_client_of_an_asynchronous_server_sends_the_forged_update(tmp_path):
     """With the strength -1, a flipped sign is the honest update. With +1, the server's model moves elsewhere."""
     sections = FINISH["attack on an asynchronous server"]

@@ -127,6 +127,7 @@ def on_links(folder, file, mbit):
     return BASE | {"algorithm": {"kind": "decentralized_sgd", "eta": 0.01}, "cluster": {"file": "lab.yaml"}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", ["links.csv", "topologies/links.csv"])
 def test_a_sweep_notices_the_files_that_a_cluster_file_names(file, tmp_path):
     """A round takes a gradient, the latency, and the transfer of 24 bytes."""
@@ -136,6 +137,7 @@ def test_a_sweep_notices_the_files_that_a_cluster_file_names(file, tmp_path):
         assert study.runs[0].last("cluster_seconds") == pytest.approx(4 * (0.25 + 0.015 + 24 * 8e-6 / mbit))
 
 
+@pytest.mark.slow
 def test_a_sweep_notices_a_graph_on_the_search_path(tmp_path):
     """The scenario does not have the folder of the file."""
     (tmp_path / "topologies").mkdir()

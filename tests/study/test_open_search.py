@@ -234,6 +234,7 @@ def test_the_page_of_a_tuning_shows_the_best_cells_under_true_labels(tuned, tmp_
     assert looks == {cell["variant"]: cell["look"] for cell in data["tuning"]["cells"]} == {"extra": 0, "dlm": 1}
 
 
+@pytest.mark.slow
 def test_select_without_axes_only_states_the_question(tmp_path):
     """Variants with fixed settings are compared by it, and nothing is tuned."""
     variants = {"slow": {"algorithm.lr": 0.001}, "fast": {"algorithm.lr": 0.002}}

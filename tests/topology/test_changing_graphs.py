@@ -175,6 +175,7 @@ def test_a_given_matrix_that_keeps_no_mean_is_named_as_the_reason():
         setting.require("extra", "mixing")
 
 
+@pytest.mark.slow
 def test_a_users_function_says_who_meets(tmp_path):
     """`mine.py:f` gives every round's matrix; one that does not fit the topology is rejected."""
     (tmp_path / "mine.py").write_text(

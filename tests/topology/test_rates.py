@@ -263,6 +263,7 @@ def test_per_node_sets_add_the_slowdown_and_costs_the_cost():
     assert min(schemes, key=lambda s: schemes[s]["cost"]) == "sdp"
 
 
+@pytest.mark.slow
 def test_a_search_that_is_stopped_gives_the_best_rates_so_far(monkeypatch, tmp_path):
     """Ctrl-C ends the search, not the command: rates inside the set with a certificate, which no cache keeps."""
     from fedsim.topology.rates import interior_point

@@ -112,6 +112,7 @@ def test_laws_of_chi(graph, scale):
     assert found.communications * rates.sum() >= (topology.n - 1) / np.sqrt(2) * (1 - 1e-9)
 
 
+@pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(weighted_graphs())
 def test_bounds_bound(graph):

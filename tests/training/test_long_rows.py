@@ -20,6 +20,7 @@ REQUESTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", REQUESTS)
 @pytest.mark.parametrize("size", [2, 5])
 def test_long_rows_have_the_bits_of_one_process(name, size):

@@ -299,6 +299,7 @@ def test_long_negative_identifiers_with_gaps_stay_different(tmp_path: Path, file
     assert table_columns(tmp_path / file)["id"].tolist() == [str(-(2**53)), str(-(2**53) - 1), None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("first", "n_gaps"), [(-(2**53), 1), (-(2**64), 0)])
 def test_long_negative_identifiers_of_a_large_file_stay_different(tmp_path: Path, first: int, n_gaps: int) -> None:
     """A file above 1 MiB is read in pieces, and numbers beyond 64 bits are read again as text."""

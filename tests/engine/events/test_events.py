@@ -411,6 +411,7 @@ def test_unknown_edges_and_times_that_go_back_are_refused_in_traces():
         run.play(np.array([0, 0]), np.array([3, 1]), np.array([0, 0]), np.array([0.5, 0.25]))
 
 
+@pytest.mark.slow
 def test_the_table_of_events_is_what_a_run_has_played(tmp_path):
     """DADAO written straight from its paper, on the table's events, ends where the run did; counts are the run's."""
     rng = np.random.default_rng(0)

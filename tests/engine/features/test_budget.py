@@ -61,6 +61,7 @@ def test_exchanges_of_dual_gradients_end_at_the_last_one_that_a_bound_allows(tmp
     assert result.facts["stopped_by"] == "dual_gradients: the next step would exceed 101"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["with_replacement", "epoch", "poisson"])
 @pytest.mark.parametrize("base", [EVENTS, FUNCTIONS])
 def test_samples_are_counted_as_they_are_drawn(tmp_path, base, kind):
@@ -112,6 +113,7 @@ def test_the_tightest_of_several_bounds_ends_the_run(tmp_path):
     assert last["communications"] == 25
 
 
+@pytest.mark.slow
 def test_a_metric_of_which_more_is_better_ends_a_run_from_below(tmp_path):
     """`stop: {test_accuracy: 0.9}` ends a run when the accuracy has risen to 0.9, not at its start."""
     scenario = ROUNDS | {

@@ -122,6 +122,7 @@ class Silent(SharedCurvature):
         return torch.zeros_like(w)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trust", ["central", "secagg", "local"])
 def test_noise_has_the_size_that_was_promised(trust):
     """Zero gradients: refreshes have std z1 2 C1/(P n_min), differences z2 2 C2 rho/(P n_min); local sqrt(P) times.
@@ -273,6 +274,7 @@ def test_random_neighbours_never_move_a_release_further():
             assert float(moved.norm()) <= bound * radius * (1 + 1e-6)
 
 
+@pytest.mark.slow
 def test_refreshes_come_by_round_index():
     """R = 23, T = 5: refreshes at 0, 5, 10, 15, 20; every difference is taken to the point just before."""
     p = prepared(CLIPPED, privacy={"epsilon": 5.0}, rounds=23)

@@ -57,6 +57,7 @@ class Sparing(Tracking):
         return after
 
 
+@pytest.mark.slow
 def test_a_round_can_free_the_old_state():
     """Fields that a round deletes use no memory, unless a bound may undo the round; then the old state is restored."""
     large = {"dim": MOST_KEPT_NUMBERS, "block": 12}  # Small tensors are kept, to watch them for changes.

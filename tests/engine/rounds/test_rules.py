@@ -256,6 +256,7 @@ def test_a_budget_that_ends_for_some_blocks_only_is_an_error():
         drive([spends(), finishes()], network=None)
 
 
+@pytest.mark.slow
 def test_a_late_mean_over_a_block_is_a_note_if_the_run_has_several(tmp_path):
     """In a single block, it is the mean over all nodes, as its author has meant."""
     whole, divided = (
@@ -456,6 +457,7 @@ def test_the_checks_before_a_run_leave_the_object_alone(tmp_path):
     assert method.rounds == list(range(9))
 
 
+@pytest.mark.slow
 def test_notes_survive_a_checkpoint(tmp_path):
     """An extended run still has the note of an early round."""
     fedsim.run(algorithm=Doing(halve_rows, 1), checkpoint={"every": 9}, folder=tmp_path, **PLAIN)
@@ -725,6 +727,7 @@ def test_a_display_learns_of_the_debugger():
     assert calls == ["stop"]
 
 
+@pytest.mark.slow
 def test_errors_lead_to_the_code_of_the_user(tmp_path):
     """A notebook shows only the user's lines, and a divergence suggests `steps`."""
 

@@ -98,6 +98,7 @@ class Checkpointed(Classifier):
         return checkpoint(super().forward, a, use_reentrant=False) if self.training else super().forward(a)
 
 
+@pytest.mark.slow
 def test_checkpointed_layers_use_torch():
     """Models with `torch.utils.checkpoint` have the same gradients as without."""
     gradients = []

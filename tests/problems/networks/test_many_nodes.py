@@ -23,6 +23,7 @@ def problem_of(sizes):
     return model, ModuleProblem(model, data, RecordLists(generator.permutation(len(data)), sizes), "cross_entropy")
 
 
+@pytest.mark.slow
 def test_loss_and_accuracy_of_a_common_model_equal_those_of_torch(monkeypatch):
     """Both come from shared passes, in any order of the calls, and a new model gets new passes."""
     monkeypatch.setattr(common_passes, "MIN_RECORDS_PER_PASS", 64)

@@ -20,6 +20,7 @@ def plain_gradient(model, inputs, labels, dtype=None):
     return torch.cat([slope.reshape(-1) for slope in slopes])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("large", [1, 1 << 20])
 def test_gradients_with_mixed_precision_are_those_of_a_torch_loop(large, monkeypatch):
     """Parameters and gradients are float32, and products bfloat16. Large models give the same bits as small ones."""

@@ -193,6 +193,7 @@ class Constant(torch.nn.Module):
         return self.last(torch.tanh(self.fixed(x * self.mask)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float64", "float32"])
 @pytest.mark.parametrize("model", [Shared, Constant])
 def test_shared_and_untrained_parameters_have_the_gradients_of_autograd(model, dtype):
@@ -301,6 +302,7 @@ def test_the_bytes_of_lenet5_are_those_of_the_codec(tmp_path, algorithm, per_nod
     assert result.metrics["bytes"].iloc[-1] == 2 * N * per_node
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("start", "told"), [({"kind": "zeros"}, True), ({"kind": "problem"}, False), ({}, False), (None, False)]
 )
@@ -340,6 +342,7 @@ def test_a_network_starts_from_its_own_first_weights_on_every_node(live):
     assert torch.equal(player.outputs(), own)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize(("hidden", "activation"), [([], "tanh"), ([7], "relu"), ([30, 9], "tanh")])
 def test_written_out_gradients_of_linear_layers_are_those_of_autograd(hidden, activation, dtype):

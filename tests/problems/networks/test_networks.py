@@ -325,6 +325,7 @@ class Halved(nn.Module):
         return self.head(self.body(tokens).float().mean(dim=1)).bfloat16()
 
 
+@pytest.mark.slow
 def test_frozen_weights_in_half_precision_stay_so(tmp_path):
     """Next to frozen weights of another type, nodes train in float32, and the folder has both types."""
     model, records = Halved(), (np.arange(48).reshape(12, 4) % 6, np.arange(12) % 2)
@@ -394,6 +395,7 @@ def test_the_column_that_says_whose_records_they_are_is_no_input():
     assert (problem.dim, problem.records.tolist()) == (4, [1, 2])
 
 
+@pytest.mark.slow
 def test_batch_norm_refuses_a_node_with_one_record():
     """It is named before anything runs; where a record has several places, batch norm can train on it alone."""
     parts = [[0], range(1, 50), range(50, 96)]

@@ -144,6 +144,7 @@ def test_linear_problems_reject_several_labels(tmp_path):
         build({"kind": "least_squares", "data": {"kind": "npz", "file": "a.npz"}}, 2, 0, tmp_path)
 
 
+@pytest.mark.slow
 def test_a_seed_for_an_existing_module_gets_a_note():
     """A function that makes the module gets none."""
     for model, has_note in ((mlp(), True), (mlp, False)):

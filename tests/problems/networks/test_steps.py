@@ -294,6 +294,7 @@ def test_a_scenario_names_step_collate_and_task(tmp_path):
     assert "test_accuracy" in result.metrics
 
 
+@pytest.mark.slow
 def test_clients_and_classes_may_have_the_names_of_numbers(tmp_path):
     """A client or class called "nan" or "inf" keeps its name in the stored result."""
     names = np.array(["nan", "inf", "dog"])[Y]
@@ -379,6 +380,7 @@ def test_observations_leave_the_attributes_of_nodes_alone(tmp_path):
     assert len({run(tmp_path / str(k), problem, algorithm, record={"every": k}).digest for k in (1, 3)}) == 1
 
 
+@pytest.mark.slow
 def test_state_that_nodes_cannot_own_is_named(tmp_path):
     """An outer variable gets a note, and a layer that is unfrozen later stops the run."""
     calls = 0
@@ -469,6 +471,7 @@ def test_lazy_layers_follow_the_seed():
     assert not torch.equal(first, other)
 
 
+@pytest.mark.slow
 def test_missing_labels_do_not_count(tmp_path):
     """A node without any label has not diverged, and scores of numbers leave out the labels that are nan."""
     clients = [(X[:4], torch.full((4,), -100)), (X[4:8], Y[4:8])]
@@ -514,6 +517,7 @@ def test_two_float_labels_of_a_frame_keep_their_values(has_step, tmp_path):
     assert_same(result.model(), trained(mlp(1), lambda model: hinge(model(X), signs)))
 
 
+@pytest.mark.slow
 def test_renumbered_labels_of_a_file_get_a_note(tmp_path):
     """The labels -1 and +1 of a table are classes, so a custom loss gets 0 and 1."""
     pd.DataFrame({"a": X[:, 1].numpy(), "y": X[:, 0].sign().numpy()}).to_csv(tmp_path / "signs.csv", index=False)

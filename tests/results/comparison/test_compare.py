@@ -312,6 +312,7 @@ def test_csv_has_every_column_and_latex_compiles(tmp_path):
         subprocess.run(["pdflatex", "-halt-on-error", "t.tex"], cwd=tmp_path, check=True, capture_output=True)
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(-1e6, 1e6), min_size=1, max_size=20))
 def test_quartiles_are_those_of_numpy(values):
     """They are equal bit for bit."""

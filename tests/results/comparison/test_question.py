@@ -49,6 +49,7 @@ def test_all_outputs_answer_at_the_budget(tmp_path):
     assert [20, 20] in [list(line.get_xdata()) for line in axis.lines]
 
 
+@pytest.mark.slow
 def test_the_winner_is_that_of_a_paired_t_test_on_logarithms(tmp_path):
     """SciPy's test decides the same for leads on both sides of the level of 5 %."""
     first = np.array([1.0, 3.0, 0.2, 8.0, 2.0])

@@ -168,6 +168,7 @@ def test_a_diverged_run_ends_in_a_cross_and_hides_no_other(tmp_path):
     assert not any("200" in word or "300" in word for word in words(svg))
 
 
+@pytest.mark.slow
 def test_the_edge_of_a_grid_is_flagged_in_the_figure(tmp_path):
     """The variant's label has a dagger, explained under the figure."""
     choice = {"variant": "A", "cell": {"a.eta": 1}, "edges": ["a.eta at its upper end 1"]}
@@ -222,6 +223,7 @@ def test_a_format_that_is_not_written_is_refused(many, tmp_path):
     assert sorted(f.suffix for f in tmp_path.glob("figure*")) == [".pdf", ".png", ".svg"]
 
 
+@pytest.mark.slow
 def test_a_study_that_is_not_over_is_drawn_and_claims_nothing(tmp_path):
     """Runs that wait have no line and no say; no caption says who needs less before all have ended."""
     runs = [("A", 0, [9, 5, 1]), ("B", 0, [9, 1]), ("C", 0, [], {"status": "waiting"})]
