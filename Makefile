@@ -42,7 +42,7 @@ test: $(VENV)/.test
 
 test-slow: $(VENV)/.test
 	$(TRAINERS) $(PYTEST) -m "slow and not long" $(ASIDE)
-	$(PYTEST) -m "slow and not long" tests/distributed/test_faults.py tests/distributed/test_live.py
+	$(PYTEST) -m "slow and not long" -n 1 tests/distributed/test_faults.py tests/distributed/test_live.py
 
 # Whole experiments of papers, and large samples on several processes or on the imitated GPU. CI has no time for
 # them, so run them before a release.

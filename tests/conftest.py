@@ -12,6 +12,7 @@ import pytest
 from hypothesis import settings
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+os.environ.pop("PYTHON_EXEC", None)  # This process may be a fork, but a real torchrun must start real interpreters.
 os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
 os.environ.setdefault("FEDSIM_CORES", "1")  # tests run beside each other: their studies start no further processes
 
@@ -34,8 +35,9 @@ def pytest_xdist_setupnodes(specs):
     """The processes that share the tests are forks, so the libraries are imported once for them and all their jobs."""
     from forked import interpreter
 
-    for spec in specs:
-        spec.python = interpreter()
+    if sys.platform == "linux":  # On macOS, some libraries crash in a fork.
+        for spec in specs:
+            spec.python = interpreter()
 
 
 def pytest_collectstart():
@@ -44,6 +46,11 @@ def pytest_collectstart():
 
     prepare()
     import forked  # noqa: F401 (its server gets the environment that is now set)
+
+
+def pytest_collection_modifyitems(items):
+    """The stored numbers come first. They compile many kernels, and at the end the other process would be idle."""
+    items.sort(key=lambda item: item.path.name != "test_golden.py")
 
 
 def pytest_collection_finish():

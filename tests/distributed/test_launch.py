@@ -47,14 +47,14 @@ def file(tmp_path):
 
 
 def script(name, *arguments, cwd):
-    """Start a script of `launch/`."""
-    return started([str(LAUNCH / name), *map(str, arguments)], cwd)
+    """Start a script of `launch/`. The ranks of torchrun are forks."""
+    return started([str(LAUNCH / name), *map(str, arguments)], cwd, PYTHON_EXEC=interpreter())
 
 
-def started(line, cwd):
+def started(line, cwd, **variables):
     """Start a command; what a failed test leaves of it is ended."""
     pipe = subprocess.PIPE
-    STARTED.append(subprocess.Popen(line, cwd=cwd, env=ENVIRONMENT, stdout=pipe, stderr=pipe, text=True))
+    STARTED.append(subprocess.Popen(line, cwd=cwd, env=ENVIRONMENT | variables, stdout=pipe, stderr=pipe, text=True))
     return STARTED[-1]
 
 
