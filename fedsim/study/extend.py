@@ -54,7 +54,8 @@ SHORTER_SUFFIX = ".shorter"
 NEW_RUN_ADVICE = "Start a new run with this horizon"
 # These files describe the end of the shorter run, and the longer one need not write all of them again.
 FINAL_FILES = MEAN_FILE, NODES_FILE, POINTS_FILE, CLIENTS, PAGE
-REPLACED = {*WRITTEN, PAGE} - {RUN, "plots"}  # `run.json` is written last, and `plots` may have the user's files.
+# `run.json` is written last, `plots` may have the user's files, and runs with a `trace` cannot be extended.
+REPLACED = {*WRITTEN, PAGE} - {RUN, "plots", "trace"}
 
 
 def longer_scenario(run: Result, objects: Mapping[str, Any], overrides: Mapping[str, Any]) -> Scenario | None:
@@ -292,10 +293,11 @@ def _move_up(longer: Path) -> None:
     has_moved_nothing = (folder / RUN).exists() and (longer / RUN).exists()
     if has_moved_nothing:
         for name in REPLACED:
-            if (folder / name).is_dir():
-                shutil.rmtree(folder / name)
-            elif not (longer / name).exists():
-                (folder / name).unlink(missing_ok=True)
+            old = folder / name
+            if old.is_dir() and not old.is_symlink():
+                shutil.rmtree(old)
+            elif old.is_symlink() or not (longer / name).exists():
+                old.unlink(missing_ok=True)
         (folder / RUN).unlink()
 
     for new in sorted(longer.iterdir(), key=lambda path: path.name == RUN):

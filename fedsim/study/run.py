@@ -399,9 +399,13 @@ class _SavedRuns:
 
 
 def _update_study(folder: Path) -> None:
-    """If this folder is a study, let its digests include a run that was extended, and remove its outdated page."""
-    if (folder / STUDY).exists():
-        (folder / PAGE).unlink(missing_ok=True)
+    """If this folder is a study, remove its outdated page, and let its digest include a run that was extended."""
+    if not (folder / STUDY).exists():
+        return
+    (folder / PAGE).unlink(missing_ok=True)
+    study = StudyResult(folder)
+    # New facts would mark a copy as trusted, and leave the tuning out of a sweep's privacy cost.
+    if is_own(study) and "sweep" not in study.facts:
         write_digests(folder)
 
 

@@ -142,6 +142,16 @@ def test_a_study_follows_the_extension_of_its_runs_one_by_one(tmp_path):
     assert fedsim.load(study.folder).digest == fedsim.run(BASE, seeds=2, overrides=LONGER, folder=tmp_path / "b").digest
 
 
+def test_a_copied_study_does_not_become_trusted_by_one_of_its_runs(tmp_path):
+    """The user has only vouched for the run. Its checkpoints are on another disk, where they stay."""
+    copy = shutil.copytree(fedsim.run(BASE, seeds=2, folder=tmp_path / "a").folder, tmp_path / "copy")
+    run = fedsim.load(copy).runs[0].folder
+    (run / "checkpoint").symlink_to((run / "checkpoint").rename(tmp_path / "scratch"))
+    assert fedsim.resume(run, overrides=LONGER, trust=True).last("round") == 18
+    assert not is_own(fedsim.load(copy))
+    assert any((tmp_path / "scratch").iterdir())
+
+
 def test_a_kill_at_any_step_of_the_replacement_is_repaired(tmp_path, monkeypatch):
     """A copy of the folder before each step stands for a kill. The next `resume` gives the files of the longer run."""
     short = fedsim.run(BASE, folder=tmp_path / "a")
