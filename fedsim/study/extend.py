@@ -10,16 +10,18 @@ import filecmp
 import math
 import shutil
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim import __version__
-from fedsim.errors import InputError
+from fedsim.errors import InputError, shell_word
 from fedsim.results.folder import (
     CHECKPOINT,
     CLIENTS,
+    MANIFEST,
     PAGE,
     RUN,
     SCENARIO,
@@ -193,6 +195,16 @@ def extend_run(scenario: Scenario, folder: Path, progress: Progress | None) -> N
     _keep_model_available(old_folder=copy, new_folder=folder)
 
 
+def mention_unfinished_extension(runs: Sequence[Result], root: Path) -> None:
+    """Say how to continue an extension of these runs in `root`, since a resume without its horizon does not."""
+    for run in runs:
+        if (run.folder / RUNNING / SCENARIO).exists() and (run.folder / RUNNING / RUN).exists():
+            longer = Result(run.folder / RUNNING)
+            command = f"fedsim resume {shell_word(str(root))} {HORIZON}={longer.settings['schedule']['horizon']:.15g}"
+            advice = f"`{command}` continues it" if longer.status != "failed" else f"It has diverged: {longer.folder}"
+            print(f"fedsim: an extension of {run.folder} has not finished. {advice}", file=sys.stderr)
+
+
 def _keep_model_available(old_folder: Path, new_folder: Path) -> None:
     """Let the user ask for the trained network of a run that this process has simulated, and whose folder has moved."""
     # This process caches trained networks by the folders of their runs.
@@ -294,16 +306,29 @@ def _move_up(longer: Path) -> None:
     if has_moved_nothing:
         for name in REPLACED:
             old = folder / name
-            if old.is_dir() and not old.is_symlink():
-                shutil.rmtree(old)
-            elif old.is_symlink() or not (longer / name).exists():
-                old.unlink(missing_ok=True)
+            if old.is_symlink() or (old.is_file() and not (longer / name).exists()):
+                old.unlink()
+        for pattern in (MANIFEST, "state-*", "grown-*"):
+            for old in folder.glob(f"{CHECKPOINT}/{pattern}"):
+                old.unlink()
         (folder / RUN).unlink()
 
     for new in sorted(longer.iterdir(), key=lambda path: path.name == RUN):
-        old = folder / new.name
-        if old.is_file() and filecmp.cmp(old, new, shallow=False):
-            new.unlink()  # The old file may be a hard link, by which the runs of a study share large tensors.
-        else:
-            new.replace(old)
+        _move(new, folder / new.name, may_overwrite=new.name in REPLACED and new.is_file())
     longer.rmdir()
+
+
+def _move(new: Path, old: Path, may_overwrite: bool = False) -> None:
+    """Move a file or merge a folder. Hooks may write files, too, so other ones of the same name are set aside."""
+    if new.is_dir() and not new.is_symlink():
+        old.mkdir(exist_ok=True)
+        for inner in list(new.iterdir()):
+            _move(inner, old / inner.name)
+        new.rmdir()
+    elif old.is_file() and filecmp.cmp(old, new, shallow=False):
+        new.unlink()  # The old file may be a hard link, by which the runs of a study share large tensors.
+    else:
+        if old.exists() and not may_overwrite:
+            names = (old.with_stem(f"{old.stem}-earlier-{number}") for number in count(1))
+            old.rename(next(name for name in names if not name.exists()))
+        shutil.move(new, old)

@@ -37,7 +37,7 @@ from fedsim.scenario.load import Study, load_study
 from fedsim.scenario.overrides import as_plain_data, parse_overrides
 from fedsim.scenario.shipped import located
 from fedsim.study.driver import end_study, final_row_reporter, run_study, simulate, write_digests
-from fedsim.study.extend import extend_run, finish_swaps, longer_scenario
+from fedsim.study.extend import extend_run, finish_swaps, longer_scenario, mention_unfinished_extension
 from fedsim.study.folder import attach_folder_to_errors, readable_everywhere, refuse_unwritable, usable_folder
 from fedsim.study.loading import study_of
 from fedsim.study.pending import has_ended, read_pending_run
@@ -292,6 +292,7 @@ def _resume(
         saved = _load_saved_runs(root, readable, changes, common_objects, variant_objects)
         if changes:
             return saved.extend(changes, progress)  # This reads further files from `readable`.
+        on_root(lambda: mention_unfinished_extension(saved.results.runs, root))
         if saved.is_single_run and saved.results.status == "finished":
             return Result(root)
         arguments_to_load_sweep = saved.sweep_source()  # None if the folder is no sweep

@@ -11,7 +11,7 @@ from fedsim.algorithms.sgd import DecentralizedSGD
 from fedsim.errors import InputError
 from fedsim.report.page import write as write_page
 from fedsim.results.ownership import is_own
-from fedsim.study.extend import FINISHED
+from fedsim.study.extend import FINISHED, RUNNING
 
 BASE = {
     "topology": {"kind": "ring", "n": 4},
@@ -113,7 +113,7 @@ def test_an_interrupted_extension_of_a_study_loses_nothing(tmp_path):
     assert fedsim.resume(study.folder, overrides=LONGER, **objects).digest == long.digest
 
 
-def test_files_that_the_user_writes_during_an_extension_stay(tmp_path, monkeypatch):
+def test_files_that_the_user_writes_during_an_extension_stay(tmp_path, monkeypatch, capsys):
     """So do folders beside the run, whatever their names are, and the run's folder may be the current one."""
     monkeypatch.chdir(fedsim.run(BASE, folder=tmp_path / "a").folder)
     others = [fedsim.run(BASE, folder=tmp_path / name) for name in ("a.longer", "a.shorter")]
@@ -124,12 +124,34 @@ def test_files_that_the_user_writes_during_an_extension_stay(tmp_path, monkeypat
 
     with pytest.raises(KeyboardInterrupt):
         fedsim.resume(".", interrupt, overrides=LONGER)
+    assert fedsim.resume(".").last("round") == 10
+    assert "`fedsim resume . schedule.horizon=18` continues it" in capsys.readouterr().err
     Path("notes.txt").write_text("new")
     assert fedsim.resume(".", lambda *_: Path("analysis.py").touch(), overrides=LONGER).last("round") == 18
     assert fedsim.resume(".").last("round") == 18
     assert Path("notes.txt").read_text() == "new"
     assert Path("analysis.py").exists()
     assert [fedsim.load(other.folder).last("round") for other in others] == [10, 10]
+
+
+def test_files_that_hooks_write_to_the_longer_run_replace_none_of_the_user(tmp_path):
+    """Folders are merged, and a file with the same name gets another one."""
+    folder = fedsim.run(BASE | {"checkpoint": None}, folder=tmp_path / "a").folder
+
+    def write(place, text, *names):
+        for name in names:
+            (place / name).parent.mkdir(exist_ok=True)
+            (place / name).write_text(text)
+
+    def hook(*_):
+        write(folder / RUNNING, "new", "log.txt", "figures/second.txt")
+
+    write(folder, "old", "log.txt", "figures/first.txt", "checkpoint/mine.txt")
+    assert fedsim.resume(folder, hook, overrides=LONGER).last("round") == 18
+    assert {file.name: file.read_text() for file in folder.rglob("*.txt")} == {
+        **dict.fromkeys(["log-earlier-1.txt", "first.txt", "mine.txt"], "old"),
+        **dict.fromkeys(["log.txt", "second.txt"], "new"),
+    }
 
 
 def test_a_study_follows_the_extension_of_its_runs_one_by_one(tmp_path):
@@ -170,7 +192,7 @@ def test_a_kill_at_any_step_of_the_replacement_is_repaired(tmp_path, monkeypatch
         return {path.relative_to(folder): path.is_file() and path.read_bytes() for path in folder.rglob("*")}
 
     with monkeypatch.context() as patch:
-        for name in ("unlink", "replace", "rmdir"):
+        for name in ("unlink", "rename", "rmdir"):
             patch.setattr(os, name, after_a_copy(getattr(os, name)))
         extended = fedsim.resume(short.folder, overrides=LONGER)
     assert len(killed) > 10
