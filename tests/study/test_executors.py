@@ -1,5 +1,6 @@
 """Sweeps on executors, and sweeps over the Python objects of a script."""
 
+import gc
 import os
 import signal
 import subprocess
@@ -304,6 +305,7 @@ def test_a_job_of_submitit_continues_after_its_time_limit(tmp_path, monkeypatch)
     assert study.digest == fedsim.sweep(scenario, folder="here", executor=Inline()).digest
     assert signal.getsignal(signal.SIGUSR2) == signal.SIG_DFL
     assert "FEDSIM_HOOKS" not in os.environ
+    gc.collect()  # submitit never waits for its processes, and the warning about them would fail a later test.
 
 
 def test_fingerprints_see_the_values_in_functions_that_a_package_makes(monkeypatch):
