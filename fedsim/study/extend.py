@@ -1,7 +1,7 @@
 """Extends finished runs to a longer horizon, with the result of runs that had this horizon from the start.
 
 The longer run is made in a subfolder, from copies of the run's files. Its files replace these when it has finished. An
-error or a kill therefore leaves the finished run as it was, and the files of the user are never touched.
+error or a kill therefore leaves the finished run as it was, and the other files of the folder stay.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 HORIZON = "schedule.horizon"
 RUNNING = ".longer"  # the subfolder of the longer run
 FINISHED = ".longer-finished"  # its name while its files are moved up
-# Version 0.4.0 made the longer run beside the folder, and renamed both.
+# Version 0.4.0 made the longer run next to the folder, and renamed both.
 LONGER_SUFFIX = ".longer"
 SHORTER_SUFFIX = ".shorter"
 NEW_RUN_ADVICE = "Start a new run with this horizon"
@@ -299,7 +299,7 @@ def finish_swaps(folder: Path) -> None:
 def _move_up(longer: Path) -> None:
     """Replace the files of a run by those in its subfolder `longer`. After a kill, another call does the rest.
 
-    While the files of both runs are mixed, the folder has no `run.json`, so nobody takes it for a run.
+    While the files of both runs are mixed, the folder has no `run.json`, so it cannot be loaded as a run.
     """
     folder = longer.parent
     has_moved_nothing = (folder / RUN).exists() and (longer / RUN).exists()

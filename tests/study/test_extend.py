@@ -114,7 +114,7 @@ def test_an_interrupted_extension_of_a_study_loses_nothing(tmp_path):
 
 
 def test_files_that_the_user_writes_during_an_extension_stay(tmp_path, monkeypatch, capsys):
-    """So do folders beside the run, whatever their names are, and the run's folder may be the current one."""
+    """So do folders next to the run, whatever their names are, and the run's folder may be the current one."""
     monkeypatch.chdir(fedsim.run(BASE, folder=tmp_path / "a").folder)
     others = [fedsim.run(BASE, folder=tmp_path / name) for name in ("a.longer", "a.shorter")]
     Path("notes.txt").write_text("old")
