@@ -17,12 +17,13 @@ from typing import IO
 from fedsim.errors import InputError, RunError
 
 UNWRITABLE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.EIO)
+TEMPORARY_SUFFIX = ".tmp"
 REPLIES = "replies.log"  # the file in the folder of a run that has the replies of an app's clients
 
 
 def temporary(path: Path) -> Path:
     """Return the temporary name under which `whole` writes a file."""
-    return path.with_name(path.name + ".tmp")
+    return path.with_name(path.name + TEMPORARY_SUFFIX)
 
 
 @contextmanager

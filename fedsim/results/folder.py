@@ -10,7 +10,7 @@ import re
 import sys
 import zipfile
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.components.trust import is_distrusting
 from fedsim.errors import InputError, shell_word
-from fedsim.files import REPLIES, patiently, sha256_of, temporary, whole
+from fedsim.files import REPLIES, TEMPORARY_SUFFIX, patiently, sha256_of, temporary, whole
 from fedsim.results import growing_arrays
 from fedsim.results.recorder import read_metrics, rows_hash_of
 from fedsim.system.memory import without_garbage_collection
@@ -32,6 +32,7 @@ RUN = "run.json"
 SCENARIO = "scenario.yaml"
 CHECKPOINT = "checkpoint"
 MANIFEST = "manifest.json"
+EXTENSION = ".longer"  # the subfolder in which a finished run is continued to a longer horizon
 # Version 0.1.0 numbered checkpoints by the rows of metrics before them, later ones number them consecutively.
 STATE = re.compile(r"state-(\d{8,})\.npz")
 NON_FINITE_TEXTS = ("inf", "-inf", "nan")
@@ -137,11 +138,7 @@ class RunFolder:
         self._resumed_from = None
 
         # Only now that the new manifest is written can the files that it does not name be removed.
-        needed = [entry["file"] for entry in entries]
-        for old_file in root.glob("state-*"):
-            if old_file.name not in needed:
-                patiently(old_file.unlink)
-        growing_arrays.remove_others(root, [entry.get("grown", {}) for entry in entries])
+        self._remove_checkpoint_files(kept={MANIFEST, *files_of_checkpoints(entries)})
 
     def write_manifest(self, checkpoints: Sequence[Mapping[str, Any]]) -> None:
         """Write the facts of the valid checkpoints, which are given with the newest first."""
@@ -150,12 +147,20 @@ class RunFolder:
         write_whole(self.path / CHECKPOINT / MANIFEST, text + "\n")
 
     def remove_checkpoints(self) -> None:
-        """Remove all checkpoints, the manifest first."""
+        """Remove all checkpoints, the manifest first. Their folder stays if it is a link, or has other files."""
         root = self.path / CHECKPOINT
-        for file in (root / MANIFEST, *root.glob("*")):
-            patiently(partial(file.unlink, missing_ok=True))
-        if root.exists():
+        patiently(partial((root / MANIFEST).unlink, missing_ok=True))
+        self._remove_checkpoint_files()
+        with suppress(OSError):
             root.rmdir()
+
+    def _remove_checkpoint_files(self, kept: Container[str] = ()) -> None:
+        """Remove the files of checkpoints, including those that a killed process has left half written."""
+        for file in list(self.path.glob(f"{CHECKPOINT}/*")):
+            name = file.name.removesuffix(TEMPORARY_SUFFIX)
+            is_own = name == MANIFEST or STATE.fullmatch(name) or growing_arrays.FILE.fullmatch(name)
+            if is_own and file.name not in kept:
+                patiently(file.unlink)
 
     def load_checkpoint(self, inputs: Mapping[str, str]) -> tuple[dict[str, np.ndarray], dict[str, Any]] | None:
         """Return the arrays and facts of the last intact checkpoint, or None. Print a warning if the newest is damaged.
@@ -221,6 +226,11 @@ class RunFolder:
         raise InputError(f"{manifest} is damaged. Remove {manifest.parent} to start the run again")
 
 
+def files_of_checkpoints(entries: Sequence[Mapping[str, Any]]) -> set[str]:
+    """Return the names of the state files and the files of growing arrays that these entries of a manifest need."""
+    return {part["file"] for entry in entries for part in (entry, *entry.get("grown", {}).values())}
+
+
 def _is_valid_entry(facts: Mapping[str, Any]) -> bool:
     """Return whether an entry of the manifest is plausible. A missing key or a wrong type may also raise an error."""
     has_hashes = {"sha256", "metrics"} <= facts.keys()  # those of the state file and of the rows of metrics
@@ -230,6 +240,8 @@ def _is_valid_entry(facts: Mapping[str, Any]) -> bool:
 def continuation(root: Path) -> str:
     """Return the command that resumes an unfinished run or study, or an empty text if the folder contains neither."""
     command = f"`fedsim resume {shell_word(root)}`"
+    if (root / EXTENSION).exists() or any(root.glob(f"*/{EXTENSION}")):
+        return "the same command continues it"  # Without the new horizon, `resume` would leave the extension as it is.
     if (root / "study.json").exists():
         return f"{command} continues its unfinished runs"
     if (root / CHECKPOINT / MANIFEST).exists():

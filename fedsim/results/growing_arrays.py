@@ -10,8 +10,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.files import patiently
-
 if TYPE_CHECKING:
     import numpy as np
 
@@ -101,14 +99,6 @@ def load(root: Path, facts: Facts) -> dict[str, np.ndarray]:
             raise ValueError(f"{entry['file']} is not what was written")
         arrays[name] = np.frombuffer(content, np.dtype(entry["type"])).reshape(entry["shape"])
     return arrays
-
-
-def remove_others(root: Path, kept: list[Facts]) -> None:
-    """Remove the files that no checkpoint needs any more."""
-    needed = {entry["file"] for facts in kept for entry in facts.values()}
-    for file in root.glob("grown-*"):
-        if file.name not in needed:
-            patiently(file.unlink)
 
 
 def _n_bytes(entry: Mapping[str, Any]) -> int:

@@ -11,22 +11,25 @@ import math
 import shutil
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim import __version__
-from fedsim.errors import InputError, shell_word
+from fedsim.errors import Diverged, InputError, shell_word
+from fedsim.files import patiently
 from fedsim.results.folder import (
     CHECKPOINT,
     CLIENTS,
-    MANIFEST,
+    EXTENSION,
     PAGE,
     RUN,
     SCENARIO,
     WRITTEN,
     RunFolder,
+    files_of_checkpoints,
     from_json,
     to_json,
     write_facts,
@@ -38,9 +41,10 @@ from fedsim.runtime.build import prepare
 from fedsim.runtime.parameters import CLASS, parameters_of
 from fedsim.scenario.fingerprint import fingerprint
 from fedsim.scenario.load import load_study
-from fedsim.study.pending import read_pending_run
+from fedsim.study.pending import State, claim, has_ended, read_pending_run
 from fedsim.study.rank_agreement import on_root
 from fedsim.study.single_run import run_one
+from fedsim.system.locks import alone
 
 if TYPE_CHECKING:
     from fedsim.api.algorithm import Algorithm
@@ -48,8 +52,7 @@ if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
 
 HORIZON = "schedule.horizon"
-RUNNING = ".longer"  # the subfolder of the longer run
-FINISHED = ".longer-finished"  # its name while its files are moved up
+FINISHED = f"{EXTENSION}-finished"  # the subfolder of the longer run while its files are moved up
 # Version 0.4.0 made the longer run next to the folder, and renamed both.
 LONGER_SUFFIX = ".longer"
 SHORTER_SUFFIX = ".shorter"
@@ -104,7 +107,8 @@ def _reason_not_to_extend(run: Result, scenario: Scenario) -> str:
     if is_in_sweep:
         return "the folders of a sweep are named by their content, with the horizon. Repeat the sweep with the new one"
     if run.status != "finished":
-        return f"this run is {run.outcome}, and only finished runs can be extended. Resume it first, or start a new run"
+        advice = "Start a new run" if has_ended(run.folder) else "Resume it first, or start a new run"
+        return f"only finished runs can be extended, and the status of this one is {run.outcome!r}. {advice}"
     if scenario.privacy is not None:
         return f"the noise of a private run depends on its horizon. {NEW_RUN_ADVICE}"
     if scenario.schedule.get("kind") == "live":
@@ -186,23 +190,48 @@ def _differences(recorded: Mapping[str, Any], now: Mapping[str, Any]) -> Iterato
             yield name, recorded[name], value
 
 
-def extend_run(scenario: Scenario, folder: Path, progress: Progress | None) -> None:
-    """Simulate the rest of a longer run, and replace the finished run in `folder` by it."""
-    copy = folder / RUNNING
-    on_root(lambda: _copy_as_interrupted(scenario, folder, copy))
-    run_one(scenario, copy, progress=progress, again=True)  # `again` resumes the copy from its last checkpoint.
-    on_root(lambda: _swap(folder, copy))
+def extend_run(checked: Result, scenario: Scenario, folder: Path, progress: Progress | None) -> None:
+    """Simulate the rest of a longer run, and replace the finished run in `folder` by it.
+
+    `checked` is the finished run as `longer_scenario` has seen it.
+
+    Raises:
+        InputError: another command extends this run, or has just done so.
+        Diverged: the longer run has diverged. The finished one stays.
+    """
+    copy = folder / EXTENSION
+    with claim(folder) as state:
+        if state is State.HELD_BY_OTHER or on_root(lambda: Result(folder).digest) != checked.digest:
+            raise InputError(f"{folder}: another command works on this run. Repeat this one when it has ended")
+        on_root(lambda: _copy_as_interrupted(scenario, folder, copy))
+        try:
+            run_one(scenario, copy, progress=progress, again=True)  # `again` resumes the copy from its last checkpoint.
+        except Diverged as error:
+            kept = f"{folder} keeps the horizon {_horizon_of(checked)}, since the longer run in {copy} has diverged"
+            raise Diverged(f"{kept}: {error}") from error
+        on_root(lambda: _swap(folder, copy))
     _keep_model_available(old_folder=copy, new_folder=folder)
 
 
 def mention_unfinished_extension(runs: Sequence[Result], root: Path) -> None:
     """Say how to continue an extension of these runs in `root`, since a resume without its horizon does not."""
     for run in runs:
-        if (run.folder / RUNNING / SCENARIO).exists() and (run.folder / RUNNING / RUN).exists():
-            longer = Result(run.folder / RUNNING)
-            command = f"fedsim resume {shell_word(str(root))} {HORIZON}={longer.settings['schedule']['horizon']:.15g}"
-            advice = f"`{command}` continues it" if longer.status != "failed" else f"It has diverged: {longer.folder}"
+        if longer := _unfinished_extension(run.folder):
+            command = f"fedsim resume {shell_word(str(root))} {HORIZON}={_horizon_of(longer)}"
+            advice = (
+                f"It has diverged: {longer.folder}" if longer.outcome == "diverged" else f"`{command}` continues it"
+            )
             print(f"fedsim: an extension of {run.folder} has not finished. {advice}", file=sys.stderr)
+
+
+def _unfinished_extension(folder: Path) -> Result | None:
+    copy = folder / EXTENSION
+    return Result(copy) if (copy / SCENARIO).exists() and (copy / RUN).exists() else None
+
+
+def _horizon_of(run: Result) -> str:
+    """Return the horizon of a run as it is written in a command."""
+    return f"{run.settings['schedule']['horizon']:.15g}"
 
 
 def _keep_model_available(old_folder: Path, new_folder: Path) -> None:
@@ -219,20 +248,21 @@ def _copy_as_interrupted(scenario: Scenario, folder: Path, copy: Path) -> None:
     The copy keeps the checkpoints from which the longer run can continue. If an earlier attempt has left a copy for the
     same scenario, that one is kept as it is.
     """
-    run = Result(folder)
-    is_already_copied = (copy / RUN).exists() and Result(copy).facts.get("scenario_digest") == scenario.digest()
-    if is_already_copied:
-        return
+    if earlier := _unfinished_extension(folder):
+        if earlier.facts.get("scenario_digest") == scenario.digest():
+            return
+        print(f"fedsim: {folder}: dropping its unfinished extension to {_horizon_of(earlier)}", file=sys.stderr)
     shutil.rmtree(copy, ignore_errors=True)
     files = RunFolder(copy)
     for path in folder.iterdir():
-        if path.name in REPLACED and path.name not in FINAL_FILES:
-            (shutil.copytree if path.is_dir() else shutil.copy2)(path, copy / path.name)
-    usable_checkpoints = _usable_checkpoints(run, scenario, files)
+        if path.name in REPLACED and path.name not in FINAL_FILES and path.is_file():
+            shutil.copy2(path, copy)
+
+    run = Result(folder)
+    usable_checkpoints = _usable_checkpoints(run, scenario)
     if usable_checkpoints:
-        _assign_checkpoints_to(scenario, usable_checkpoints, files)
+        _copy_checkpoints(usable_checkpoints, folder, scenario, files)
     else:
-        shutil.rmtree(copy / CHECKPOINT, ignore_errors=True)
         print(f"fedsim: {folder} has no suitable checkpoint, so the run is repeated from its start", file=sys.stderr)
     inherited_facts = {name: run.facts[name] for name in ("topology", "problem", "versions")}
     # A run that is repeated from its start is started by this version of fedsim.
@@ -240,15 +270,19 @@ def _copy_as_interrupted(scenario: Scenario, folder: Path, copy: Path) -> None:
     files.write_pending(scenario, **inherited_facts, started_with=starting_version)
 
 
-def _assign_checkpoints_to(scenario: Scenario, checkpoints: list[dict[str, Any]], files: RunFolder) -> None:
-    """Rewrite a folder's list of checkpoints, so that the run with the new horizon accepts them as its own."""
+def _copy_checkpoints(checkpoints: list[dict[str, Any]], folder: Path, scenario: Scenario, copy: RunFolder) -> None:
+    """Copy checkpoints from `folder`, so that the run of the longer `scenario` accepts them as its own."""
+    (copy.path / CHECKPOINT).mkdir()
+    for name in files_of_checkpoints(checkpoints):
+        with suppress(FileNotFoundError):  # The longer run reports the damage, and tries the previous checkpoint.
+            shutil.copy2(folder / CHECKPOINT / name, copy.path / CHECKPOINT)
     # The entry "parameters" has the algorithm's settings, such as the step sizes up to the old horizon. A resumed run
     # would restore them. They are cleared, so that the longer run computes its own from its scenario.
     new_entries = {"scenario": scenario.digest(), "parameters": {}}
-    files.write_manifest([checkpoint | new_entries for checkpoint in checkpoints])
+    copy.write_manifest([checkpoint | new_entries for checkpoint in checkpoints])
 
 
-def _usable_checkpoints(finished: Result, longer: Scenario, files: RunFolder) -> list[dict[str, Any]]:
+def _usable_checkpoints(finished: Result, longer: Scenario) -> list[dict[str, Any]]:
     """Return the checkpoints of the finished run from which the longer run can continue.
 
     Every run observes its metrics at its horizon. The longer run may have no observation at the old horizon, so
@@ -259,7 +293,8 @@ def _usable_checkpoints(finished: Result, longer: Scenario, files: RunFolder) ->
     if keeps_best_model and not _observes_at(longer, old_horizon):
         return []  # The saved best model may stem from an observation that the longer run does not make.
     # `rows` counts the observations before a checkpoint. These must not include the last one, at the old horizon.
-    return [checkpoint for checkpoint in files.checkpoints() if checkpoint["rows"] < finished.observations]
+    checkpoints = RunFolder(finished.folder).checkpoints()
+    return [checkpoint for checkpoint in checkpoints if checkpoint["rows"] < finished.observations]
 
 
 def _observes_at(scenario: Scenario, time: float) -> bool:
@@ -286,13 +321,16 @@ def finish_swaps(folder: Path) -> None:
     """
     for longer in (folder / FINISHED, *folder.glob(f"*/{FINISHED}")):
         if longer.is_dir() and not longer.is_symlink():
-            _move_up(longer)
+            with alone(longer.parent):
+                if longer.exists():  # Another command may have been moving its files.
+                    _move_up(longer)
 
     folder = folder.resolve()
     for shorter in (folder.with_name(folder.name + SHORTER_SUFFIX), *folder.glob(f"*{SHORTER_SUFFIX}")):
         place = shorter.with_suffix("")
         longer = shorter.with_suffix(LONGER_SUFFIX)
-        if not place.exists() and (shorter / RUN).exists() and (longer / RUN).exists():
+        has_both_runs = (shorter / RUN).exists() and (longer / RUN).exists()
+        if has_both_runs and not place.exists() and "extended_from" in Result(longer).facts:
             longer.rename(place)
 
 
@@ -307,11 +345,9 @@ def _move_up(longer: Path) -> None:
         for name in REPLACED:
             old = folder / name
             if old.is_symlink() or (old.is_file() and not (longer / name).exists()):
-                old.unlink()
-        for pattern in (MANIFEST, "state-*", "grown-*"):
-            for old in folder.glob(f"{CHECKPOINT}/{pattern}"):
-                old.unlink()
-        (folder / RUN).unlink()
+                patiently(old.unlink)
+        RunFolder(folder).remove_checkpoints()
+        patiently((folder / RUN).unlink)
 
     for new in sorted(longer.iterdir(), key=lambda path: path.name == RUN):
         _move(new, folder / new.name, may_overwrite=new.name in REPLACED and new.is_file())

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from fedsim.api.algorithm import Algorithm
 from fedsim.api.problem import Problem, ProblemSpec
 from fedsim.components import user_code
-from fedsim.errors import InputError, shell_word
+from fedsim.errors import Diverged, InputError, shell_word
 from fedsim.parallel.collectives import connected
 from fedsim.parallel.machine import free_cores
 from fedsim.parallel.machine import prepare as prepare_machine
@@ -367,12 +367,19 @@ class _SavedRuns:
         """Extend the finished runs to the horizon in `changes`. All runs are checked before the first one starts."""
         runs = self.results.runs
         longer = [longer_scenario(run, self._objects_of(run), changes) for run in runs]
+        divergences = []
         for scenario, run in zip(longer, runs, strict=True):
             if scenario is None:  # The run already has this horizon.
                 continue
             named_scenario, folder = self._with_real_folder(scenario, run)
-            extend_run(named_scenario, folder, progress)
-            on_root(partial(_update_study, folder.resolve().parent))
+            try:
+                extend_run(run, named_scenario, folder, progress)
+            except Diverged as error:
+                divergences.append(str(error))
+            else:
+                on_root(partial(_update_study, folder.resolve().parent))
+        if divergences:
+            raise Diverged("\n".join(divergences))
         return Result(self.root) if self.is_single_run else end_study(self.root, errors=())
 
     def sweep_source(self) -> dict[str, Any] | None:

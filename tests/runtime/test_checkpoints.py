@@ -290,3 +290,20 @@ def test_a_run_without_a_checkpoint_section_saves_by_the_clock(tmp_path, monkeyp
         assert times == expected
         assert (result.folder / "checkpoint").exists() == ("checkpoint" in section and bool(expected))
     assert len(digests) == 1
+
+
+@pytest.mark.parametrize("is_link", [False, True])
+def test_only_the_files_of_checkpoints_are_removed(tmp_path, is_link):
+    """Those that a kill has left half written go, too. The folder may be a link to another disk."""
+    place = tmp_path / ("scratch" if is_link else "checkpoint")
+    place.mkdir()
+    if is_link:
+        (tmp_path / "checkpoint").symlink_to(place)
+    own = {"state-mine.pt", "state-00000001.npz.bak", "grown-up.txt"}
+    for name in (*own, "state-00000002.npz.tmp", "grown-00000002-values.bin"):
+        (place / name).touch()
+    files = RunFolder(tmp_path)
+    files.save_checkpoint({"x": np.ones(2)}, {"rows": 0, "metrics": "", "wall_seconds": 0})
+    assert {file.name for file in place.iterdir()} == own | {"manifest.json", "state-00000003.npz"}
+    files.remove_checkpoints()
+    assert {file.name for file in place.iterdir()} == own

@@ -2,16 +2,18 @@
 
 import os
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 import fedsim
 from fedsim.algorithms.sgd import DecentralizedSGD
-from fedsim.errors import InputError
+from fedsim.errors import Diverged, InputError
 from fedsim.report.page import write as write_page
+from fedsim.results.folder import EXTENSION, continuation
 from fedsim.results.ownership import is_own
-from fedsim.study.extend import FINISHED, RUNNING
+from fedsim.study.extend import FINISHED
 
 BASE = {
     "topology": {"kind": "ring", "n": 4},
@@ -27,6 +29,10 @@ FEDAVG = {"kind": "fedavg", "local_steps": 2, "participants": 2, "optimiser": {"
 
 def sgd(eta):
     return {"algorithm": {"kind": "decentralized_sgd", "eta": eta}}
+
+
+def interrupt(*_):
+    raise KeyboardInterrupt
 
 
 @pytest.mark.parametrize(
@@ -101,9 +107,6 @@ def test_an_interrupted_extension_of_a_study_loses_nothing(tmp_path):
     study = fedsim.run(BASE, seeds=2, **objects, folder=tmp_path / "a")
     digests = [run.digest for run in study.runs]
 
-    def interrupt(*_):
-        raise KeyboardInterrupt
-
     with pytest.raises(KeyboardInterrupt):
         fedsim.resume(study.folder, interrupt, overrides=LONGER, **objects)
     assert [run.digest for run in fedsim.load(study).runs] == digests
@@ -119,11 +122,9 @@ def test_files_that_the_user_writes_during_an_extension_stay(tmp_path, monkeypat
     others = [fedsim.run(BASE, folder=tmp_path / name) for name in ("a.longer", "a.shorter")]
     Path("notes.txt").write_text("old")
 
-    def interrupt(*_):
-        raise KeyboardInterrupt
-
     with pytest.raises(KeyboardInterrupt):
         fedsim.resume(".", interrupt, overrides=LONGER)
+    assert continuation(Path()) == "the same command continues it"
     assert fedsim.resume(".").last("round") == 10
     assert "`fedsim resume . schedule.horizon=18` continues it" in capsys.readouterr().err
     Path("notes.txt").write_text("new")
@@ -144,14 +145,48 @@ def test_files_that_hooks_write_to_the_longer_run_replace_none_of_the_user(tmp_p
             (place / name).write_text(text)
 
     def hook(*_):
-        write(folder / RUNNING, "new", "log.txt", "figures/second.txt")
+        write(folder / EXTENSION, "new", "log.txt", "figures/second.txt")
 
-    write(folder, "old", "log.txt", "figures/first.txt", "checkpoint/mine.txt")
+    write(folder, "old", "log.txt", "figures/first.txt", "checkpoint/state-mine.txt")
     assert fedsim.resume(folder, hook, overrides=LONGER).last("round") == 18
     assert {file.name: file.read_text() for file in folder.rglob("*.txt")} == {
-        **dict.fromkeys(["log-earlier-1.txt", "first.txt", "mine.txt"], "old"),
+        **dict.fromkeys(["log-earlier-1.txt", "first.txt", "state-mine.txt"], "old"),
         **dict.fromkeys(["log.txt", "second.txt"], "new"),
     }
+
+
+def test_an_extension_is_not_disturbed_by_a_second_one(tmp_path):
+    """A run is refused while it is being extended, and if that has happened since the command checked it."""
+    study = fedsim.run(BASE, seeds=2, folder=tmp_path / "a")
+    first, second = (run.folder for run in study.runs)
+
+    def extend_both(*_):
+        with pytest.raises(InputError, match="another command works on this run"):
+            ThreadPoolExecutor().submit(fedsim.resume, first, overrides=["schedule.horizon=14"]).result()
+        fedsim.resume(second, overrides=["schedule.horizon=30"])
+
+    with pytest.raises(InputError, match=f"{second.name}: another command works on this run"):
+        fedsim.resume(study.folder, extend_both, overrides=LONGER)
+    assert [run.last("round") for run in fedsim.load(study.folder).runs] == [18, 30]
+
+
+def test_an_extension_to_another_horizon_names_the_one_that_it_drops(tmp_path, capsys):
+    """The result is that of the new horizon."""
+    folder = fedsim.run(BASE, folder=tmp_path / "a").folder
+    with pytest.raises(KeyboardInterrupt):
+        fedsim.resume(folder, interrupt, overrides=["schedule.horizon=40"])
+    extended = fedsim.resume(folder, overrides=LONGER)
+    assert "dropping its unfinished extension to 40" in capsys.readouterr().err
+    assert extended.digest == fedsim.run(BASE, overrides=LONGER, folder=tmp_path / "b").digest
+
+
+def test_a_run_that_diverges_does_not_stop_the_extension_of_the_others(tmp_path):
+    """It keeps its finished result, and the error names the folder of the longer run."""
+    variants = {"wild": {"algorithm.eta": 1e4}, "tame": {"algorithm.eta": 0.1}}
+    study = fedsim.run(BASE, variants=variants, folder=tmp_path / "a")
+    with pytest.raises(Diverged, match=r"wild-seed0 keeps the horizon 10, since the longer run in .*\.longer has"):
+        fedsim.resume(study.folder, overrides=["schedule.horizon=40"])
+    assert {run.variant: run.last("round") for run in fedsim.load(study.folder).runs} == {"wild": 10, "tame": 40}
 
 
 def test_a_study_follows_the_extension_of_its_runs_one_by_one(tmp_path):
@@ -202,9 +237,12 @@ def test_a_kill_at_any_step_of_the_replacement_is_repaired(tmp_path, monkeypatch
 
 
 def test_a_kill_between_the_renames_of_version_0_4_is_repaired(tmp_path):
-    """The next `resume` puts the longer run into place."""
+    """The next `resume` puts the longer run into place, but no other run that has such a name."""
     fedsim.run(BASE, folder=tmp_path / "a.shorter")
-    digest = fedsim.run(BASE, overrides=LONGER, folder=tmp_path / "a.longer").digest
+    longer = fedsim.run(BASE, folder=tmp_path / "a.longer").folder
+    with pytest.raises(InputError, match="neither a run"):
+        fedsim.resume(tmp_path / "a")
+    digest = fedsim.resume(longer, overrides=LONGER).digest
     assert fedsim.resume(tmp_path / "a").digest == digest
 
 
