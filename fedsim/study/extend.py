@@ -80,7 +80,7 @@ def longer_scenario(run: Result, objects: Mapping[str, Any], overrides: Mapping[
         return None
     if new_horizon < old_horizon:
         raise InputError(
-            f"{HORIZON}: got {new_horizon:g}, but the run has the horizon {old_horizon:g}. Give a larger one"
+            f"{HORIZON}: got {new_horizon:g}, but {run.folder} has the horizon {old_horizon:g}. Give a larger one"
         )
     if reason := _reason_not_to_extend(run, old):
         raise InputError(f"{run.folder}: {reason}")
@@ -107,7 +107,8 @@ def _reason_not_to_extend(run: Result, scenario: Scenario) -> str:
     if is_in_sweep:
         return "the folders of a sweep are named by their content, with the horizon. Repeat the sweep with the new one"
     if run.status != "finished":
-        advice = "Start a new run" if has_ended(run.folder) else "Resume it first, or start a new run"
+        remedy_if_ended = "Start a new run. In a study, extend the other runs by their own folders"
+        advice = remedy_if_ended if has_ended(run.folder) else "Resume it first, or start a new run"
         return f"only finished runs can be extended, and the status of this one is {run.outcome!r}. {advice}"
     if scenario.privacy is not None:
         return f"the noise of a private run depends on its horizon. {NEW_RUN_ADVICE}"
@@ -207,7 +208,7 @@ def extend_run(checked: Result, scenario: Scenario, folder: Path, progress: Prog
         try:
             run_one(scenario, copy, progress=progress, again=True)  # `again` resumes the copy from its last checkpoint.
         except Diverged as error:
-            kept = f"{folder} keeps the horizon {_horizon_of(checked)}, since the longer run in {copy} has diverged"
+            kept = f"{folder} keeps the horizon {_horizon_of(checked):g}, since the longer run in {copy} has diverged"
             raise Diverged(f"{kept}: {error}") from error
         on_root(lambda: _swap(folder, copy))
     _keep_model_available(old_folder=copy, new_folder=folder)
@@ -216,22 +217,27 @@ def extend_run(checked: Result, scenario: Scenario, folder: Path, progress: Prog
 def mention_unfinished_extension(runs: Sequence[Result], root: Path) -> None:
     """Say how to continue an extension of these runs in `root`, since a resume without its horizon does not."""
     for run in runs:
-        if longer := _unfinished_extension(run.folder):
-            command = f"fedsim resume {shell_word(str(root))} {HORIZON}={_horizon_of(longer)}"
-            advice = (
-                f"It has diverged: {longer.folder}" if longer.outcome == "diverged" else f"`{command}` continues it"
-            )
-            print(f"fedsim: an extension of {run.folder} has not finished. {advice}", file=sys.stderr)
+        longer = _unfinished_extension(run.folder)
+        if longer is None:
+            continue
+        horizon = _horizon_of(longer)
+        suits_all_runs = all(other.status == "finished" and _horizon_of(other) <= horizon for other in runs)
+        command = f"fedsim resume {shell_word(root if suits_all_runs else run.folder)} {HORIZON}={horizon:.15g}"
+        advice = f"It has diverged: {longer.folder}" if longer.outcome == "diverged" else f"`{command}` continues it"
+        print(f"fedsim: an extension of {run.folder} has not finished. {advice}", file=sys.stderr)
 
 
 def _unfinished_extension(folder: Path) -> Result | None:
-    copy = folder / EXTENSION
-    return Result(copy) if (copy / SCENARIO).exists() and (copy / RUN).exists() else None
+    """Return the longer run that an earlier command has left in a folder, unless it is incomplete or damaged."""
+    longer = Result(folder / EXTENSION)
+    with suppress(InputError):
+        if longer.folder.exists() and longer.settings and longer.facts:
+            return longer
+    return None
 
 
-def _horizon_of(run: Result) -> str:
-    """Return the horizon of a run as it is written in a command."""
-    return f"{run.settings['schedule']['horizon']:.15g}"
+def _horizon_of(run: Result) -> float:
+    return run.settings["schedule"]["horizon"]
 
 
 def _keep_model_available(old_folder: Path, new_folder: Path) -> None:
@@ -251,7 +257,7 @@ def _copy_as_interrupted(scenario: Scenario, folder: Path, copy: Path) -> None:
     if earlier := _unfinished_extension(folder):
         if earlier.facts.get("scenario_digest") == scenario.digest():
             return
-        print(f"fedsim: {folder}: dropping its unfinished extension to {_horizon_of(earlier)}", file=sys.stderr)
+        print(f"fedsim: removing {copy}, an unfinished extension to {_horizon_of(earlier):g}", file=sys.stderr)
     shutil.rmtree(copy, ignore_errors=True)
     files = RunFolder(copy)
     for path in folder.iterdir():
@@ -288,7 +294,7 @@ def _usable_checkpoints(finished: Result, longer: Scenario) -> list[dict[str, An
     Every run observes its metrics at its horizon. The longer run may have no observation at the old horizon, so
     nothing that depends on this observation can be reused.
     """
-    old_horizon = finished.settings["schedule"]["horizon"]
+    old_horizon = _horizon_of(finished)
     keeps_best_model = longer.keep is not None
     if keeps_best_model and not _observes_at(longer, old_horizon):
         return []  # The saved best model may stem from an observation that the longer run does not make.
@@ -309,7 +315,7 @@ def _observes_at(scenario: Scenario, time: float) -> bool:
 def _swap(folder: Path, copy: Path) -> None:
     """Replace the finished run in `folder` by the longer one in `copy`, which records where it came from."""
     short = Result(folder)
-    origin = {"horizon": short.settings["schedule"]["horizon"], "digest": short.digest}
+    origin = {"horizon": _horizon_of(short), "digest": short.digest}
     write_facts(copy / RUN, {**RunFolder(copy).read_run(), "extended_from": origin}, destination=folder)
     _move_up(copy.rename(folder / FINISHED))
 

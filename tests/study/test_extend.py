@@ -1,6 +1,7 @@
 """Finished runs are extended to the result of runs that had the longer horizon from the start."""
 
 import os
+import re
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -176,7 +177,7 @@ def test_an_extension_to_another_horizon_names_the_one_that_it_drops(tmp_path, c
     with pytest.raises(KeyboardInterrupt):
         fedsim.resume(folder, interrupt, overrides=["schedule.horizon=40"])
     extended = fedsim.resume(folder, overrides=LONGER)
-    assert "dropping its unfinished extension to 40" in capsys.readouterr().err
+    assert ".longer, an unfinished extension to 40" in capsys.readouterr().err
     assert extended.digest == fedsim.run(BASE, overrides=LONGER, folder=tmp_path / "b").digest
 
 
@@ -187,6 +188,44 @@ def test_a_run_that_diverges_does_not_stop_the_extension_of_the_others(tmp_path)
     with pytest.raises(Diverged, match=r"wild-seed0 keeps the horizon 10, since the longer run in .*\.longer has"):
         fedsim.resume(study.folder, overrides=["schedule.horizon=40"])
     assert {run.variant: run.last("round") for run in fedsim.load(study.folder).runs} == {"wild": 10, "tame": 40}
+
+
+def test_a_partly_extended_study_names_no_winner(tmp_path):
+    """The slow variant would only win by its longer runs. The answer and its note name the other one."""
+    variants = {"slow": {"algorithm.eta": 0.1}, "fast": {"algorithm.eta": 0.2}}
+    study = fedsim.run(BASE, variants=variants, seeds=3, overrides=["record.every=100"], folder=tmp_path / "a")
+    for run in study.runs:
+        if run.variant == "slow":
+            fedsim.resume(run.folder, overrides=["schedule.horizon=100"])
+    answer = fedsim.answer(study.folder)
+    assert answer.views[0].winner is None
+    assert answer.sentences[0].endswith("; the horizon ended fast too early.")
+    assert "The horizon ended fast before the runs that were extended." in answer.caveats[0]
+    assert "horizon" not in str(fedsim.resume(study.folder, overrides=["schedule.horizon=100"])).partition("run:")[0]
+
+
+def test_the_note_on_divergence_knows_the_observations_before_a_resume(tmp_path):
+    """Only the node with the largest parameter is missing, since the models of that time are gone."""
+    growing = BASE | {"algorithm": BASE["algorithm"] | {"eta": 1e4}}
+    (note,) = fedsim.resume(fedsim.run(growing, folder=tmp_path / "a"), overrides=["schedule.horizon=12"]).facts[
+        "notes"
+    ]
+    (direct,) = fedsim.run(growing, overrides=["schedule.horizon=12"], folder=tmp_path / "b").facts["notes"]
+    assert "The growth began after round 0" in note
+    assert note == re.sub(r", and the largest parameter was on node \d", "", direct)
+
+
+def test_the_advice_on_an_unfinished_extension_works_and_a_damaged_one_blocks_nothing(tmp_path, capsys):
+    """The advice names the run's own folder if another run of the study is already longer."""
+    first, second = (run.folder for run in fedsim.run(BASE, seeds=2, folder=tmp_path / "a").runs)
+    fedsim.resume(first, overrides=["schedule.horizon=30"])
+    with pytest.raises(KeyboardInterrupt):
+        fedsim.resume(second, interrupt, overrides=LONGER)
+    fedsim.resume(tmp_path / "a")
+    assert f"`fedsim resume {second} schedule.horizon=18`" in capsys.readouterr().err
+    (second / EXTENSION / "run.json").write_text("")
+    assert fedsim.resume(second).last("round") == 10
+    assert fedsim.resume(second, overrides=LONGER).last("round") == 18
 
 
 def test_a_study_follows_the_extension_of_its_runs_one_by_one(tmp_path):

@@ -10,6 +10,7 @@ import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -19,6 +20,7 @@ from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine.row_blocks import Models, in_blocks
 from fedsim.errors import Diverged, InputError
 from fedsim.parallel.transport import as_bytes
+from fedsim.results.recorder import read_metrics
 
 if TYPE_CHECKING:
     from fedsim.api.algorithm import Algorithm
@@ -55,9 +57,11 @@ class DivergenceTracker:
     Args:
         p: the objects of the run.
         names: the recorded metrics.
+        folder: the folder of the run.
+        n_observed: for a resumed run, the number of earlier observations.
     """
 
-    def __init__(self, p: Prepared, names: Sequence[str]) -> None:
+    def __init__(self, p: Prepared, names: Sequence[str], folder: Path, n_observed: int) -> None:
         self._prepared = p
         minimised = [name for name in names if not p.scenario.higher_is_better(name)]
         # The consensus error starts at 0 if the nodes start together, and so it also grows in healthy runs.
@@ -68,22 +72,36 @@ class DivergenceTracker:
         self._clock_of_lowest = 0.0  # A clock is a round, or a simulated time.
         self._last_clock = 0.0
         self._growth_sentence = ""  # empty unless the metric has clearly grown
+        if self._metric and n_observed:
+            recorded = self._recorded(folder, n_observed) if p.layout.rank == 0 else None
+            for clock, value in p.layout.transport.broadcast_object(recorded):
+                self._track(clock, value, models=None)
+
+    def _recorded(self, folder: Path, n_observed: int) -> list[tuple[float, float | None]]:
+        """Return the clock and the value of the watched metric at each observation before the run was resumed."""
+        metrics = read_metrics(folder).slice(0, n_observed)
+        if self._metric not in metrics.column_names:  # A custom method may not have had a value yet.
+            return []
+        clocks = metrics[self._prepared.kind.time_column].to_pylist()
+        return list(zip(clocks, metrics[self._metric].to_pylist(), strict=True))
 
     def update(self, observation: Observation) -> None:
         """Keep the lowest value of the watched metric, and a sentence on the models when it first grew clearly."""
-        value = observation.row.get(self._metric)
+        self._track(observation.now, observation.row.get(self._metric), observation.models)
+
+    def _track(self, clock: float, value: float | None, models: Models | None) -> None:
         if value is None:
             return
         if math.isnan(self._first_value):
             self._first_value = value
-        self._last_clock = observation.now
+        self._last_clock = clock
         if value <= self._first_value:
             self._growth_sentence = ""
         if value < self._lowest_value:
             self._lowest_value = value
-            self._clock_of_lowest = self._last_clock
+            self._clock_of_lowest = clock
         elif not self._growth_sentence and self._has_clearly_grown(value):
-            self._growth_sentence = self._describe_growth(observation.models, value)
+            self._growth_sentence = self._describe_growth(models, value)
 
     def explanation(self) -> str:
         """Return sentences for the message of `Diverged`: when the metric began to grow, where, and what to try."""
@@ -115,17 +133,18 @@ class DivergenceTracker:
         threshold = max(self._first_value, grown_lowest)
         return not value <= threshold  # Unlike `value > threshold`, this is true for NaN.
 
-    def _describe_growth(self, x: Models, value: float) -> str:
+    def _describe_growth(self, x: Models | None, value: float) -> str:
         """Return a sentence such as "At round 20, it was 1e+06, and the largest parameter was on node 3."
 
         "It" is the metric that is watched for divergence, which the message has named before, and `value` is its value.
+        The models `x` of an observation before a resume are not known.
         """
         p = self._prepared
         opening = f"At {p.kind.time_column} {self._last_clock:g}, it was {value:.3g}"
         # The guarantee of a private run does not cover single nodes.
         is_private = p.setting.privacy is not None
         can_name_parameter = not is_private and p.kind.has_models and math.isfinite(value)
-        if not can_name_parameter:
+        if x is None or not can_name_parameter:
             return f"{opening}."
         node, index = _largest_parameter(p, x)
         place = _describe_place(p, node, index)
