@@ -190,18 +190,24 @@ def test_a_run_that_diverges_does_not_stop_the_extension_of_the_others(tmp_path)
     assert {run.variant: run.last("round") for run in fedsim.load(study.folder).runs} == {"wild": 10, "tame": 40}
 
 
-def test_a_partly_extended_study_names_no_winner(tmp_path):
-    """The slow variant would only win by its longer runs. The answer and its note name the other one."""
-    variants = {"slow": {"algorithm.eta": 0.1}, "fast": {"algorithm.eta": 0.2}}
-    study = fedsim.run(BASE, variants=variants, seeds=3, overrides=["record.every=100"], folder=tmp_path / "a")
+@pytest.mark.slow
+@pytest.mark.parametrize(("limit", "cause"), [({}, "The horizon"), ({"stop.round": 9}, "A limit")])
+def test_a_partly_extended_study_names_no_winner(tmp_path, limit, cause):
+    """The slow variant would only win by its longer runs. A note names the other one until that is extended, too."""
+    variants = {"slow": {"algorithm.eta": 0.1}, "fast": {"algorithm.eta": 0.2, **limit}}
+    changes = {"record.every": 100, "select.metric": "loss"}
+    study = fedsim.run(BASE, variants=variants, seeds=3, overrides=changes, folder=tmp_path / "a")
     for run in study.runs:
         if run.variant == "slow":
             fedsim.resume(run.folder, overrides=["schedule.horizon=100"])
     answer = fedsim.answer(study.folder)
     assert answer.views[0].winner is None
-    assert answer.sentences[0].endswith("; the horizon ended fast too early.")
-    assert "The horizon ended fast before the runs that were extended." in answer.caveats[0]
-    assert "horizon" not in str(fedsim.resume(study.folder, overrides=["schedule.horizon=100"])).partition("run:")[0]
+    assert "; fast ended too early, at " in answer.sentences[0]
+    (note,) = answer.caveats
+    assert note.startswith(f"{cause} ended fast before the runs that were extended.")
+    assert fedsim.compare(study.folder).attrs["notes"].count(note) == 1
+    if not limit:
+        assert not fedsim.answer(fedsim.resume(study.folder, overrides=["schedule.horizon=100"])).caveats
 
 
 def test_the_note_on_divergence_knows_the_observations_before_a_resume(tmp_path):

@@ -162,7 +162,7 @@ def test_a_variant_that_the_horizon_ended_early_is_not_beaten(question, tmp_path
     result = study(tmp_path, runs, question=question)
     answer = fedsim.answer(result)
     assert answer.views[0].winner is None
-    assert answer.sentences[0].endswith("; the horizon ended cheap too early.")
+    assert answer.sentences[0].endswith("; cheap ended too early, at the horizon.")
     assert "Increase schedule.horizon" in str(fedsim.compare(result).attrs["notes"])
 
 
