@@ -3,8 +3,8 @@ PYTHON ?= python3
 VENV   ?= .venv
 BIN    := $(VENV)/bin
 PYTEST := $(BIN)/python -m pytest -q -p no:benchmark
-# Two processes share the tests, each from its end of a list until none is left.
-SHARED := -n 2 --dist worksteal
+# Several processes share the tests. One that has finished its part takes some from the others.
+SHARED := --dist worksteal
 # The slow tests of jobs whose processes watch each other need the whole machine, and come after the others.
 ASIDE  := $(SHARED) --ignore tests/distributed/test_faults.py --ignore tests/distributed/test_live.py
 # Several slow tests need these libraries on every rank. tests/forked.py imports them once.
@@ -38,16 +38,17 @@ quickstart: $(VENV)/.installed
 	@$(BIN)/fedsim run scenarios/quickstart.yaml
 
 test: $(VENV)/.test
-	$(PYTEST) -m "not slow" $(SHARED)
+	$(PYTEST) -m "not slow" -n 2 $(SHARED)
 
+# These tests often wait for their jobs, so two cores have time for three processes.
 test-slow: $(VENV)/.test
-	$(TRAINERS) $(PYTEST) -m "slow and not long" $(ASIDE)
+	$(TRAINERS) $(PYTEST) -m "slow and not long" -n 3 $(ASIDE)
 	$(PYTEST) -m "slow and not long" -n 1 tests/distributed/test_faults.py tests/distributed/test_live.py
 
 # Whole experiments of papers, and large samples on several processes or on the imitated GPU. CI has no time for
 # them, so run them before a release.
 test-long: $(VENV)/.test
-	$(PYTEST) -m long $(ASIDE)
+	$(PYTEST) -m long -n 2 $(ASIDE)
 	$(PYTEST) -m long tests/distributed/test_faults.py tests/distributed/test_live.py
 
 # Random combinations of features, from a new seed, until Ctrl-C. SEARCH="--count 300" limits them.

@@ -1,11 +1,13 @@
 """Settings of the documentation: `make docs` builds the site in `site/`, without a network connection."""
 
+import gc
 import os
 import re
 import sys
 from pathlib import Path
 
 sys.path[:0] = [str(Path(__file__).parent), str(Path(__file__).parent.parent)]
+gc.set_threshold(50_000, 20, 100)  # The theme copies the tree of all pages for each page.
 
 project = "fedsim"
 author = "The fedsim authors"
