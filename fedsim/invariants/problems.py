@@ -115,6 +115,11 @@ class _Subject:
             with suppress(Unsupported):
                 self.dual_gradient(self.nodes)
                 self.has_dual = True
+        self.has_hessian = False
+        if problem.has_hessian:
+            with suppress(Unsupported):  # torch lacks the second derivatives of some operations.
+                self.hessian_product(self.nodes)
+                self.has_hessian = True
 
     def tolerance(self, for_float64: float = ROUNDING_TOLERANCE) -> float:
         """Return a relative tolerance, which is widened if the problem computes with fewer digits."""
@@ -139,7 +144,7 @@ class _Subject:
         functions: dict[str, Callable[[Nodes], torch.Tensor]] = {"loss": self.loss, "prox": self.prox}
         if goal_of(problem) != "equilibrium":
             functions["values"] = self.values
-        if problem.has_hessian:
+        if self.has_hessian:
             functions["Hessian product"] = self.hessian_product
         if problem.has_gradient:
             functions["gradient"] = self.gradient
@@ -258,7 +263,7 @@ def _check_derivative(subject: _Subject) -> str | None:
 
 
 def _check_hessian(subject: _Subject) -> str | None:
-    if subject.problem.dtype != torch.float64 or not subject.problem.has_hessian:
+    if subject.problem.dtype != torch.float64 or not subject.has_hessian:
         return None
     x, direction = subject.x, subject.y
     step = 1e-6 * (1 + x.norm(dim=1, keepdim=True)) / direction.norm(dim=1, keepdim=True)
