@@ -14,7 +14,7 @@ COSTS = ("gradients", "communications", "messages", "bytes", "queries", "dual_gr
 
 def run(folder, variant, seed, losses, bytes_each=10, status="finished", metric="loss", others=(), **facts):
     """Leave a run of `len(losses)` observations, `bytes_each` bytes between two. `others` are constant metrics."""
-    files, recorder = RunFolder(folder), Recorder(folder)
+    files, recorder = RunFolder.create(folder), Recorder(folder)
     rounds_each = facts.pop("rounds_each", 1)
     for k, loss in enumerate(losses):
         costs = dict.fromkeys(COSTS, 0) | {"bytes": k * bytes_each, "gradients": k * rounds_each}

@@ -57,7 +57,12 @@ class RunFolder:
         # The checkpoint that was loaded, and so is known to be intact. The next one keeps it as its backup, since a
         # newer one on disk may be damaged.
         self._resumed_from: dict[str, Any] | None = None
+
+    @classmethod
+    def create(cls, path: Path) -> RunFolder:
+        """Return the folder at `path`, and create it if it is missing."""
         path.mkdir(parents=True, exist_ok=True)
+        return cls(path)
 
     def write_scenario(self, text: str) -> None:
         """Write the resolved scenario."""

@@ -201,7 +201,7 @@ def _scaling_hint(scenario: Scenario) -> str:
 def _create_folder(root: Path) -> RunFolder:
     """Return the folder of a run, and create it if necessary."""
     try:
-        return RunFolder(root)
+        return RunFolder.create(root)
     except OSError as error:
         raise InputError(f"{root}: this folder cannot be created ({error.strerror}). Choose another one") from error
 

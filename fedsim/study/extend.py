@@ -231,7 +231,7 @@ def _unfinished_extension(folder: Path) -> Result | None:
     """Return the longer run that an earlier command has left in a folder, unless it is incomplete or damaged."""
     longer = Result(folder / EXTENSION)
     with suppress(InputError):
-        if longer.folder.exists() and longer.settings and longer.facts:
+        if longer.facts and longer.settings:
             return longer
     return None
 
@@ -259,7 +259,7 @@ def _copy_as_interrupted(scenario: Scenario, folder: Path, copy: Path) -> None:
             return
         print(f"fedsim: removing {copy}, an unfinished extension to {_horizon_of(earlier):g}", file=sys.stderr)
     shutil.rmtree(copy, ignore_errors=True)
-    files = RunFolder(copy)
+    files = RunFolder.create(copy)
     for path in folder.iterdir():
         if path.name in REPLACED and path.name not in FINAL_FILES and path.is_file():
             shutil.copy2(path, copy)

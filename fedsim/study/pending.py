@@ -198,7 +198,7 @@ class Waiting(Generic[T]):
 
 def write_pending_run(scenario: Scenario, folder: Path) -> None:
     """Create the folder of a run before it is simulated, so that an interrupted study can be read and resumed."""
-    RunFolder(folder).write_pending(scenario)
+    RunFolder.create(folder).write_pending(scenario)
 
 
 def has_ended(folder: Path, until: Until | None = None) -> bool:

@@ -28,7 +28,7 @@ def _mark_pending_if_not_started(scenario: Scenario, folder: Path) -> None:
     """
     if not (folder / RUN).exists():
         with suppress(OSError):
-            RunFolder(folder).write_pending(scenario)
+            RunFolder.create(folder).write_pending(scenario)
 
 
 def run_one(

@@ -85,3 +85,10 @@ def test_a_search_of_an_earlier_version_has_its_page(version, saved):
     assert {run.status for run in fedsim.load(study.folder / "tuning").runs} == {"finished", "pruned"}
     assert read_frames(study.runs[0].folder).log_error.shape == (7, 5)
     assert "Selected cells" in write(study.folder).read_text(encoding="utf-8")
+
+
+def test_reading_a_missing_run_creates_no_folder(tmp_path):
+    """A misspelt name leaves nothing behind."""
+    with pytest.raises(fedsim.InputError, match=r"there is no run\.json"):
+        _ = fedsim.Result(tmp_path / "misspelt").facts
+    assert not any(tmp_path.iterdir())
