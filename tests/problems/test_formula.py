@@ -1,11 +1,13 @@
 """Games, bilevel problems, second derivatives and rankings, and the errors that replace wrong numbers."""
 
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
+from torch.autograd.function import once_differentiable
 
 import fedsim
 from fedsim import Formula, InputError, Mean, Rows, RunError, SyncAlgorithm, testing
@@ -88,6 +90,55 @@ def test_an_operation_without_a_second_derivative_is_named(problem, tmp_path):
     report = str(testing.check(problem if isinstance(problem, Formula) else build(problem, 4, 0, Path())))
     assert "holds" in report
     assert "Hessian" not in report
+
+
+class Cube(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x):
+        ctx.save_for_backward(x)
+        return x**3
+
+    @staticmethod
+    def backward(ctx, slope):
+        return 3 * ctx.saved_tensors[0] ** 2 * slope
+
+
+class CubeOnce(Cube):
+    backward = staticmethod(torch.amp.custom_bwd(once_differentiable(Cube.backward), device_type="cpu"))
+    forward = staticmethod(torch.amp.custom_fwd(Cube.forward, device_type="cpu"))
+
+
+class Activated(torch.nn.Linear):
+    def __init__(self, activation):
+        super().__init__(4, 3)
+        self.activation = activation
+
+    def forward(self, inputs):
+        return self.activation(super().forward(inputs))
+
+
+def formula_with(activation):
+    return Formula(lambda i, x: (activation(x) + x**2).sum(), 4, {"x": 2})
+
+
+def network_with(activation, **options):
+    inputs = torch.linspace(-1, 1, 24).reshape(6, 4)
+    return fedsim.Network(Activated(activation), (inputs, torch.arange(6) % 3), **options).problem(2, 0, Path())
+
+
+@pytest.mark.parametrize("problem_with", [formula_with, network_with, partial(network_with, shortcuts=False)])
+def test_a_custom_operation_has_its_second_derivative_or_is_named(problem_with):
+    """torch would leave an operation with `once_differentiable` out of the product."""
+
+    def product(activation):
+        torch.manual_seed(0)
+        problem = problem_with(activation)
+        x = torch.linspace(0.1, 0.3, problem.dim, dtype=problem.dtype)[None]
+        return problem.hessian_product(x, 1 - x, np.arange(1))
+
+    torch.testing.assert_close(product(Cube.apply), product(lambda x: x**3))
+    with pytest.raises(InputError, match="the loss uses CubeOnce, which is `once_differentiable`"):
+        product(CubeOnce.apply)
 
 
 @pytest.mark.slow
