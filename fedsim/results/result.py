@@ -6,6 +6,7 @@ import glob
 import os
 import platform
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -17,7 +18,7 @@ import fedsim
 from fedsim.columns import COSTS, count_of
 from fedsim.components.parse import read_written_yaml
 from fedsim.errors import InputError, printable
-from fedsim.results.folder import RUN, SCENARIO, RunFolder, read_facts
+from fedsim.results.folder import EXTENSION, RUN, SCENARIO, RunFolder, read_facts
 from fedsim.results.recorder import read_metrics
 from fedsim.system.locks import is_abandoned
 
@@ -436,6 +437,15 @@ def _with_fixed_runs(study: StudyResult, choose: Callable[[Result], Result], tun
 
 Folder = str | os.PathLike[str]
 """The path of a run's or a study's folder, or the result that was read from it."""
+
+
+def unfinished_extension(folder: Path) -> Result | None:
+    """Return the longer run that a command has left in the folder of a run, unless it is incomplete or damaged."""
+    longer = Result(folder / EXTENSION)
+    with suppress(InputError):
+        if longer.facts and longer.settings:
+            return longer
+    return None
 
 
 def several(given: Folder | Iterable[Folder]) -> list[Result | StudyResult]:

@@ -35,7 +35,7 @@ from fedsim.results.folder import (
     write_facts,
 )
 from fedsim.results.models import MEAN_FILE, NODES_FILE, POINTS_FILE, allow_rebuilding, move_cached_module
-from fedsim.results.result import Result
+from fedsim.results.result import Result, unfinished_extension
 from fedsim.results.versions import version_of
 from fedsim.runtime.build import prepare
 from fedsim.runtime.parameters import CLASS, parameters_of
@@ -217,7 +217,7 @@ def extend_run(checked: Result, scenario: Scenario, folder: Path, progress: Prog
 def mention_unfinished_extension(runs: Sequence[Result], root: Path) -> None:
     """Say how to continue an extension of these runs in `root`, since a resume without its horizon does not."""
     for run in runs:
-        longer = _unfinished_extension(run.folder)
+        longer = unfinished_extension(run.folder)
         if longer is None:
             continue
         horizon = _horizon_of(longer)
@@ -225,15 +225,6 @@ def mention_unfinished_extension(runs: Sequence[Result], root: Path) -> None:
         command = f"fedsim resume {shell_word(root if suits_all_runs else run.folder)} {HORIZON}={horizon:.15g}"
         advice = f"It has diverged: {longer.folder}" if longer.outcome == "diverged" else f"`{command}` continues it"
         print(f"fedsim: an extension of {run.folder} has not finished. {advice}", file=sys.stderr)
-
-
-def _unfinished_extension(folder: Path) -> Result | None:
-    """Return the longer run that an earlier command has left in a folder, unless it is incomplete or damaged."""
-    longer = Result(folder / EXTENSION)
-    with suppress(InputError):
-        if longer.facts and longer.settings:
-            return longer
-    return None
 
 
 def _horizon_of(run: Result) -> float:
@@ -254,7 +245,7 @@ def _copy_as_interrupted(scenario: Scenario, folder: Path, copy: Path) -> None:
     The copy keeps the checkpoints from which the longer run can continue. If an earlier attempt has left a copy for the
     same scenario, that one is kept as it is.
     """
-    if earlier := _unfinished_extension(folder):
+    if earlier := unfinished_extension(folder):
         if earlier.facts.get("scenario_digest") == scenario.digest():
             return
         print(f"fedsim: removing {copy}, an unfinished extension to {_horizon_of(earlier):g}", file=sys.stderr)

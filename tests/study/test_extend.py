@@ -182,12 +182,14 @@ def test_an_extension_to_another_horizon_names_the_one_that_it_drops(tmp_path, c
 
 
 def test_a_run_that_diverges_does_not_stop_the_extension_of_the_others(tmp_path):
-    """It keeps its finished result, and the error names the folder of the longer run."""
+    """It keeps its finished result, the error names the folder of the longer run, and no note asks to extend it."""
     variants = {"wild": {"algorithm.eta": 1e4}, "tame": {"algorithm.eta": 0.1}}
-    study = fedsim.run(BASE, variants=variants, folder=tmp_path / "a")
+    study = fedsim.run(BASE, variants=variants, overrides={"select.metric": "loss"}, folder=tmp_path / "a")
     with pytest.raises(Diverged, match=r"wild-seed0 keeps the horizon 10, since the longer run in .*\.longer has"):
         fedsim.resume(study.folder, overrides=["schedule.horizon=40"])
     assert {run.variant: run.last("round") for run in fedsim.load(study.folder).runs} == {"wild": 10, "tame": 40}
+    (note,) = fedsim.answer(study.folder).caveats
+    assert note == "The horizon ended runs of wild before the extended ones. A longer run of wild has diverged."
 
 
 @pytest.mark.slow
@@ -202,9 +204,10 @@ def test_a_partly_extended_study_names_no_winner(tmp_path, limit, cause):
             fedsim.resume(run.folder, overrides=["schedule.horizon=100"])
     answer = fedsim.answer(study.folder)
     assert answer.views[0].winner is None
+    assert "no fair comparison of slow" in answer.sentences[0]
     assert "; fast ended too early, at " in answer.sentences[0]
     (note,) = answer.caveats
-    assert note.startswith(f"{cause} ended fast before the runs that were extended.")
+    assert note.startswith(f"{cause} ended runs of fast before the extended ones. Increase ")
     assert fedsim.compare(study.folder).attrs["notes"].count(note) == 1
     if not limit:
         assert not fedsim.answer(fedsim.resume(study.folder, overrides=["schedule.horizon=100"])).caveats

@@ -120,7 +120,7 @@ def test_a_horizon_before_the_budget_is_noted_and_marked(tmp_path):
     """The answer and the table say which variant could not use its budget."""
     cheap = {"bytes_each": 1, "stopped_by": "horizon"}
     result = study(tmp_path, [("A", 0, [9, 4, 3]), ("B", 0, [9, 5, 4], cheap)], question=AT_20)
-    assert any(note.startswith("The horizon ended B before the budget") for note in fedsim.answer(result).notes)
+    assert any(note.startswith("The horizon ended runs of B before the budget") for note in fedsim.answer(result).notes)
     assert [row[0] for row in latex(fedsim.compare(result)).splitlines() if r"^{\ddag}" in row] == ["B"]
 
 
@@ -312,3 +312,10 @@ def test_losses_are_compared_by_ratio_only_on_a_logarithmic_axis(tmp_path):
         runs = [(name, seed, [first_loss, value]) for name in finals for seed, value in enumerate(finals[name])]
         result = study(tmp_path / str(first_loss), runs, question=AT_END)
         assert Question.stored(AT_END).ranking(variants(result)) == expected
+
+
+def test_an_answer_is_about_one_folder(tmp_path):
+    """The error names the function for several."""
+    studies = [study(tmp_path / name, [("A", 0, [2, 1])]) for name in "ab"]
+    with pytest.raises(fedsim.InputError, match=r"got 2 folders.*fedsim\.compare"):
+        fedsim.answer(studies)
