@@ -37,6 +37,8 @@ def records(spec: Any, base: Path, n: int | None = None, seed: int = 0) -> Data:
 # Trial rounds of a custom method only lead to a note. Tests that read no notes can skip them with this decorator.
 without_trials = mock.patch("fedsim.study.variants.block_dependence_warning", mock.Mock(return_value=None))
 
+_PROVED_SPEEDS = {}
+
 
 def without_proofs() -> AbstractContextManager:
     """Return a context in which checks prepare their proof of convergence, but skip the costly search for it."""
@@ -45,13 +47,12 @@ def without_proofs() -> AbstractContextManager:
 
 def with_each_proof_once() -> AbstractContextManager:
     """Return a context in which checks search for a proof of convergence only once for the same inequalities."""
-    speeds = {}
 
     def remembered(*arguments, **options):
         key = pickle.dumps((arguments, options))
-        if key not in speeds:
-            speeds[key] = fastest(*arguments, **options)
-        return speeds[key]
+        if key not in _PROVED_SPEEDS:
+            _PROVED_SPEEDS[key] = fastest(*arguments, **options)
+        return _PROVED_SPEEDS[key]
 
     return mock.patch("fedsim.certify.answer.fastest", remembered)
 

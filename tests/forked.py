@@ -1,8 +1,8 @@
 """Python programs in new processes that need not import torch, pandas and the like again.
 
 A server has imported everything and forks a process for every program. A small client stands in for that process: it
-passes on arguments, environment, folder, standard streams and signals, waits, and ends in the same way. Launchers such
-as mpirun start the client. This saves about six seconds of every process.
+passes on arguments, environment, folder, namespaces, standard streams and signals, waits, and ends in the same way.
+Launchers such as mpirun start the client. This saves about six seconds of every process.
 
 `interpreter()` is the client, to be used in place of `python`, with a script, `-m MODULE` or `-c CODE`. Use a real
 interpreter to test what is imported, how the interpreter ends, or what a process knows of its parent. Forks of one
@@ -79,6 +79,21 @@ def interpreter() -> str:
     return str(client)
 
 
+@cache
+def commands() -> str:
+    """Return a folder for `PATH`, in which `fedsim` and `torchrun` start the installed commands as forks."""
+    import shlex
+    import tempfile
+    from pathlib import Path
+
+    folder = tempfile.mkdtemp(dir=Path(interpreter()).parent)
+    for name in ("fedsim", "torchrun"):
+        line = shlex.join([interpreter(), str(Path(sys.executable).with_name(name))])
+        Path(folder, name).write_text(f'#!/bin/sh\nexec {line} "$@"\n')
+        Path(folder, name).chmod(0o755)
+    return folder
+
+
 def restore_environment() -> None:
     """Undo changes of the variables that would keep later programs from being forks."""
     for name in _early(os.environ):
@@ -99,7 +114,8 @@ def call(folder: str, arguments: list[str]) -> int:
     environment = os.environ | dict.fromkeys(("PYTHON_EXEC", "FORKED_BY"), os.path.join(folder, "python"))
     if inherits_files or not is_alike:
         os.execve(sys.executable, [sys.executable, *arguments], environment)
-    request = json.dumps({"arguments": arguments, "environment": environment, "folder": os.getcwd()}).encode()
+    program = {"arguments": arguments, "environment": environment, "folder": os.getcwd()}
+    request = json.dumps(program | {"client": os.getpid()}).encode()
     with socket.socket(socket.AF_UNIX) as server:
         server.connect(os.path.join(folder, "socket"))
         socket.send_fds(server, [len(request).to_bytes(8, "big")], [0, 1, 2])
@@ -177,6 +193,7 @@ def _supervise(client: socket.socket) -> None:
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     header, streams, _, _ = socket.recv_fds(client, 8, 3)
     request = json.loads(client.recv(int.from_bytes(header, "big"), socket.MSG_WAITALL))
+    _enter_namespaces_of(request.pop("client"))
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
         os.close(stream)
@@ -196,6 +213,19 @@ def _supervise(client: socket.socket) -> None:
     threading.Thread(target=forward, daemon=True).start()
     _, status = os.waitpid(program, 0)
     client.sendall(b"%d" % os.waitstatus_to_exitcode(status))
+
+
+def _enter_namespaces_of(process: int) -> None:
+    """Take the network, host name and mounts of a process on Linux, which a test may have put on a host of its own."""
+    import ctypes
+    import platform
+
+    for kind in ("net", "uts", "mnt"):
+        wanted = f"/proc/{process}/ns/{kind}"
+        if os.path.exists(wanted) and not os.path.samefile(wanted, f"/proc/self/ns/{kind}"):
+            with open(wanted, "rb") as namespace:
+                assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0, f"cannot enter {wanted}"
+            platform._uname_cache = None  # It has the name of the server's host.
 
 
 def _play(arguments: list[str], environment: dict[str, str], folder: str) -> int:

@@ -178,6 +178,13 @@ EXPERTS = {
         },
     },
 }
+
+
+def with_multipliers(**multipliers):
+    """Calibrating the noise of sampled releases takes each process seconds, so only one variant does it."""
+    return {"delta": 1e-5, "relation": "zero_out", "multipliers": multipliers}
+
+
 CLIPPED = {"kind": "diff2_gd", "eta": 0.25, "restart_period": 3, "clip_grad": 0.5, "clip_diff": 0.3}
 SAMPLED = {"eta": 0.25, "clip_grad": 0.5, "batch_rate": 0.4}
 PRIVATE = {
@@ -194,9 +201,13 @@ PRIVATE = {
         },
         "local steps": {
             "algorithm": {**CLIPPED, "kind": "diff2_bvr_l_sgd", "clip_local": 0.3, "local_steps": 3, "batch_rate": 0.5},
+            "privacy": with_multipliers(refresh=4.0, difference=6.0, local=5.0),
         },
         "sgd": {"algorithm": {**SAMPLED, "kind": "dp_sgd"}},
-        "momentum": {"algorithm": {**SAMPLED, "kind": "dp_srm", "clip_diff": 0.3}},
+        "momentum": {
+            "algorithm": {**SAMPLED, "kind": "dp_srm", "clip_diff": 0.3},
+            "privacy": with_multipliers(gradient=3.0),
+        },
         "unprotected": {"privacy": None},
     },
 }  # fmt: skip

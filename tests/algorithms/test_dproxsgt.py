@@ -230,13 +230,13 @@ def test_tracking_is_exact_where_nodes_differ_and_averaging_is_not():
     """DProxSGT, ProxGT-SA, DEEPSTORM and compressed tracking reach the minimiser. D-PSGD and CHOCO do not."""
     assert distance(x_after(DProxSGT(eta=0.1), 1000)) < 1e-12
     assert distance(x_after(ProxGTSA(eta=0.1), 1000)) < 1e-12
-    assert distance(x_after(Deepstorm(eta=0.1), 2000)) < 1e-10
-    assert distance(x_after(CDProxSGT(eta=0.1, compress=TopK(k=1), gamma_x=0.3, gamma_y=0.3), 4000)) < 1e-12
-    assert distance(x_after(DecentralizedSGD(eta=0.1), 2000)) == pytest.approx(0.0800, abs=2e-4)
-    assert distance(x_after(DecentralizedSGD(eta=0.01), 8000)) == pytest.approx(0.00859, abs=2e-5)
+    assert distance(x_after(Deepstorm(eta=0.1), 700)) < 1e-10
+    assert distance(x_after(CDProxSGT(eta=0.1, compress=TopK(k=1), gamma_x=0.3, gamma_y=0.3), 800)) < 1e-12
+    assert distance(x_after(DecentralizedSGD(eta=0.1), 400)) == pytest.approx(0.0800, abs=2e-4)
+    assert distance(x_after(DecentralizedSGD(eta=0.01), 3500)) == pytest.approx(0.00859, abs=2e-5)
     choco = ChocoSGD(eta=0.1, compress=TopK(k=2), gamma=0.3)
-    assert distance(x_after(choco, 3000)) == pytest.approx(0.335, abs=2e-3)
-    reference = x_after(AllReduceSGD(eta=0.1, order="prox_first"), 3000)
+    assert distance(x_after(choco, 600)) == pytest.approx(0.335, abs=2e-3)
+    reference = x_after(AllReduceSGD(eta=0.1, order="prox_first"), 600)
     assert np.linalg.norm(reference[0] - STAR) == pytest.approx(0.0056, abs=1e-4)
     smooth = x_after(GradientTracking(eta=0.2), 1500, problem=SMOOTH)
     assert SMOOTH.gradient(torch.from_numpy(smooth), np.arange(5)).mean(dim=0).abs().max() < 1e-12

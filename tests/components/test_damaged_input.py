@@ -101,8 +101,6 @@ def check(file):
 def test_a_damaged_file_is_read_or_rejected(name, tmp_path):
     """Up to three pieces of a file are replaced, repeated or cut off."""
     file, content = tmp_path / name, valid_files()[name]
-    file.write_bytes(content)
-    check(file)
     new = st.sampled_from([*PIECES, "repeat", "cut"]) | st.binary(min_size=1, max_size=2)
     damage = st.tuples(st.integers(0, len(content)), st.integers(0, 4), new)
 
@@ -118,5 +116,7 @@ def test_a_damaged_file_is_read_or_rejected(name, tmp_path):
         with suppress(InputError):
             check(file)
 
+    file.write_bytes(content)
     with with_each_proof_once():
+        check(file)
         holds()

@@ -11,7 +11,7 @@ from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
-from forked import interpreter
+from forked import commands, interpreter
 from launching import BIN, MPIRUN, STARTED, cli, command, needs_mpi, with_horizon
 
 import fedsim
@@ -47,8 +47,12 @@ def file(tmp_path):
 
 
 def script(name, *arguments, cwd):
-    """Start a script of `launch/`. The ranks of torchrun are forks."""
-    return started([str(LAUNCH / name), *map(str, arguments)], cwd, PYTHON_EXEC=interpreter())
+    """Start a script of `launch/`, whose Python processes are forks."""
+    return started([str(LAUNCH / name), *map(str, arguments)], cwd, **with_forks())
+
+
+def with_forks():
+    return {"PATH": f"{commands()}{os.pathsep}{ENVIRONMENT['PATH']}"}
 
 
 def started(line, cwd, **variables):
@@ -359,9 +363,10 @@ def test_torchrun_over_two_hosts_gives_the_digest_of_one_process(hosts, file, tm
     for name, _ in hosts:
         inside = f"mount --bind {names} /etc/hosts && hostname {name} && exec {play}"
         line = ["ip", "netns", "exec", name, "unshare", "--uts", "--mount", "bash", "-c", inside]
-        jobs.append(started(line, tmp_path))
+        jobs.append(started(line, tmp_path, **with_forks()))
     said = [finished(job) for job in jobs]
     assert "cannot watch" not in "".join(said)
+    assert fedsim.load(tmp_path / "out").facts["machine"]["host"] in dict(hosts)
     assert fedsim.load(tmp_path / "out").digest == fedsim.run(file, folder=tmp_path / "alone").digest
 
 

@@ -4,13 +4,12 @@ Shrinking takes minutes. To shrink a failure of the number N, run `make search S
 """
 
 import copy
-from contextlib import nullcontext
 from functools import reduce
 from operator import getitem
 
 import pytest
 import yaml
-from cases import without_proofs
+from cases import with_each_proof_once, without_proofs
 from launching import needs_mpi
 from search.explore import KINDS, compare_processes, explore
 from search.properties import check_all, refusal
@@ -31,7 +30,7 @@ IN_CI = 16
 )
 def test_random_scenarios_have_all_properties(number):
     """A scenario is rejected by `check` and `run`, diverges, or ends for a reason and does not depend on the engine."""
-    with without_proofs() if number in NUMBERS[:WITHOUT_PROOFS] else nullcontext():
+    with without_proofs() if number in NUMBERS[:WITHOUT_PROOFS] else with_each_proof_once():
         explore(number, shrinks=False, figures_every=50)
 
 
@@ -206,8 +205,9 @@ REJECTED = {
 @pytest.mark.parametrize("name", FINISH)
 def test_combinations_that_are_easy_to_break_finish(name):
     """Each of them is accepted, and has all properties."""
-    assert refusal(FINISH[name]) is None
-    assert check_all(Draft(FINISH[name], []))
+    with with_each_proof_once():
+        assert refusal(FINISH[name]) is None
+        assert check_all(Draft(FINISH[name], []))
 
 
 @pytest.mark.slow

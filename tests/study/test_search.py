@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import time
+from contextlib import ExitStack
 
 import pytest
 from forked import interpreter
@@ -25,6 +26,17 @@ SEARCH = {
     "sweep": {"algorithm.eta": {"log_uniform": [0.001, 10]}, "start.kind": ["normal", "common_normal"]},
     "select": {"metric": "distance", "seeds": 1, "trials": 8, "generation": 4, "halving": {"round": [2, 4]}},
 }
+
+DASK_WORKER = """
+import asyncio, sys
+from distributed import Worker
+
+async def serve():
+    async with Worker(sys.argv[1], nthreads=1, host="127.0.0.1", dashboard=False) as worker:
+        await worker.finished()
+
+asyncio.run(serve())
+"""
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -167,7 +179,14 @@ def test_dask_gives_the_same_search_although_a_worker_is_killed(searched, tmp_pa
     from distributed import Client, LocalCluster
 
     local = {"host": "127.0.0.1", "dashboard_address": None, "scheduler_kwargs": {"dashboard": False}}
-    with LocalCluster(n_workers=2, threads_per_worker=1, **local) as cluster, Client(cluster) as client:
+    with ExitStack() as on_exit:
+        cluster = on_exit.enter_context(LocalCluster(n_workers=0, **local))
+        client = on_exit.enter_context(Client(cluster))
+        for _ in range(2):
+            worker = subprocess.Popen([interpreter(), "-c", DASK_WORKER, cluster.scheduler_address])
+            on_exit.enter_context(worker)
+            on_exit.callback(worker.kill)
+        client.wait_for_workers(2, timeout=100)
         victim = next(iter(client.run(os.getpid).values()))
 
         def kill(name, ended, total, row):
