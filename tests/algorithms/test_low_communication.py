@@ -112,6 +112,7 @@ def test_simple_cases_are_well_known_methods():
             assert lossless == pytest.approx(after(6, diloco(**options)), abs=1e-12)
 
 
+@pytest.mark.slow
 def test_compressed_messages_cost_what_is_sent():
     """Workers send packets. The server forwards all packets, or the mean if this is shorter."""
     dim, workers, rounds = 1000, 3, 4

@@ -141,7 +141,8 @@ def test_muon_is_torchs_up_to_its_bfloat16():
         assert (x.view(shape) - p.detach()).abs().max() < 1e-3
 
 
-@pytest.mark.parametrize("fragments", [pytest.param(1, marks=pytest.mark.slow), 2])
+@pytest.mark.slow
+@pytest.mark.parametrize("fragments", [1, 2])
 def test_muon_keeps_the_laws(fragments):
     """Blocks of any size, an interruption and other processes change no bit, in float32 with minibatches."""
     method = DiLoCo(local_steps=2, batch=Sampling(2), optimiser=Muon(step=0.05), participants=2, fragments=fragments)

@@ -133,6 +133,13 @@ LONG = (
     "fednest",
     "heterofl",
     "fedrep",
+    "router_replay",
+    "admm",
+    "dane",
+    "zo_rank_sgd",
+    "decomfl",
+    "fednl",
+    "diff2_bvr_l_sgd",
     *PERSONAL,
 )  # with the slow proofs
 

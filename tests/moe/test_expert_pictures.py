@@ -38,9 +38,8 @@ def test_every_picture_is_drawn(study, metric, tmp_path):
     assert "prop" in svg.read_text()
 
 
-@pytest.mark.parametrize(
-    "metric", ["regret", *(pytest.param(name, marks=pytest.mark.slow) for name in ("load", "bias", "maxvio"))]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("metric", ["regret", "load", "bias", "maxvio"])
 def test_every_picture_is_drawn_as_png(study, metric, tmp_path):
     """The file is too large to be blank."""
     png = tmp_path / "figure.png"

@@ -55,7 +55,7 @@ def test_a_killed_run_of_an_earlier_version_resumes(version, saved):
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-@pytest.mark.parametrize(("name", "runs"), [("study", 4), ("sweep", 4)])
+@pytest.mark.parametrize(("name", "runs"), [("study", 4), pytest.param("sweep", 4, marks=pytest.mark.slow)])
 def test_a_study_of_an_earlier_version_is_loaded_compared_and_plotted(version, name, runs, saved, tmp_path):
     """All its runs are there, and a table and a figure show both variants."""
     folder = saved(version, name)

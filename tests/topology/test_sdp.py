@@ -173,7 +173,8 @@ PRUNED = {
 }
 
 
-@pytest.mark.parametrize("text", with_slow(PRUNED, "barbell:10", "grid:4,5"))
+@pytest.mark.slow
+@pytest.mark.parametrize("text", PRUNED)
 def test_prune_and_resolve(text):
     """Pruning reaches the known values on fewer edges, and leaves symmetric graphs as they are."""
     topology, (value, edges) = graph(text), PRUNED[text]

@@ -122,8 +122,13 @@ def compare(case, method, folder, tolerance=1e-10):
         assert last["test_accuracy"] == pytest.approx(float(right.double().mean()), abs=tolerance)
 
 
+QUICK = ("linear layers", "convolution", "batch norm", "assigned buffer", "unused layer", "auxiliary loss")
+
+
 @pytest.mark.parametrize("method", ["fedavg", pytest.param("dsgd", marks=pytest.mark.slow)])
-@pytest.mark.parametrize("name", MODELS)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[] if name in QUICK else pytest.mark.slow) for name in MODELS]
+)
 def test_a_model_trains_as_in_plain_torch(name, method, tmp_path):
     """Final parameters, buffers, loss and accuracy agree to 1e-10."""
     compare(MODELS[name], method, tmp_path)
