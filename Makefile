@@ -40,9 +40,8 @@ quickstart: $(VENV)/.installed
 test: $(VENV)/.test
 	$(PYTEST) -m "not slow" -n 2 $(SHARED)
 
-# These tests often wait for their jobs, so two cores have time for three processes.
 test-slow: $(VENV)/.test
-	$(TRAINERS) $(PYTEST) -m "slow and not long" -n 3 $(ASIDE)
+	$(TRAINERS) $(PYTEST) -m "slow and not long" -n 2 $(ASIDE)
 	$(PYTEST) -m "slow and not long" -n 1 tests/distributed/test_faults.py tests/distributed/test_live.py
 
 # Whole experiments of papers, and large samples on several processes or on the imitated GPU. CI has no time for
