@@ -46,9 +46,9 @@ def file(tmp_path):
     return tmp_path / "s.yaml"
 
 
-def script(name, *arguments, cwd):
-    """Start a script of `launch/`, whose Python processes are forks."""
-    return started([str(LAUNCH / name), *map(str, arguments)], cwd, **with_forks())
+def script(name, *arguments, cwd, fresh=False):
+    """Start a script of `launch/`. Its Python processes are forks, or new interpreters if `fresh`."""
+    return started([str(LAUNCH / name), *map(str, arguments)], cwd, **({} if fresh else with_forks()))
 
 
 def with_forks():
@@ -99,7 +99,7 @@ def test_every_script_of_one_machine_gives_one_digest(file, tmp_path):
     """local, mpirun, torchrun, and torchrun's several machines played by two launchers that meet at a port."""
     jobs = [("local.sh",), ("mpirun.sh", 2), ("torchrun.sh", 2)]
     for number, (name, *size) in enumerate(jobs):
-        said = finished(script(name, *size, file, "--folder", f"out{number}", "--no-plot", cwd=tmp_path))
+        said = finished(script(name, *size, file, "--folder", f"out{number}", "--no-plot", cwd=tmp_path, fresh=True))
         assert "+ exec" in said
     meeting = (2, f"localhost:{PORT}", 1, file, "--folder", "out3", "--no-plot")
     for job in [script("torchrun-hosts.sh", *meeting, cwd=tmp_path) for _ in range(2)]:
