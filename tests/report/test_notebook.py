@@ -5,6 +5,13 @@ from pathlib import Path
 import pytest
 
 TOUR = Path(__file__).parents[2] / "docs" / "gallery" / "tour.ipynb"
+WAIT_FOR_LAST_UPDATE = """
+import threading
+
+for thread in threading.enumerate():
+    if "_send_updates" in thread.name:
+        thread.join()
+"""
 
 
 @pytest.mark.slow
@@ -16,7 +23,7 @@ def test_the_tour_shows_a_live_page_an_answer_and_figures(tmp_path, monkeypatch)
 
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     notebook = nbformat.read(TOUR, 4)
-    notebook.cells.append(nbformat.v4.new_code_cell("import time; time.sleep(5)"))
+    notebook.cells.append(nbformat.v4.new_code_cell(WAIT_FOR_LAST_UPDATE))
     NotebookClient(notebook, timeout=200, resources={"metadata": {"path": tmp_path}}).execute()
     shown = [
         [output.data for output in cell.outputs if "data" in output] for cell in notebook.cells if "outputs" in cell
