@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any, cast
 
 import torch
@@ -11,6 +11,7 @@ from torch.autograd.function import once_differentiable
 from torch.autograd.functional import vhp
 
 from fedsim.errors import Unsupported
+from fedsim.system.autograd import graph_nodes
 
 _ONCE_DIFFERENTIABLE = once_differentiable(lambda _: None).__code__  # All functions with this decorator share it.
 
@@ -27,7 +28,8 @@ def twice_differentiable(loss: torch.Tensor) -> torch.Tensor:
 
     torch leaves the second derivative of such a function out of a Hessian product.
     """
-    for function in _custom_functions(loss):
+    classes = (getattr(node, "_forward_cls", None) for node in graph_nodes(loss))  # None for operations of torch
+    for function in filter(None, classes):
         backwards = function.backward, function.vjp  # A class defines one of these two names.
         if any(_is_marked(inspect.unwrap(backward, stop=_is_marked)) for backward in backwards):
             raise Unsupported(
@@ -39,17 +41,3 @@ def twice_differentiable(loss: torch.Tensor) -> torch.Tensor:
 
 def _is_marked(backward: Callable[..., Any]) -> bool:
     return getattr(backward, "__code__", None) is _ONCE_DIFFERENTIABLE
-
-
-def _custom_functions(loss: torch.Tensor) -> Iterator[type[torch.autograd.Function]]:
-    """Yield the class of each operation in the graph of the loss that has its `backward` in Python."""
-    seen = set()
-    queue: list[Any] = [loss.grad_fn]
-    while queue:
-        node = queue.pop()
-        if node is None or node in seen:
-            continue
-        seen.add(node)
-        queue.extend(earlier for earlier, _ in node.next_functions)
-        if function := getattr(node, "_forward_cls", None):
-            yield function
