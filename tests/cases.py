@@ -4,6 +4,7 @@ import pickle
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -37,8 +38,6 @@ def records(spec: Any, base: Path, n: int | None = None, seed: int = 0) -> Data:
 # Trial rounds of a custom method only lead to a note. Tests that read no notes can skip them with this decorator.
 without_trials = mock.patch("fedsim.study.variants.block_dependence_warning", mock.Mock(return_value=None))
 
-_PROVED_SPEEDS = {}
-
 
 def without_proofs() -> AbstractContextManager:
     """Return a context in which checks prepare their proof of convergence, but skip the costly search for it."""
@@ -49,12 +48,15 @@ def with_each_proof_once() -> AbstractContextManager:
     """Return a context in which checks search for a proof of convergence only once for the same inequalities."""
 
     def remembered(*arguments, **options):
-        key = pickle.dumps((arguments, options))
-        if key not in _PROVED_SPEEDS:
-            _PROVED_SPEEDS[key] = fastest(*arguments, **options)
-        return _PROVED_SPEEDS[key]
+        return _proved(pickle.dumps((arguments, options)))
 
     return mock.patch("fedsim.certify.answer.fastest", remembered)
+
+
+@lru_cache(maxsize=1024)
+def _proved(call: bytes):
+    arguments, options = pickle.loads(call)
+    return fastest(*arguments, **options)
 
 
 def in_turn(first: Sequence, second: Sequence) -> list:

@@ -44,7 +44,6 @@ def interpreter() -> str:
     if "FORKED_BY" in ENVIRONMENT:
         return ENVIRONMENT["FORKED_BY"]
 
-    import shlex
     import shutil
     import subprocess
     import tempfile
@@ -53,8 +52,7 @@ def interpreter() -> str:
 
     folder = tempfile.mkdtemp(prefix="forked")
     client = Path(folder, "python")
-    client.write_text(f'#!/bin/sh\nexec {shlex.join([sys.executable, "-SE", __file__, folder])} "$@"\n')
-    client.chmod(0o755)
+    _write_script(client, sys.executable, "-SE", __file__, folder)
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(os.path.join(folder, "socket"))
         listener.listen(64)
@@ -82,16 +80,21 @@ def interpreter() -> str:
 @cache
 def commands() -> str:
     """Return a folder for `PATH`, in which `fedsim` and `torchrun` start the installed commands as forks."""
-    import shlex
     import tempfile
     from pathlib import Path
 
     folder = tempfile.mkdtemp(dir=Path(interpreter()).parent)
     for name in ("fedsim", "torchrun"):
-        line = shlex.join([interpreter(), str(Path(sys.executable).with_name(name))])
-        Path(folder, name).write_text(f'#!/bin/sh\nexec {line} "$@"\n')
-        Path(folder, name).chmod(0o755)
+        _write_script(Path(folder, name), interpreter(), str(Path(sys.executable).with_name(name)))
     return folder
+
+
+def _write_script(file, *command: str) -> None:
+    """Write a program that runs a command with its own arguments at the end."""
+    import shlex
+
+    file.write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n')
+    file.chmod(0o755)
 
 
 def restore_environment() -> None:

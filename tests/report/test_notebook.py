@@ -9,7 +9,7 @@ WAIT_FOR_LAST_UPDATE = """
 import threading
 
 for thread in threading.enumerate():
-    if "_send_updates" in thread.name:
+    if page._send_updates.__name__ in thread.name:
         thread.join()
 """
 
