@@ -68,9 +68,9 @@ check: $(VENV)/.test
 	$(PYTEST) tests/test_golden.py -k test_numbers_are_those
 
 # Each thread of pyright reads the libraries again. That is only faster if a core is free.
-PYRIGHT ?= --threads 2
+PYRIGHT ?= $(BIN)/pyright --threads 2
 lint: $(VENV)/.test
-	$(BIN)/ruff check . && $(BIN)/ruff format --check . && $(BIN)/pyright $(PYRIGHT)
+	$(BIN)/ruff check . && $(BIN)/ruff format --check . && $(PYRIGHT)
 
 # The site needs no network connection, neither here nor in the browser. Warnings are errors.
 docs: $(VENV)/.docs
