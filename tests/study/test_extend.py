@@ -4,6 +4,7 @@ import os
 import re
 import shutil
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -211,6 +212,60 @@ def test_a_partly_extended_study_names_no_winner(tmp_path, limit, cause):
     assert fedsim.compare(study.folder).attrs["notes"].count(note) == 1
     if not limit:
         assert not fedsim.answer(fedsim.resume(study.folder, overrides=["schedule.horizon=100"])).caveats
+
+
+def quadratic_study(folder, kind, seeds=3, **step_sizes):
+    variants = {name: {"algorithm.eta": eta} for name, eta in step_sizes.items()}
+    sections = {"problem": {"kind": "quadratic", "dim": 3}, "algorithm": {"kind": kind}, "schedule": {"horizon": 20}}
+    return fedsim.run(topology=BASE["topology"], **sections, variants=variants, seeds=seeds, folder=folder)
+
+
+def extend_variant(study, name, horizon):
+    """Return the answer of a study after the extension of one variant."""
+    for run in study.runs:
+        if run.variant == name:
+            with suppress(Diverged):
+                fedsim.resume(run.folder, overrides={"schedule.horizon": horizon})
+    return fedsim.answer(study.folder)
+
+
+@pytest.mark.slow
+def test_a_variant_does_not_win_before_it_is_extended_too(tmp_path):
+    """The unstable one leads at its own horizon, and loses at the longer one. Its divergence later proves nothing."""
+    study = quadratic_study(tmp_path, "extra", slow=0.002, unstable=0.11)
+    assert fedsim.answer(study).views[0].winner == "unstable"
+    answer = extend_variant(study, "slow", 40)
+    assert answer.views[0].winner is None
+    assert "no fair comparison of unstable" in answer.sentences[0]
+    assert extend_variant(study, "unstable", 40).views[0].winner == "slow"
+    assert extend_variant(study, "unstable", 2000).views[0].winner is None
+    assert {run.outcome for run in fedsim.load(tmp_path).runs} == {"finished", "diverged"}
+
+
+@pytest.mark.slow
+def test_a_variant_that_has_diverged_needs_no_extension(tmp_path):
+    """The answer is that of a study that had the longer horizon from the start."""
+    study = quadratic_study(tmp_path, "extra", slow=0.002, wild=0.2)
+    answer = extend_variant(study, "slow", 100)
+    assert answer.views[0].winner == "slow"
+    assert answer.sentences[0].endswith("; wild diverged.")
+    assert not answer.caveats
+
+
+@pytest.mark.slow
+def test_equal_values_at_unequal_horizons_are_no_tie(tmp_path):
+    """Half the step size needs twice the rounds. This holds with one seed, too."""
+    answer = extend_variant(quadratic_study(tmp_path, "nids", seeds=1, slow=0.001, fast=0.002), "slow", 40)
+    assert "no fair comparison of fast" in answer.sentences[0]
+
+
+@pytest.mark.slow
+def test_the_advice_names_the_variants_that_can_still_be_extended(tmp_path):
+    """The extension of one has diverged, and nobody has tried that of the other."""
+    study = quadratic_study(tmp_path, "extra", seeds=1, slow=0.002, waiting=0.004, unstable=0.11)
+    extend_variant(study, "unstable", 10000)
+    (note,) = extend_variant(study, "slow", 40).caveats
+    assert note.endswith("of unstable has diverged. Increase schedule.horizon of waiting for a fair comparison.")
 
 
 def test_the_note_on_divergence_knows_the_observations_before_a_resume(tmp_path):

@@ -174,6 +174,7 @@ def test_a_lead_that_rare_observations_explain_names_no_winner(question, tmp_pat
         answer = fedsim.answer(study(tmp_path / name, runs, question=question))
         assert answer.views[0].winner == winner
         assert ("Lower record.every" in str(answer)) == (winner is None)
+        assert ("no fair comparison of a" in str(answer)) == (winner is None)
 
 
 @pytest.mark.parametrize(("n_seeds", "n_hidden"), [(3, 3), (3, 1), (1, 1)])
