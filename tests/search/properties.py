@@ -194,7 +194,14 @@ def does_not_depend_on_the_engine(scenario, result, folder):
     # A condition on a metric is only checked in observations.
     if all(column_of(recorded_as(name)).kind != "metric" for name in scenario.get("stop", {})):
         rarely = changed(scenario, {"record.intervals": None, "record.every": 5, "engine.frames": False})
-        assert_same(expected, run_as_cell(rarely, folder), "record.every=5, in a sweep", slice(-1, None))
+        try:
+            assert_same(expected, run_as_cell(rarely, folder), "record.every=5, in a sweep", slice(-1, None))
+        except fedsim.Diverged as error:
+            # So is the limit of 1e100, which a metric may exceed at a time that the first run has not observed.
+            enormous = re.match(r"\S+ is -?[\d.]+e\+\d{3} (after round|at time) (\S+) ", str(error))
+            clock = expected[1].get("round") or expected[1]["time"]
+            if not enormous or float(enormous[2]) in clock:
+                raise
 
 
 def can_be_extended(scenario, result, folder):
