@@ -261,7 +261,7 @@ def test_equal_values_at_unequal_horizons_are_no_tie(tmp_path):
 
 @pytest.mark.slow
 def test_the_advice_names_the_variants_that_can_still_be_extended(tmp_path):
-    """The extension of one has diverged, and nobody has tried that of the other."""
+    """The extension of one variant has diverged, and the other variant was not extended."""
     study = quadratic_study(tmp_path, "extra", seeds=1, slow=0.002, waiting=0.004, unstable=0.11)
     extend_variant(study, "unstable", 10000)
     (note,) = extend_variant(study, "slow", 40).caveats
