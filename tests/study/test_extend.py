@@ -214,10 +214,10 @@ def test_a_partly_extended_study_names_no_winner(tmp_path, limit, cause):
         assert not fedsim.answer(fedsim.resume(study.folder, overrides=["schedule.horizon=100"])).caveats
 
 
-def quadratic_study(folder, kind, seeds=3, **step_sizes):
+def quadratic_study(folder, kind, seeds=3, n=4, **step_sizes):
     variants = {name: {"algorithm.eta": eta} for name, eta in step_sizes.items()}
     sections = {"problem": {"kind": "quadratic", "dim": 3}, "algorithm": {"kind": kind}, "schedule": {"horizon": 20}}
-    return fedsim.run(topology=BASE["topology"], **sections, variants=variants, seeds=seeds, folder=folder)
+    return fedsim.run(topology={"kind": "ring", "n": n}, **sections, variants=variants, seeds=seeds, folder=folder)
 
 
 def extend_variant(study, name, horizon):
@@ -243,13 +243,24 @@ def test_a_variant_does_not_win_before_it_is_extended_too(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_variant_that_has_diverged_needs_no_extension(tmp_path):
+def test_a_diverged_variant_is_beaten_if_its_extension_diverges_too(tmp_path):
     """The answer is that of a study that had the longer horizon from the start."""
     study = quadratic_study(tmp_path, "extra", slow=0.002, wild=0.2)
-    answer = extend_variant(study, "slow", 100)
+    extend_variant(study, "wild", 1000)
+    answer = extend_variant(study, "slow", 1000)
     assert answer.views[0].winner == "slow"
     assert answer.sentences[0].endswith("; wild diverged.")
     assert not answer.caveats
+
+
+@pytest.mark.slow
+def test_a_variant_whose_models_have_drifted_apart_may_recover(tmp_path):
+    """Its step size decays. It is not beaten by longer runs, and wins once it is extended, too."""
+    decaying = {"kind": "inverse", "from": 0.5, "offset": 10, "power": 1}
+    study = quadratic_study(tmp_path, "gradient_tracking", n=8, constant=0.002, decaying=decaying)
+    assert fedsim.answer(study).sentences[0].endswith("; decaying diverged.")
+    assert extend_variant(study, "constant", 500).views[0].winner is None
+    assert extend_variant(study, "decaying", 500).views[0].winner == "decaying"
 
 
 @pytest.mark.slow
