@@ -439,6 +439,11 @@ Folder = str | os.PathLike[str]
 """The path of a run's or a study's folder, or the result that was read from it."""
 
 
+def horizon_of(run: Result) -> float:
+    """Return the `schedule.horizon` of a run whose folder contains its scenario."""
+    return run.settings["schedule"]["horizon"]
+
+
 def unfinished_extension(folder: Path) -> Result | None:
     """Return the longer run that a command has left in the folder of a run, unless it is incomplete or damaged."""
     longer = Result(folder / EXTENSION)

@@ -35,7 +35,7 @@ from fedsim.results.folder import (
     write_facts,
 )
 from fedsim.results.models import MEAN_FILE, NODES_FILE, POINTS_FILE, allow_rebuilding, move_cached_module
-from fedsim.results.result import Result, unfinished_extension
+from fedsim.results.result import Result, horizon_of, unfinished_extension
 from fedsim.results.versions import version_of
 from fedsim.runtime.build import prepare
 from fedsim.runtime.parameters import CLASS, parameters_of
@@ -208,7 +208,7 @@ def extend_run(checked: Result, scenario: Scenario, folder: Path, progress: Prog
         try:
             run_one(scenario, copy, progress=progress, again=True)  # `again` resumes the copy from its last checkpoint.
         except Diverged as error:
-            kept = f"{folder} keeps the horizon {_horizon_of(checked):g}, since the longer run in {copy} has diverged"
+            kept = f"{folder} keeps the horizon {horizon_of(checked):g}, since the longer run in {copy} has diverged"
             raise Diverged(f"{kept}: {error}") from error
         on_root(lambda: _swap(folder, copy))
     _keep_model_available(old_folder=copy, new_folder=folder)
@@ -220,15 +220,11 @@ def mention_unfinished_extension(runs: Sequence[Result], root: Path) -> None:
         longer = unfinished_extension(run.folder)
         if longer is None:
             continue
-        horizon = _horizon_of(longer)
-        suits_all_runs = all(other.status == "finished" and _horizon_of(other) <= horizon for other in runs)
+        horizon = horizon_of(longer)
+        suits_all_runs = all(other.status == "finished" and horizon_of(other) <= horizon for other in runs)
         command = f"fedsim resume {shell_word(root if suits_all_runs else run.folder)} {HORIZON}={horizon:.15g}"
         advice = f"It has diverged: {longer.folder}" if longer.outcome == "diverged" else f"`{command}` continues it"
         print(f"fedsim: an extension of {run.folder} has not finished. {advice}", file=sys.stderr)
-
-
-def _horizon_of(run: Result) -> float:
-    return run.settings["schedule"]["horizon"]
 
 
 def _keep_model_available(old_folder: Path, new_folder: Path) -> None:
@@ -248,7 +244,7 @@ def _copy_as_interrupted(scenario: Scenario, folder: Path, copy: Path) -> None:
     if earlier := unfinished_extension(folder):
         if earlier.facts.get("scenario_digest") == scenario.digest():
             return
-        print(f"fedsim: removing {copy}, an unfinished extension to {_horizon_of(earlier):g}", file=sys.stderr)
+        print(f"fedsim: removing {copy}, an unfinished extension to {horizon_of(earlier):g}", file=sys.stderr)
     shutil.rmtree(copy, ignore_errors=True)
     files = RunFolder.create(copy)
     for path in folder.iterdir():
@@ -285,7 +281,7 @@ def _usable_checkpoints(finished: Result, longer: Scenario) -> list[dict[str, An
     Every run observes its metrics at its horizon. The longer run may have no observation at the old horizon, so
     nothing that depends on this observation can be reused.
     """
-    old_horizon = _horizon_of(finished)
+    old_horizon = horizon_of(finished)
     keeps_best_model = longer.keep is not None
     if keeps_best_model and not _observes_at(longer, old_horizon):
         return []  # The saved best model may stem from an observation that the longer run does not make.
@@ -306,7 +302,7 @@ def _observes_at(scenario: Scenario, time: float) -> bool:
 def _swap(folder: Path, copy: Path) -> None:
     """Replace the finished run in `folder` by the longer one in `copy`, which records where it came from."""
     short = Result(folder)
-    origin = {"horizon": _horizon_of(short), "digest": short.digest}
+    origin = {"horizon": horizon_of(short), "digest": short.digest}
     write_facts(copy / RUN, {**RunFolder(copy).read_run(), "extended_from": origin}, destination=folder)
     _move_up(copy.rename(folder / FINISHED))
 
