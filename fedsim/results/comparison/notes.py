@@ -10,7 +10,7 @@ import numpy as np
 from fedsim.columns import rounded_up
 from fedsim.errors import few
 from fedsim.results.comparison.choices import stated_question
-from fedsim.results.comparison.curves import variants
+from fedsim.results.comparison.curves import known_values, reached_condition, variants
 from fedsim.results.comparison.question import Question
 from fedsim.results.result import ENDED_STATUSES, Result, StudyResult
 from fedsim.scenario.selection import overlap_note
@@ -52,6 +52,29 @@ def overlap_notes(result: Result | StudyResult) -> list[str]:
     n_data_seeds = 2 if tuning_runs and tuning_runs[0].settings.get("data_seed") != reported_seed else 1
     note = overlap_note(tuned_metric, reported_run.facts["problem"], n_data_seeds)
     return [note] if note else []
+
+
+def dip_notes(result: Result | StudyResult) -> list[str]:
+    """Return a note on the tuned variants that `stop` has ended at the target, although their curves are unsteady.
+
+    A tuning favours parameters whose curves dip below the target early, and a stopped run cannot show that it stays.
+    """
+    question = stated_question([result])
+    if not question or question.target is None or "select" not in result.facts:
+        return []
+    stopped = [run for run in result.runs if reached_condition(run) and question.answering_row(run) is not None]
+    names = dict.fromkeys(run.variant for run in stopped if _has_late_setback(run, question))
+    if not names:
+        return []
+    finding = f"The curves of {few(names)} are unsteady, and end when they first reach the target"
+    return [f"{finding}. They may not stay there, so also compare at a budget, with select.at."]
+
+
+def _has_late_setback(run: Result, question: Question) -> bool:
+    """Return whether the metric has ever got worse in the second half of a run. Steady ones may do so at the start."""
+    values = known_values(run, question.metric)
+    changes = np.diff(values[len(values) // 2 :])
+    return bool(np.any(changes < 0 if question.highest else changes > 0))
 
 
 def transfer_notes(result: Result | StudyResult) -> list[str]:

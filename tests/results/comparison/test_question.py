@@ -217,6 +217,16 @@ def test_a_tuning_that_does_not_carry_over_gets_a_note(tmp_path):
     assert "The tuned values of a do much worse" in str(fedsim.answer(result))
 
 
+@pytest.mark.parametrize(("reason", "is_noted"), [("loss <= 1", True), ("horizon", False)])
+def test_a_tuned_curve_that_may_only_dip_below_the_target_gets_a_note(tmp_path, reason, is_noted):
+    """A setback at the start does not count, and a run that has continued shows itself whether it stays."""
+    curves = {"swinging": [9, 5, 3, 2, 4, 1], "steady": [9, 12, 5, 3, 2, 1]}
+    runs = [(name, 0, curve, {"stopped_by": reason}) for name, curve in curves.items()]
+    result = study(tmp_path, runs, select=TO_1 | {"choices": []})
+    for notes in (fedsim.answer(result).caveats, fedsim.compare(result).attrs["notes"]):
+        assert sum(note.startswith("The curves of swinging are unsteady") for note in notes) == is_noted
+
+
 @pytest.mark.slow
 def test_rounding_errors_of_a_large_objective_name_no_winner(tmp_path):
     """With a large l2, the first suboptimality is far below the objective, and so is no measure of its rounding."""
