@@ -41,6 +41,28 @@ def test_rounding_errors_are_ties_and_the_cheaper_run_wins(tmp_path):
     assert pick(tmp_path, cells, "loss").cell == {"algorithm.eta": 2}
 
 
+def test_a_cell_that_reaches_the_target_on_one_seed_beats_those_that_never_do(tmp_path):
+    """No cell has a median cost. The cell that diverges on most seeds has no value at all."""
+    reaches, near, far, diverges = [1, 1e-5], [1, 2e-4], [1, 1e-2], [1, math.nan]
+    cells = {1: [near] * 3, 2: [reaches, far, far], 3: [reaches, diverges, diverges]}
+    assert pick(tmp_path, cells, to="distance=1e-4", cost="gradients").cell == {"algorithm.eta": 2}
+
+
+@pytest.mark.parametrize(
+    ("metric", "goal", "slow", "fast"),
+    [("loss", 2, [9, 5, 3, 1.0], [9, 1.9]), ("test_accuracy", 0.9, [0.1, 0.5, 0.8, 0.99], [0.1, 0.9])],
+)
+def test_runs_that_stop_at_a_goal_are_tuned_by_their_costs(tmp_path, metric, goal, slow, fast):
+    """How far a run has overshot the goal says nothing."""
+    runs = []
+    for eta, values in ((1, slow), (2, fast)):
+        run(tmp_path / str(eta), "A", 0, values, metric=metric)
+        (tmp_path / str(eta) / "scenario.yaml").write_text(f"stop: {{{metric}: {goal}}}")
+        runs.append(({"algorithm.eta": eta}, Result(tmp_path / str(eta))))
+    (choice,) = choose(Select(seeds=[7], metric=metric), {"A": runs}, {"A": {"algorithm.eta": (1, 2)}})
+    assert (choice.cell, choice.decided) == ({"algorithm.eta": 2}, "gradients to get there")
+
+
 def test_the_precision_keeps_its_digits():
     """Tables read the precision from `study.json`. A rounded one may be below the optimal loss."""
     select = Select(seeds=[7], to="loss=0.325083391", cost="gradients")
