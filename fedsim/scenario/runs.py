@@ -108,6 +108,13 @@ class RunBuilder:
         for key in (*plan.skipped_lr_keys, *skipped_in_cell):
             yield f"{method} has no step size, so it skips the axis {key}"
 
+        select = plan.select
+        if select and select.trials and select.at == "end" and not select.goal and select.metric in (run.stop or {}):
+            yield (
+                f"stop.{select.metric} ends the runs at a target, so their final values cannot guide the search. Give"
+                " this target as select.to, with a select.cost"
+            )
+
         # Baselines are tuned, so the user should know which parameters of their own method are not.
         if variant.sections.get("baselines") is not None:
             algorithm = run.provided.algorithm or run.components.get("algorithm")

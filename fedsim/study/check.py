@@ -155,6 +155,8 @@ def _warnings(p: Prepared) -> list[str]:
     if horizon > ENDLESS_ROUNDS and not p.scenario.stop:
         warnings.append(f"schedule.horizon: a run of {horizon:g} does not end in days. Set a lower horizon, or stop")
 
+    if p.scenario.tuned_on and p.scenario.cell:
+        warnings.append("the values above belong to the first cell of the tuning, which may select another one")
     if p.setting.mu == 0:
         warnings.append("mu = 0: the theory guarantees no linear convergence for this problem")
     if p.problem.intercept:  # a sentence about the penalty on the model's intercept

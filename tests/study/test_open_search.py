@@ -22,6 +22,7 @@ from fedsim.report.page import live_data
 from fedsim.results.comparison.tables import latex
 from fedsim.results.result import with_runs
 from fedsim.scenario.load import load_study
+from fedsim.study.check import check
 from fedsim.study.pending import simulate_folder
 from fedsim.study.plan import fitted_to_problem
 
@@ -276,6 +277,20 @@ def test_a_method_with_the_name_of_a_baseline_warns_that_it_replaces_it():
     """The row `extra` would otherwise pass for the tuned baseline."""
     assert "replaces the baseline" in str(load_study(GRAPH | {"algorithm": {"kind": "extra", "eta": 1e-3}}).warnings)
     assert "replaces the baseline" not in str(load_study(GRAPH | {"algorithm": {"kind": "extra"}}).warnings)
+
+
+def test_a_search_by_final_values_warns_if_stop_makes_them_equal():
+    """With the target in `select`, the search has the costs to go by."""
+    stopping = GRAPH | {"stop": {"loss": 0.5}}
+    assert "as select.to" in str(load_study(stopping | {"select": {"metric": "loss"}}).warnings)
+    assert "as select.to" not in str(load_study(stopping | {"select": {"to": "loss=0.5", "cost": "bytes"}}).warnings)
+
+
+def test_check_says_that_the_values_of_a_tuned_variant_are_not_final():
+    """The scenario gives no step size, so the one that `check` shows is where the search starts."""
+    assert all("first cell of the tuning" in str(facts["warnings"]) for facts in check(GRAPH))
+    untuned = GRAPH | {"baselines": None, "select": None, "algorithm": {"kind": "extra"}}
+    assert "tuning" not in str(check(untuned)[0]["warnings"])
 
 
 def test_python_objects_have_the_common_keys_of_the_baselines():
