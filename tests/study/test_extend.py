@@ -214,9 +214,10 @@ def test_a_partly_extended_study_names_no_winner(tmp_path, limit, cause):
         assert not fedsim.answer(fedsim.resume(study.folder, overrides=["schedule.horizon=100"])).caveats
 
 
-def quadratic_study(folder, kind, seeds=3, n=4, **step_sizes):
+def quadratic_study(folder, kind, seeds=3, n=4, select=None, **step_sizes):
     variants = {name: {"algorithm.eta": eta} for name, eta in step_sizes.items()}
     sections = {"problem": {"kind": "quadratic", "dim": 3}, "algorithm": {"kind": kind}, "schedule": {"horizon": 20}}
+    sections |= {"select": select} if select else {}
     return fedsim.run(topology={"kind": "ring", "n": n}, **sections, variants=variants, seeds=seeds, folder=folder)
 
 
@@ -261,6 +262,30 @@ def test_a_variant_whose_models_have_drifted_apart_may_recover(tmp_path):
     assert fedsim.answer(study).sentences[0].endswith("; decaying diverged.")
     assert extend_variant(study, "constant", 500).views[0].winner is None
     assert extend_variant(study, "decaying", 500).views[0].winner == "decaying"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "select", [{"to": "distance=0.5", "cost": "bytes"}, {"metric": "distance", "at": {"round": 99}}]
+)
+def test_a_variant_whose_extension_diverges_does_not_keep_its_lead(tmp_path, select):
+    """Its short runs end ahead of the other variant, but it would not stay there."""
+    study = quadratic_study(tmp_path, "extra", seeds=2, select=select, slow=0.0001, unstable=0.112)
+    assert extend_variant(study, "slow", 100).views[0].winner == "unstable"
+    answer = extend_variant(study, "unstable", 3000)
+    assert answer.views[0].winner is None
+    assert ["A longer run of unstable has diverged" in note for note in answer.caveats] == [True]
+
+
+@pytest.mark.slow
+def test_a_limit_that_the_extended_runs_share_is_fair(tmp_path):
+    """Gradient tracking uses up the bytes within the first horizon, and EXTRA only after its extension."""
+    variants = {kind: {"algorithm": {"kind": kind, "eta": 0.01}} for kind in ("gradient_tracking", "extra")}
+    sections = {"problem": {"kind": "quadratic", "dim": 3}, "schedule": {"horizon": 20}, "stop": {"bytes": 5760}}
+    study = fedsim.run(topology={"kind": "ring", "n": 4}, **sections, variants=variants, seeds=3, folder=tmp_path)
+    answer = extend_variant(study, "extra", 40)
+    assert {run.last("bytes") for run in fedsim.load(tmp_path).runs} == {5760}
+    assert (answer.views[0].winner, answer.caveats) == ("extra", [])
 
 
 @pytest.mark.slow

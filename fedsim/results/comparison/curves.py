@@ -82,11 +82,12 @@ def outcome_summary(runs: Sequence[Result]) -> str:
 
 def broke_off(run: Result) -> bool:
     """Return whether a run diverged, failed or was killed, so that its last values must not be extrapolated."""
-    if run.status in ("failed", "killed"):
-        return True
-    # A run with the status "finished" may still count as diverged, for example if its nodes' models have drifted apart.
-    # Only `outcome` shows this.
-    return run.outcome == "diverged"
+    return run.status in ("failed", "killed") or run.outcome == "diverged"
+
+
+def has_drifted(run: Result) -> bool:
+    """Return whether a run has finished but counts as diverged, for example because its models have drifted apart."""
+    return run.status == "finished" and run.outcome == "diverged"
 
 
 def refuse_missing(command: str, runs: Sequence[Result], column: str) -> None:

@@ -106,8 +106,9 @@ def transfer_notes(result: Result | StudyResult) -> list[str]:
     degraded = [name for name in reported_scores if _has_degraded(name, question, tuning_scores, reported_scores)]
     if degraded and question.budget is not None:
         # Tuning runs end at the budget, and are observed there. Reported runs may only look worse for lack of this.
-        rarely_observed = question.rarely_observed(runs_by_variant)
-        degraded = [name for name in degraded if name not in rarely_observed]
+        # They may also count as diverged only because they continue.
+        excused = {*question.rarely_observed(runs_by_variant), *question.drifted_late(runs_by_variant)}
+        degraded = [name for name in degraded if name not in excused]
     if not degraded:
         return []
     return [f"The tuned values of {few(degraded)} do much worse on the reported seeds. Increase select.seeds."]

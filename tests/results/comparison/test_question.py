@@ -9,6 +9,7 @@ from written_results import study
 
 import fedsim
 from fedsim.report.page import live_data
+from fedsim.results.comparison.conclusion import question_notes
 from fedsim.results.comparison.curves import band, rounding_level, variants
 from fedsim.results.comparison.question import Question
 from fedsim.results.comparison.tables import latex
@@ -166,6 +167,55 @@ def test_a_variant_that_the_horizon_ended_early_is_not_beaten(question, tmp_path
     assert "Increase schedule.horizon" in str(fedsim.compare(result).attrs["notes"])
 
 
+@pytest.mark.parametrize(
+    ("question", "bytes_each", "reason", "advice"),
+    [
+        (TO_1, 4, "bytes: the next step would exceed 9", "Increase stop.bytes"),
+        (TO_1, 8, "bytes: the next step would exceed 21", "Increase stop.bytes"),
+        (TO_1, 10.5, "horizon", "Increase schedule.horizon"),
+        (TO_1, 11.5, "horizon", None),
+        (TO_1, 4, "loss <= 3", "ended at an easier target"),
+        (AT_20, 8, "bytes: the next step would exceed 23", None),
+        (AT_20, 4, "distance <= 0.1", "stop.distance ended runs of b. Remove it"),
+        (AT_20, 4, "loss <= 3", "stop.loss ended runs of b. Remove it"),
+        (AT_END, 4, "loss <= 3", "stop.loss ended runs of b. Remove it"),
+        (AT_END, 4, "distance <= 0.1", None),
+    ],
+)
+def test_a_variant_is_only_beaten_if_its_limits_let_it_catch_up(tmp_path, question, bytes_each, reason, advice):
+    """The first variant has the loss 1 after 20 bytes. A rival would tie with it until 22 bytes."""
+    rival = {"bytes_each": bytes_each, "stopped_by": reason}
+    runs = [one for s in range(3) for one in (("a", s, [9, 4, 1]), ("b", s, [9, 5, 3], rival))]
+    result = study(tmp_path, runs, question=question)
+    asked = Question.stored(question)
+    assert asked.winner(variants(result)) == (None if advice else "a")
+    assert [advice in note for note in question_notes(asked, [variants(result)])] == ([True] if advice else [])
+
+
+def test_the_best_variant_wins_although_its_goal_has_ended_it(tmp_path):
+    """No other variant has got as far, so the goal hides nothing."""
+    at_goal = {"bytes_each": 4, "stopped_by": "loss <= 1"}
+    runs = [one for s in range(3) for one in (("a", s, [9, 4, 1], at_goal), ("b", s, [9, 5, 3]))]
+    answer = fedsim.answer(study(tmp_path, runs, question=AT_20))
+    assert (answer.views[0].winner, answer.caveats) == ("a", [])
+
+
+@pytest.mark.parametrize(("losses", "winner"), [([9, 2, 1, 7], None), ([9, 6, 5, 7], "a"), ([9, 2, 1], "a")])
+def test_a_drift_that_may_have_started_after_the_budget_does_not_decide(tmp_path, losses, winner):
+    """The variant is beaten if it was behind at the budget anyway, or had drifted by then."""
+    runs = [one for s in range(3) for one in (("a", s, [9, 4, 3]), ("b", s, losses, {"diverged": True}))]
+    answer = fedsim.answer(study(tmp_path, runs, question=AT_20))
+    assert answer.views[0].winner == winner
+    assert ("perhaps only after the budget" in str(answer)) == (winner is None)
+
+
+@pytest.mark.parametrize(("rounds_each", "words"), [(1, "no clear difference"), (10, "no fair comparison")])
+def test_a_tie_between_rare_observations_is_no_finding(tmp_path, rounds_each, words):
+    """Either variant may have reached the target long before it was observed."""
+    runs = [(name, s, [9, 1], {"rounds_each": rounds_each}) for name in "ab" for s in range(3)]
+    assert words in fedsim.answer(study(tmp_path, runs, question=TO_1)).sentences[0]
+
+
 @pytest.mark.parametrize("question", [AT_20, TO_1])
 def test_a_lead_that_rare_observations_explain_names_no_winner(question, tmp_path):
     """The second variant may have been ahead in the rounds between its observations, unless it has none."""
@@ -274,8 +324,8 @@ def test_a_variant_that_another_limit_ended_early_is_not_beaten(question, reason
 
 
 def test_a_variant_that_misses_the_target_within_the_common_limit_is_beaten(tmp_path):
-    """Its next round would cost more than the winner has needed."""
-    late = {"bytes_each": 9, "stopped_by": "bytes: the next step would exceed 21"}
+    """Its next round would cost over 10 % more than the winner has needed."""
+    late = {"bytes_each": 9, "stopped_by": "bytes: the next step would exceed 23"}
     runs = [one for s in range(3) for one in (("A", s, [9, 4, 1]), ("B", s, [9, 5, 3], late))]
     assert fedsim.answer(study(tmp_path, runs, question=TO_1)).views[0].winner == "A"
 

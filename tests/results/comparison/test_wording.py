@@ -160,8 +160,9 @@ def test_errors_are_compared_by_ratios_and_scores_by_differences(tmp_path):
 
 @pytest.mark.parametrize(("stop", "leaders"), [(0.25, ["A", "B"]), (0.001, ["A"])])
 def test_passing_the_level_of_stop_is_no_lead(tmp_path, stop, leaders):
-    """Both variants end at their first observation below 0.25."""
-    runs = [*seeds("A", [9, 0.1], stopped_by="loss <= 0.25"), *seeds("B", [9, 0.2], stopped_by="loss <= 0.25")]
+    """Both variants end at their first observation below 0.25. With a goal of 0.001, they end at their horizon."""
+    reason = "loss <= 0.25" if stop == 0.25 else "horizon"
+    runs = [*seeds("A", [9, 0.1], stopped_by=reason), *seeds("B", [9, 0.2], stopped_by=reason)]
     result = study(tmp_path, runs)
     for run in result.runs:
         (run.folder / "scenario.yaml").write_text(f"stop: {{loss: {stop}}}\n")
