@@ -5,7 +5,8 @@ from written_results import study
 
 from fedsim.results.comparison.conclusion import conclusion, question_notes, verdicts
 from fedsim.results.comparison.curves import variants
-from fedsim.results.comparison.question import Question, ends_before, usable_row_at
+from fedsim.results.comparison.endings import ends_before, usable_row_at
+from fedsim.results.comparison.question import Question
 
 FINAL = Question("loss", False, "bytes")
 TARGET = Question("loss", False, "bytes", target=1.0)
