@@ -9,8 +9,8 @@ import numpy as np
 
 from fedsim.columns import rounded_up
 from fedsim.errors import few
-from fedsim.results.comparison.choices import stated_question
-from fedsim.results.comparison.curves import known_values, reached_condition, variants
+from fedsim.results.comparison.choices import question_of_stop, stated_question
+from fedsim.results.comparison.curves import known_values, reached_condition, reaching_row, variants
 from fedsim.results.comparison.question import Question
 from fedsim.results.result import ENDED_STATUSES, Result, StudyResult
 from fedsim.scenario.selection import overlap_note
@@ -59,11 +59,14 @@ def dip_notes(result: Result | StudyResult) -> list[str]:
 
     A tuning favours parameters whose curves dip below the target early, and a stopped run cannot show that it stays.
     """
-    question = stated_question([result])
-    if not question or question.target is None or "select" not in result.facts:
+    if "select" not in result.facts:
         return []
-    stopped = [run for run in result.runs if reached_condition(run) and question.answering_row(run) is not None]
-    names = dict.fromkeys(run.variant for run in stopped if _has_late_setback(run, question))
+    question = question_of_stop(result) or stated_question([result])
+    if not question or question.target is None:
+        return []
+    stopped = filter(reached_condition, result.runs)
+    at_target = (run for run in stopped if reaching_row(run, question.metric, question.target, question.highest))
+    names = dict.fromkeys(run.variant for run in at_target if _has_late_setback(run, question))
     if not names:
         return []
     finding = f"The curves of {few(names)} are unsteady, and end when they first reach the target"

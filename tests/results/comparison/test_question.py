@@ -207,13 +207,14 @@ def test_a_drift_that_may_have_started_after_the_budget_does_not_decide(tmp_path
     answer = fedsim.answer(study(tmp_path, runs, question=AT_20))
     assert answer.views[0].winner == winner
     assert ("perhaps only after the budget" in str(answer)) == (winner is None)
+    assert (r"^{\S}" in latex(fedsim.compare(answer.result))) == (winner is None)
 
 
-@pytest.mark.parametrize(("rounds_each", "words"), [(1, "no clear difference"), (10, "no fair comparison")])
-def test_a_tie_between_rare_observations_is_no_finding(tmp_path, rounds_each, words):
-    """Either variant may have reached the target long before it was observed."""
-    runs = [(name, s, [9, 1], {"rounds_each": rounds_each}) for name in "ab" for s in range(3)]
-    assert words in fedsim.answer(study(tmp_path, runs, question=TO_1)).sentences[0]
+def test_a_drifted_variant_that_was_behind_on_every_seed_is_beaten(tmp_path):
+    """On its easiest seed, it is better than the winner's median, which says nothing."""
+    runs = [("a", seed, [99, 50, loss]) for seed, loss in enumerate((1, 5, 9))]
+    runs += [("b", seed, [99, 50, loss, 99], {"diverged": True}) for seed, loss in enumerate((2, 6, 10))]
+    assert fedsim.answer(study(tmp_path, runs, question=AT_20)).views[0].winner == "a"
 
 
 @pytest.mark.parametrize("question", [AT_20, TO_1])
@@ -267,12 +268,14 @@ def test_a_tuning_that_does_not_carry_over_gets_a_note(tmp_path):
     assert "The tuned values of a do much worse" in str(fedsim.answer(result))
 
 
-@pytest.mark.parametrize(("reason", "is_noted"), [("loss <= 1", True), ("horizon", False)])
-def test_a_tuned_curve_that_may_only_dip_below_the_target_gets_a_note(tmp_path, reason, is_noted):
+@pytest.mark.parametrize(
+    ("select", "reason", "is_noted"), [(TO_1, "loss <= 1", True), (AT_END, "loss <= 1", True), (TO_1, "horizon", False)]
+)
+def test_a_tuned_curve_that_may_only_dip_below_the_target_gets_a_note(tmp_path, select, reason, is_noted):
     """A setback at the start does not count, and a run that has continued shows itself whether it stays."""
     curves = {"swinging": [9, 5, 3, 2, 4, 1], "steady": [9, 12, 5, 3, 2, 1]}
     runs = [(name, 0, curve, {"stopped_by": reason}) for name, curve in curves.items()]
-    result = study(tmp_path, runs, select=TO_1 | {"choices": []})
+    result = study(tmp_path, runs, select=select | {"choices": []})
     for notes in (fedsim.answer(result).caveats, fedsim.compare(result).attrs["notes"]):
         assert sum(note.startswith("The curves of swinging are unsteady") for note in notes) == is_noted
 
