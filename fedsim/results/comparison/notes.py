@@ -64,8 +64,8 @@ def dip_notes(result: Result | StudyResult) -> list[str]:
     question = question_of_stop(result) or stated_question([result])
     if not question or question.target is None:
         return []
-    stopped = filter(reached_condition, result.runs)
-    at_target = (run for run in stopped if reaching_row(run, question.metric, question.target, question.highest))
+    goal = (question.metric, question.target, question.highest)
+    at_target = (run for run in result.runs if reached_condition(run) and reaching_row(run, *goal) is not None)
     names = dict.fromkeys(run.variant for run in at_target if _has_late_setback(run, question))
     if not names:
         return []
