@@ -120,6 +120,24 @@ def test_a_server_stops_within_its_budget():
     assert (made.reached_limit, made.counts.bytes, made.counts.bytes_up) == ("bytes", 1000, 7 * 40)
 
 
+def test_a_run_ends_at_the_upload_that_would_exceed_its_budget():
+    """This time does not depend on the observations before it, and a longer run has the upload there."""
+    cluster = CLUSTER | {"links": {"upload": 1e-3}}
+    limited = prepared(cluster=cluster, stop={"gradients": 23})
+    at_once, in_steps, longer = limited.runner(), limited.runner(), prepared(cluster=cluster).runner()
+    for runner in (at_once, in_steps, longer):
+        runner.start()
+    at_once.advance(100.0)
+    end = at_once.now
+    for until in (end * (1 - 1e-9), 100.0):
+        in_steps.advance(until)
+    assert (in_steps.now, in_steps.reached_limit) == (end, "gradients")
+    longer.advance(end * (1 - 1e-9))
+    assert longer.counts.gradients == at_once.counts.gradients <= 23
+    longer.advance(end * (1 + 1e-9))
+    assert longer.counts.gradients > 23
+
+
 def weighted(**algorithm):
     """Prepare clients that weigh as their records do, 5 of 8 in the first."""
     local = {"local_steps": 5, "optimiser": {"kind": "sgd", "step": 0.5}}
