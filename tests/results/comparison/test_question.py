@@ -211,7 +211,7 @@ def test_a_drift_that_may_have_started_after_the_budget_does_not_decide(tmp_path
 
 
 def test_a_drifted_variant_that_was_behind_on_every_seed_is_beaten(tmp_path):
-    """On its easiest seed, it is better than the winner's median, which says nothing."""
+    """Runs are compared on the same seed, and not with the winner's median."""
     runs = [("a", seed, [99, 50, loss]) for seed, loss in enumerate((1, 5, 9))]
     runs += [("b", seed, [99, 50, loss, 99], {"diverged": True}) for seed, loss in enumerate((2, 6, 10))]
     assert fedsim.answer(study(tmp_path, runs, question=AT_20)).views[0].winner == "a"

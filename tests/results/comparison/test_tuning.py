@@ -53,7 +53,7 @@ def test_a_cell_that_reaches_the_target_on_one_seed_beats_those_that_never_do(tm
     [("loss", 2, [9, 5, 3, 1.0], [9, 1.9]), ("test_accuracy", 0.9, [0.1, 0.5, 0.8, 0.99], [0.1, 0.9])],
 )
 def test_runs_that_stop_at_a_goal_are_tuned_by_their_costs(tmp_path, metric, goal, slow, fast):
-    """How far a run has overshot the goal says nothing."""
+    """The cheaper run wins, even if the other one ends further beyond the target."""
     runs = []
     for eta, values in ((1, slow), (2, fast)):
         run(tmp_path / str(eta), "A", 0, values, metric=metric)
