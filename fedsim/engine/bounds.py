@@ -1,6 +1,9 @@
-"""Exceptions that end a run or a round early. Features raise them on all ranks at the same point."""
+"""The limits that end a run or a round early. Features raise these exceptions on all ranks at the same point."""
 
 from __future__ import annotations
+
+import math
+from collections.abc import Mapping
 
 from fedsim.columns import CONDITIONS
 from fedsim.errors import InputError
@@ -27,6 +30,11 @@ class Spent(Exception):
 
 class TooFewClients(Exception):
     """Fewer clients participate than the algorithm needs. The round is cancelled, and the run continues."""
+
+
+def used_up(costs: Mapping[str, float], stop: Mapping[str, float]) -> str | None:
+    """Return the name of the first cost that has reached its limit in `stop`, or None."""
+    return next((name for name, spent in costs.items() if spent >= stop.get(name, math.inf)), None)
 
 
 def exceeded_at_start(bound: str, limit: str | float | None) -> InputError:

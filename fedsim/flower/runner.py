@@ -21,6 +21,7 @@ import numpy as np
 import torch
 
 from fedsim.columns import Counts
+from fedsim.engine.bounds import used_up
 from fedsim.engine.runner import Runner
 from fedsim.errors import FedsimError, RunError, own_line
 from fedsim.flower import internals
@@ -54,6 +55,7 @@ class AppRunner(Runner):
         processes: number of processes that call clients, for each process of the job.
         client_timeout: seconds after which a client without a reply has failed, or None.
         clock: computes the time on a cluster, if the scenario describes one.
+        stop: limits of the costs.
     """
 
     ends_alone = True
@@ -67,6 +69,7 @@ class AppRunner(Runner):
         processes: int = 1,
         client_timeout: float | None = None,
         clock: AppClock | None = None,
+        stop: Mapping[str, float] | None = None,
     ) -> None:
         self._app = app
         self._layout = layout
@@ -75,6 +78,7 @@ class AppRunner(Runner):
         self._processes = processes
         self._client_timeout = client_timeout
         self._clock = clock
+        self._limits = stop or {}
         # The server's next messages, its error, or None when the app has returned.
         self._from_server: SimpleQueue[Exchange | BaseException | None] = SimpleQueue()
         # The replies, or None to make the server stop.
@@ -138,8 +142,8 @@ class AppRunner(Runner):
         self.advance(self._resumed_round)
 
     def advance(self, until: float) -> None:
-        """Run rounds up to number `until`, or until the run has a `reason` to stop, such as the app's end."""
-        while self._round < until and self.reason is None:
+        """Run rounds up to number `until`, or until the app has ended or a limit is used up."""
+        while self._round < until and not self.reason and not self.reached_limit:
             self._round += 1
             with interruptible():
                 self._run_round()
@@ -290,13 +294,18 @@ class AppRunner(Runner):
         else:
             try:
                 self._answer_messages()
-                outcome = self.reason, self._record_metrics(), self._why_no_result()
+                outcome = self.reason, self._used_up_limit(), self._record_metrics(), self._why_no_result()
             except FedsimError as error:
                 error.on_all_ranks = True
                 self._ranks.broadcast(error)
                 raise
             self._ranks.broadcast(outcome)
-        self.reason, self._metrics, self._no_result_reason = outcome
+        self.reason, self.reached_limit, self._metrics, self._no_result_reason = outcome
+
+    def _used_up_limit(self) -> str | None:
+        """Return the cost that has reached its limit. It may have exceeded it, since an app cannot undo a round."""
+        seconds = {"cluster_seconds": self._clock.seconds} if self._clock else {}
+        return used_up(self.counts.as_dict() | seconds, self._limits)
 
     def _answer_messages(self) -> None:
         """Answer the server's messages of the current round.

@@ -48,7 +48,9 @@ def _flower_app_runner(p: Prepared, x0: torch.Tensor) -> Runner:
         clock = None
     else:
         clock = AppClock(p.platform, seed)
-    return AppRunner(problem.app, p.layout, seed, problem.seed, problem.processes, problem.client_timeout, clock)
+    return AppRunner(
+        problem.app, p.layout, seed, problem.seed, problem.processes, problem.client_timeout, clock, p.scenario.stop
+    )
 
 
 def _pooled_runner(p: Prepared, x0: torch.Tensor) -> Runner:

@@ -138,6 +138,20 @@ def test_a_run_ends_at_the_upload_that_would_exceed_its_budget():
     assert longer.counts.gradients > 23
 
 
+def test_a_run_ends_at_the_upload_that_uses_up_its_budget():
+    """The first three uploads come after 1, 1.04 and 1.08 s. A resumed run does not go beyond the second, either."""
+    limited = prepared(stop={"gradients": 10})
+    made, resumed = limited.runner(), limited.runner()
+    made.start()
+    made.advance(100.0)
+    resumed.start()
+    resumed.load(made.save())
+    resumed.advance(100.0)
+    for runner in (made, resumed):
+        assert (runner.reached_limit, runner.counts.gradients) == ("gradients", 10)
+        assert runner.state_metrics()["cluster_seconds"] == pytest.approx(1.04)
+
+
 def weighted(**algorithm):
     """Prepare clients that weigh as their records do, 5 of 8 in the first."""
     local = {"local_steps": 5, "optimiser": {"kind": "sgd", "step": 0.5}}

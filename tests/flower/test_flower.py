@@ -85,6 +85,16 @@ def test_a_run_can_end_before_its_app_and_has_simulated_seconds(app, tmp_path):
 
 
 @needs_flwr
+@pytest.mark.parametrize("stop", [{"messages": 16}, {"messages": 9}, {"cluster_seconds": 0.5}])
+def test_an_app_ends_after_the_round_that_reaches_a_limit(stop, tmp_path):
+    """A round has 8 messages and takes 0.4 s. The run does not continue to the next observation."""
+    cluster = {"links": {"upload": 1e9}, "compute": {"sample_seconds": 0.1}}
+    run = play(tmp_path / "run", "newer", "rounds=50", stop=stop, cluster=cluster, record={"every": 5})
+    assert run.metrics["round"].tolist() == [0, 2]
+    assert run.last("server.x") == pytest.approx(expected(4)[2], rel=1e-14)
+
+
+@needs_flwr
 def test_an_app_is_timed_over_a_network_of_sites(tmp_path):
     """The clients are a quarter of a second from the server, in each direction."""
     (tmp_path / "links.csv").write_text("from,to,mbit,latency_ms\na,b,1e9,250\na,c,1e9,250\na,d,1e9,250\na,e,1e9,250\n")

@@ -24,6 +24,7 @@ from search.scenarios import HORIZON, Draft, changed
 import fedsim
 from fedsim.columns import COUNTS, column_of, recorded_as
 from fedsim.data.source import Source
+from fedsim.engine.features.budget import BUDGET_NAMES
 from fedsim.engine.rounds.stack import Siblings
 from fedsim.problems.networks.proof import why_unproved
 from fedsim.runtime.build import prepare
@@ -191,17 +192,41 @@ def does_not_depend_on_the_engine(scenario, result, folder):
     assert_same(expected, resumed, f"{engine}, interrupted and resumed")
     assert_same_files(result, resumed, f"{engine}, interrupted and resumed")
     assert resumed.facts["stopped_by"] == result.facts["stopped_by"]
+    does_not_depend_on_observations(scenario, result, folder)
+
+
+def does_not_depend_on_observations(scenario, result, folder):
+    """Rare observations, in a sweep, give the same final state and the same last row."""
     # A condition on a metric is only checked in observations.
-    if all(column_of(recorded_as(name)).kind != "metric" for name in scenario.get("stop", {})):
-        rarely = changed(scenario, {"record.intervals": None, "record.every": 5, "engine.frames": False})
-        try:
-            assert_same(expected, run_as_cell(rarely, folder), "record.every=5, in a sweep", slice(-1, None))
-        except fedsim.Diverged as error:
-            # So is the limit of 1e100, which a metric may exceed at a time that the first run has not observed.
-            enormous = re.match(r"\S+ is -?[\d.]+e\+\d{3} (after round|at time) (\S+) ", str(error))
-            clock = expected[1].get("round") or expected[1]["time"]
-            if not enormous or float(enormous[2]) in clock:
-                raise
+    if any(column_of(recorded_as(name)).kind == "metric" for name in scenario.get("stop", {})):
+        return
+    columns = table(result)
+    rarely = changed(scenario, {"record.intervals": None, "record.every": 5, "engine.frames": False})
+    try:
+        cell = run_as_cell(rarely, folder)
+    except fedsim.Diverged as error:
+        # So is the limit of 1e100, which a metric may exceed at a time that the first run has not observed.
+        enormous = re.match(r"\S+ is -?[\d.]+e\+\d{3} (after round|at time) (\S+) ", str(error))
+        if not enormous or float(enormous[2]) in (columns.get("round") or columns["time"]):
+            raise
+    else:
+        assert_same((result.digest, columns), cell, "record.every=5, in a sweep", slice(-1, None))
+
+
+def ends_at_a_limit_that_it_reaches(scenario, result, folder):
+    """If a limit equals a cost that a run has had, the run ends with this cost, however rarely it is observed."""
+    row = result.metrics.iloc[min(2, result.observations - 1)]
+    spent = [name for name in (*BUDGET_NAMES, "cluster_seconds") if row.get(name, 0) > 0]
+    # The random numbers of a private run depend on all its settings.
+    if not spent or scenario.keys() & {"stop", "privacy"}:
+        return
+    name = spent[scenario["seed"] // 2 % len(spent)]
+    limited = changed(scenario, {f"stop.{name}": int(row[name]) if name in COUNTS else float(row[name])})
+    with named(limited):
+        ended = run(limited, folder)
+        SEEN["at a limit"] += 1
+        assert ended.last(name) == row[name], f"the run ends with {name} = {ended.last(name)}"
+        does_not_depend_on_observations(limited, ended, folder)
 
 
 def can_be_extended(scenario, result, folder):
@@ -329,6 +354,8 @@ def check_all(draft, figures_every=20):
                 does_not_depend_on_the_storage(scenario, result, folder)
             if scenario["seed"] % 2:
                 can_be_extended(scenario, result, folder)
+            else:
+                ends_at_a_limit_that_it_reaches(scenario, result, folder)
             if (result.folder / "activity.npz").exists() and not load_study(scenario).runs[0].depends_on_cluster:
                 can_be_timed_again(scenario, result, folder)
             if scenario["seed"] % figures_every == 2:

@@ -1,4 +1,4 @@
-"""Counts that a run may not exceed: gradients, samples, communications, messages, bytes.
+"""Counts that a run may not exceed, such as gradients, samples or bytes.
 
 A synchronous run undoes the round that exceeds a bound. An asynchronous one counts the events of a window of time
 before it runs them. It stops at the event that uses up the budget, or just before the first one that would exceed it.
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 
 Reals = NDArray[np.float64]
 Ints = NDArray[np.int64]
-# `queries.py` checks the budget of function values at every call.
-BUDGET_NAMES = tuple(name for name in COUNTS if name in CONDITIONS and name != "queries")
+# Function values can only reach their bound, because `queries.py` interrupts the round that would exceed it.
+BUDGET_NAMES = tuple(name for name in COUNTS if name in CONDITIONS)
 
 
 class Budget:

@@ -85,7 +85,7 @@ FEATURES = (
     Entry(
         "budget",
         "fedsim.engine.features.budget:CountBudget",
-        used=lambda run: any(name in run.stop for name in COUNTS if name != "queries"),
+        used=lambda run: any(name in run.stop for name in COUNTS),
     ),
     Entry("clock"),
     # The others change neither requests nor bounds, so their order has no effect.

@@ -254,7 +254,7 @@ class Rounds(Runner):
         algorithm = self.player.for_round(k)
         present = self._features.present() if hooks.present else None
         # A feature that answers requests may interrupt the round, as the privacy guard does.
-        needs_old_state = present is not None or bool(hooks.check_bounds or hooks.answer) or "queries" in self._run.stop
+        needs_old_state = present is not None or bool(hooks.check_bounds or hooks.answer)
         if self._clients:
             self._states = [self._clients.round(algorithm, self._states[0], k, present, needs_old_state)]
             return

@@ -106,6 +106,18 @@ def test_rounds_end_before_the_one_that_would_pass(tmp_path, unbounded, count):
         assert reason in result.facts["stopped_by"]
 
 
+@pytest.mark.parametrize("cost", ["queries", "cluster_seconds"])
+def test_no_round_begins_after_a_limit_is_used_up(tmp_path, cost):
+    """Two rounds use up the limit. Costs of a third one would stay counted, although it does not complete."""
+    algorithm = {"kind": "fedavg", "local_steps": 2, "optimiser": {"kind": "sgd", "step": 0.05}, "safeguard": True}
+    cluster = {"compute": {"gradient_seconds": 0.125}, "links": {"upload": 1}}
+    scenario = ROUNDS | {"algorithm": algorithm, "cluster": cluster}
+    two, expected = played(scenario | {"schedule": {"horizon": 2}}, tmp_path / "two")
+    result, last = played(scenario, tmp_path / "limited", **{cost: expected[cost].item()})
+    assert last.drop("wall_seconds").to_dict() == expected.drop("wall_seconds").to_dict()
+    assert result.digest == two.digest
+
+
 def test_the_tightest_of_several_bounds_ends_the_run(tmp_path):
     """With several conditions the first that is met counts; the others are within their bounds."""
     result, last = played(EVENTS, tmp_path, gradients=10_000, communications=25, bytes=1e9)

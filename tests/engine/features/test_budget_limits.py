@@ -44,11 +44,9 @@ def test_the_start_of_an_algorithm_may_use_the_whole_budget():
         budget.refuse_start(Counts(gradients=7))
 
 
-def test_function_values_and_metrics_are_no_bounds_of_this_budget():
-    """Other parts of the engine check them."""
-    budget = Budget({"queries": 1, "loss": 0.1}, Layout(RING))
-    assert not budget
-    assert budget.first_reached(Counts(queries=5)) is None
+def test_metrics_are_no_bounds_of_this_budget():
+    """Observations check them."""
+    assert not Budget({"loss": 0.1}, Layout(RING))
 
 
 @pytest.mark.parametrize(("most", "expected"), [(2, False), (3, True)])
