@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Sequence
+from copy import copy
 
 from fedsim.columns import CONDITIONS, ENORMOUS, column_of
 from fedsim.results.comparison.curves import broke_off, has_drifted, last_trained_row, reached_condition
@@ -61,6 +62,15 @@ def was_sound_at(run: Result, row: int, cost: str, budget: float) -> bool:
         return True
     last_metrics = (run.last(name) for name in run.columns if column_of(name).kind == "metric")
     return not any(math.isnan(value) or abs(value) >= ENORMOUS for value in last_metrics)
+
+
+def without_late_drift(run: Result, cost: str, budget: float) -> Result:
+    """Return a copy that does not count as diverged if a run has drifted, perhaps after the budget. Else the run."""
+    if not (has_drifted(run) and run.has(cost) and run.last(cost) > budget):
+        return run
+    sound_run = copy(run)
+    vars(sound_run)["facts"] = run.facts | {"diverged": False}  # This replaces the cached property.
+    return sound_run
 
 
 def runs_short_of_extension(runs: Sequence[Result]) -> set[Result]:

@@ -210,11 +210,21 @@ def test_a_drift_that_may_have_started_after_the_budget_does_not_decide(tmp_path
     assert (r"^{\S}" in latex(fedsim.compare(answer.result))) == (winner is None)
 
 
-def test_a_drifted_variant_that_was_behind_on_every_seed_is_beaten(tmp_path):
-    """Runs are compared on the same seed, and not with the winner's median."""
-    runs = [("a", seed, [99, 50, loss]) for seed, loss in enumerate((1, 5, 9))]
-    runs += [("b", seed, [99, 50, loss, 99], {"diverged": True}) for seed, loss in enumerate((2, 6, 10))]
-    assert fedsim.answer(study(tmp_path, runs, question=AT_20)).views[0].winner == "a"
+@pytest.mark.parametrize("rival", [(1.2, 6.1, 10.7), (1.01, 5.1, 18), (0.99, 15, 27, 6, 21, 9), (1.001, 5.005, 9.009)])
+def test_a_drifted_variant_is_beaten_by_the_test_for_all_others(tmp_path, rival):
+    """Being behind on every seed is neither enough nor needed. SciPy's test and the margin of 0.5 % decide."""
+    first = (1, 5, 9, 2, 7, 3)[: len(rival)]
+    runs = [("a", seed, [99, 50, loss]) for seed, loss in enumerate(first)]
+    runs += [("b", seed, [99, 50, loss, 99], {"diverged": True}) for seed, loss in enumerate(rival)]
+    is_beaten = ttest_rel(np.log(rival), np.log(first)).pvalue < 0.05 and np.median(rival) > 1.005 * np.median(first)
+    assert fedsim.answer(study(tmp_path, runs, question=AT_20)).views[0].winner == ("a" if is_beaten else None)
+
+
+@pytest.mark.parametrize(("loss", "has_note"), [(2, True), (4, False)])
+def test_with_one_seed_a_late_drift_only_matters_for_a_variant_that_led(tmp_path, loss, has_note):
+    """The other variant has the loss 3 at the budget."""
+    runs = [("a", 0, [9, 5, 3]), ("b", 0, [9, 5, loss, 99], {"diverged": True})]
+    assert ("perhaps only after" in str(fedsim.answer(study(tmp_path, runs, question=AT_20)))) == has_note
 
 
 @pytest.mark.parametrize("question", [AT_20, TO_1])
