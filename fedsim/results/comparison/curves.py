@@ -187,6 +187,17 @@ def reached_condition(run: Result) -> tuple[str, str, str] | None:
     return None
 
 
+def signed_goal(runs: Sequence[Result], metric: str, highest: bool) -> float:
+    """Return the value of a metric at which `stop` ends these runs, negated if `highest`, or minus infinity.
+
+    It is no goal for a question that goes against the metric's direction, such as that for the highest loss.
+    """
+    stop = runs[0].settings.get("stop") or {}
+    if metric not in stop or highest != is_maximised(runs, metric):
+        return -math.inf
+    return -float(stop[metric]) if highest else float(stop[metric])
+
+
 def reaching_row(run: Result, metric: str, goal: float, highest: bool) -> int | None:
     """Return the observation from which on `metric` is always at least as good as `goal`, or None if there is none.
 

@@ -200,6 +200,16 @@ def test_the_best_variant_wins_although_its_goal_has_ended_it(tmp_path):
     assert (answer.views[0].winner, answer.caveats) == ("a", [])
 
 
+def test_a_goal_does_not_limit_values_in_the_other_direction(tmp_path):
+    """With a question for the highest loss, those above the goal of `stop` still differ."""
+    at_limit = {"stopped_by": "bytes >= 10"}
+    runs = [one for s in range(3) for one in (("a", s, [9, 4], at_limit), ("b", s, [9, 6], at_limit))]
+    result = study(tmp_path, runs)
+    for run in result.runs:
+        (run.folder / "scenario.yaml").write_text("stop: {loss: 1, bytes: 10}")
+    assert Question("loss", highest=True).winner(variants(result)) == "b"
+
+
 @pytest.mark.parametrize(("losses", "winner"), [([9, 2, 1, 7], None), ([9, 6, 5, 7], "a"), ([9, 2, 1], "a")])
 def test_a_drift_that_may_have_started_after_the_budget_does_not_decide(tmp_path, losses, winner):
     """The variant is beaten if it was behind at the budget anyway, or had drifted by then."""
