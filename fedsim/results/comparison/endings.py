@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from copy import copy
 
 from fedsim.columns import CONDITIONS, ENORMOUS, column_of
@@ -64,13 +64,24 @@ def was_sound_at(run: Result, row: int, cost: str, budget: float) -> bool:
     return not any(math.isnan(value) or abs(value) >= ENORMOUS for value in last_metrics)
 
 
-def without_late_drift(run: Result, cost: str, budget: float) -> Result:
-    """Return a copy that does not count as diverged if a run has drifted, perhaps after the budget. Else the run."""
-    if not (has_drifted(run) and run.has(cost) and run.last(cost) > budget):
-        return run
-    sound_run = copy(run)
-    vars(sound_run)["facts"] = run.facts | {"diverged": False}  # This replaces the cached property.
-    return sound_run
+def may_have_drifted_late(run: Result, cost: str, budget: float) -> bool:
+    """Return whether a run's models have drifted apart, and it has continued beyond the budget."""
+    return has_drifted(run) and run.has(cost) and run.last(cost) > budget
+
+
+def without_late_drift(
+    runs_by_variant: Mapping[str, Sequence[Result]], cost: str, budget: float
+) -> dict[str, list[Result]]:
+    """Replace each run that `may_have_drifted_late` by a copy that does not count as diverged."""
+
+    def as_sound(run: Result) -> Result:
+        if not may_have_drifted_late(run, cost, budget):
+            return run
+        sound_run = copy(run)
+        vars(sound_run)["facts"] = run.facts | {"diverged": False}  # This replaces the cached property.
+        return sound_run
+
+    return {name: [*map(as_sound, runs)] for name, runs in runs_by_variant.items()}
 
 
 def runs_short_of_extension(runs: Sequence[Result]) -> set[Result]:

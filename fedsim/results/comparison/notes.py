@@ -11,6 +11,7 @@ from fedsim.columns import rounded_up
 from fedsim.errors import few
 from fedsim.results.comparison.choices import question_of_stop, stated_question
 from fedsim.results.comparison.curves import known_values, reached_condition, reaching_row, variants
+from fedsim.results.comparison.endings import without_late_drift
 from fedsim.results.comparison.question import Question
 from fedsim.results.result import ENDED_STATUSES, Result, StudyResult
 from fedsim.scenario.selection import overlap_note
@@ -92,6 +93,9 @@ def transfer_notes(result: Result | StudyResult) -> list[str]:
     # A score is the median of the compared metric or cost over the seeds. Only variants with a finite score in the
     # tuning count, and only if they have reached the target there.
     runs_by_variant = variants(result)
+    if question.budget is not None:
+        # Tuning runs end at the budget. Reported runs may count as diverged only because they continue.
+        runs_by_variant = without_late_drift(runs_by_variant, question.cost, question.budget)
     tuning_scores: dict[str, float] = {}
     reported_scores: dict[str, float] = {}
     for choice in select["choices"]:
@@ -108,9 +112,8 @@ def transfer_notes(result: Result | StudyResult) -> list[str]:
 
     degraded = [name for name in reported_scores if _has_degraded(name, question, tuning_scores, reported_scores)]
     if degraded and question.budget is not None:
-        # Tuning runs end at the budget, and are observed there. Reported runs may only look worse for lack of this.
-        # They may also count as diverged only because they continue.
-        excused = {*question.rarely_observed(runs_by_variant), *question.drifted_late(runs_by_variant)}
+        # Tuning runs are observed at the budget. Reported runs may only look worse for lack of this.
+        excused = question.rarely_observed(runs_by_variant)
         degraded = [name for name in degraded if name not in excused]
     if not degraded:
         return []

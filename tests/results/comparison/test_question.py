@@ -288,6 +288,16 @@ def test_a_tuning_that_does_not_carry_over_gets_a_note(tmp_path):
     assert "The tuned values of a do much worse" in str(fedsim.answer(result))
 
 
+@pytest.mark.parametrize(("loss", "is_noted"), [(2, False), (7, True)])
+def test_a_tuning_is_judged_at_the_budget_and_not_by_a_later_drift(tmp_path, loss, is_noted):
+    """The drifted variant had the loss 2 in the tuning. It is beaten in both cases."""
+    choices = [{"variant": name, "value": value, "edges": []} for name, value in (("a", 1.0), ("b", 2.0), ("c", 3.0))]
+    curves = (("a", [9, 5, 1], {}), ("b", [9, 8, loss, 99], {"diverged": True}), ("c", [9, 5, 3], {}))
+    runs = [(name, seed, *curve) for name, *curve in curves for seed in range(3)]
+    result = study(tmp_path, runs, select=AT_20 | {"choices": choices})
+    assert ("do much worse" in str(fedsim.answer(result))) == is_noted
+
+
 @pytest.mark.parametrize(
     ("select", "reason", "is_noted"), [(TO_1, "loss <= 1", True), (AT_END, "loss <= 1", True), (TO_1, "horizon", False)]
 )
