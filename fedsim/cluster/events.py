@@ -21,6 +21,7 @@ from fedsim.cluster.activity import COMPUTE, DOWN, NOTHING, UP, Step
 from fedsim.cluster.churn import availability
 from fedsim.cluster.clock import NodeClocks
 from fedsim.cluster.gossip import Entries, Gossip
+from fedsim.engine.bounds import time_limit
 from fedsim.engine.events import kernel
 from fedsim.engine.events.clocks import NO_PEER, REMOTE, Batch
 from fedsim.engine.events.run import Events
@@ -72,6 +73,8 @@ class ClusterEvents(Events):
         super().start()
         layout = self._layout
         self._setup_seconds = self._seconds_of_setup()
+        # The time of events is 0 when the initialisation has ended.
+        self._time_limit = time_limit(self._limit_seconds, self._time.unit, self._setup_seconds)
         self._gossip = self._time.gossip(self._has_gradient_events)
         hosts = self._gossip.hosts
         edges = np.arange(len(hosts.ends))
@@ -114,9 +117,7 @@ class ClusterEvents(Events):
 
         The limit may be on seconds or on a count, such as gradients. `self.reached_limit` then gets its name.
         """
-        # Convert the limit from seconds to the time of events, which is 0 when the initialisation has ended.
-        time_limit = (self._limit_seconds - self._setup_seconds) / self._time.unit
-        end = min(until, time_limit)
+        end = min(until, self._time_limit)
         while self._now < end and not self.reached_limit:
             events = self._gossip.until(end)
             if not len(events.time):  # No further event happens before `end`.
@@ -125,7 +126,7 @@ class ClusterEvents(Events):
             events, time_reached = self._cut_to_budget(events)
             self._play_entries(events)
             self._now = max(self._now, time_reached)
-        if end == time_limit and not self.reached_limit:
+        if end == self._time_limit and not self.reached_limit:
             self.reached_limit = "cluster_seconds"
 
     def _cut_to_budget(self, events: Entries) -> tuple[Entries, float]:
