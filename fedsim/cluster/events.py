@@ -21,7 +21,7 @@ from fedsim.cluster.activity import COMPUTE, DOWN, NOTHING, UP, Step
 from fedsim.cluster.churn import availability
 from fedsim.cluster.clock import NodeClocks
 from fedsim.cluster.gossip import Entries, Gossip
-from fedsim.engine.bounds import time_limit
+from fedsim.engine.bounds import time_at
 from fedsim.engine.events import kernel
 from fedsim.engine.events.clocks import NO_PEER, REMOTE, Batch
 from fedsim.engine.events.run import Events
@@ -74,7 +74,7 @@ class ClusterEvents(Events):
         layout = self._layout
         self._setup_seconds = self._seconds_of_setup()
         # The time of events is 0 when the initialisation has ended.
-        self._time_limit = time_limit(self._limit_seconds, self._time.unit, self._setup_seconds)
+        self._time_limit = time_at(self._limit_seconds, self._time.unit, self._setup_seconds)
         self._gossip = self._time.gossip(self._has_gradient_events)
         hosts = self._gossip.hosts
         edges = np.arange(len(hosts.ends))

@@ -37,11 +37,11 @@ def used_up(costs: Mapping[str, float], stop: Mapping[str, float]) -> str | None
     return next((name for name, spent in costs.items() if spent >= stop.get(name, math.inf)), None)
 
 
-def time_limit(seconds: float, unit: float, setup_seconds: float = 0.0) -> float:
-    """Return the time at which `setup_seconds + time * unit` reaches a limit of `seconds`.
+def time_at(seconds: float, unit: float, setup_seconds: float = 0.0) -> float:
+    """Return the time at which `setup_seconds + time * unit` reaches `seconds`.
 
-    The quotient may be rounded up, so that an earlier observation would already show the limit and end the run. With
-    a unit of 0.01 s, 0.07 s are 7.000000000000001 units. A bisection therefore finds the first such time.
+    The quotient may be rounded up, so that an earlier observation would already include this moment. With a unit of
+    0.01 s, 0.07 s are 7.000000000000001 units. A bisection therefore finds the first such time.
     """
     early, late = 0.0, (seconds - setup_seconds) / unit
     while early < (middle := (early + late) / 2) < late:

@@ -605,6 +605,7 @@ class Events(Runner):
         self._n_events = int(n_events)
         # Older checkpoints contain fewer counts.
         self.counts.restore(dict(zip(COUNTS, counts, strict=False)))
+        # Older checkpoints may have used up a limit.
         self.reached_limit = self._budget.first_reached(self.counts)
 
 

@@ -4,9 +4,7 @@ import pytest
 from cases import Tracking, without_trials
 
 import fedsim
-from fedsim.errors import InputError
-from fedsim.runtime.build import prepare
-from fedsim.scenario.load import load_study
+from fedsim.errors import InputError, Stopped
 
 EVENTS = {
     "topology": {"kind": "ring", "n": 7},
@@ -169,32 +167,48 @@ def test_a_bound_that_the_start_passes_is_refused(tmp_path):
     assert result.facts["totals"]["gradients"] == 7
 
 
-def on_a_cluster(kind, gradient_seconds, upload):
-    local = {"local_steps": 2, "optimiser": {"kind": "sgd", "step": 0.05}}
+def on_a_cluster(kind, gradient_seconds):
+    local = {"local_steps": 1, "optimiser": {"kind": "sgd", "step": 0.05}}
     methods = {
         "a2cid2": {"topology": {"kind": "ring", "n": 4}, "algorithm": {"kind": "a2cid2", "step": 0.01}},
         "fedasync": {"topology": {"kind": "server", "n": 4}, "algorithm": {"kind": "fedasync", **local}},
     }
-    cluster = {"compute": {"gradient_seconds": gradient_seconds}, "links": {"upload": upload}}
+    cluster = {"compute": {"gradient_seconds": gradient_seconds}, "links": {"upload": 1e30}}
     return methods[kind] | {"problem": {"kind": "quadratic", "dim": 3}, "cluster": cluster, "schedule": {"horizon": 12}}
 
 
-@pytest.mark.parametrize("kind", ["a2cid2", "fedasync"])
-def test_the_time_of_a_limit_does_not_depend_on_rounding(tmp_path, kind):
-    """0.07 / 0.01 is just above 7, but an observation at the time 7 already shows 0.07 s."""
-    scenario = on_a_cluster(kind, 0.01, 1e30) | {"stop": {"cluster_seconds": 0.07}}
+@pytest.mark.parametrize(
+    ("kind", "stop"),
+    [("a2cid2", {"cluster_seconds": 0.07}), ("fedasync", {"cluster_seconds": 0.07}), ("fedasync", {"gradients": 28})],
+)
+def test_the_time_of_a_limit_does_not_depend_on_rounding(tmp_path, kind, stop):
+    """0.07 / 0.01 is just above 7, but an observation at the time 7 already includes the moment 0.07 s."""
+    scenario = on_a_cluster(kind, 0.01) | {"stop": stop}
     for every in (1, 5):
         result = fedsim.run(scenario | {"record": {"every": every}}, folder=tmp_path / str(every))
         assert (result.last("time"), result.last("cluster_seconds")) == (7.0, 0.07)
 
 
-@pytest.mark.parametrize(("kind", "gradients", "upload"), [("a2cid2", 16, 1), ("fedasync", 9, 1e30)])
-def test_a_checkpoint_at_the_end_of_a_budget_knows_the_limit(kind, gradients, upload):
-    """The run ends at the time 4, where it has used up its limit, or an upload would exceed it."""
-    prepared = prepare(load_study(on_a_cluster(kind, 0.125, upload) | {"stop": {"gradients": gradients}}).runs[0])
-    first, resumed = prepared.runner(), prepared.runner()
-    first.start()
-    first.advance(4.0)
-    resumed.start()
-    resumed.load(first.save())
-    assert (first.now, first.reached_limit) == (resumed.now, resumed.reached_limit) == (4.0, "gradients")
+@pytest.mark.parametrize(
+    ("kind", "gradient_seconds", "horizon", "stop"),
+    [
+        ("a2cid2", 0.125, 12, {"gradients": 16}),
+        ("a2cid2", 0.3, 3, {"cluster_seconds": 0.9}),
+        ("fedasync", 0.125, 4, {"bytes": 680}),
+    ],
+)
+def test_a_run_that_is_interrupted_at_its_limit_ends_there_again(tmp_path, kind, gradient_seconds, horizon, stop):
+    """The limit ends the run exactly at the time of a checkpoint."""
+    times = {"schedule": {"horizon": horizon}, "record": {"every": horizon}, "checkpoint": {"every": 1}}
+    scenario = on_a_cluster(kind, gradient_seconds) | times | {"stop": stop}
+
+    def interrupt(name, now, horizon, row):
+        if now > 0:
+            raise KeyboardInterrupt
+
+    whole = fedsim.run(scenario, folder=tmp_path / "whole")
+    with pytest.raises((KeyboardInterrupt, Stopped)):
+        fedsim.run(scenario, folder=tmp_path / "parts", progress=interrupt)
+    resumed = fedsim.resume(tmp_path / "parts")
+    assert (resumed.last("time"), resumed.digest) == (whole.last("time"), whole.digest)
+    assert resumed.facts["stopped_by"] == whole.facts["stopped_by"] != "horizon"
