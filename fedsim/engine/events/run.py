@@ -588,6 +588,7 @@ class Events(Runner):
             **self._model_buffers(),
             **{name: np.array(array) for name, array in self.state._asdict().items()},
             "now": np.array(self._now),
+            "stop.reached": np.array(self.reached_limit or ""),  # The clocks have passed the events that it prevented.
             "numbers": np.array([*counts.values()], dtype=np.int64),  # the events, then the costs in `COUNTS` order
         }
 
@@ -605,8 +606,8 @@ class Events(Runner):
         self._n_events = int(n_events)
         # Older checkpoints contain fewer counts.
         self.counts.restore(dict(zip(COUNTS, counts, strict=False)))
-        # Older checkpoints may have used up a limit.
-        self.reached_limit = self._budget.first_reached(self.counts)
+        # They also lack the reached limit, but their counts show one that is used up.
+        self.reached_limit = str(saved.get("stop.reached", "")) or self._budget.first_reached(self.counts)
 
 
 def start_gradient_names(algorithm: EventAlgorithm) -> list[str]:

@@ -169,12 +169,15 @@ def test_a_bound_that_the_start_passes_is_refused(tmp_path):
 
 def on_a_cluster(kind, gradient_seconds):
     local = {"local_steps": 1, "optimiser": {"kind": "sgd", "step": 0.05}}
-    methods = {
-        "a2cid2": {"topology": {"kind": "ring", "n": 4}, "algorithm": {"kind": "a2cid2", "step": 0.01}},
-        "fedasync": {"topology": {"kind": "server", "n": 4}, "algorithm": {"kind": "fedasync", **local}},
-    }
+    options = {"a2cid2": {"step": 0.01}, "fedasync": local, "fedbuff": local | {"compress": {"kind": "top_k", "k": 1}}}
     cluster = {"compute": {"gradient_seconds": gradient_seconds}, "links": {"upload": 1e30}}
-    return methods[kind] | {"problem": {"kind": "quadratic", "dim": 3}, "cluster": cluster, "schedule": {"horizon": 12}}
+    return {
+        "topology": {"kind": "ring" if kind == "a2cid2" else "server", "n": 4},
+        "problem": {"kind": "quadratic", "dim": 3},
+        "algorithm": {"kind": kind, **options[kind]},
+        "cluster": cluster,
+        "schedule": {"horizon": 12},
+    }
 
 
 @pytest.mark.parametrize(
@@ -195,6 +198,7 @@ def test_the_time_of_a_limit_does_not_depend_on_rounding(tmp_path, kind, stop):
         ("a2cid2", 0.125, 12, {"gradients": 16}),
         ("a2cid2", 0.3, 3, {"cluster_seconds": 0.9}),
         ("fedasync", 0.125, 4, {"bytes": 680}),
+        ("fedbuff", 0.125, 12, {"bytes": 120}),
     ],
 )
 def test_a_run_that_is_interrupted_at_its_limit_ends_there_again(tmp_path, kind, gradient_seconds, horizon, stop):
