@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 
 from fedsim.columns import CONDITIONS
@@ -33,8 +32,8 @@ class TooFewClients(Exception):
 
 
 def used_up(costs: Mapping[str, float], stop: Mapping[str, float]) -> str | None:
-    """Return the name of the first cost that has reached its limit in `stop`, or None."""
-    return next((name for name, spent in costs.items() if spent >= stop.get(name, math.inf)), None)
+    """Return the first key of `stop` whose limit one of these costs has reached, or None."""
+    return next((name for name, limit in stop.items() if name in costs and costs[name] >= limit), None)
 
 
 def time_at(seconds: float, unit: float, setup_seconds: float = 0.0) -> float:
