@@ -121,11 +121,12 @@ class Formulas:
             losses = problem.loss(points, nodes)
         else:  # There is a row for each pair: (node 0, point 0), (node 0, point 1), and so on.
             losses = problem.loss(torch.from_numpy(np.tile(points.numpy(), (len(nodes), 1))), nodes.repeat(count))
-        values = self._mean_of_array(losses.numpy(force=True).reshape(-1, count)) / self._mean_weight
-        # A custom problem may define r although `has_composite` is false.
-        if self._is_builtin and not problem.has_composite:
-            return values
-        return values + torch.cat([problem.composite(point) for point in points.split(1)]).numpy(force=True)
+        mean_losses = self._mean_of_array(losses.numpy(force=True).reshape(-1, count))
+        r = 0.0
+        if problem.has_composite or not self._is_builtin:  # A custom problem may define r without a `prox`.
+            r = torch.cat([problem.composite(point) for point in points.split(1)]).numpy(force=True)
+        with np.errstate(over="ignore", invalid="ignore"):  # The run reports a model that has diverged.
+            return mean_losses / self._mean_weight + r
 
     def own_loss(self, x: Models, parameters: torch.Tensor | None = None) -> float:
         """Return the mean over honest nodes of `f_i(x_i)`, the loss of every node's own model on its own data.

@@ -254,13 +254,13 @@ class Scores:
 
         if len(ascending) == 0:
             return None
-        if suffix == "spread":
-            with np.errstate(over="ignore"):
+        with np.errstate(over="ignore", invalid="ignore"):  # The run reports a model that has diverged.
+            if suffix == "spread":
                 return float(ascending.std()) if np.isfinite(ascending).all() else math.inf
-        if suffix == "worst":
-            worst_first = ascending if higher_is_better(name, self.directions) else ascending[::-1]
-            return float(worst_first[: math.ceil(len(ascending) / 10)].mean())
-        return float(ascending.mean())
+            if suffix == "worst":
+                worst_first = ascending if higher_is_better(name, self.directions) else ascending[::-1]
+                return float(worst_first[: math.ceil(len(ascending) / 10)].mean())
+            return float(ascending.mean())
 
     def of_nodes(self, name: str, x: Models, cache: Cache) -> torch.Tensor:
         """Return a score such as `own_test_f1` for each of this rank's nodes, `[rows]`, with nan where undefined."""
