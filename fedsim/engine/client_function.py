@@ -10,6 +10,7 @@ import torch
 from numpy.typing import NDArray
 from torch.utils._pytree import tree_map_only
 
+from fedsim.api.problem import smooth_part
 from fedsim.errors import RunError, own_line
 from fedsim.system.generators import seeded
 from fedsim.system.modules import as_row, copied, from_row
@@ -114,7 +115,7 @@ def _train_client(work: Work, problem: Problem, node: int, row: torch.Tensor, se
     # Copying the model may consume random numbers. So the generators are seeded again before the user's function.
     with seeded(seed):
         model = _copy_of_model(problem, row)
-        records = _client_data(problem, node)
+        records = _client_data(smooth_part(problem), node)
     try:
         with seeded(seed):
             return work(model, records, rng)

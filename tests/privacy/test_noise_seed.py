@@ -88,6 +88,17 @@ def test_objects_count_by_their_data_and_settings(problem):
     assert seed_of(problem(X.copy(), 0.1)) == seeds[0]
 
 
+@pytest.mark.slow
+def test_the_data_of_a_network_with_a_composite_term_count():
+    method = {"kind": "dproxsgt", "eta": 0.1}
+    sections = {"topology": {"kind": "complete", "n": 2}, "algorithm": method, "schedule": {"horizon": 4}}
+    seeds = set()
+    for features in (X, X + 1):
+        network = fedsim.Network(torch.nn.Linear(2, 2), (features, Y), composite={"kind": "l1", "weight": 0.1})
+        seeds.add(noise_seed.noise_seed(prepare(load_study(sections | {"problem": network}).runs[0])))
+    assert len(seeds) == 2
+
+
 def smoothed(amount):
     return lambda model, batch: torch.nn.functional.cross_entropy(model(batch[0]), batch[1], label_smoothing=amount)
 

@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from fedsim.api.problem import Problem
+from fedsim.api.problem import Problem, smooth_part
 from fedsim.engine.feature import Feature, Run
 
 COSTLY_METHODS = ("gradient", "hessian_product", "dual_gradient", "local_prox", "loss", "values")
@@ -30,8 +30,7 @@ def _bypasses_oracle(frame: FrameType) -> bool:
 
 def _problems_to_watch(problem: Problem) -> list[Problem]:
     """Return the problem and its subproblems, such as the inner one `functions["inner"]` of bilevel optimisation."""
-    # A problem with a composite term stores its smooth part in the attribute `smooth`, and passes all calls on to it.
-    main_problem = vars(problem).get("smooth", problem)
+    main_problem = smooth_part(problem)  # A problem with a composite term passes all calls on to it.
     functions = main_problem.functions.values() if isinstance(main_problem.functions, Mapping) else ()
     subproblems = [function for function in functions if isinstance(function, Problem)]
     return [main_problem, *subproblems]

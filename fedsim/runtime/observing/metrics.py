@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.problem import goal_of, refuse_step
+from fedsim.api.problem import goal_of, refuse_step, smooth_part
 from fedsim.api.rows import alike, repeated
 from fedsim.columns import OVER_NODES, TABLE, column_of, direction_note, on_test_records, score_in
 from fedsim.engine.row_blocks import Models, as_tensor
@@ -265,7 +265,7 @@ class Observer(Formulas):
             mean = self.mean_of(x) if name == "consensus" and self._model_names else common
             value = formula(self, x, self._with_private_variables(mean, x))
             # A black box may fail to evaluate the mean.
-            return None if isinstance(self._problem, BlackBox) and math.isnan(value) else value
+            return None if math.isnan(value) and isinstance(smooth_part(self._problem), BlackBox) else value
 
         base_name, _, suffix = name.partition(".")
         if base_name not in self._of_nodes:

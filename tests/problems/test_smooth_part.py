@@ -1,0 +1,119 @@
+"""A composite term hides nothing of its problem, and only fedsim's own combination counts as having a smooth part."""
+
+import math
+from dataclasses import dataclass
+from typing import ClassVar
+
+import numpy as np
+import pytest
+import torch
+
+import fedsim
+from fedsim.algorithms.fedzo import FedZO
+from fedsim.runtime.build import prepare
+from fedsim.runtime.observing.gauge import observer_of
+from fedsim.scenario.load import load_study
+
+TERM = {"composite": {"kind": "l1", "weight": 0.1}}
+REGRESSION = {
+    "kind": "least_squares",
+    "data": {"kind": "synthetic_regression", "dim": 3, "samples": 12},
+    "partition": {"kind": "iid", "held_out": 0.25},
+}
+SCENARIO = {
+    "topology": {"kind": "ring", "n": 4},
+    "algorithm": {"kind": "dproxsgt", "eta": 0.05},
+    "schedule": {"horizon": 3},
+}
+ON_SERVER = SCENARIO | {"topology": {"kind": "server", "n": 4}}
+
+
+@dataclass
+class State:
+    x: fedsim.Rows
+
+
+@dataclass(frozen=True)
+class Delegating(fedsim.SyncAlgorithm):
+    """Hands the records of its nodes to a function."""
+
+    work: object
+    proximal: ClassVar[bool] = True
+
+    async def start(self, x0, f, rng):
+        return State(x0)
+
+    async def round(self, s, k, f, rng):
+        return State(f.prox(f.delegate(self.work, s.x[:1]).rows, 0.1))
+
+
+@dataclass(frozen=True)
+class ProximalZO(FedZO):
+    proximal: ClassVar[bool] = True
+
+
+def test_a_result_has_the_held_out_records_of_its_clients(tmp_path):
+    """A quarter of 12 records is 3."""
+    plain = fedsim.run(SCENARIO, problem=REGRESSION, folder=tmp_path / "plain")
+    result = fedsim.run(SCENARIO, problem=REGRESSION | TERM, folder=tmp_path / "term")
+    assert result.clients["tests"].tolist() == [3] * 4
+    np.testing.assert_equal(result.held_out(2), plain.held_out(2))
+
+
+def test_check_describes_the_table(tmp_path):
+    (tmp_path / "a.csv").write_text("a,y\n1.5,0\n2.5,1\n0.5,0\n4,1\n")
+    problem = {"kind": "logistic", "data": {"kind": "csv", "file": str(tmp_path / "a.csv"), "label": "y"}}
+    (plain,) = fedsim.check(SCENARIO | {"problem": problem})
+    (facts,) = fedsim.check(SCENARIO | {"problem": problem | TERM})
+    assert facts["data"] == plain["data"]
+
+
+def test_the_function_of_a_client_gets_its_records(tmp_path):
+    shapes = set()
+
+    def train(model, data, rng):
+        shapes.add(data.features.shape)
+        return model, 1
+
+    fedsim.run(SCENARIO | {"algorithm": Delegating(train)}, problem=REGRESSION | TERM, folder=tmp_path)
+    assert shapes == {(9, 3)}
+
+
+def test_differences_of_values_refuse_mixed_precision():
+    problem = REGRESSION | TERM | {"kind": "module", "hidden": [3], "mixed_precision": "bfloat16"}
+    with pytest.raises(fedsim.InputError, match="need more precision"):
+        fedsim.check(ON_SERVER | {"problem": problem, "algorithm": ProximalZO()})
+
+
+def test_a_term_adds_no_dual_gradients():
+    problem = REGRESSION | TERM | {"kind": "module", "hidden": [3]}
+    assert not prepare(load_study(SCENARIO | {"problem": problem}).runs[0]).setting.has_dual
+
+
+@pytest.mark.filterwarnings("ignore:.*ZeroDivisionError")
+def test_a_black_box_that_fails_at_the_mean_has_no_loss_there(tmp_path):
+    """A loss that is nan would mean divergence."""
+    (tmp_path / "box.py").write_text("def f(x, node):\n    return 1 / float(x[0])\n")
+    problem = {"kind": "function", "function": f"{tmp_path / 'box.py'}:f", "dim": 2} | TERM
+    p = prepare(load_study(ON_SERVER | {"problem": problem, "algorithm": ProximalZO()}).runs[0])
+    assert observer_of(p)(torch.zeros(4, 2, dtype=torch.float64))["loss"] is None
+
+
+class Huber(fedsim.Problem):
+    """Its attribute has the name under which a problem with a composite term keeps its smooth part."""
+
+    n, dim, records = 4, 2, np.zeros(4, np.int64)
+
+    def __init__(self):
+        self.smooth = 0.5
+
+    def loss(self, x, nodes):
+        return ((x - 1) ** 2 + self.smooth).sqrt().sum(dim=1).expand(len(nodes))
+
+    def gradient(self, x, nodes, batch=None):
+        return (x - 1) / ((x - 1) ** 2 + self.smooth).sqrt()
+
+
+def test_a_custom_problem_may_have_an_attribute_smooth(tmp_path):
+    result = fedsim.run(SCENARIO, problem=Huber(), folder=tmp_path)
+    assert result.metrics["loss"][0] == pytest.approx(2 * math.sqrt(1.5))
