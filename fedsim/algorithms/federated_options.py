@@ -20,7 +20,6 @@ from fedsim.algorithms.robust import refuse_weights
 from fedsim.algorithms.steps import quality_constants
 from fedsim.api.algorithm import Constant, Oracle, Setting
 from fedsim.api.frozen import field_values
-from fedsim.api.problem import smooth_part
 from fedsim.api.ranges import Count, NonNegativeFloat, Positive
 from fedsim.api.requests import Mean
 from fedsim.components.registry import comes_with_fedsim
@@ -81,7 +80,7 @@ class Federated(WithServer):
                 f"algorithm.weights: got {len(self.weights)} numbers for {setting.n} clients. Give one number for "
                 "each client, not all 0"
             )
-        if self.uses_values and getattr(smooth_part(setting.problem), "mixed_precision", None):
+        if self.uses_values and getattr(setting.problem, "mixed_precision", None):
             raise InputError(
                 f"problem.mixed_precision: {self.kind} uses differences of function values, which need more precision. "
                 "Remove it"

@@ -10,7 +10,6 @@ import torch
 from numpy.typing import NDArray
 from torch.utils._pytree import tree_map_only
 
-from fedsim.api.problem import smooth_part
 from fedsim.errors import RunError, own_line
 from fedsim.system.generators import seeded
 from fedsim.system.modules import as_row, copied, from_row
@@ -115,7 +114,7 @@ def _train_client(work: Work, problem: Problem, node: int, row: torch.Tensor, se
     # Copying the model may consume random numbers. So the generators are seeded again before the user's function.
     with seeded(seed):
         model = _copy_of_model(problem, row)
-        records = _client_data(smooth_part(problem), node)
+        records = _client_data(problem, node)
     try:
         with seeded(seed):
             return work(model, records, rng)
@@ -186,8 +185,9 @@ def _row_of_state_dict(problem: Problem, state_dict: Mapping[str, Any], like: to
 
 def _client_data(problem: Any, node: int) -> ClientData | None:
     """Return the records of a node as NumPy arrays, or None if the problem has no data set."""
-    data = getattr(problem, "data", None)
-    if data is None:
+    data: Any = getattr(problem, "data", None)
+    # A custom problem may keep anything in `data`.
+    if not (hasattr(data, "features") and hasattr(problem, "parts")):
         return None
     if hasattr(problem, "client_records") and not data.vocabulary:
         # The problem prepares the records as its model gets them.

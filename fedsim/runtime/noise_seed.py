@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedsim.api.problem import smooth_part
 from fedsim.components import user_code
 from fedsim.data.record_lists import RecordLists
 from fedsim.data.records import Data
@@ -93,7 +92,7 @@ def _content_of_objects(p: Prepared) -> Iterator[Any]:
         yield description([type(provided.problem), provided.problem._settings()])
     else:
         yield description(provided.problem)
-    problem = smooth_part(p.problem)
+    problem = p.problem
     yield [problem.kind, problem.dim, getattr(problem, "l2", None)]
     yield from (problem.shares, problem.records)
     data = getattr(problem, "data", None)

@@ -9,7 +9,6 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from fedsim.api.algorithm import DynamicsAlgorithm
-from fedsim.api.problem import smooth_part
 from fedsim.certify.answer import try_quick_proof
 from fedsim.errors import InputError, few
 from fedsim.parallel.machine import prepare as prepare_machine
@@ -105,7 +104,7 @@ def _description(p: Prepared) -> dict[str, Any]:
     if topology.labels or topology.clients:
         facts["pairs"] = pairs(topology)
     facts["problem"] = {"kind": p.problem.kind, "dim": p.problem.dim, "L": setting.L, "mu": setting.mu}
-    if table := summary(getattr(smooth_part(p.problem), "data", None)):
+    if table := summary(getattr(p.problem, "data", None)):
         facts["data"] = table
     facts |= provenance(p.algorithm)
     facts["constants"] = [asdict(constant) for constant in p.algorithm.constants(setting)]

@@ -1,6 +1,8 @@
 """A composite term hides nothing of its problem, and only fedsim's own combination counts as having a smooth part."""
 
+import copy
 import math
+import pickle
 from dataclasses import dataclass
 from typing import ClassVar
 
@@ -10,6 +12,8 @@ import torch
 
 import fedsim
 from fedsim.algorithms.fedzo import FedZO
+from fedsim.problems.composite import L1
+from fedsim.problems.regularised import with_composite_term
 from fedsim.runtime.build import prepare
 from fedsim.runtime.observing.gauge import observer_of
 from fedsim.scenario.load import load_study
@@ -100,20 +104,42 @@ def test_a_black_box_that_fails_at_the_mean_has_no_loss_there(tmp_path):
 
 
 class Huber(fedsim.Problem):
-    """Its attribute has the name under which a problem with a composite term keeps its smooth part."""
+    """Its attributes have names that fedsim's own problems use for other things."""
 
     n, dim, records = 4, 2, np.zeros(4, np.int64)
 
     def __init__(self):
         self.smooth = 0.5
+        self.data = torch.ones(2)
 
     def loss(self, x, nodes):
-        return ((x - 1) ** 2 + self.smooth).sqrt().sum(dim=1).expand(len(nodes))
+        return ((x - self.data) ** 2 + self.smooth).sqrt().sum(dim=1).expand(len(nodes))
 
     def gradient(self, x, nodes, batch=None):
-        return (x - 1) / ((x - 1) ** 2 + self.smooth).sqrt()
+        return (x - self.data) / ((x - self.data) ** 2 + self.smooth).sqrt()
 
 
 def test_a_custom_problem_may_have_an_attribute_smooth(tmp_path):
     result = fedsim.run(SCENARIO, problem=Huber(), folder=tmp_path)
     assert result.metrics["loss"][0] == pytest.approx(2 * math.sqrt(1.5))
+
+
+@pytest.mark.parametrize("term", [None, L1(0.1)], ids=["without a term", "with a term"])
+def test_a_custom_attribute_data_is_no_data_set(term, tmp_path):
+    received = []
+
+    def train(model, data, rng):
+        received.append(data)
+        return model, 1
+
+    scenario = SCENARIO | {"problem": with_composite_term(Huber(), term), "algorithm": Delegating(train)}
+    assert "data" not in fedsim.check(scenario)[0]
+    fedsim.run(scenario, folder=tmp_path)
+    assert set(received) == {None}
+
+
+@pytest.mark.parametrize("copied", [copy.copy, copy.deepcopy, lambda problem: pickle.loads(pickle.dumps(problem))])
+def test_a_copy_of_the_combination_has_the_attributes_of_the_problem(copied):
+    problem = copied(with_composite_term(Huber(), L1(0.1)))
+    assert problem.data.tolist() == [1, 1]
+    assert not hasattr(problem, "parts")

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.problem import private_dim, smooth_part
+from fedsim.api.problem import private_dim
 from fedsim.api.rows import alike
 from fedsim.data.record_lists import RecordLists
 from fedsim.engine.row_blocks import Models, as_tensor, in_blocks
@@ -173,7 +173,7 @@ class ModelSaver:
         by_node_number = rows[p.topology.position]  # `[n, metrics]`
         scores = dict(zip(values, by_node_number.T, strict=True))
 
-        data = getattr(smooth_part(p.problem), "data", None)
+        data = getattr(p.problem, "data", None)
         own_tests = getattr(data, "own_tests", None)
         n_tests = RecordLists.of(own_tests).sizes if own_tests else np.zeros(p.layout.n, dtype=int)
         write_clients(self._folder, {"records": p.problem.records, "tests": n_tests, **scores}, data)
