@@ -185,19 +185,21 @@ def _row_of_state_dict(problem: Problem, state_dict: Mapping[str, Any], like: to
 
 def _client_data(problem: Any, node: int) -> ClientData | None:
     """Return the records of a node as NumPy arrays, or None if the problem has no data set."""
-    data: Any = getattr(problem, "data", None)
-    # A custom problem may keep anything in `data`.
-    if not (hasattr(data, "features") and hasattr(problem, "parts")):
+    data = getattr(problem, "data", None)
+    if data is None:
         return None
     if hasattr(problem, "client_records") and not data.vocabulary:
         # The problem prepares the records as its model gets them.
         records = problem.client_records(node)
         features, labels = tree_map_only(torch.Tensor, lambda values: values.numpy(force=True), records)
-    else:
-        # Text (the only data with a vocabulary) and the data of other problems come straight from the data set.
+        return ClientData(features, labels, node)
+    # Text (the only data with a vocabulary) and the data of other problems come straight from the data set.
+    try:
         indices = problem.parts[node]
         features = _selected_records(data.features, indices, problem.dtype)
         labels = _selected_records(data.labels, indices, problem.dtype)
+    except (AttributeError, LookupError, TypeError):  # A custom problem may keep other things under these names.
+        return None
     return ClientData(features, labels, node)
 
 

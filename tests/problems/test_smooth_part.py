@@ -4,6 +4,7 @@ import copy
 import math
 import pickle
 from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import ClassVar
 
 import numpy as np
@@ -29,6 +30,7 @@ SCENARIO = {
     "algorithm": {"kind": "dproxsgt", "eta": 0.05},
     "schedule": {"horizon": 3},
 }
+TABLE = SimpleNamespace(features=np.ones((4, 2)), labels=np.ones(4))
 ON_SERVER = SCENARIO | {"topology": {"kind": "server", "n": 4}}
 
 
@@ -113,10 +115,10 @@ class Huber(fedsim.Problem):
         self.data = torch.ones(2)
 
     def loss(self, x, nodes):
-        return ((x - self.data) ** 2 + self.smooth).sqrt().sum(dim=1).expand(len(nodes))
+        return ((x - 1) ** 2 + self.smooth).sqrt().sum(dim=1).expand(len(nodes))
 
     def gradient(self, x, nodes, batch=None):
-        return (x - self.data) / ((x - self.data) ** 2 + self.smooth).sqrt()
+        return (x - 1) / ((x - 1) ** 2 + self.smooth).sqrt()
 
 
 def test_a_custom_problem_may_have_an_attribute_smooth(tmp_path):
@@ -125,14 +127,21 @@ def test_a_custom_problem_may_have_an_attribute_smooth(tmp_path):
 
 
 @pytest.mark.parametrize("term", [None, L1(0.1)], ids=["without a term", "with a term"])
-def test_a_custom_attribute_data_is_no_data_set(term, tmp_path):
+@pytest.mark.parametrize(
+    "attributes",
+    [{}, {"data": TABLE, "parts": 4}, {"data": TABLE, "parts": [(np.ones((1, 2)), np.ones(1))] * 4}],
+    ids=["a tensor", "a number of parts", "parts with records"],
+)
+def test_custom_attributes_data_and_parts_need_not_be_a_data_set(term, attributes, tmp_path):
+    problem = Huber()
+    vars(problem).update(attributes)
     received = []
 
     def train(model, data, rng):
         received.append(data)
         return model, 1
 
-    scenario = SCENARIO | {"problem": with_composite_term(Huber(), term), "algorithm": Delegating(train)}
+    scenario = SCENARIO | {"problem": with_composite_term(problem, term), "algorithm": Delegating(train)}
     assert "data" not in fedsim.check(scenario)[0]
     fedsim.run(scenario, folder=tmp_path)
     assert set(received) == {None}
