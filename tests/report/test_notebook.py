@@ -5,9 +5,14 @@ from pathlib import Path
 import pytest
 
 TOUR = Path(__file__).parents[2] / "docs" / "gallery" / "tour.ipynb"
+# nbclient drops an update that is sent between two cells. So the page's thread must wait for the last cell.
+HOLD_UPDATES = """
+is_held = page._lock.acquire()
+"""
 WAIT_FOR_LAST_UPDATE = """
 import threading
 
+page._lock.release()
 for thread in threading.enumerate():
     if page._send_updates.__name__ in thread.name:
         thread.join()
@@ -23,6 +28,8 @@ def test_the_tour_shows_a_live_page_an_answer_and_figures(tmp_path, monkeypatch)
 
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     notebook = nbformat.read(TOUR, 4)
+    (watching,) = (cell for cell in notebook.cells if "fedsim.watch(" in cell.source)
+    watching.source += HOLD_UPDATES
     notebook.cells.append(nbformat.v4.new_code_cell(WAIT_FOR_LAST_UPDATE))
     NotebookClient(notebook, timeout=200, resources={"metadata": {"path": tmp_path}}).execute()
     shown = [
