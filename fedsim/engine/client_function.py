@@ -188,7 +188,7 @@ def _client_data(problem: Any, node: int) -> ClientData | None:
     data = getattr(problem, "data", None)
     if data is None:
         return None
-    if hasattr(problem, "client_records") and not data.vocabulary:
+    if hasattr(problem, "client_records") and hasattr(data, "vocabulary") and not data.vocabulary:
         # The problem prepares the records as its model gets them.
         records = problem.client_records(node)
         features, labels = tree_map_only(torch.Tensor, lambda values: values.numpy(force=True), records)

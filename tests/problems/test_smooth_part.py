@@ -129,8 +129,13 @@ def test_a_custom_problem_may_have_an_attribute_smooth(tmp_path):
 @pytest.mark.parametrize("term", [None, L1(0.1)], ids=["without a term", "with a term"])
 @pytest.mark.parametrize(
     "attributes",
-    [{}, {"data": TABLE, "parts": 4}, {"data": TABLE, "parts": [(np.ones((1, 2)), np.ones(1))] * 4}],
-    ids=["a tensor", "a number of parts", "parts with records"],
+    [
+        {},
+        {"client_records": [2] * 4},
+        {"data": TABLE, "parts": 4},
+        {"data": TABLE, "parts": [(np.ones((1, 2)), np.ones(1))] * 4},
+    ],
+    ids=["a tensor", "own client_records", "a number of parts", "parts with records"],
 )
 def test_custom_attributes_data_and_parts_need_not_be_a_data_set(term, attributes, tmp_path):
     problem = Huber()
