@@ -120,6 +120,8 @@ def observation(name, folder):
     with (
         mock.patch.multiple(row_blocks, LARGE=0, PIECE_BYTES=clients_in_range * model_bytes),
         mock.patch.object(far.Far, "memory", far.Memory()),
+        # Autograd's thread for the device frees its tensors while the caller continues, so the peak would vary.
+        torch.autograd.set_multithreading_enabled(False),
     ):
         fedsim.run(
             topology={"kind": "server", "n": 12},
