@@ -102,4 +102,5 @@ def _content_of_objects(p: Prepared) -> Iterator[Any]:
         yield from (
             array for array in (*arrays, data.labels) if isinstance(array, np.ndarray) and array.dtype != object
         )
-        yield RecordLists.of(getattr(problem, "parts", ())).records
+        parts = getattr(problem, "parts", ())  # In a custom problem, this may be anything.
+        yield parts.records if isinstance(parts, RecordLists) else description(parts)

@@ -7,6 +7,7 @@ import torch
 
 import fedsim
 from fedsim.algorithms.private_sgd import DPGD
+from fedsim.data.records import Data
 from fedsim.results.folder import RunFolder
 from fedsim.runtime import noise_seed
 from fedsim.runtime.build import prepare
@@ -142,6 +143,17 @@ class Shifted(fedsim.Problem):
 
     def loss(self, x, nodes):
         return (x - self._shift).square().sum(1) / 2
+
+
+@pytest.mark.parametrize("parts", [2, {0: [0, 1], 1: [2, 3]}, [(X[:2], Y[:2]), (X[2:], Y[2:])]])
+def test_the_attribute_parts_of_a_custom_problem_need_not_list_records(parts):
+    def seed_with(features):
+        problem = Shifted(1.0)
+        problem.data, problem.parts = Data(features, Y, {}, "own", "binary"), parts
+        scenario = {"topology": nx.path_graph(2), "algorithm": {"kind": "dgd", "eta": 0.1}, "problem": problem}
+        return noise_seed.noise_seed(prepare(load_study({**scenario, "schedule": {"horizon": 1}}).runs[0]))
+
+    assert seed_with(X) == seed_with(X.copy()) != seed_with(X + 1)
 
 
 def test_custom_objects_are_described_by_their_fields_and_code(tmp_path):
