@@ -10,12 +10,13 @@ import torch
 from numpy.typing import NDArray
 from torch.utils._pytree import tree_map_only
 
+from fedsim.api.problem import Problem, smooth_part
+from fedsim.components.registry import comes_with_fedsim
 from fedsim.errors import RunError, own_line
 from fedsim.system.generators import seeded
 from fedsim.system.modules import as_row, copied, from_row
 
 if TYPE_CHECKING:
-    from fedsim.api.problem import Problem
     from fedsim.engine.block import Block
 
 
@@ -185,21 +186,21 @@ def _row_of_state_dict(problem: Problem, state_dict: Mapping[str, Any], like: to
 
 def _client_data(problem: Any, node: int) -> ClientData | None:
     """Return the records of a node as NumPy arrays, or None if the problem has no data set."""
+    # Released programs may combine a term with a custom problem whose `data` and `parts` are no data set.
+    if smooth_part(problem) is not problem and not comes_with_fedsim(problem):
+        return None
     data = getattr(problem, "data", None)
     if data is None:
         return None
-    if hasattr(problem, "client_records") and hasattr(data, "vocabulary") and not data.vocabulary:
+    if hasattr(problem, "client_records") and not data.vocabulary:
         # The problem prepares the records as its model gets them.
         records = problem.client_records(node)
         features, labels = tree_map_only(torch.Tensor, lambda values: values.numpy(force=True), records)
-        return ClientData(features, labels, node)
-    # Text (the only data with a vocabulary) and the data of other problems come straight from the data set.
-    try:
+    else:
+        # Text (the only data with a vocabulary) and the data of other problems come straight from the data set.
         indices = problem.parts[node]
         features = _selected_records(data.features, indices, problem.dtype)
         labels = _selected_records(data.labels, indices, problem.dtype)
-    except (AttributeError, LookupError, TypeError):  # A custom problem may keep other things under these names.
-        return None
     return ClientData(features, labels, node)
 
 

@@ -30,7 +30,7 @@ SCENARIO = {
     "algorithm": {"kind": "dproxsgt", "eta": 0.05},
     "schedule": {"horizon": 3},
 }
-TABLE = SimpleNamespace(features=np.ones((4, 2)), labels=np.ones(4))
+TABLE = SimpleNamespace(features=np.arange(8.0).reshape(4, 2), labels=np.ones(4))
 ON_SERVER = SCENARIO | {"topology": {"kind": "server", "n": 4}}
 
 
@@ -126,18 +126,7 @@ def test_a_custom_problem_may_have_an_attribute_smooth(tmp_path):
     assert result.metrics["loss"][0] == pytest.approx(2 * math.sqrt(1.5))
 
 
-@pytest.mark.parametrize("term", [None, L1(0.1)], ids=["without a term", "with a term"])
-@pytest.mark.parametrize(
-    "attributes",
-    [
-        {},
-        {"client_records": [2] * 4},
-        {"data": TABLE, "parts": 4},
-        {"data": TABLE, "parts": [(np.ones((1, 2)), np.ones(1))] * 4},
-    ],
-    ids=["a tensor", "own client_records", "a number of parts", "parts with records"],
-)
-def test_custom_attributes_data_and_parts_need_not_be_a_data_set(term, attributes, tmp_path):
+def received_by_clients(attributes, term, folder):
     problem = Huber()
     vars(problem).update(attributes)
     received = []
@@ -148,8 +137,31 @@ def test_custom_attributes_data_and_parts_need_not_be_a_data_set(term, attribute
 
     scenario = SCENARIO | {"problem": with_composite_term(problem, term), "algorithm": Delegating(train)}
     assert "data" not in fedsim.check(scenario)[0]
-    fedsim.run(scenario, folder=tmp_path)
-    assert set(received) == {None}
+    fedsim.run(scenario, folder=folder)
+    return received
+
+
+@pytest.mark.parametrize(
+    "attributes",
+    [
+        {},
+        {"client_records": [2] * 4},
+        {"data": TABLE, "parts": 4},
+        {"data": TABLE, "parts": [(np.ones((1, 2)), np.ones(1))] * 4},
+        {"data": SimpleNamespace(features=torch.ones(4, 2, requires_grad=True)), "parts": [[0], [1], [2], [3]]},
+    ],
+    ids=["a tensor", "own client_records", "a number of parts", "parts with records", "features with gradients"],
+)
+def test_with_a_term_custom_attributes_data_and_parts_need_not_be_a_data_set(attributes, tmp_path):
+    assert set(received_by_clients(attributes, L1(0.1), tmp_path)) == {None}
+
+
+def test_without_a_term_custom_attributes_data_and_parts_give_the_records(tmp_path):
+    """An index outside of the data is an error."""
+    received = received_by_clients({"data": TABLE, "parts": [[3], [2], [0, 1], [1]]}, None, tmp_path / "right")
+    assert {data.node: data.features[:, 0].tolist() for data in received} == {0: [6], 1: [4], 2: [0, 2], 3: [2]}
+    with pytest.raises(IndexError):
+        received_by_clients({"data": TABLE, "parts": [[4], [2], [0, 1], [1]]}, None, tmp_path / "wrong")
 
 
 @pytest.mark.parametrize("copied", [copy.copy, copy.deepcopy, lambda problem: pickle.loads(pickle.dumps(problem))])
