@@ -27,17 +27,33 @@ if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
 
 
+def sampling_seed(scenario: Scenario) -> int:
+    """Return the seed of a private method that runs without noise.
+
+    It ignores the content of objects, which may change before the run is resumed. No ledger records this seed.
+    """
+    return _first_64_bits(_hash_of_settings(scenario))
+
+
 def noise_seed(p: Prepared) -> int:
     """Return the seed of a new run. All processes must call this together."""
-    hashed = hashlib.sha256(f"noise {_with_hashes_for_files(p.scenario).digest()}".encode())
+    hashed = _hash_of_settings(p.scenario)
     for part in _content_of_objects(p):
         if isinstance(part, np.ndarray):
             hashed.update(np.ascontiguousarray(part).data)
         else:
             hashed.update(json.dumps(part, sort_keys=True, default=lambda value: type(value).__name__).encode())
-    seed = int(hashed.hexdigest()[:16], 16)  # the first 64 bits
+    seed = _first_64_bits(hashed)
     # Each process has its own copy of a script's objects, whose last digits may differ.
     return p.layout.transport.broadcast_object(seed) if p.scenario.objects else seed
+
+
+def _hash_of_settings(scenario: Scenario) -> Any:
+    return hashlib.sha256(f"noise {_with_hashes_for_files(scenario).digest()}".encode())
+
+
+def _first_64_bits(hashed: Any) -> int:
+    return int(hashed.hexdigest()[:16], 16)
 
 
 def _with_hashes_for_files(scenario: Scenario) -> Scenario:

@@ -8,7 +8,6 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim import __version__
 from fedsim.api.frozen import with_fields
 from fedsim.components.parse import read_yaml
 from fedsim.parallel.collectives import compute_on_root
@@ -97,17 +96,14 @@ def as_started(prepared: Prepared, folder: Path) -> tuple[Prepared, Started]:
     if not recorded:
         return prepared, Started()
     algorithm = _algorithm_as_started(prepared, recorded["parameters"], old_defaults=recorded["defaults"])
-    restored = replace(prepared, algorithm=algorithm)
+    # A new derivation of the seed may differ: by the version, by further defaults, or by the state of an object.
+    restored = replace(prepared, algorithm=algorithm, noise_seed=recorded["noise_seed"])
 
     privacy = restored.setting.privacy
     if privacy is not None and recorded["multipliers"]:
         privacy = replace(privacy, multipliers=recorded["multipliers"])
         restored = replace(restored, setting=replace(restored.setting, privacy=privacy))
 
-    # Another version may derive the seed of private noise differently, or from a scenario with further defaults.
-    scenario = prepared.scenario
-    if recorded["version"] != __version__ or scenario.digest() != replace(scenario, original_digest=None).digest():
-        restored = replace(restored, noise_seed=recorded["noise_seed"])
     return restored, Started(recorded["version"], tuple(recorded["notes"]))
 
 

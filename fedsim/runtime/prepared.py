@@ -71,7 +71,7 @@ class Prepared:
     platform: Platform | None = None
     gossip: GossipTime | None = None
     siblings: Siblings | None = None
-    noise_seed: int | None = None  # of a private run that another version has started
+    noise_seed: int | None = None  # of a private run that is resumed
 
     @property
     def has_custom_classes(self) -> bool:

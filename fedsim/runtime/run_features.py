@@ -75,15 +75,16 @@ def privacy_guard_of(p: Prepared) -> Guard | None:
         return None
     from fedsim.engine.features.guard import Guard
     from fedsim.privacy.noise_multipliers import multipliers, promised
-    from fedsim.runtime.noise_seed import noise_seed
+    from fedsim.runtime.noise_seed import noise_seed, sampling_seed
 
     privacy = p.setting.privacy
     if privacy is None:
         noise_multipliers = {}
+        seed = sampling_seed(p.scenario)
     else:
         noise_multipliers = multipliers(privacy, p.algorithm.plan(p.setting))
+        seed = noise_seed(p) if p.noise_seed is None else p.noise_seed
     budget = _epsilon_budget(p)  # the lower one of `privacy.epsilon` and `stop.epsilon`
-    seed = noise_seed(p) if p.noise_seed is None else p.noise_seed
     guard = Guard(privacy, noise_multipliers, p.problem, p.layout, seed, budget)
     # The noise is calibrated to `privacy.epsilon`, which says nothing about a lower `stop.epsilon`.
     is_calibrated_for_budget = privacy is not None and budget == privacy.epsilon

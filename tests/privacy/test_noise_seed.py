@@ -179,15 +179,15 @@ def test_a_graph_counts_by_its_edges():
     assert seed_on(nx.path_graph(4)) == seed_on(nx.path_graph(4)) != seed_on(nx.star_graph(3))
 
 
+def interrupt(_name, now, *_):
+    if now >= 3:
+        raise InterruptedError
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("version", ["0.4.0", fedsim.__version__])
 def test_an_interrupted_run_continues_with_its_own_noise(tmp_path, monkeypatch, version):
     """Another version has derived another seed. No release counts twice."""
-
-    def interrupt(_name, now, *_):
-        if now >= 3:
-            raise InterruptedError
-
     scenario = {**PRIVATE, "problem": on_file(tmp_path / "a.csv")}
     with monkeypatch.context() as earlier:
         if version != fedsim.__version__:
@@ -199,3 +199,27 @@ def test_an_interrupted_run_continues_with_its_own_noise(tmp_path, monkeypatch, 
     files.write_run(files.read_run() | {"started_with": version})
     resumed = fedsim.resume(tmp_path / "run")
     assert (resumed.digest, resumed.facts["privacy"]["releases"]) == (whole.digest, 4)
+
+
+class Counting(Shifted):
+    calls = 0
+
+    def gradient(self, x, nodes, batch=None):
+        self.calls += 1
+        return x - self._shift * torch.as_tensor(nodes + 1)[:, None]
+
+
+@pytest.mark.parametrize("privacy", [{"privacy": {"epsilon": 2, "delta": 1e-5, "unit": "user"}}, {}])
+def test_a_resumed_run_keeps_its_noise_and_its_samples_if_an_object_has_changed(tmp_path, privacy):
+    scenario = {
+        "topology": {"kind": "server", "n": 2},
+        "algorithm": {"kind": "dp_fedavg", "eta": 0.1, "clip_model": 1.0, "client_rate": 0.5},
+        "schedule": {"horizon": 12},
+        "checkpoint": {"every": 1},
+    } | privacy
+    whole = fedsim.run(**scenario, problem=Counting(1.0), folder=tmp_path / "whole")
+    problem = Counting(1.0)
+    with pytest.raises(InterruptedError):
+        fedsim.run(**scenario, problem=problem, folder=tmp_path / "run", progress=interrupt)
+    assert problem.calls > 0
+    assert fedsim.resume(tmp_path / "run", problem=problem).digest == whole.digest
