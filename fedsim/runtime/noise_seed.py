@@ -109,7 +109,7 @@ def _content_of_objects(p: Prepared) -> Iterator[Any]:
     else:
         yield description(provided.problem)
     problem = p.problem
-    yield [problem.kind, problem.dim, getattr(problem, "l2", None)]
+    yield [problem.kind, problem.dim, description(getattr(problem, "l2", None))]
     yield from (problem.shares, problem.records)
     data = getattr(problem, "data", None)
     if isinstance(data, Data):

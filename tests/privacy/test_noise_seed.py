@@ -2,8 +2,10 @@
 
 import networkx as nx
 import numpy as np
+import pandas as pd
 import pytest
 import torch
+from torch.utils.data import Subset, TensorDataset
 
 import fedsim
 from fedsim.algorithms.private_sgd import DPGD
@@ -23,6 +25,10 @@ PRIVATE = {
     "privacy": {"epsilon": 2, "delta": 1e-5},
     "schedule": {"horizon": 4},
     "checkpoint": {"every": 1},
+}
+BY_USERS = {  # needs no gradients of single records
+    "algorithm": {"kind": "dp_fedavg", "eta": 0.1, "clip_model": 1.0, "client_rate": 0.5},
+    "privacy": {"epsilon": 2, "delta": 1e-5, "unit": "user"},
 }
 
 
@@ -150,8 +156,7 @@ def test_the_attribute_parts_of_a_custom_problem_need_not_list_records(parts):
     def seed_with(features):
         problem = Shifted(1.0)
         problem.data, problem.parts = Data(features, Y, {}, "own", "binary"), parts
-        scenario = {"topology": nx.path_graph(2), "algorithm": {"kind": "dgd", "eta": 0.1}, "problem": problem}
-        return noise_seed.noise_seed(prepare(load_study({**scenario, "schedule": {"horizon": 1}}).runs[0]))
+        return seed_of(problem, **BY_USERS)
 
     assert seed_with(X) == seed_with(X.copy()) != seed_with(X + 1)
 
@@ -166,9 +171,51 @@ def test_custom_objects_are_described_by_their_fields_and_code(tmp_path):
         weighted = [torch.nn.CrossEntropyLoss(torch.tensor([1.0, weight])) for weight in (1, 2)]
         return [*problems, Shifted(1.0, tmp_path / "c"), smoothed(0.1), smoothed(0.2), *weighted]
 
-    described = [str(description(one)) for one in objects(tmp_path / "a")]
+    described = [description(one) for one in objects(tmp_path / "a")]
     assert len(set(described)) == len(described)
-    assert [str(description(one)) for one in objects(tmp_path / "b")] == described
+    assert [description(one) for one in objects(tmp_path / "b")] == described
+
+
+class Config:
+    def __init__(self, **values):
+        self.values = values
+
+    def __getattr__(self, name):
+        return self.values[name]
+
+
+def linked_clients(graph, last, container=list):
+    clients = [Config(node=node) for node in graph]
+    for node, client in enumerate(clients):
+        client.neighbours = container(clients[other] for other in graph[node])
+    clients[-1].last = last
+    return clients
+
+
+@pytest.mark.parametrize(
+    "attributes",
+    [
+        lambda k: {"labels": (torch.eye(4) * k)[:, -1].split([3, 1, 0])},
+        lambda k: {"spectrum": torch.tensor([1j * k]).conj()},
+        lambda k: {"l2": dict.fromkeys(np.arange(2), k)},
+        lambda k: {"config": Config(a=k)},
+        lambda k: {"clients": linked_clients(nx.complete_graph(30), k)},
+        lambda k: {"clients": linked_clients(nx.complete_graph(30), k, set)},
+        lambda k: {"first": linked_clients(nx.path_graph(2000), k)[0]},
+        lambda k: {"data": TensorDataset(torch.ones(2) * k)},
+        lambda k: {"parts": [Subset(TensorDataset(torch.ones(4)), [0, k])]},
+        lambda k: {"parts": [pd.Index([0, k])]},
+        lambda k: {"data": np.eye(2) * k, "template": torch.empty(2, device="meta")},
+    ],
+    ids=["column", "conjugate", "l2", "config", "clique", "sets", "chain", "dataset", "subset", "index", "unreadable"],
+)
+def test_a_custom_problem_counts_by_the_content_of_its_attributes(attributes):
+    def seed_with(k):
+        problem = Shifted(1.0)
+        vars(problem).update(attributes(k))
+        return seed_of(problem, **BY_USERS)
+
+    assert seed_with(1) == seed_with(1) != seed_with(2)
 
 
 def test_a_graph_counts_by_its_edges():
@@ -209,14 +256,11 @@ class Counting(Shifted):
         return x - self._shift * torch.as_tensor(nodes + 1)[:, None]
 
 
-@pytest.mark.parametrize("privacy", [{"privacy": {"epsilon": 2, "delta": 1e-5, "unit": "user"}}, {}])
-def test_a_resumed_run_keeps_its_noise_and_its_samples_if_an_object_has_changed(tmp_path, privacy):
-    scenario = {
-        "topology": {"kind": "server", "n": 2},
-        "algorithm": {"kind": "dp_fedavg", "eta": 0.1, "clip_model": 1.0, "client_rate": 0.5},
-        "schedule": {"horizon": 12},
-        "checkpoint": {"every": 1},
-    } | privacy
+@pytest.mark.parametrize("has_noise", [True, False])
+def test_a_resumed_run_keeps_its_noise_and_its_samples_if_an_object_has_changed(tmp_path, has_noise):
+    scenario = PRIVATE | BY_USERS | {"schedule": {"horizon": 12}}
+    if not has_noise:
+        del scenario["privacy"]
     whole = fedsim.run(**scenario, problem=Counting(1.0), folder=tmp_path / "whole")
     problem = Counting(1.0)
     with pytest.raises(InterruptedError):
