@@ -1,4 +1,4 @@
-"""A composite term hides nothing of its problem, and only fedsim's own combination counts as having a smooth part."""
+"""A composite term hides no attribute of its problem, and only fedsim's own combination has a smooth part."""
 
 import copy
 import math
@@ -74,15 +74,21 @@ def test_check_describes_the_table(tmp_path):
     assert facts["data"] == plain["data"]
 
 
-def test_the_function_of_a_client_gets_its_records(tmp_path):
-    shapes = set()
+def test_the_function_of_a_client_needs_no_records_that_numpy_can_represent(tmp_path):
+    """NumPy has no bfloat16."""
+    received = set()
 
     def train(model, data, rng):
-        shapes.add(data.features.shape)
+        received.add(data)
         return model, 1
 
-    fedsim.run(SCENARIO | {"algorithm": Delegating(train)}, problem=REGRESSION | TERM, folder=tmp_path)
-    assert shapes == {(9, 3)}
+    def step(model, batch):
+        return torch.nn.functional.cross_entropy(model(batch[0].float()), batch[1])
+
+    records = [(torch.full([3], i, dtype=torch.bfloat16), i % 2) for i in range(8)]
+    problem = fedsim.Network(torch.nn.Linear(3, 2), records, step=step, **TERM)
+    fedsim.run(SCENARIO, problem=problem, algorithm=Delegating(train), folder=tmp_path)
+    assert received == {None}
 
 
 def test_differences_of_values_refuse_mixed_precision():
