@@ -9,16 +9,15 @@ from __future__ import annotations
 import dis
 import hashlib
 import inspect
-import json
 import os
 from argparse import Namespace
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import fields, is_dataclass
 from enum import Enum
 from functools import cached_property, partial
 from pathlib import Path
 from types import CellType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -26,6 +25,7 @@ from numpy.typing import NDArray
 from scipy import sparse
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
+from fedsim.api.problem import Problem
 from fedsim.components import user_code
 from fedsim.scenario.fingerprint import is_installed
 
@@ -36,53 +36,74 @@ _CONSTANTS = *_LITERALS, str, os.PathLike, tuple, frozenset, np.ndarray, torch.T
 _CONTAINERS = torch.nn.Module, Namespace, SimpleNamespace, TensorDataset, Subset, ConcatDataset
 _EMPTY_CELL = CellType()
 # These attributes change while fedsim runs a problem or a module, or belong to torch's bookkeeping.
-_NO_SETTINGS = {"evaluations", "_seeds", *vars(torch.nn.Module())} - {"_parameters", "_buffers", "_modules"}
+_NO_SETTINGS = {
+    Problem: {"evaluations", "_seeds"},
+    torch.nn.Module: {*vars(torch.nn.Module())} - {"_parameters", "_buffers", "_modules"},
+}
+
+
+class _Node(NamedTuple):
+    """An object: a hash of its literals, and the places of its other parts in the list of nodes."""
+
+    literals: str
+    parts: list[int]
+    is_ordered: bool
 
 
 def description(value: Any) -> str:
-    """Return a hash of a value, and of all objects that it contains."""
-    # Objects may refer to each other in long chains or in cycles. So each is read once, and is named by its number.
-    objects: list[Any] = []
-    numbers_by_id: dict[int, int] = {}
+    """Return a hash of a value and of all that it contains. A shared object and its copy count alike."""
+    nodes = _graph(value)
+    hashes = [node.literals for node in nodes]
+    # Objects may refer to each other in cycles. So each takes in the hashes of its parts, until that tells no further
+    # objects apart (colour refinement).
+    while True:
+        refined = [
+            _with_parts(node, own, hashes) if node.parts else own for node, own in zip(nodes, hashes, strict=True)
+        ]
+        distinct = set(refined)
+        if len(distinct) == len(set(hashes)):
+            return _hash([refined[0], *sorted(distinct)])
+        hashes = refined
 
-    def number_of(part: Any) -> int:
-        if id(part) not in numbers_by_id:
-            numbers_by_id[id(part)] = len(objects)
-            objects.append(part)
-        return numbers_by_id[id(part)]
 
-    hashed = hashlib.sha256(json.dumps(_plain(value, number_of)).encode())
-    for part in objects:  # The list grows during the loop.
+def _with_parts(node: _Node, own: str, hashes: list[str]) -> str:
+    of_parts = [hashes[part] for part in node.parts]
+    return _hash([own, *(of_parts if node.is_ordered else sorted(of_parts))])
+
+
+def _hash(texts: list[str]) -> str:
+    return hashlib.sha256(repr(texts).encode()).hexdigest()
+
+
+def _graph(value: Any) -> list[_Node]:
+    """Read each object in a value once. The first node stands for the value."""
+    objects: list[Any] = [(value,)]
+    places_by_id: dict[int, int] = {}
+    nodes = []
+    for whole in objects:  # The list grows during the loop.
         try:
-            content = _plain(_parts(part), number_of)
+            parts = list(_parts(whole))
+            texts = [_literal(part) for part in parts]
         except Exception:  # An object that cannot be read, such as a closed file, must not end the run.
-            content = _class_name(part)
-        hashed.update(json.dumps(content).encode())
-    return hashed.hexdigest()
+            parts, texts = [None], [type(whole).__name__]
+        inner = [part for part, text in zip(parts, texts, strict=True) if not text]
+        for part in inner:
+            if id(part) not in places_by_id:
+                places_by_id[id(part)] = len(objects)
+                objects.append(part)
+        is_ordered = not issubclass(type(whole), set | frozenset | Mapping)
+        literals = _hash(texts if is_ordered else sorted(texts))
+        nodes.append(_Node(literals, [places_by_id[id(part)] for part in inner], is_ordered))
+    return nodes
 
 
-def _plain(value: Any, name_of: Callable[[Any], Any]) -> Any:
-    """Return a value as data for JSON. Objects other than literals, tuples, code and sets get names from `name_of`."""
+def _literal(value: Any) -> str:
+    """Return a text for a number, a text or the like, and an empty one for an object that has parts."""
     if isinstance(value, _LITERALS):
         return repr(value.item() if isinstance(value, np.generic) else value)
     if isinstance(value, str | os.PathLike):
-        return _of_text(os.fsdecode(value))
-    if isinstance(value, tuple):
-        return [_plain(item, name_of) for item in value]
-    if isinstance(value, CodeType):
-        return _plain((value.co_code, value.co_names, value.co_consts), name_of)
-    if isinstance(value, set | frozenset):
-        # The order of a set differs between processes, so it must not decide the numbers of objects.
-        return sorted(map(_sort_key, value))
-    return name_of(value)
-
-
-def _sort_key(value: Any) -> str:
-    return str(_plain(value, _class_name))
-
-
-def _class_name(value: Any) -> str:
-    return type(value).__name__
+        return repr(_of_text(os.fsdecode(value)))
+    return ""
 
 
 def _of_text(text: str) -> Any:
@@ -93,20 +114,22 @@ def _of_text(text: str) -> Any:
     return None if os.path.isabs(text) else text
 
 
-def _parts(value: Any) -> Any:
+def _parts(value: Any) -> Iterable[Any]:
     """Return the simpler values of which an object consists."""
-    if isinstance(value, list):
-        return tuple(value)
+    if isinstance(value, list | tuple | set | frozenset):
+        return value
     if isinstance(value, Mapping):
-        return tuple(sorted(value.items(), key=lambda item: _sort_key(item[0])))
+        return value.items()
     if isinstance(value, torch.Tensor):
         return _of_tensor(value)
     if isinstance(value, np.ndarray):
         return _of_array(value)
     if sparse.issparse(value):
         return value.shape, tuple(map(_of_array, sparse.find(value)))
-    if hasattr(type(value), "to_numpy"):  # a frame, a series or an index
+    if hasattr(type(value), "to_numpy") and hasattr(type(value), "__array__"):  # a frame, a series or an index
         return tuple(getattr(value, "columns", ())), _of_array(value.to_numpy())
+    if isinstance(value, CodeType):
+        return value.co_code, value.co_names, value.co_consts
     if isinstance(value, FunctionType):
         return _of_function(value)
     if isinstance(value, MethodType):
@@ -114,22 +137,21 @@ def _parts(value: Any) -> Any:
     if isinstance(value, partial):
         return value.func, value.args, value.keywords
     if isinstance(value, property):
-        return value.fget
+        return [value.fget]
     if isinstance(value, type):
         return _of_class(value)
     if isinstance(value, ModuleType | np.ufunc) or inspect.isbuiltin(value):
-        return value.__name__
+        return [value.__name__]
     # Decorators, such as those of caches, static methods and compilers, keep the user's function.
     may_be_decorator = callable(value) or isinstance(value, classmethod)
-    if may_be_decorator and hasattr(value, "__wrapped__"):
-        return type(value), value.__wrapped__
-    return type(value), _settings(value)
+    wrapped = getattr(value, "__wrapped__", None) if may_be_decorator else None
+    return type(value), wrapped or _settings(value)
 
 
-def _of_tensor(tensor: torch.Tensor) -> Any:
+def _of_tensor(tensor: torch.Tensor) -> Sequence[Any]:
     """Return the shape, the type and a hash of a tensor. The values of a parameter do not count."""
     if torch.nn.parameter.is_lazy(tensor):
-        return None
+        return ()
     if isinstance(tensor, torch.nn.Parameter):
         return tensor.shape, tensor.dtype, tensor.requires_grad
     numbers = tensor.detach().cpu()
@@ -141,14 +163,15 @@ def _of_tensor(tensor: torch.Tensor) -> Any:
     return tensor.shape, tensor.dtype, _of_array(flat.view(torch.uint8).numpy())
 
 
-def _of_array(array: NDArray[Any]) -> Any:
+def _of_array(array: NDArray[Any]) -> Sequence[Any]:
     """Return the shape, the type and a hash of an array, or the objects in it."""
     if array.dtype.hasobject:
         return array.shape, tuple(array.flat)
-    return array.shape, array.dtype, hashlib.sha256(np.ascontiguousarray(array).reshape(-1).view(np.uint8)).digest()
+    flat = np.ascontiguousarray(np.ma.filled(array)).reshape(-1)
+    return array.shape, array.dtype, hashlib.sha256(flat.view(np.uint8).data).digest()
 
 
-def _of_function(function: FunctionType) -> Any:
+def _of_function(function: FunctionType) -> Sequence[Any]:
     """Return the code of a user's function or else its name, with its defaults and the constants around it."""
     around = []
     if not is_installed(function.__module__):
@@ -157,7 +180,7 @@ def _of_function(function: FunctionType) -> Any:
     elif "<locals>" in function.__qualname__ or hasattr(function, "__wrapped__"):
         code = function.__qualname__
     else:
-        return function.__qualname__
+        return [function.__qualname__]
     around += [cell.cell_contents for cell in function.__closure__ or () if cell != _EMPTY_CELL]
     constants = [value for value in around if isinstance(value, _CONSTANTS) or callable(value)]
     return code, function.__defaults__, function.__kwdefaults__, constants
@@ -170,10 +193,10 @@ def _global_names(code: CodeType) -> Iterator[str]:
             yield from _global_names(constant)
 
 
-def _of_class(cls: type) -> Any:
+def _of_class(cls: type) -> Sequence[Any]:
     """Return the name of a class. For a user's class, add its bases, methods and constants."""
     if is_installed(cls.__module__):
-        return cls.__name__
+        return [cls.__name__]
     members = {
         name: member
         for name, member in vars(cls).items()
@@ -186,12 +209,15 @@ def _of_class(cls: type) -> Any:
 def _settings(value: Any) -> dict[str, Any]:
     """Return the attributes of an object that are no caches. Of a library's object, only its arguments are known."""
     cls = type(value)
-    if is_dataclass(cls):
+    if is_dataclass(cls) and is_installed(cls.__module__):
         return {field.name: getattr(value, field.name) for field in fields(cls) if field.init}
+    state: Any = object.__getstate__(value)  # a pair if there are slots
+    in_dict, in_slots = state if isinstance(state, tuple) else (state, {})
+    ignored = {name for base, names in _NO_SETTINGS.items() if isinstance(value, base) for name in names}
     attributes = {
         name: attribute
-        for name, attribute in getattr(value, "__dict__", {}).items()
-        if name not in _NO_SETTINGS and not isinstance(getattr(cls, name, None), cached_property)
+        for name, attribute in ((in_dict or {}) | in_slots).items()
+        if name not in ignored and not isinstance(getattr(cls, name, None), cached_property)
     }
     if isinstance(value, _CONTAINERS) or not is_installed(cls.__module__):
         return attributes

@@ -1,5 +1,8 @@
 """Reproducible noise depends on the settings and on the content of the data, but not on the place of a file."""
 
+import copy
+from dataclasses import InitVar, dataclass
+
 import networkx as nx
 import numpy as np
 import pandas as pd
@@ -184,6 +187,24 @@ class Config:
         return self.values[name]
 
 
+@dataclass
+class Table:
+    scale: InitVar[float]
+
+    def __post_init__(self, scale):
+        self.rows = torch.eye(2) * scale
+
+    def to_numpy(self, tensor):
+        return tensor.numpy()
+
+
+class SlottedTable:
+    __slots__ = ("rows",)
+
+    def __init__(self, scale):
+        self.rows = np.eye(2) * scale
+
+
 def linked_clients(graph, last, container=list):
     clients = [Config(node=node) for node in graph]
     for node, client in enumerate(clients):
@@ -206,8 +227,13 @@ def linked_clients(graph, last, container=list):
         lambda k: {"parts": [Subset(TensorDataset(torch.ones(4)), [0, k])]},
         lambda k: {"parts": [pd.Index([0, k])]},
         lambda k: {"data": np.eye(2) * k, "template": torch.empty(2, device="meta")},
+        lambda k: {"data": np.ma.array([1, 2], mask=[k == 1, False])},
+        lambda k: {"data": {Config(a=k), Config(a=0)}},
+        lambda k: {"data": [Config(a=[[[k]]]), Config(a=[[[3 - k]]])]},
+        lambda k: {"training": np.eye(2) * k},
+        lambda k: {"table": Table(k)},
+        lambda k: {"table": SlottedTable(k)},
     ],
-    ids=["column", "conjugate", "l2", "config", "clique", "sets", "chain", "dataset", "subset", "index", "unreadable"],
 )
 def test_a_custom_problem_counts_by_the_content_of_its_attributes(attributes):
     def seed_with(k):
@@ -216,6 +242,12 @@ def test_a_custom_problem_counts_by_the_content_of_its_attributes(attributes):
         return seed_of(problem, **BY_USERS)
 
     assert seed_with(1) == seed_with(1) != seed_with(2)
+
+
+@pytest.mark.parametrize("shared", [[3, 3], X, torch.nn.ReLU(), Shifted(1.0)])
+def test_an_object_and_its_copy_count_alike(shared):
+    """A worker gets a copy of an attribute, which may have been the default argument or a constant of a module."""
+    assert description([shared, shared]) == description([shared, copy.deepcopy(shared)])
 
 
 def test_a_graph_counts_by_its_edges():
