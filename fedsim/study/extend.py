@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim import __version__
+from fedsim.algorithms.private import PrivateAlgorithm
 from fedsim.errors import Diverged, InputError, shell_word
 from fedsim.files import patiently
 from fedsim.results.folder import (
@@ -130,6 +131,8 @@ def _refuse_other_parameters(run: Result, old_scenario: Scenario, new_scenario: 
     object_cache: dict[str, Any] = {}
     old = prepare(old_scenario, object_cache)
     new = prepare(new_scenario, object_cache)
+    if isinstance(old.algorithm, PrivateAlgorithm) and any(one.rate < 1 for one in old.algorithm.plan(old.setting)):
+        raise InputError(f"{run.folder}: the samples of a private method depend on its horizon. {NEW_RUN_ADVICE}")
     if old.kind.in_rounds:
         n_steps_to_compare = math.ceil(old_scenario.schedule["horizon"])
     else:
