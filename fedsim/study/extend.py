@@ -131,8 +131,6 @@ def _refuse_other_parameters(run: Result, old_scenario: Scenario, new_scenario: 
     object_cache: dict[str, Any] = {}
     old = prepare(old_scenario, object_cache)
     new = prepare(new_scenario, object_cache)
-    if isinstance(old.algorithm, PrivateAlgorithm) and any(one.rate < 1 for one in old.algorithm.plan(old.setting)):
-        raise InputError(f"{run.folder}: the samples of a private method depend on its horizon. {NEW_RUN_ADVICE}")
     if old.kind.in_rounds:
         n_steps_to_compare = math.ceil(old_scenario.schedule["horizon"])
     else:
@@ -284,6 +282,8 @@ def _usable_checkpoints(finished: Result, longer: Scenario) -> list[dict[str, An
     Every run observes its metrics at its horizon. The longer run may have no observation at the old horizon, so
     nothing that depends on this observation can be reused.
     """
+    if isinstance(longer.provided.algorithm or longer.components.get("algorithm"), PrivateAlgorithm):
+        return []  # The seed of its secret samples depends on the horizon, also without noise.
     old_horizon = horizon_of(finished)
     keeps_best_model = longer.keep is not None
     if keeps_best_model and not _observes_at(longer, old_horizon):

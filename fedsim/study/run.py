@@ -150,8 +150,8 @@ def resume(
         variants: the objects of each variant, such as `{"ring": {"topology": ...}}`.
 
     Raises:
-        InputError: the folder contains no run, an object is missing, or the scenario, custom code or data files have
-            changed. The content of objects is not compared, so pass equal ones.
+        InputError: the folder contains no run, an object is missing or does not fit, or the scenario, custom code or
+            data files have changed. The data in objects are not compared, so pass equal ones.
     """
     prepare_machine()
     on_root(lambda: _repair_and_check_folder(folder, trust))

@@ -386,12 +386,16 @@ def test_a_kill_between_the_renames_of_version_0_4_is_repaired(tmp_path):
 
 
 PRIVATE = {"topology": {"kind": "server", "n": 4}, "algorithm": {"kind": "dp_gd", "eta": 0.1, "clip_grad": 1.0}}
-SAMPLING = {"kind": "dp_fedavg", "eta": 0.1, "clip_model": 1.0, "client_rate": 0.5}
 
 
-def test_a_private_method_without_noise_and_samples_can_be_extended(tmp_path):
-    fedsim.run(BASE | PRIVATE, folder=tmp_path / "a")
-    whole = fedsim.run(BASE | PRIVATE, overrides=LONGER, folder=tmp_path / "whole")
+@pytest.mark.parametrize("has_checkpoint", [False, True])
+def test_a_private_method_without_noise_is_extended_with_the_samples_of_the_longer_run(tmp_path, has_checkpoint):
+    sampling = {"kind": "dp_fedavg", "eta": 0.1, "clip_model": 1.0, "client_rate": 0.5}
+    scenario = BASE | PRIVATE | {"algorithm": sampling}
+    if not has_checkpoint:
+        del scenario["checkpoint"]
+    fedsim.run(scenario, folder=tmp_path / "a")
+    whole = fedsim.run(scenario, overrides=LONGER, folder=tmp_path / "whole")
     assert fedsim.resume(tmp_path / "a", overrides=LONGER).digest == whole.digest
 
 
@@ -402,7 +406,6 @@ def test_a_private_method_without_noise_and_samples_can_be_extended(tmp_path):
         ({"algorithm": {"kind": "gossip_sgd", "step": [0.05] * 10 + [0.005]}}, LONGER, "depends on the horizon"),
         ({"stop": {"round": 8}}, LONGER, "has ended before its horizon"),
         (PRIVATE | {"privacy": {"epsilon": 1, "delta": 1e-5}}, LONGER, "noise of a private run"),
-        (PRIVATE | {"algorithm": SAMPLING}, LONGER, "samples of a private method"),
         ({}, ["schedule.horizon=5"], "Give a larger one"),
         ({}, ["algorithm.eta=1"], "can only change schedule.horizon"),
     ],
