@@ -13,6 +13,7 @@ from torch.utils.data import Subset, TensorDataset
 import fedsim
 from fedsim.algorithms.private_sgd import DPGD
 from fedsim.data.records import Data
+from fedsim.problems.analytic.least_squares import LeastSquares
 from fedsim.results.folder import RunFolder
 from fedsim.runtime import noise_seed
 from fedsim.runtime.build import prepare
@@ -248,6 +249,16 @@ def test_a_custom_problem_counts_by_the_content_of_its_attributes(attributes):
 def test_an_object_and_its_copy_count_alike(shared):
     """A worker gets a copy of an attribute, which may have been the default argument or a constant of a module."""
     assert description([shared, shared]) == description([shared, copy.deepcopy(shared)])
+
+
+def test_dual_gradients_leave_no_trace_in_a_subclass_of_least_squares():
+    class Own(LeastSquares):
+        pass
+
+    problem = Own(Data(X, X[:, 0], {}, "own", "regression"), [np.array([0, 1]), np.array([2, 3])], l2=0.1)
+    before = description(problem)
+    problem.dual_gradient(torch.ones(2, 2, dtype=torch.float64), np.arange(2))
+    assert description(problem) == before
 
 
 def test_a_graph_counts_by_its_edges():
