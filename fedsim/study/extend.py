@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim import __version__
-from fedsim.algorithms.private import PrivateAlgorithm
 from fedsim.errors import Diverged, InputError, shell_word
 from fedsim.files import patiently
 from fedsim.results.folder import (
@@ -282,8 +281,8 @@ def _usable_checkpoints(finished: Result, longer: Scenario) -> list[dict[str, An
     Every run observes its metrics at its horizon. The longer run may have no observation at the old horizon, so
     nothing that depends on this observation can be reused.
     """
-    if isinstance(longer.provided.algorithm or longer.components.get("algorithm"), PrivateAlgorithm):
-        return []  # The seed of its secret samples depends on the horizon, also without noise.
+    if finished.facts.get("has_secret_samples"):
+        return []  # Their seed depends on the horizon.
     old_horizon = horizon_of(finished)
     keeps_best_model = longer.keep is not None
     if keeps_best_model and not _observes_at(longer, old_horizon):

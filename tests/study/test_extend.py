@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+import torch
 
 import fedsim
 from fedsim.algorithms.sgd import DecentralizedSGD
@@ -397,6 +398,15 @@ def test_a_private_method_without_noise_is_extended_with_the_samples_of_the_long
     fedsim.run(scenario, folder=tmp_path / "a")
     whole = fedsim.run(scenario, overrides=LONGER, folder=tmp_path / "whole")
     assert fedsim.resume(tmp_path / "a", overrides=LONGER).digest == whole.digest
+
+
+def test_a_private_method_without_samples_continues_from_its_checkpoint(tmp_path):
+    """A network that is built again has other initial weights, which must not count."""
+    records = torch.arange(24.0).reshape(8, 3) / 24, torch.arange(8) % 2
+    first, second = (fedsim.Network(torch.nn.Linear(3, 2), records) for _ in range(2))
+    fedsim.run(BASE | PRIVATE, problem=first, folder=tmp_path / "a")
+    whole = fedsim.run(BASE | PRIVATE, problem=first, overrides=LONGER, folder=tmp_path / "whole")
+    assert fedsim.resume(tmp_path / "a", problem=second, overrides=LONGER).digest == whole.digest
 
 
 @pytest.mark.parametrize(

@@ -102,6 +102,7 @@ class Guard(Feature):
         self._reserved: set[tuple[int, Charge]] = set()  # rounds and charges that are paid for, but not yet used
         self._released: set[tuple[int, str, int, int | None]] = set()  # rounds, names, steps and workers
         self._samples_of_round: list[Subsample] = []
+        self._has_sampled = False  # Without a ledger, only this tells whether the run depends on `seed`.
         self._leak_checker: Leaks | None = None  # only for custom algorithms
         self._is_inside_private_sum = False
 
@@ -135,6 +136,7 @@ class Guard(Feature):
         if isinstance(first, Subsample):
             self._samples_of_round = [sample for sample in self._samples_of_round if sample.round == first.round]
             self._samples_of_round.append(first)
+            self._has_sampled |= bool(first.charge.rate < 1)
             return self._sample_workers(first) if first.of == "workers" else self._sample_records(first)
         assert isinstance(first, Release | Perturb)
         self._use_reservation(first)
@@ -428,9 +430,12 @@ class Guard(Feature):
             )
 
     def save(self) -> dict[str, NDArray]:
-        """Return the number and the hash of the ledger's releases, and how many of them the run has reached."""
+        """Return the number and the hash of the ledger's releases, and how many of them the run has reached.
+
+        Without a ledger, return whether the run has drawn secret samples.
+        """
         if self.ledger is None:
-            return {}
+            return {"has_secret_samples": np.array(True)} if self._has_sampled else {}
         saved = {
             "ledger.entries": np.array(len(self.ledger.entries)),
             "ledger.reached": np.array(self.ledger.reached),
@@ -441,7 +446,8 @@ class Guard(Feature):
         return saved
 
     def load(self, saved: Mapping[str, NDArray]) -> None:
-        """Restore the notes. The ledger continues in `open`."""
+        """Restore the notes, and whether the run has drawn secret samples. The ledger continues in `open`."""
+        self._has_sampled = "has_secret_samples" in saved
         if self._leak_checker:
             self._leak_checker.load(saved)
 
@@ -472,10 +478,10 @@ class Guard(Feature):
         return self._leak_checker.notes() if self._leak_checker else ()
 
     def facts(self) -> dict[str, Any]:
-        """Return the privacy guarantee, and what the run has used of its budget."""
+        """Return the privacy guarantee, and what the run has used of its budget, or else whether it has sampled."""
         ledger, privacy = self.ledger, self.privacy
         if ledger is None or privacy is None:
-            return {}
+            return {"has_secret_samples": True} if self._has_sampled else {}
         epsilons = ledger.by_worker()
         server_epsilons = [math.inf] * len(epsilons) if privacy.trust == "central" else epsilons
         default_n_honest = len(epsilons) if privacy.trust == "secagg" else None
