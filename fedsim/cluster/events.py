@@ -7,7 +7,6 @@ applies these events to the models.
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import pairwise
@@ -66,7 +65,6 @@ class ClusterEvents(Events):
                 "gradients"
             )
         self._time = time
-        self._limit_seconds = (named.get("stop") or {}).get("cluster_seconds", math.inf)
 
     def start(self) -> None:
         """Initialise the algorithm, the schedule of the gossip, and the buffers for messages."""
@@ -74,7 +72,7 @@ class ClusterEvents(Events):
         layout = self._layout
         self._setup_seconds = self._seconds_of_setup()
         # The time of events is 0 when the initialisation has ended.
-        self._time_limit = time_at(self._limit_seconds, self._time.unit, self._setup_seconds)
+        self._time_limit = time_at(self.limits.seconds, self._time.unit, self._setup_seconds)
         self._gossip = self._time.gossip(self._has_gradient_events)
         hosts = self._gossip.hosts
         edges = np.arange(len(hosts.ends))
@@ -126,8 +124,8 @@ class ClusterEvents(Events):
             events, time_reached = self._cut_to_budget(events)
             self._play_entries(events)
             self._now = max(self._now, time_reached)
-        if end == self._time_limit and not self.reached_limit:
-            self.reached_limit = "cluster_seconds"
+        if end == self._time_limit:
+            self.limits.end_at_seconds()
 
     def _cut_to_budget(self, events: Entries) -> tuple[Entries, float]:
         """Return the first events that the limits on counts allow, and the time that the run reaches with them.
@@ -135,7 +133,7 @@ class ClusterEvents(Events):
         If a limit is reached, `_within_budget` stores its name in `self.reached_limit`.
         """
         last_time = float(events.time[-1])
-        if not self._budget:
+        if not self.limits.bounds:
             return events, last_time
         _, allowed_time = self._within_budget(self._with_costs(events), last_time)
         # Keep all events up to that time, also those without costs.

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from fedsim.columns import CONDITIONS
 from fedsim.errors import InputError
 
@@ -29,11 +27,6 @@ class Spent(Exception):
 
 class TooFewClients(Exception):
     """Fewer clients participate than the algorithm needs. The round is cancelled, and the run continues."""
-
-
-def used_up(costs: Mapping[str, float], stop: Mapping[str, float]) -> str | None:
-    """Return the first key of `stop` whose limit one of these costs has reached, or None."""
-    return next((name for name, limit in stop.items() if name in costs and costs[name] >= limit), None)
 
 
 def time_at(seconds: float, unit: float, setup_seconds: float = 0.0) -> float:

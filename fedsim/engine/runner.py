@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
     from fedsim.columns import Counts
     from fedsim.engine.client_rows import Kept
+    from fedsim.engine.limits import Limits
     from fedsim.engine.row_blocks import Models, RowBlocks
 
 
@@ -23,8 +24,8 @@ class Runner(Protocol):
 
     Attributes:
         counts: the costs of this rank's nodes.
-        reached_limit: the condition of `stop` that the next round or event would exceed; None: the run can continue.
-        reason: why the run ends, if that is more than the name of this condition.
+        limits: the limits of its costs.
+        reason: why the run ends, if that is more than the name of a limit.
         seconds_per_unit: seconds of real time in one unit of time; None: time is simulated.
         start_seconds: real time of the work that `open` has done before the first round.
         shared_seconds: correction of the measured time if a sweep computes several runs together. It is this run's
@@ -33,12 +34,17 @@ class Runner(Protocol):
     """
 
     counts: Counts
-    reached_limit: str | None = None
+    limits: Limits
     reason: str | None = None
     seconds_per_unit: float | None = None
     start_seconds: float = 0.0
     shared_seconds: float = 0.0
     ends_alone: bool = False
+
+    @property
+    def reached_limit(self) -> str | None:
+        """The key of `stop` that the next round or event would exceed; None: the run can continue."""
+        return self.limits.reached
 
     @property
     @abstractmethod

@@ -21,7 +21,7 @@ import numpy as np
 import torch
 
 from fedsim.columns import Counts
-from fedsim.engine.bounds import used_up
+from fedsim.engine.limits import Limits
 from fedsim.engine.runner import Runner
 from fedsim.errors import FedsimError, RunError, own_line
 from fedsim.flower import internals
@@ -78,7 +78,7 @@ class AppRunner(Runner):
         self._processes = processes
         self._client_timeout = client_timeout
         self._clock = clock
-        self._limits = stop or {}
+        self.limits = Limits(stop or {}, layout)
         # The server's next messages, its error, or None when the app has returned.
         self._from_server: SimpleQueue[Exchange | BaseException | None] = SimpleQueue()
         # The replies, or None to make the server stop.
@@ -300,12 +300,13 @@ class AppRunner(Runner):
                 self._ranks.broadcast(error)
                 raise
             self._ranks.broadcast(outcome)
-        self.reason, self.reached_limit, self._metrics, self._no_result_reason = outcome
+        self.reason, self.limits.reached, self._metrics, self._no_result_reason = outcome
 
     def _used_up_limit(self) -> str | None:
         """Return the cost that has reached its limit. It may have exceeded it, since an app cannot undo a round."""
         seconds = {"cluster_seconds": self._clock.seconds} if self._clock else {}
-        return used_up(self.counts.as_dict() | seconds, self._limits)
+        self.limits.end_if_used_up(self.counts.as_dict() | seconds)
+        return self.limits.reached
 
     def _answer_messages(self) -> None:
         """Answer the server's messages of the current round.

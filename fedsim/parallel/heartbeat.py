@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 HEADER = struct.Struct("<cq?i")  # kind, progress, whether it waits for others, length of the text that follows
 ALIVE = b"a"
 FAILED = b"f"
+DIVERGED = b"d"  # a failure because the run has diverged
 BYE = b"b"
 MAX_TEXT_BYTES = 4096  # largest length of the text of a message
 _SECONDS_TO_BE_ENDED = 5.0  # how long a rank waits for rank 0 to end the job, after it has reported a failure
@@ -67,7 +68,7 @@ class Watch:
         self.set_timeout(timeout)
         self._host_name = socket.gethostname()
         self._launcher_pid = os.getppid()
-        self.on_failure: Callable[[str], None] = lambda message: None
+        self.on_failure: Callable[[str, bool], None] = lambda message, has_diverged: None
         self.checks_progress = False  # Missing progress is only a failure in a run or a training script.
         self._is_finished = False
         self._lock = threading.Lock()
@@ -92,12 +93,12 @@ class Watch:
         self._timeout = timeout
         self._heartbeat_seconds = min(1.0, timeout / 4)
 
-    def begin(self, timeout: float, on_failure: Callable[[str], None], read_progress: Callable[[], int]) -> None:
+    def begin(self, timeout: float, on_failure: Callable[[str, bool], None], read_progress: Callable[[], int]) -> None:
         """Treat missing progress as a failure from now on.
 
         Args:
             timeout: seconds without a sign of life or without progress after which a rank has failed.
-            on_failure: called with the error message before the job ends.
+            on_failure: called before the job ends, with the error message and whether the run has diverged.
             read_progress: returns a number that grows with the progress of this rank.
         """
         now = time.monotonic()
@@ -108,16 +109,16 @@ class Watch:
         self._run_progress = read_progress
         self.checks_progress = True
 
-    def fail(self, message: str) -> None:
+    def fail(self, message: str, has_diverged: bool = False) -> None:
         """Have rank 0 end the job with this message.
 
         Normally, this call does not return. If it does, the caller must end the job by other means.
         """
         if self._transport.rank == 0:
-            self._end_job(message, culprit=None)  # aborts all processes
+            self._end_job(message, culprit=None, has_diverged=has_diverged)  # aborts all processes
         is_connected = bool(self._peers)  # False if rank 0 could not be reached by TCP, or has left
         if is_connected:
-            self._send_to_peers(FAILED, message.encode()[:MAX_TEXT_BYTES])
+            self._send_to_peers(DIVERGED if has_diverged else FAILED, message.encode()[:MAX_TEXT_BYTES])
             # Rank 0 ends this process. If rank 0 has exited, the watch of this process reports it.
             time.sleep(_SECONDS_TO_BE_ENDED)
 
@@ -212,9 +213,9 @@ class Watch:
             peer.request = heartbeat.text
             if is_leader and heartbeat.is_waiting:
                 self._end_job_if_requests_differ(peer)
-        elif heartbeat.kind == FAILED:
+        elif heartbeat.kind in (FAILED, DIVERGED):
             if is_leader:
-                self._end_job(heartbeat.text, culprit=None)
+                self._end_job(heartbeat.text, culprit=None, has_diverged=heartbeat.kind == DIVERGED)
             else:
                 os._exit(1)  # The peer is rank 0, which prints why the job ends.
         return heartbeat.kind != BYE
@@ -272,14 +273,14 @@ class Watch:
                 culprit=None,
             )
 
-    def _end_job(self, message: str, culprit: _Peer | None) -> None:
+    def _end_job(self, message: str, culprit: _Peer | None, has_diverged: bool = False) -> None:
         """Report a failure once, and end the job. `culprit` is the peer that has exited or hangs, if there is one."""
         if self._is_finished:
             return
         self._is_finished = True
         prefixed_message = f"fedsim: {message}"
         with contextlib.suppress(Exception):
-            self.on_failure(message)
+            self.on_failure(message, has_diverged)
         # A stopped process only reacts to SIGKILL. Containers may share a host name, so the connection must be within
         # one host, too.
         if culprit is not None and culprit.host == self._host_name and culprit.is_on_this_host:

@@ -33,7 +33,7 @@ from fedsim.results.comparison.tuning import cell_value
 from fedsim.results.figures.panel import default_limits, is_spread_out, visible_part
 from fedsim.results.folder import CLIENTS
 from fedsim.results.frames import read_frames
-from fedsim.results.result import ENDED_STATUSES, Result, StudyResult
+from fedsim.results.result import Result, StudyResult
 
 MAX_CURVE_POINTS = 200  # largest number of points of a curve
 _MIN_CURVE_POINTS = 20  # points that a curve may have, however many variants share `ALL_POINTS`
@@ -299,7 +299,7 @@ def _tuning_data(
     for variant_number, (variant, runs_by_cell) in enumerate(cell_runs(swept).items()):
         for trial, runs in enumerate(runs_by_cell, start=1):
             values = runs[0].facts.get("cell")
-            if not values or not all(run.status in ENDED_STATUSES for run in runs):
+            if not values or not all(run.ending.has_ended for run in runs):
                 continue
             method = method_of(runs[0])
             cells.append(

@@ -29,7 +29,7 @@ from fedsim.results.comparison.question import Question
 from fedsim.results.comparison.tables import spread_text, texts
 from fedsim.results.folder import PAGE, write_whole
 from fedsim.results.ownership import refuse_unsafe_folder
-from fedsim.results.result import ENDED_STATUSES, Result, StudyResult, load, with_runs
+from fedsim.results.result import Result, StudyResult, load, with_runs
 
 FILE = PAGE
 
@@ -103,7 +103,7 @@ def live_data(study_answer: Answer, details: str) -> dict[str, Any]:
     select = result.facts.get("select") or {}
     swept = _swept_study(result)
     all_runs = [*(tuning.runs if tuning else []), *result.runs]
-    has_ended = bool(result.runs) and all(run.status in ENDED_STATUSES for run in all_runs)
+    has_ended = bool(result.runs) and all(run.ending.has_ended for run in all_runs)
 
     # The curves show the reported runs. Until those have observations, they show the best cells of the tuning so far.
     if tuning and not study_answer.has_observations and "select" in result.facts:

@@ -22,7 +22,7 @@ from fedsim.report.page import details_of, live_data, no_data, page_of
 from fedsim.results.answer import answer
 from fedsim.results.folder import FRAMES, RUN
 from fedsim.results.recorder import PARQUET, STREAM
-from fedsim.results.result import ENDED_STATUSES, STUDY, Folder, Result, load, with_runs
+from fedsim.results.result import STUDY, Folder, Result, load, with_runs
 
 SECONDS_BETWEEN_UPDATES = 2.0
 HOST = "127.0.0.1"
@@ -118,7 +118,7 @@ class Watch:
         # The details are the sections that the page shows on request. Their HTML is slow to write, so it only gets
         # figures when all runs have ended. Until then, it is reused as long as no status changes.
         study_answer = answer(result)
-        has_ended = all(status in ENDED_STATUSES for status in statuses)
+        has_ended = all(run.ending.has_ended for run in runs)
         details_html = self._details_html
         if has_ended or statuses != self._statuses:
             details_html = details_of(study_answer, with_figures=has_ended)

@@ -18,6 +18,7 @@ import fedsim
 from fedsim.columns import COSTS, count_of
 from fedsim.components.parse import read_written_yaml
 from fedsim.errors import InputError, printable
+from fedsim.results.ending import Ending
 from fedsim.results.folder import EXTENSION, RUN, SCENARIO, RunFolder, read_facts
 from fedsim.results.recorder import read_metrics
 from fedsim.system.locks import is_abandoned
@@ -33,7 +34,6 @@ if TYPE_CHECKING:
 
 STUDY = "study.json"
 TUNING = "tuning"  # folder of the tuning runs in the folder of a tuned study
-ENDED_STATUSES = ("finished", "failed", "pruned")  # statuses of runs that nobody needs to wait for
 
 
 @dataclass(frozen=True)
@@ -178,6 +178,11 @@ class Result(_Folder):
         # The run has ended after this object cached its `facts`. They lack the final results, so this object continues
         # to show the run as it was then.
         return "running"
+
+    @cached_property
+    def ending(self) -> Ending:
+        """Whether the run has ended, and at which horizon, goal or limit."""
+        return Ending.of(self.facts, lambda: self.settings.get("stop") or {})
 
     @property
     def outcome(self) -> str:
@@ -356,7 +361,7 @@ class StudyResult(_Folder):
         is_tuning = "select" in self.facts and not self.facts["select"]["choices"]
         if is_tuning:
             tuning_runs = self.tuning.runs if self.tuning else []
-            not_ended = [run.status for run in tuning_runs if run.status not in ENDED_STATUSES]
+            not_ended = [run.status for run in tuning_runs if not run.ending.has_ended]
             # Even if all tuning runs have ended, the reported runs still wait for their start.
             return not_ended[0] if not_ended else "waiting"
         statuses = [run.status for run in self.runs]

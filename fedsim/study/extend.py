@@ -116,8 +116,8 @@ def _reason_not_to_extend(run: Result, scenario: Scenario) -> str:
         return f"a run on real clocks cannot be repeated. {NEW_RUN_ADVICE}"
     if "app" in (scenario.problem or {}):
         return "a Flower app decides itself how many rounds it runs. Start it again with another configuration"
-    if run.facts["stopped_by"] != "horizon":
-        return f"this run has ended before its horizon ({run.facts['stopped_by']}). Start a new run without this limit"
+    if run.ending.cause != "horizon":
+        return f"this run has ended before its horizon ({run.ending}). Start a new run without this limit"
     return ""
 
 

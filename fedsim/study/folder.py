@@ -15,7 +15,7 @@ from fedsim.parallel.collectives import connected
 from fedsim.privacy.joint_spending import composed
 from fedsim.results.folder import RUN, SCENARIO, WRITTEN, write_facts
 from fedsim.results.ownership import object_sections_by_variant, resume_call_text
-from fedsim.results.result import ENDED_STATUSES, STUDY, StudyResult, load
+from fedsim.results.result import STUDY, StudyResult, load
 from fedsim.runtime.digest import combined
 from fedsim.study.rank_agreement import on_root
 from fedsim.system import processes
@@ -75,7 +75,7 @@ def _hint_on_existing_results(root: Path) -> str:
     """
     with suppress(InputError):
         results = load(root)
-        if any(run.status not in ENDED_STATUSES for run in results.runs):
+        if any(not run.ending.has_ended for run in results.runs):
             return f", or resume this run with {_call_to_resume(root, object_sections_by_variant(results))}"
         if processes.is_command_line:
             return ", or leave out --folder for a numbered one"

@@ -206,9 +206,7 @@ def has_ended(folder: Path, until: Until | None = None) -> bool:
 
     A killed process has no final result.
     """
-    facts = RunFolder(folder).read_run()
-    is_final = facts["status"] in ("finished", "pruned") or bool(facts.get("diverged") or facts.get("refused"))
-    return is_final or _was_observed_at(folder, until)
+    return Result(folder).ending.is_final or _was_observed_at(folder, until)
 
 
 def is_settled(folder: Path, until: Until | None = None) -> bool:

@@ -24,7 +24,7 @@ from search.scenarios import HORIZON, Draft, changed
 import fedsim
 from fedsim.columns import COUNTS, column_of, recorded_as
 from fedsim.data.source import Source
-from fedsim.engine.features.budget import BUDGET_NAMES
+from fedsim.engine.limits import BUDGET_NAMES
 from fedsim.engine.rounds.stack import Siblings
 from fedsim.problems.networks.proof import why_unproved
 from fedsim.runtime.build import prepare

@@ -22,8 +22,8 @@ from fedsim.engine.events.flow import Flow
 from fedsim.engine.events.gradients import RowGradients
 from fedsim.engine.events.plain_first import plain_first
 from fedsim.engine.events.waves import PASS_WITH_GRADIENT, Compiled, Waves
-from fedsim.engine.features.budget import BUDGET_NAMES, Budget
 from fedsim.engine.features.buffers import BUFFERS_FIELD
+from fedsim.engine.limits import BUDGET_NAMES, Limits
 from fedsim.engine.runner import Runner
 from fedsim.engine.sampling import check as check_sampling
 from fedsim.engine.states import refuse_missing_model
@@ -100,8 +100,7 @@ class Events(Runner):
         node_rates: Reals | None = None,
     ) -> None:
         self.counts = Counts()
-        self.reached_limit: str | None = None
-        self._budget = Budget(stop or {}, layout)
+        self.limits = Limits(stop or {}, layout)
         self._algorithm = algorithm
         self._problem = problem
         self._layout = layout
@@ -181,8 +180,8 @@ class Events(Runner):
         # Only the first initial model is needed from now on, so the memory of the others can be freed.
         self._x0 = self._x0[:1].clone()
         self._player = self._make_player()
-        self._budget.refuse_start(self.counts)
-        self.reached_limit = self._budget.first_reached(self.counts)
+        self.limits.refuse_start(self.counts)
+        self.limits.reached = self.limits.first_reached(self.counts)
 
     def clocks(self) -> Clocks:
         """Return the clocks of this rank's nodes and edges, at time 0."""
@@ -307,7 +306,7 @@ class Events(Runner):
         while self._now < until and not self.reached_limit:
             end = min(self._now + self._clocks.window, until)
             batch = self._clocks.until(end)
-            if self._budget:
+            if self.limits.bounds:
                 batch, end = self._within_budget(batch, end)
             self._play(batch)
             self._now = end
@@ -440,15 +439,15 @@ class Events(Runner):
         """
         counted = batch.counted_here()  # An exchange between two ranks is paid for by only one of them.
         # Exact costs may need the minibatches, so they are only computed if their upper bound comes near the budget.
-        has_samples = "samples" in self._budget.bounds
+        has_samples = "samples" in self.limits.bounds
         costs = self._costs(counted, samples_of=self._gradients.most_samples if has_samples else None)
-        if not self._budget.could_be_reached(self.counts, {name: int(cost.sum()) for name, cost in costs.items()}):
+        if not self.limits.could_be_reached(self.counts, {name: int(cost.sum()) for name, cost in costs.items()}):
             return batch, end
         costs = self._costs(counted, samples_of=self._exact_samples if has_samples else None)
-        end_of_budget = self._budget.last_allowed(self.counts, counted.time, costs)
+        end_of_budget = self.limits.last_allowed(self.counts, counted.time, costs)
         if end_of_budget is None:
             return batch, end
-        last_time, self.reached_limit = end_of_budget
+        last_time, self.limits.reached = end_of_budget
         n_allowed = int(np.searchsorted(batch.time, last_time, side="right"))
         # `last_time` is -inf if the budget was already used up, but the time must not go back.
         return batch.part(0, n_allowed), max(last_time, self._now)
@@ -588,7 +587,7 @@ class Events(Runner):
             **self._model_buffers(),
             **{name: np.array(array) for name, array in self.state._asdict().items()},
             "now": np.array(self._now),
-            "stop.reached": np.array(self.reached_limit or ""),  # The clocks have passed the events that it prevented.
+            **self.limits.save(),
             "numbers": np.array([*counts.values()], dtype=np.int64),  # the events, then the costs in `COUNTS` order
         }
 
@@ -607,7 +606,8 @@ class Events(Runner):
         # Older checkpoints contain fewer counts.
         self.counts.restore(dict(zip(COUNTS, counts, strict=False)))
         # They also lack the reached limit, but their counts show one that is used up.
-        self.reached_limit = str(saved.get("stop.reached", "")) or self._budget.first_reached(self.counts)
+        self.limits.reached = self.limits.first_reached(self.counts)
+        self.limits.load(saved)
 
 
 def start_gradient_names(algorithm: EventAlgorithm) -> list[str]:

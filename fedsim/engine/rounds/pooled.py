@@ -13,6 +13,7 @@ import torch
 
 from fedsim.api.rows import repeated
 from fedsim.columns import Counts
+from fedsim.engine.limits import Limits
 from fedsim.engine.rounds.run import Rounds
 from fedsim.engine.runner import Runner
 from fedsim.parallel.layout import Layout
@@ -83,8 +84,8 @@ class PooledRounds(Runner):
         return self._rounds.counts if self._is_first_rank else Counts()
 
     @property
-    def reached_limit(self) -> str | None:  # pyright: ignore
-        return self._rounds.reached_limit
+    def limits(self) -> Limits:  # pyright: ignore
+        return self._rounds.limits
 
     @property
     def reason(self) -> str | None:  # pyright: ignore

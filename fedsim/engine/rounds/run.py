@@ -31,6 +31,7 @@ from fedsim.engine.client_rows import Kept
 from fedsim.engine.costs import RoundCosts
 from fedsim.engine.feature import Feature, Run
 from fedsim.engine.features.order import Features
+from fedsim.engine.limits import Limits
 from fedsim.engine.network.accelerator import DeviceNetwork
 from fedsim.engine.network.answers import LocalNetwork
 from fedsim.engine.oracle import BlockOracle
@@ -95,6 +96,7 @@ class Rounds(Runner):
         oracle: type[BlockOracle] = BlockOracle,
     ) -> None:
         self.counts = Counts()
+        self.limits = Limits(stop or {}, layout)
         self._costs = RoundCosts()
         self._algorithm = algorithm
         self._layout = layout
@@ -233,7 +235,7 @@ class Rounds(Runner):
             self._features.call("discard_steps")
             if old_states and self._is_beyond_bounds():
                 self._undo(old_states)
-            self.reached_limit = interruption.bound
+            self.limits.reached = interruption.bound
             self.reason = interruption.reason
             return
         else:
@@ -292,7 +294,7 @@ class Rounds(Runner):
     def _is_beyond_bounds(self) -> bool:
         """Return whether a limit is exceeded. One that is reached exactly also ends the run, in `reached_limit`."""
         bound = self._features.reached_bound()
-        self.reached_limit = None if bound is None else bound.name
+        self.limits.reached = None if bound is None else bound.name
         return bound is not None and bound.exceeded
 
     def _undo(self, old_states: list[Any]) -> None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.columns import column_of, recorded_as
+from fedsim.columns import column_of
 from fedsim.errors import InputError, did_you_mean
 from fedsim.scenario.selection import higher_is_better
 
@@ -83,11 +83,6 @@ def outcome_summary(runs: Sequence[Result]) -> str:
 def broke_off(run: Result) -> bool:
     """Return whether a run diverged, failed or was killed, so that its last values must not be extrapolated."""
     return run.status in ("failed", "killed") or run.outcome == "diverged"
-
-
-def has_drifted(run: Result) -> bool:
-    """Return whether a run has finished but counts as diverged, for example because its models have drifted apart."""
-    return run.status == "finished" and run.outcome == "diverged"
 
 
 def refuse_missing(command: str, runs: Sequence[Result], column: str) -> None:
@@ -172,19 +167,11 @@ def _common_end(runs: Sequence[Result], metric: str, last_costs: Sequence[float]
     """
     ends_without_goal = []
     for run, cost in zip(runs, last_costs, strict=True):
-        has_stopped_at_goal = str(run.facts.get("stopped_by")).startswith((f"{metric} <= ", f"{metric} >= "))
+        has_stopped_at_goal = run.ending.cause == "goal" and run.ending.key == metric
         if not has_stopped_at_goal:
             ends_without_goal.append(cost)
     cost_when_half_have_ended = median_low(last_costs)
     return min([cost_when_half_have_ended, *ends_without_goal])
-
-
-def reached_condition(run: Result) -> tuple[str, str, str] | None:
-    """Return the condition on a metric at which `stop` has ended a run, such as `("loss", "<=", "0.1")`, or None."""
-    match str(run.facts.get("stopped_by")).split():
-        case [name, "<=" | ">=" as sign, bound] if column_of(recorded_as(name)).kind == "metric":
-            return name, sign, bound
-    return None
 
 
 def signed_goal(runs: Sequence[Result], metric: str, highest: bool) -> float:

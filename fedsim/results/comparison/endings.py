@@ -1,17 +1,15 @@
-"""Says why a run has ended, and whether it got as far as a budget, or as the runs that were extended."""
+"""Says whether a run got as far as a budget, or as the runs that were extended."""
 
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Mapping, Sequence
 from copy import copy
 
-from fedsim.columns import CONDITIONS, ENORMOUS, column_of
-from fedsim.results.comparison.curves import broke_off, has_drifted, last_trained_row, reached_condition
+from fedsim.columns import ENORMOUS, column_of
+from fedsim.results.comparison.curves import broke_off, last_trained_row
+from fedsim.results.ending import HORIZON_KEY
 from fedsim.results.result import Result, horizon_of, unfinished_extension
-
-HORIZON_KEY = "schedule.horizon"
 
 
 def usable_row_at(run: Result, cost: str, budget: float) -> int | None:
@@ -22,7 +20,7 @@ def usable_row_at(run: Result, cost: str, budget: float) -> int | None:
     """
     row = last_trained_row(run, cost, budget)
     # Real time is only checked now and then, so such a run ends soon after its budget.
-    if cost == "wall_seconds" and run.facts.get("stopped_by") == f"seconds >= {budget:g}":
+    if cost == "wall_seconds" and (run.ending.key, run.ending.bound) == ("seconds", budget):
         row = run.observations - 1
     if row is None or (broke_off(run) and not was_sound_at(run, row, cost, budget)):
         return None
@@ -36,12 +34,13 @@ def ends_before(run: Result, cost: str, budget: float) -> bool:
     """
     if broke_off(run) or not run.observations or not run.has(cost) or run.last(cost) >= budget:
         return False
-    # The recorded reason names the limit for all nodes together, with six digits.
+    # A limit is for all nodes together.
     total_cost = cost.removesuffix("_per_node")
     total_budget = budget if total_cost == cost else budget * run.facts["topology"]["n"]
-    reason = str(run.facts.get("stopped_by"))
-    limit = re.fullmatch(rf"{re.escape(total_cost)}: the next step would exceed (\d\S*)", reason)
-    return limit is None or float(limit[1]) < float(f"{total_budget:g}")
+    ending = run.ending
+    if not ending.would_exceed or ending.key != total_cost or ending.bound is None:
+        return True
+    return ending.bound < total_budget and not math.isclose(ending.bound, total_budget)
 
 
 def has_diverged_extension(run: Result) -> bool:
@@ -56,7 +55,7 @@ def was_sound_at(run: Result, row: int, cost: str, budget: float) -> bool:
         return False
     # A run can reach its end, and only then be found to have diverged, as when its models have drifted apart. Nothing
     # says when this began, so no observation is known to be valid.
-    if has_drifted(run):
+    if run.ending.has_drifted:
         return False
     if run.outcome != "diverged" or row != run.observations - 1:
         return True
@@ -66,7 +65,7 @@ def was_sound_at(run: Result, row: int, cost: str, budget: float) -> bool:
 
 def may_have_drifted_late(run: Result, cost: str, budget: float) -> bool:
     """Return whether a run's models have drifted apart, and it has continued beyond the budget."""
-    return has_drifted(run) and run.has(cost) and run.last(cost) > budget
+    return run.ending.has_drifted and run.has(cost) and run.last(cost) > budget
 
 
 def without_late_drift(
@@ -79,6 +78,7 @@ def without_late_drift(
             return run
         sound_run = copy(run)
         vars(sound_run)["facts"] = run.facts | {"diverged": False}  # This replaces the cached property.
+        vars(sound_run).pop("ending")
         return sound_run
 
     return {name: [*map(as_sound, runs)] for name, runs in runs_by_variant.items()}
@@ -95,9 +95,9 @@ def runs_short_of_extension(runs: Sequence[Result]) -> set[Result]:
     longest = max(map(horizon_of, extended))
 
     def is_early(run: Result) -> bool:
-        if not run.settings or horizon_of(run) >= longest or reached_condition(run) or _stays_diverged(run, longest):
+        if not run.settings or horizon_of(run) >= longest or run.ending.goal or _stays_diverged(run, longest):
             return False
-        key = key_of_ending_limit(run)
+        key = run.ending.scenario_key
         if key == HORIZON_KEY:
             return True
         limits = {(other.settings.get("stop") or {}).get(key.removeprefix("stop.")) for other in (run, *extended)}
@@ -116,17 +116,3 @@ def _stays_diverged(run: Result, horizon: float) -> bool:
         return False
     was_stopped = longer.status == "failed" and longer.outcome == "diverged"
     return was_stopped and horizon_of(longer) <= horizon
-
-
-def key_of_ending_limit(run: Result) -> str:
-    """Return the scenario key that ended a run, such as `schedule.horizon`, `stop.bytes` or the goal `stop.loss`.
-
-    The result is empty if the run has used its privacy budget, since it cannot continue.
-    """
-    # The reason begins with the name of the condition: "horizon", "seconds >= 60" or "bytes: the next step ...".
-    reason = str(run.facts.get("stopped_by"))
-    name = reason.partition(" ")[0].removesuffix(":")
-    if name == "horizon":
-        return HORIZON_KEY
-    is_limit = name in CONDITIONS and CONDITIONS[name].kind in ("clock", "cost")
-    return f"stop.{name}" if is_limit or reached_condition(run) else ""

@@ -10,10 +10,10 @@ import numpy as np
 from fedsim.columns import rounded_up
 from fedsim.errors import few
 from fedsim.results.comparison.choices import question_of_stop, stated_question
-from fedsim.results.comparison.curves import known_values, reached_condition, reaching_row, variants
+from fedsim.results.comparison.curves import known_values, reaching_row, variants
 from fedsim.results.comparison.endings import without_late_drift
 from fedsim.results.comparison.question import Question
-from fedsim.results.result import ENDED_STATUSES, Result, StudyResult
+from fedsim.results.result import Result, StudyResult
 from fedsim.scenario.selection import overlap_note
 
 DEGRADATION_FACTOR = 2  # factor between the tuned and the reported value from which a tuning has not carried over
@@ -66,7 +66,7 @@ def dip_notes(result: Result | StudyResult) -> list[str]:
     if not question or question.target is None:
         return []
     goal = (question.metric, question.target, question.highest)
-    at_target = (run for run in result.runs if reached_condition(run) and reaching_row(run, *goal) is not None)
+    at_target = (run for run in result.runs if run.ending.goal and reaching_row(run, *goal) is not None)
     names = dict.fromkeys(run.variant for run in at_target if _has_late_setback(run, question))
     if not names:
         return []
@@ -87,7 +87,7 @@ def transfer_notes(result: Result | StudyResult) -> list[str]:
     select = result.facts.get("select", {})
     if not question or not select.get("choices"):
         return []
-    if any(run.status not in ENDED_STATUSES for run in result.runs):
+    if any(not run.ending.has_ended for run in result.runs):
         return []
 
     # A score is the median of the compared metric or cost over the seeds. Only variants with a finite score in the

@@ -11,6 +11,7 @@ from fedsim.columns import CLOCKS, COUNTS, column_of, recorded_as
 from fedsim.engine.rounds.run import Rounds
 from fedsim.errors import InputError
 from fedsim.parallel.collectives import reduce_counts
+from fedsim.results.ending import Ending
 from fedsim.runtime.observing.divergence import refuse_diverged_row
 from fedsim.runtime.observing.metric_times import MetricTimes
 from fedsim.runtime.observing.metrics import Evaluation, Observer
@@ -95,33 +96,33 @@ class Gauge:
         row |= reduce_counts(vars(runner.counts), self._layout)
         row["wall_seconds"] = seconds
 
-        reason = self._reason_to_stop(row) if self._conditions or runner.reason or runner.reached_limit else None
-        is_last = is_at_horizon or bool(reason)
+        ending = self._ending_at(row) if self._conditions or runner.reason or runner.reached_limit else None
+        is_last = is_at_horizon or ending is not None
         if is_last and skipped:
             row |= observer(models)
         if is_last and self._guard and self._guard.upper_bound_until:
             self._guard.upper_bound_until = None
             row |= self._guard.columns()
         missing = [name for name in postponed if name not in skipped] if skipped else postponed
-        return Observation(target, now, row, models, missing, reason, is_last)
+        return Observation(target, now, row, models, missing, ending, is_last)
 
     def _as_columns(self, quantities: Mapping[str, float | None]) -> dict[str, float | None]:
         """Return the runner's own quantities, with a prefix for those that are named like another column."""
         self._clashing_names = [name for name in quantities if name in self._taken_names]
         return {f"reported_{name}" if name in self._taken_names else name: value for name, value in quantities.items()}
 
-    def _reason_to_stop(self, row: dict[str, Any]) -> str | None:
-        """Return why the run must end at this row, such as "loss <= 0.1", or None."""
+    def _ending_at(self, row: dict[str, Any]) -> Ending | None:
+        """Return why the run must end at this row, or None."""
         for name, column, stops_above, bound in self._conditions:
             value = row.get(column)
             if value is not None and (value >= bound if stops_above else value <= bound):
-                return f"{name} {'>=' if stops_above else '<='} {bound:g}"
-        budget = self._runner.reached_limit
-        if self._runner.reason or budget is None:
-            return self._runner.reason
-        # The engine may enforce a budget that is not among the scenario's conditions.
-        limit = f"{self._stop[budget]:g}" if budget in self._stop else "its limit"
-        return f"{budget}: the next step would exceed {limit}"
+                return Ending.at_bound(name, bound, stops_above)
+        if self._runner.reason:
+            return Ending("other", text=self._runner.reason)
+        if key := self._runner.reached_limit:
+            # The engine may enforce a budget that is not among the scenario's conditions.
+            return Ending("limit", key, self._stop.get(key), would_exceed=True)
+        return None
 
     def notes(self) -> list[str]:
         """Return the notes on the metrics, for readers of the results."""

@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from fedsim.engine.row_blocks import Models
+    from fedsim.results.ending import Ending
 
 
 @dataclass(slots=True)
@@ -23,7 +24,7 @@ class Observation:
         row: the metrics and counts, by the names of their columns.
         models: the models of this rank's nodes, `[rows, dim + buffers]`.
         missing: the metrics that are due, but postponed.
-        reason_to_stop: why the run ends here, before its horizon; None: it does not.
+        ending: why the run ends here, before its horizon; None: it does not.
         is_last: whether the run ends here.
         facts: the runner's entries for `run.json` at this point, if the observation is postponed.
         frame: the snapshot of the graph, if this observation has one.
@@ -35,7 +36,7 @@ class Observation:
     row: dict[str, Any]
     models: Models
     missing: Sequence[str]
-    reason_to_stop: str | None
+    ending: Ending | None
     is_last: bool
     facts: Mapping[str, Any] | None = None
     frame: Frame | None = None

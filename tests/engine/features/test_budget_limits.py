@@ -9,7 +9,8 @@ from threads import in_ranks
 from fedsim.columns import Counts
 from fedsim.engine.costs import RoundCosts
 from fedsim.engine.feature import Bound
-from fedsim.engine.features.budget import Budget, CountBudget
+from fedsim.engine.features.budget import CountBudget
+from fedsim.engine.limits import Limits
 from fedsim.errors import InputError
 from fedsim.parallel.layout import Layout
 from fedsim.topology.build import build
@@ -38,7 +39,7 @@ def test_a_round_that_reaches_a_bound_is_kept_and_one_that_exceeds_it_is_undone(
 
 def test_the_start_of_an_algorithm_may_use_the_whole_budget():
     """One more gradient is an error that names the key."""
-    budget = Budget({"gradients": 6}, Layout(RING))
+    budget = Limits({"gradients": 6}, Layout(RING))
     budget.refuse_start(Counts(gradients=6))
     with pytest.raises(InputError, match=r"stop\.gradients: got 6,"):
         budget.refuse_start(Counts(gradients=7))
@@ -46,13 +47,13 @@ def test_the_start_of_an_algorithm_may_use_the_whole_budget():
 
 def test_metrics_are_no_bounds_of_this_budget():
     """Observations check them."""
-    assert not Budget({"loss": 0.1}, Layout(RING))
+    assert not Limits({"loss": 0.1}, Layout(RING)).bounds
 
 
 @pytest.mark.parametrize(("most", "expected"), [(2, False), (3, True)])
 def test_a_bound_could_be_reached_if_the_next_events_may_use_the_remainder(most, expected):
     """Seven of ten gradients are used."""
-    budget = Budget({"gradients": 10}, Layout(RING))
+    budget = Limits({"gradients": 10}, Layout(RING))
     assert budget.could_be_reached(Counts(gradients=7), {"gradients": most}) == expected
 
 
@@ -71,7 +72,7 @@ def test_a_bound_could_be_reached_if_the_next_events_may_use_the_remainder(most,
 )
 def test_events_run_as_long_as_their_total_is_within_the_bound(bound, end):
     """After 7 earlier gradients, the totals are 9, 12, 13, 17 and 22. The two simultaneous events count together."""
-    budget = Budget({"gradients": bound}, Layout(RING))
+    budget = Limits({"gradients": bound}, Layout(RING))
     expected = None if end is None else (end, "gradients")
     assert budget.last_allowed(Counts(gradients=7), TIMES, {"gradients": GRADIENTS}) == expected
 
@@ -80,7 +81,7 @@ def test_the_earliest_end_of_any_bound_holds_for_the_events_of_all_ranks():
     """Two ranks have used 3 bytes each, and share the events. The bytes end at 1.5, and the gradients only at 4."""
 
     def last_allowed(transport):
-        budget = Budget({"gradients": 15, "bytes": 66}, Layout(RING, transport=transport))
+        budget = Limits({"gradients": 15, "bytes": 66}, Layout(RING, transport=transport))
         share = slice(transport.rank, None, 2)
         costs = {"gradients": GRADIENTS[share], "bytes": 10 * GRADIENTS[share]}
         return budget.last_allowed(Counts(bytes=3), TIMES[share], costs)

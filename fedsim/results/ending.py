@@ -1,0 +1,113 @@
+"""How a run has ended. `run.json` has this value under `ending`, and as a text for people under `stopped_by`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from typing import Any, Literal
+
+from fedsim.columns import CONDITIONS, column_of, recorded_as
+
+HORIZON_KEY = "schedule.horizon"
+_STORED_FIELDS = ("cause", "key", "bound", "is_upper", "would_exceed", "text")
+
+
+@dataclass(frozen=True)
+class Ending:
+    """The state of a run, and the reason why a finished one has stopped.
+
+    Attributes:
+        cause: `horizon`, the `goal` of a metric, the `limit` of a cost, or an `other` one. None: it has not finished.
+        key: the key of `stop` with this goal or limit, or the name of a feature with a separate limit.
+        bound: the exact value of this key, if the scenario has it.
+        is_upper: whether values above the bound end the run, and not those below it.
+        would_exceed: whether the run has stopped short of the limit, because its next step would exceed it.
+        text: describes an `other` cause, such as the end of a Flower app.
+        status: the status in `run.json`.
+        has_diverged: whether the run counts as diverged.
+        was_refused: whether its input was invalid.
+    """
+
+    cause: Literal["horizon", "goal", "limit", "other"] | None
+    key: str = ""
+    bound: float | None = None
+    is_upper: bool = True
+    would_exceed: bool = False
+    text: str = ""
+    status: str = "finished"
+    has_diverged: bool = False
+    was_refused: bool = False
+
+    @classmethod
+    def at_bound(cls, key: str, bound: float, is_upper: bool) -> Ending:
+        """Return the ending of a run that has reached a condition of `stop`."""
+        cause = "goal" if column_of(recorded_as(key)).kind == "metric" else "limit"
+        return cls(cause, key, bound, is_upper)
+
+    @classmethod
+    def of(cls, facts: Mapping[str, Any], read_stop: Callable[[], Mapping[str, float]]) -> Ending:
+        """Return the ending in `run.json`. For older folders, `read_stop` supplies the exact bounds of the scenario."""
+        match facts.get("ending"):
+            case {"cause": _} as stored:
+                ending = cls(**{name: stored[name] for name in _STORED_FIELDS if name in stored})
+            case _:
+                ending = _parsed(facts.get("stopped_by"))
+                if ending.bound is not None:
+                    ending = replace(ending, bound=read_stop().get(ending.key, ending.bound))
+        has_diverged, was_refused = bool(facts.get("diverged")), bool(facts.get("refused"))
+        return replace(ending, status=facts["status"], has_diverged=has_diverged, was_refused=was_refused)
+
+    def as_facts(self) -> dict[str, Any]:
+        """Return the entries of `run.json` that say why the run has stopped."""
+        return {"stopped_by": str(self), "ending": {name: getattr(self, name) for name in _STORED_FIELDS}}
+
+    def __str__(self) -> str:
+        if not self.key:
+            return self.text or self.cause or self.status
+        bound = "its limit" if self.bound is None else f"{self.bound:g}"
+        if self.would_exceed:
+            return f"{self.key}: the next step would exceed {bound}"
+        return f"{self.key} {'>=' if self.is_upper else '<='} {bound}"
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether nobody needs to wait for the run."""
+        return self.status in ("finished", "failed", "pruned")
+
+    @property
+    def is_final(self) -> bool:
+        """Whether another attempt would end in the same way. That is unknown after an error in the user's code."""
+        return self.status in ("finished", "pruned") or self.has_diverged or self.was_refused
+
+    @property
+    def has_drifted(self) -> bool:
+        """Whether the run has finished but counts as diverged, for example because its models have drifted apart."""
+        return self.status == "finished" and self.has_diverged
+
+    @property
+    def goal(self) -> tuple[str, bool, float] | None:
+        """The metric, `is_upper` and the bound, if a goal has ended the run."""
+        return (self.key, self.is_upper, self.bound) if self.cause == "goal" and self.bound is not None else None
+
+    @property
+    def scenario_key(self) -> str:
+        """The key that would let the run continue, such as `stop.bytes`. A used privacy budget has none."""
+        if self.cause == "horizon":
+            return HORIZON_KEY
+        is_cost = self.key in CONDITIONS and CONDITIONS[self.key].kind in ("clock", "cost")
+        return f"stop.{self.key}" if is_cost or self.cause == "goal" else ""
+
+
+def _parsed(text: Any) -> Ending:
+    """Read `stopped_by` as versions up to 0.5.0 have written it, with six digits of the bound."""
+    if not isinstance(text, str):
+        return Ending(None)
+    if text == "horizon":
+        return Ending("horizon")
+    number = r"-?\d+(?:\.\d+)?(?:e[+-]?\d+)?"
+    if match := re.fullmatch(rf"(\S+) ([<>])= ({number})", text):
+        return Ending.at_bound(match[1], float(match[3]), is_upper=match[2] == ">")
+    if match := re.fullmatch(rf"(\S+): the next step would exceed (?:({number})|its limit)", text):
+        return Ending("limit", match[1], float(match[2]) if match[2] else None, would_exceed=True)
+    return Ending("other", text=text)
