@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import difflib
-import os
 import shlex
 import subprocess
 import sys
@@ -11,9 +10,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from sysconfig import get_path
 from traceback import FrameSummary, extract_tb, format_exception_only, format_list
 from typing import Any
+
+from fedsim.system.authors import is_user_file
 
 Mistake = tuple[tuple[str, ...], str]  # path of a key, and description of the error
 
@@ -165,23 +165,12 @@ def with_user_traceback() -> Iterator[None]:
 
 def _calls_in_user_code(error: BaseException) -> list[FrameSummary]:
     """Return the calls in a traceback that are outside of all libraries, with the innermost one last."""
-    return [call for call in extract_tb(error.__traceback__) if not _is_library_file(call.filename)]
-
-
-def _is_library_file(file: str) -> bool:
-    """Return whether a source file belongs to fedsim, to Python itself, or to an installed package."""
-    fedsim_folder = f"{Path(__file__).parent}{os.sep}"
-    python_folder = f"{get_path('stdlib')}{os.sep}"
-    # Python reports the modules that are built into it as "<frozen NAME>".
-    is_fedsim_or_python = file.startswith(("<frozen", fedsim_folder, python_folder))
     # Cython modules name their source files without a folder.
-    is_cython = file.endswith((".pyx", ".pxd", ".pxi"))
-    return is_fedsim_or_python or is_installed_file(file) or is_cython
-
-
-def is_installed_file(file: str) -> bool:
-    """Return whether a source file belongs to an installed package."""
-    return "site-packages" in file or "dist-packages" in file  # Debian and Ubuntu use the latter.
+    return [
+        call
+        for call in extract_tb(error.__traceback__)
+        if is_user_file(call.filename) and not call.filename.endswith((".pyx", ".pxd", ".pxi"))
+    ]
 
 
 class Stopped(BaseException):

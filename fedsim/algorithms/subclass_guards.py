@@ -23,6 +23,7 @@ import torch
 
 from fedsim.api.algorithm import Oracle
 from fedsim.errors import RunError
+from fedsim.system.authors import is_of_fedsim
 
 # Rows look like models, and not like changes, if they are this many times nearer to the server's model than to 0.
 _MODEL_NEARNESS_FACTOR = 4
@@ -59,7 +60,7 @@ def options_to_apply(method: Any) -> dict[str, str]:
 def loss_to_apply(method: Any) -> Mapping[str, str]:
     """Return the entry of `options_to_apply` for a custom method `loss`, or no entry if there is no such method."""
     loss = getattr(method, "loss", None)
-    if not callable(loss) or getattr(loss, "__module__", "").startswith("fedsim."):
+    if not callable(loss) or is_of_fedsim(loss):
         return {}
     return {"loss": "train with self.train_clients or self.with_loss(s, f).train there"}
 

@@ -31,6 +31,7 @@ from fedsim.components import registry
 from fedsim.components.declared_keys import annotations_of, dataclasses_in, fields_by_key
 from fedsim.components.mistakes import MISSING, Key, mistakes_in
 from fedsim.errors import InputError, did_you_mean, quoted, refusal
+from fedsim.system.authors import is_of_fedsim
 
 if TYPE_CHECKING:
     from pydantic import GetCoreSchemaHandler, GetJsonSchemaHandler, TypeAdapter, ValidationInfo
@@ -191,7 +192,7 @@ def as_data(value: Any, mark: Callable[[Any], str] = lambda value: str(id(value)
 
     # A custom component extends a class of fedsim, or can be called. The user's other dataclasses only hold settings.
     cls = type(value)
-    extends_fedsim = any(parent.__module__.startswith("fedsim.") for parent in cls.__mro__)
+    extends_fedsim = any(is_of_fedsim(parent) for parent in cls.__mro__)
     if not registry.comes_with_fedsim(value) and (extends_fedsim or callable(value)):
         return {"kind": registry.register_script_object(value, mark(value))}
 

@@ -1,6 +1,6 @@
 """Imports the user's code, and finds the files that it consists of.
 
-The user's code is every module outside of fedsim, of Python and of the installed packages. A scenario depends on the
+The user's code is every module outside of fedsim and the libraries (`system/authors.py`). A scenario depends on the
 files that it names, and on all that their import statements reach, also inside of functions. Modules that only appear
 while the code runs, as with `importlib.import_module`, are recorded when they are loaded.
 
@@ -13,12 +13,10 @@ import ast
 import hashlib
 import importlib
 import importlib.util
-import site
 import sys
-import sysconfig
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from functools import cache, lru_cache
+from functools import lru_cache
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
 from types import CodeType, ModuleType
@@ -26,6 +24,7 @@ from typing import Any
 
 from fedsim.errors import InputError
 from fedsim.files import sha256_of
+from fedsim.system.authors import is_user_file
 
 Sources = Mapping[Path, bytes]
 _Specs = dict[str, ModuleSpec | None]
@@ -356,11 +355,4 @@ def _spec_in_folders(name: str, folders: list[str]) -> ModuleSpec | None:
 
 
 def _is_user_module(module: str, place: str) -> bool:
-    return module.partition(".")[0] != "fedsim" and not place.startswith(_origins_of_installed_modules())
-
-
-@cache
-def _origins_of_installed_modules() -> tuple[str, ...]:
-    """Return the prefixes of `ModuleSpec.origin` for modules of Python and of installed packages."""
-    folders = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
-    return (*folders, "built-in", "frozen")
+    return module.partition(".")[0] != "fedsim" and is_user_file(place)

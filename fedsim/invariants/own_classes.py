@@ -49,6 +49,8 @@ def block_dependence_warning(prepared: Prepared) -> str | None:
     That number changes with `engine.block` and with the number of processes. Even a difference in the last bits counts.
     Only custom problems and algorithms are checked, because the built-in ones have tests.
     """
+    if not prepared.has_custom_classes:
+        return None
     with unseen():  # hides the prints, logs and warnings of these trials
         problem_finding = _finding_in_problem(prepared.problem)
         algorithm_finding = _finding_in_algorithm(

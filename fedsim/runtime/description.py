@@ -27,7 +27,8 @@ from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 from fedsim.api.problem import Problem
 from fedsim.components import user_code
-from fedsim.scenario.fingerprint import is_installed
+from fedsim.system.authors import is_of_fedsim, is_user_module
+from fedsim.system.tensor_bytes import tensor_bytes
 
 _LITERALS = type(None), bool, int, float, complex, bytes, range, Enum, np.generic, np.dtype, torch.dtype
 # The variables around a function only count if they have these types. A list or another object may be its log.
@@ -158,9 +159,7 @@ def _of_tensor(tensor: torch.Tensor) -> Sequence[Any]:
     if numbers.layout != torch.strided:
         entries = numbers.to_sparse_coo().coalesce()
         return tensor.shape, _of_tensor(entries.indices()), _of_tensor(entries.values())
-    # A contiguous tensor with at most one number may have any stride, but the view of its bytes needs a stride of 1.
-    flat = numbers.resolve_conj().resolve_neg().contiguous().as_strided([numbers.numel()], [1])
-    return tensor.shape, tensor.dtype, _of_array(flat.view(torch.uint8).numpy())
+    return tensor.shape, tensor.dtype, _of_array(tensor_bytes(numbers))
 
 
 def _of_array(array: NDArray[Any]) -> Sequence[Any]:
@@ -174,7 +173,7 @@ def _of_array(array: NDArray[Any]) -> Sequence[Any]:
 def _of_function(function: FunctionType) -> Sequence[Any]:
     """Return the code of a user's function or else its name, with its defaults and the constants around it."""
     around = []
-    if not is_installed(function.__module__):
+    if is_user_module(function.__module__):
         code = function.__code__
         around += [function.__globals__.get(name) for name in _global_names(code)]
     elif "<locals>" in function.__qualname__ or hasattr(function, "__wrapped__"):
@@ -195,7 +194,7 @@ def _global_names(code: CodeType) -> Iterator[str]:
 
 def _of_class(cls: type) -> Sequence[Any]:
     """Return the name of a class. For a user's class, add its bases, methods and constants."""
-    if is_installed(cls.__module__):
+    if not is_user_module(cls.__module__):
         return [cls.__name__]
     members = {
         name: member
@@ -209,7 +208,7 @@ def _of_class(cls: type) -> Sequence[Any]:
 def _settings(value: Any) -> dict[str, Any]:
     """Return the attributes of an object that are no caches. Of a library's object, only its arguments are known."""
     cls = type(value)
-    if is_dataclass(cls) and is_installed(cls.__module__):
+    if is_dataclass(cls) and not is_user_module(cls.__module__):
         return {field.name: getattr(value, field.name) for field in fields(cls) if field.init}
     state: Any = object.__getstate__(value)  # a pair if there are slots
     in_dict, in_slots = state if isinstance(state, tuple) else (state, {})
@@ -219,9 +218,9 @@ def _settings(value: Any) -> dict[str, Any]:
         for name, attribute in ((in_dict or {}) | in_slots).items()
         if name not in ignored and not isinstance(getattr(cls, name, None), cached_property)
     }
-    if isinstance(value, _CONTAINERS) or not is_installed(cls.__module__):
+    if isinstance(value, _CONTAINERS) or is_user_module(cls.__module__):
         return attributes
-    if not callable(value) and not cls.__module__.startswith("fedsim."):
+    if not callable(value) and not is_of_fedsim(cls):
         return {}
     arguments = inspect.signature(cls.__init__).parameters
     return {name: attribute for name, attribute in attributes.items() if name.lstrip("_") in arguments}

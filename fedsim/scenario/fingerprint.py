@@ -18,6 +18,7 @@ from types import CodeType, FunctionType, MappingProxyType, ModuleType, SimpleNa
 from typing import Any
 
 from fedsim.components import user_code
+from fedsim.system.authors import is_user_module
 
 # Python derives these attributes of a class from the others, or fills them while the program runs.
 DERIVED_ATTRIBUTES = (
@@ -44,11 +45,6 @@ def fingerprint(value: Any) -> str:
     except (pickle.PicklingError, TypeError, AttributeError, ValueError, RuntimeError):
         return uuid.uuid4().hex
     return sha256.hexdigest()
-
-
-def is_installed(module: str | None) -> bool:
-    """Return whether a module is imported, and is neither the main script nor a file of the user."""
-    return module is not None and module != "__main__" and module in sys.modules and user_code.own_file(module) is None
 
 
 class _HashingPickler(pickle.Pickler):
@@ -78,7 +74,9 @@ def _values_to_hash(obj: Any) -> tuple[Any, ...] | None:
     """Return the values to hash in place of an object, or None to hash its ordinary pickle."""
     torch = sys.modules.get("torch")
     if torch and isinstance(obj, torch.Tensor):
-        data = obj.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy()
+        from fedsim.system.tensor_bytes import tensor_bytes
+
+        data = tensor_bytes(obj)
         return str(obj.dtype), tuple(obj.shape), obj.requires_grad, data
 
     # Modules, functions and classes, which a pickle would only name
@@ -93,7 +91,7 @@ def _values_to_hash(obj: Any) -> tuple[Any, ...] | None:
         return _of_class(obj)
 
     # A wrapper is represented by what it wraps.
-    if isinstance(obj, CACHED_FUNCTION) and not is_installed(obj.__module__):
+    if isinstance(obj, CACHED_FUNCTION) and is_user_module(obj.__module__):
         return (obj.__wrapped__,)
     if isinstance(obj, property):
         return obj.fget, obj.fset
@@ -120,7 +118,7 @@ def _of_code(code: CodeType) -> tuple[Any, ...]:
 def _of_function(function: FunctionType) -> tuple[Any, ...]:
     """Return the code of a user's function and the values that it uses, or what identifies an installed function."""
     closure = [cell.cell_contents for cell in function.__closure__ or ()]
-    if not is_installed(function.__module__):
+    if is_user_module(function.__module__):
         global_values = function.__globals__
         used_globals = {name: global_values[name] for name in _used_names(function.__code__) if name in global_values}
         return function.__code__, function.__defaults__, function.__kwdefaults__, closure, used_globals
@@ -138,7 +136,7 @@ def _of_function(function: FunctionType) -> tuple[Any, ...]:
 
 def _of_class(cls: type) -> tuple[Any, ...] | None:
     """Return the name, the bases and the attributes of a user's class, or None for an installed one."""
-    if is_installed(cls.__module__):
+    if not is_user_module(cls.__module__):
         return None
     attributes = {name: value for name, value in vars(cls).items() if name not in DERIVED_ATTRIBUTES}
     return cls.__qualname__, cls.__bases__, attributes

@@ -13,6 +13,7 @@ from fedsim.certify.answer import try_quick_proof
 from fedsim.errors import InputError, few
 from fedsim.parallel.machine import prepare as prepare_machine
 from fedsim.privacy.joint_spending import refuse_mixtures
+from fedsim.problems.held_out import records_of
 from fedsim.runtime.pairs import pairs
 from fedsim.runtime.previews.cluster_forecast import cluster_lines, forecast_on_cluster
 from fedsim.runtime.previews.rank_costs import costs_by_rank, rank_cost_lines
@@ -104,7 +105,7 @@ def _description(p: Prepared) -> dict[str, Any]:
     if topology.labels or topology.clients:
         facts["pairs"] = pairs(topology)
     facts["problem"] = {"kind": p.problem.kind, "dim": p.problem.dim, "L": setting.L, "mu": setting.mu}
-    if table := summary(getattr(p.problem, "data", None)):
+    if (records := records_of(p.problem)) and (table := summary(records.data)):
         facts["data"] = table
     facts |= provenance(p.algorithm)
     facts["constants"] = [asdict(constant) for constant in p.algorithm.constants(setting)]

@@ -164,7 +164,7 @@ def _check_metric_is_recorded(question: Question, prepared: Prepared) -> None:
 def notes(prepared: Prepared) -> list[str]:
     """Return all notes and warnings on a run: on its scenario, graph, problem and algorithm."""
     guarantee = prepared.algorithm.guarantee(prepared.setting)
-    note_on_processes = _warning_on_number_of_processes(prepared)
+    note_on_processes = block_dependence_warning(prepared)
     lines = [
         *prepared.scenario.warnings,
         *unused_keys(prepared),
@@ -185,13 +185,6 @@ def notes(prepared: Prepared) -> list[str]:
     if note_on_processes:
         lines.append(note_on_processes)
     return lines
-
-
-def _warning_on_number_of_processes(p: Prepared) -> str | None:
-    """Return a warning if the results may depend on the number of processes, even in their last bits."""
-    # The classes of fedsim are tested, so only custom classes are checked.
-    is_built_in = all(type(part).__module__.startswith("fedsim.") for part in (p.problem, p.algorithm))
-    return None if is_built_in else block_dependence_warning(p)
 
 
 def _tuning_on_test_records(prepared: Prepared) -> list[str]:

@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from fedsim.errors import InputError
 from fedsim.system.attributes import REMOVED
+from fedsim.system.tensor_bytes import tensor_bytes
 
 SEQUENCES: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, frozenset, torch.Size)}
 MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, OrderedDict, Counter)}
@@ -100,8 +101,7 @@ def _encoded_array(value: NDArray | np.generic) -> list[Any]:
 
 def _encoded_tensor(tensor: torch.Tensor) -> list[Any]:
     """Return a tensor as JSON data: a tag, its bytes in base 64, its type, its shape and the kind of its device."""
-    flat = tensor.cpu().contiguous().reshape(-1).clone()
-    text = b64encode(flat.view(torch.uint8).numpy().data).decode()
+    text = b64encode(tensor_bytes(tensor).data).decode()
     return ["tensor", text, str(tensor.dtype).removeprefix("torch."), tensor.shape, tensor.device.type]
 
 

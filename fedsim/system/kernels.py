@@ -28,6 +28,7 @@ from filelock import FileLock
 from numba.core import caching, config
 
 from fedsim.files import user
+from fedsim.system.authors import is_of_fedsim
 from fedsim.system.locks import POLL_SECONDS, can_lock
 
 _held: set[tuple[int, str]] = set()  # the locks of this process, by thread and name
@@ -210,7 +211,7 @@ def _dependencies(function: Callable[..., Any]) -> tuple[set[str], set[tuple[str
         caller = queue.pop()
         for name, value in inspect.getclosurevars(caller).globals.items():
             callee = _python_function_of(value)
-            if callee is not None and callee not in seen and callee.__module__.startswith("fedsim."):
+            if callee is not None and callee not in seen and is_of_fedsim(callee):
                 seen.add(callee)
                 queue.append(callee)
                 files.add(callee.__code__.co_filename)

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch.overrides import TorchFunctionMode
 
-from fedsim.errors import is_installed_file
+from fedsim.system.authors import is_installed_file
 
 LONGEST = 10_000  # The items of larger containers, such as vocabularies and data sets, are not searched.
 ATOMS = type(None), bool, int, float, complex, str, bytes, type, ModuleType, torch.dtype, torch.device

@@ -6,7 +6,6 @@ Nodes cannot have copies of it, because a script may want to read it afterwards.
 from __future__ import annotations
 
 import re
-import sys
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from types import FunctionType, MethodType
@@ -15,8 +14,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from fedsim.errors import is_installed_file
 from fedsim.system.attributes import GENERATORS, Attributes
+from fedsim.system.authors import is_user_module
 from fedsim.system.modules import ATOMS, CONTAINERS, content_of, globals_of
 
 MAX_WATCHED_BYTES = 1 << 24  # bytes of an array above which it is not watched, because that needs a copy
@@ -114,7 +113,9 @@ def _holds_users_data(value: Any) -> bool:
 
     Changes inside other objects of libraries get no note.
     """
-    return isinstance(value, (*CONTAINERS, torch.nn.Module, torch.Tensor, np.ndarray)) or _is_custom(type(value))
+    return isinstance(value, (*CONTAINERS, torch.nn.Module, torch.Tensor, np.ndarray)) or is_user_module(
+        type(value).__module__
+    )
 
 
 def _is_generator(attributes: Attributes, path: str) -> bool:
@@ -131,13 +132,6 @@ def _with_watchable_parameters(value: Any) -> Any:
     if not isinstance(value, torch.nn.Module):
         return value
     return value, [p.detach() for p in value.parameters() if not torch.nn.parameter.is_lazy(p)]
-
-
-def _is_custom(code: type | FunctionType) -> bool:
-    """Return whether a class or a function belongs neither to Python, to fedsim, nor to an installed library."""
-    module = str(code.__module__)
-    file = getattr(sys.modules.get(module), "__file__", None) or ""
-    return module.partition(".")[0] not in (*sys.stdlib_module_names, "fedsim") and not is_installed_file(file)
 
 
 def _variables_of(values: Iterable[Any]) -> Iterator[Variable]:
@@ -166,11 +160,11 @@ def _direct_variables(value: Any) -> list[Variable]:
     """Return the variables that a `partial`, or a user's class or function, itself holds or names."""
     if isinstance(value, partial):
         return [Variable(name, value.keywords, key=name) for name in value.keywords]
-    if isinstance(value, type) and _is_custom(value):
+    if isinstance(value, type) and is_user_module(value.__module__):
         # Of a class, the methods and the public attributes count.
         names = [name for name, member in vars(value).items() if isinstance(member, FunctionType) or name[:1] != "_"]
         return [Variable(f"{value.__name__}.{name}", vars(value), key=name) for name in names]
-    if isinstance(value, FunctionType) and _is_custom(value):
+    if isinstance(value, FunctionType) and is_user_module(value.__module__):
         cells = zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
         enclosing = [Variable(name, cell) for name, cell in cells]
         return enclosing + [Variable(name, value.__globals__, key=name) for name in sorted(globals_of(value))]

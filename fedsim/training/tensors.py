@@ -15,6 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from fedsim.errors import InputError, few
 from fedsim.problems.networks.layout import is_in_state_dict, slot_of
+from fedsim.system.tensor_bytes import tensor_bytes
 from fedsim.training.wrappers import checksum
 
 if TYPE_CHECKING:
@@ -69,7 +70,7 @@ def copy_from_first_rank(model: LoopModel, job: Job) -> None:
             tensor.copy_(transport.broadcast_object(tensor.cpu()))
             continue
         # A tensor travels as bytes, because NumPy lacks some types of torch.
-        own_bytes = tensor.detach().cpu().contiguous().view(-1).view(torch.uint8)
+        own_bytes = torch.from_numpy(tensor_bytes(tensor))
         received = torch.from_numpy(transport.broadcast(own_bytes.numpy() if transport.rank == 0 else None))
         if not torch.equal(received, own_bytes):
             _overwrite(tensor, received.view(tensor.dtype).view(tensor.shape))

@@ -24,6 +24,7 @@ from fedsim.engine.states import parts_of, state_fields
 from fedsim.engine.streams import START, RoundDraws, Streams
 from fedsim.errors import BrokenRule, InputError, RunError
 from fedsim.parallel.transport import as_bytes
+from fedsim.system.tensor_bytes import tensor_bytes
 
 if TYPE_CHECKING:
     from fedsim.api.algorithm import SyncAlgorithm
@@ -424,5 +425,5 @@ def _without_repeated_rows(value: Any) -> Any:
 def _checksum(value: Any) -> int:
     """Return a checksum of a shared value, by which ranks compare it without sending it."""
     if isinstance(value, torch.Tensor):
-        return zlib.crc32(value.reshape(-1).view(torch.uint8).numpy().data)
+        return zlib.crc32(tensor_bytes(value).data)
     return zlib.crc32(repr(value).encode())

@@ -16,6 +16,7 @@ from fedsim.api.rows import alike
 from fedsim.data.record_lists import RecordLists
 from fedsim.engine.row_blocks import Models, as_tensor, in_blocks
 from fedsim.parallel.collectives import broadcast_scalar, gather_rows
+from fedsim.problems.held_out import records_of
 from fedsim.results.client_metrics import write_clients
 from fedsim.results.models import BEST_FILE, NODES_FILE, cache_module, write_mean, write_points, write_rows
 from fedsim.results.recorder import read_metrics
@@ -173,8 +174,9 @@ class ModelSaver:
         by_node_number = rows[p.topology.position]  # `[n, metrics]`
         scores = dict(zip(values, by_node_number.T, strict=True))
 
-        data = getattr(p.problem, "data", None)
-        own_tests = getattr(data, "own_tests", None)
+        records = records_of(p.problem)
+        data = records.data if records else None
+        own_tests = () if data is None else data.own_tests
         n_tests = RecordLists.of(own_tests).sizes if own_tests else np.zeros(p.layout.n, dtype=int)
         write_clients(self._folder, {"records": p.problem.records, "tests": n_tests, **scores}, data)
 
