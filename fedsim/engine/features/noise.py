@@ -1,8 +1,9 @@
-"""Secret random numbers: reproducible streams for research, or the operating system's entropy, drawn on one rank."""
+"""Secret random numbers: reproducible streams for research, or the operating system's entropy."""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -33,31 +34,30 @@ class Noise:
         """Return `[1, count]` standard normals, the same on every rank."""
         if self._streams is not None:
             return self._streams.normal(f"privacy {purpose}", COMMON, step, count)
-        return self._from_rank_0(1, count, normal=True)
+        return self._from_rank_0(system_normal, count)[None]
 
     def normal(self, purpose: str, step: int, count: int, nodes: NDArray[np.int64]) -> NDArray[np.float64]:
         """Return `[nodes, count]` standard normals, a stream per worker."""
         if self._streams is not None:
             return self._streams.normal(f"privacy {purpose} of workers", nodes, step, count)
-        return self._from_rank_0(self._layout.n, count, normal=True)[nodes]
+        # A worker's noise must not leave its process, because other workers could subtract it from its messages.
+        return system_normal(len(nodes) * count).reshape(len(nodes), count)
 
     def uniform(self, purpose: str, step: int, count: int, nodes: NDArray[np.int64]) -> NDArray[np.float64]:
         """Return `[nodes, count]` uniforms in [0, 1), a stream per worker."""
         if self._streams is not None:
             return self._streams.uniform(f"privacy {purpose}", nodes, step, count)
-        return self._from_rank_0(self._layout.n, count, normal=False)[nodes]
+        return system_uniform(len(nodes) * count).reshape(len(nodes), count)
 
     def common_uniform(self, purpose: str, step: int, count: int) -> NDArray[np.float64]:
         """Return `[count]` uniforms in [0, 1), the same on every rank."""
         if self._streams is not None:
             return self._streams.uniform(f"privacy {purpose}", COMMON, step, count)[0]
-        return self._from_rank_0(1, count, normal=False)[0]
+        return self._from_rank_0(system_uniform, count)
 
-    def _from_rank_0(self, rows: int, count: int, normal: bool) -> NDArray[np.float64]:
-        """Return `[rows, count]` normals or uniforms that rank 0 takes from the system's entropy and sends to all."""
-        draw = system_normal if normal else system_uniform
-        drawn = draw(rows * count) if self._layout.rank == 0 else None
-        return self._layout.transport.broadcast_object(drawn).reshape(rows, count)
+    def _from_rank_0(self, draw: Callable[[int], NDArray[np.float64]], count: int) -> NDArray[np.float64]:
+        """Return `count` random numbers that rank 0 samples, and sends to all."""
+        return self._layout.transport.broadcast_object(draw(count) if self._layout.rank == 0 else None)
 
 
 def system_uniform(count: int) -> NDArray[np.float64]:
