@@ -244,6 +244,16 @@ v^+ &= v + \gamma (W - I) \hat v + g - g^-, \quad \hat v^+ = \hat v + Q(v^+ - \h
         r"""g = \nabla \mu_i(x_i) + \gamma \left(\nabla \phi(x_i)\right)^T (w - w_i), \quad
 x_i \leftarrow \mathrm{step}(x_i, g)""",
     ],
+    "fzoos_gossip": [
+        r"""\begin{aligned}
+T \text{ times:}\quad & x_i \leftarrow \mathrm{step}\left(x_i, \nabla \mu_i(x_i)
++ \gamma \left(\nabla \phi(x_i)\right)^T (y_i - w_i)\right) \\
+& x^+ = W^K x, \quad \text{query near } x_i^+ \text{ and fit } w_i, \quad y^+ = W^K (y + w - w^-)
+\end{aligned}""",
+    ],
+    "fedzo_gossip": [
+        r"""x_i \leftarrow \mathrm{step}(x_i, \Delta_i(x_i)) \text{ for } t = 1, \dots, T, \quad x^+ = W^K x""",
+    ],
     "fedzo": [
         r"""x_i \leftarrow \mathrm{step}(x_i, \Delta_i(x_i)) \text{ for } t = 1, \dots, T, \quad
 x^+ = \frac1n \sum_i x_i""",
@@ -372,6 +382,18 @@ u_k &= u_{k-1} + \frac{1}{q n_p} \sum_{i \in B} \mathrm{clip}\left(\nabla \ell(y
 - \nabla \ell(y_{k-2}, z_i), C_3 \|y_{k-1} - y_{k-2}\|\right) + \text{noise} \\
 y_k &= y_{k-1} - \eta u_k, \quad x^+ = y_K
 \end{aligned}""",
+    ],
+    "diff2_gossip": [
+        r"""\begin{aligned}
+r \bmod T = 0:\quad & v_i = \frac{1}{n_i} \sum_z \mathrm{clip}\left(\nabla \ell(x_i, z), C_1\right) + \text{noise} \\
+\text{otherwise:}\quad & v_i = v_i^- + \frac{1}{n_i} \sum_z
+\mathrm{clip}\left(\nabla \ell(x_i, z) - \nabla \ell(x_i^-, z), C_2 \|x_i - x_i^-\|\right) + \text{noise} \\
+& y = W \left(y^- + n w (v - v^-)\right), \quad x^+ = W \left(x - \eta (y + \lambda x)\right)
+\end{aligned}""",
+    ],
+    "dp_gossip": [
+        r"""v_i = \frac{1}{q n_i} \sum_{z \in B_i} \mathrm{clip}\left(\nabla \ell(x_i, z), C\right) + \text{noise}, \quad
+x^+ = W \left(x - \eta (n w v + \lambda x)\right)""",
     ],
     "dp_sgd": [
         r"""x^+ = x - \eta \left(\sum_p \frac{w_p}{q n_p} \sum_{i \in B_p}

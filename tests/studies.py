@@ -46,6 +46,10 @@ ROUNDS = {
     "variants": {
         "msda": {},
         "adom": {"algorithm": {"kind": "adom_plus"}},
+        "surrogates on a ring": {
+            "topology": {"kind": "ring", "n": 5},
+            "algorithm": {"kind": "fzoos_gossip", "features": 20, "local_steps": 2, "server_active": 3},
+        },
         "multi consensus": {"algorithm": {"kind": "adom_plus", "multi_consensus": True}},
         "softmax": {
             "algorithm": {"kind": "adom_plus"},
@@ -172,6 +176,12 @@ EXPERTS = {
             "problem": {"kind": "router_scores", "tokens": 203, "shard": "favourite"},
             "algorithm": {"kind": "router_replay", "bias_sync": "local", "bias_delay": 2, "capacity_factor": 1.25},
         },
+        "gossip": {"topology": {"kind": "ring", "n": 4}, "algorithm.bias_sync": "gossip"},
+        "replay, gossip": {
+            "topology": {"kind": "ring", "n": 5},
+            "problem": {"kind": "router_scores", "tokens": 203, "shard": "favourite"},
+            "algorithm": {"kind": "router_replay", "bias_sync": "gossip", "bias_delay": 1},
+        },
         "replay, quantiles": {
             "problem": {"kind": "router_scores", "tokens": 203, "shard": "ragged"},
             "algorithm": {"kind": "router_replay", "bias_rule": "qb"},
@@ -207,6 +217,11 @@ PRIVATE = {
         "momentum": {
             "algorithm": {**SAMPLED, "kind": "dp_srm", "clip_diff": 0.3},
             "privacy": with_multipliers(gradient=3.0),
+        },
+        "gossip": {
+            "topology": {"kind": "ring", "n": 7},
+            "algorithm": {**CLIPPED, "kind": "diff2_gossip"},
+            "privacy.trust": "local",
         },
         "unprotected": {"privacy": None},
     },

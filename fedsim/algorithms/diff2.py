@@ -6,6 +6,7 @@ import math
 from dataclasses import dataclass, field
 from typing import Annotated, Any, ClassVar, Literal
 
+import numpy as np
 import torch
 from pydantic import Field
 
@@ -27,7 +28,7 @@ DIFFERENCE = Charge("difference")
 _MAX_AUTO_REFRESH_SHARE = 0.95
 # The stable period is the T with `kappa T = 1`. Below 2, not even one difference fits between two full gradients.
 # mu: Gaussian privacy budget, d: dimension, R: rounds, k: `privacy.factor`, C2: `clip_diff`,
-# w: largest weight of a record.
+# w: see `_noise_weight`.
 _STABLE_PERIOD_FORMULA = "(1 - share) mu^2 / (d R (k eta C2 w)^2): kappa T = 1; below 2, DIFF2 cannot help"
 
 
@@ -77,7 +78,7 @@ class DIFF2GD(PrivateAlgorithm):
         eta: step size, a number or a schedule. `auto` is 1/L.
         restart_period: number of rounds from one full gradient to the next, T. The default, `auto`, is half of the
             period after which the noise would grow, and at most a tenth of all rounds. It needs `privacy.epsilon`,
-            `clip_grad` and `clip_diff`.
+            `clip_grad` and `clip_diff`, and allows for the larger noise of `trust: local`.
         clip_grad: clipping radius C1 of the gradient of a single record.
         clip_diff: clipping radius C2 of a gradient difference, per unit of distance between the two points.
         refresh_share: share of the privacy budget for full gradients. `auto` balances the two kinds of noise. The
@@ -163,7 +164,7 @@ class DIFF2GD(PrivateAlgorithm):
             privacy,
             rounds=setting.rounds,
             dim=setting.dim,
-            unit_weight=setting.unit_weight,  # the largest weight of one record in the objective
+            unit_weight=_noise_weight(setting),
             clip_grad=self.clip_grad,
             clip_diff=self.clip_diff,
             eta=float(self.eta),
@@ -192,9 +193,11 @@ class DIFF2GD(PrivateAlgorithm):
         that round (from 1) in `chosen`. `candidate` is the starting point until that round replaces it by its model.
         """
         x = await self.begin(x0)
-        output_round = 1 + int(rng.shared("returned").integers(max(1, self._rounds)))
-        # A `Shared` field may also hold a plain number, but the type checker only knows it as a tensor.
-        return DIFF2State(x=x, x_before=x, v=torch.zeros_like(x), candidate=x, chosen=output_round)  # type: ignore[arg-type]
+        return DIFF2State(x=x, x_before=x, v=torch.zeros_like(x), candidate=x, chosen=self._output_round(rng))
+
+    def _output_round(self, rng: Draws) -> Any:
+        """Return the round, from 1, whose model `returned: random` outputs."""
+        return 1 + int(rng.shared("returned").integers(max(1, self._rounds)))
 
     async def round(self, s: DIFF2State, k: int, f: Oracle, rng: Draws) -> DIFF2State:
         """Estimate the gradient v, and take a step along it."""
@@ -284,8 +287,7 @@ class DIFF2GD(PrivateAlgorithm):
         assert privacy is not None
         noise_multiplier = multipliers(privacy, self.plan(setting)).get("difference", 0.0)
         n_changed_terms = privacy.factor  # 2 if a record is replaced, and otherwise 1
-        largest_record_weight = setting.unit_weight
-        step_sensitivity = float(self.eta) * n_changed_terms * radius(self.clip_diff) * largest_record_weight
+        step_sensitivity = float(self.eta) * n_changed_terms * radius(self.clip_diff) * _noise_weight(setting)
         noise_per_coordinate = step_sensitivity * noise_multiplier
         return setting.dim * noise_per_coordinate**2
 
@@ -318,3 +320,16 @@ class DIFF2GD(PrivateAlgorithm):
                 f"kappa T = {kappa_T:.3g} > 1: the noise of differences amplifies itself. Use a shorter restart_period",
             )
         return ()
+
+
+def _noise_weight(setting: Setting) -> float:
+    """Return w such that the weighted sum over the workers has noise of the deviation `multiplier k radius w`.
+
+    With a trusted server, w is the largest weight of a record. Otherwise, the variances of the workers' noise add up.
+    """
+    privacy = setting.privacy
+    assert privacy is not None
+    if privacy.trust == "local":
+        return float(np.linalg.norm(setting.problem.shares / np.maximum(setting.records, 1)))
+    # In a secure sum, the shares of the honest workers alone make up the noise of a trusted server.
+    return setting.unit_weight * math.sqrt(setting.n / (privacy.honest or setting.n))

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, Literal, Self
 
 import torch
 
+from fedsim.algorithms.mixings import count_mixings, many_mixings_notes, mixed
 from fedsim.algorithms.optimisers import PLAIN, UpdateRule, fitted
 from fedsim.algorithms.steps import clipped
 from fedsim.algorithms.variance_reduction import PLAIN as PLAIN_GRADIENT
 from fedsim.algorithms.variance_reduction import Estimator
 from fedsim.api.algorithm import Auto, Constant, Draws, Oracle, Provenance, Sampling, Setting, SyncAlgorithm
 from fedsim.api.ranges import Count, Positive
-from fedsim.api.requests import Mean, Mix, Rows
+from fedsim.api.requests import Mean, Rows
 from fedsim.api.rows import count_nonzeros
 from fedsim.api.step_sizes import StepSize
 from fedsim.api.traits import Traits
@@ -132,13 +132,11 @@ class DProxSGT(WithUpdateRule):
         `auto` is 1 over the spectral gap of the mixing matrix, rounded up.
         """
         resolved = super().resolve(setting)
-        if self.gossip != 1:  # mixing twice with the same random matching has no further effect
-            setting.require(f"{self.kind} with several mixings per exchange", "fixed mixing")
-        if self.gossip == "auto":
-            n_mixings = math.ceil(1.0 / setting.mixing_gap - 1e-9)  # a rounding error must not add a mixing
-        else:
-            n_mixings = self.gossip
+        n_mixings = count_mixings(self.gossip, setting, self.kind)
         return resolved.derived(gossip=n_mixings, estimator=self.estimator.resolve(setting, self.batch))
+
+    def notes(self, setting: Setting) -> tuple[str, ...]:
+        return many_mixings_notes(self.gossip, setting)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> TrackedState:
         """Set the model x and the unmixed model `half` to x0, and the tracker y and the last gradient g to 0.
@@ -172,11 +170,11 @@ class DProxSGT(WithUpdateRule):
             after_prox, moments = self._proximal_step(s.x, unmixed_y, s.moments, k, f)
             x, y = await self._mix_both(after_prox, unmixed_y)
         else:  # atc (adapt, then combine): mix y, step along it, then mix x
-            y = await self._mix(unmixed_y)
+            y = await mixed(unmixed_y, self.gossip)
             after_prox, moments = self._proximal_step(s.x, y, s.moments, k, f)
             self._free_fields(s, "x")
             del unmixed_y
-            x = await self._mix(after_prox)
+            x = await mixed(after_prox, self.gossip)
         return TrackedState(x=x, y=y, g=g, half=after_prox, moments=moments, memory=memory)
 
     def _free_fields(self, old_state: TrackedState, *names: str) -> None:
@@ -199,15 +197,8 @@ class DProxSGT(WithUpdateRule):
 
     async def _mix_both(self, x: torch.Tensor, h: torch.Tensor) -> list[torch.Tensor]:
         """Return `W x` and `W h`. They are sent as one message, because neither depends on the other."""
-        both = await self._mix(torch.cat([x, h], dim=1))
+        both = await mixed(torch.cat([x, h], dim=1), self.gossip)
         return [part.contiguous() for part in both.tensor_split(2, dim=1)]
-
-    async def _mix(self, v: torch.Tensor) -> torch.Tensor:
-        """Average v with the neighbours, `self.gossip` times in a row."""
-        assert self.gossip != "auto"  # `resolve` has replaced it by a number
-        for _ in range(self.gossip):
-            v = await Mix(v)
-        return v
 
     async def final_model(self, s: TrackedState, f: Oracle) -> torch.Tensor:
         """Return the output models: by default x, and with `final: prox` one exactly sparse model for all nodes.

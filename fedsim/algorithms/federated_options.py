@@ -68,7 +68,7 @@ class Federated(WithServer):
         This happens before validation, because `resolve` cannot distinguish a missing option from one that is set to
         its default.
         """
-        if isinstance(section, dict) and section.get("preset") == "reference_code":
+        if cls.reference and isinstance(section, dict) and section.get("preset") == "reference_code":
             # The preset is switched off, so that `resolve` does not apply it a second time.
             return {**cls.reference, **section, "preset": "default"}
         return section

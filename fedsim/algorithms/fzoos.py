@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar, Literal, Self
 
@@ -159,13 +159,12 @@ class FZooS(Federated):
         clients.evaluate(points)
 
         if self.length_scale == "fit":
-            joint_likelihoods = await Mean(self._likelihoods(clients, centre), self.weight(f))
-            scale = most_likely_scale(joint_likelihoods[0], dim)
-        elif self.length_scale == "fit_each_call":
-            scale = 1.0  # The surrogate replaces this value before every gradient.
+            joint_likelihoods = await self._averaged(self._likelihoods(clients, centre), f)
+            scales = _most_likely_scales(joint_likelihoods, rows, dim)
         else:
-            scale = self.length_scale
-        scales = torch.full((rows,), scale, dtype=torch.float64)
+            # With `fit_each_call`, the surrogate replaces the value before every gradient.
+            scale = 1.0 if self.length_scale == "fit_each_call" else self.length_scale
+            scales = torch.full((rows,), scale, dtype=torch.float64)
 
         # The weights of the features start at 0, so their length scale has no effect yet, and 1 is a placeholder.
         zero_weights = torch.zeros((rows, self.features), dtype=torch.float64)
@@ -201,7 +200,7 @@ class FZooS(Federated):
         if self.server_active == 0:
             # One message has the point and the weights, which are fitted near that point.
             weights, feature_scales = self._fit_feature_weights(x, s, s.scale, clients)
-            point, scales, mean_weights = await self._average(x, weights, s, clients, f)
+            point, scales, mean_weights = await self._average(x, self._weights_to_send(weights, s), s, clients, f)
         else:
             # The weights depend on queries near the mean point, so they need a second exchange.
             point, scales, _ = await self._average(x, x[:, :0], s, clients, f)
@@ -213,7 +212,7 @@ class FZooS(Federated):
             )
             clients.evaluate(torch.cat([centre[:, None], nearby], dim=1))
             weights, feature_scales = self._fit_feature_weights(centre, s, scales, clients)
-            mean_weights = await self.mean(weights, f)
+            mean_weights = await self.mean(self._weights_to_send(weights, s), f)
 
         took_part = torch.zeros((1, f.n), dtype=torch.bool)
         took_part[0, slice(None) if f.cohort is None else torch.from_numpy(f.cohort)] = True
@@ -307,11 +306,19 @@ class FZooS(Federated):
         One exchange averages the clients' points, feature weights, and likelihoods of candidate length scales.
         """
         parts = tuple(part.to(s.x.dtype) for part in (x, weights, self._likelihoods(clients, x)))
-        mean_point, mean_weights, likelihoods = await Mean(parts, self.weight(f), models=(True, False, False))
+        mean_point, mean_weights, likelihoods = await self._averaged(parts, f, models=(True, False, False))
         scales = s.scale
         if self.length_scale == "fit":
-            scales = torch.full_like(scales, most_likely_scale(likelihoods[0].double(), x.shape[1]))
+            scales = _most_likely_scales(likelihoods, *x.shape)
         return await self.guarded(mean_point.clone(), s.x, f), scales, mean_weights
+
+    async def _averaged(self, message: Any, f: Oracle, models: Sequence[bool] | None = None) -> Any:
+        """Return the mean of the clients' messages. The form for graphs returns an estimate for each node instead."""
+        return await Mean(message, self.weight(f), models=models)
+
+    def _weights_to_send(self, weights: torch.Tensor, s: FZooSState) -> torch.Tensor:
+        """Return the message whose mean is that of the feature weights. The form for graphs sends a tracker."""
+        return weights
 
     def _likelihoods(self, clients: Clients, x: torch.Tensor) -> torch.Tensor:
         """Return each client's likelihoods of the candidate length scales near its point, `[rows, N_LENGTH_SCALES]`.
@@ -428,6 +435,12 @@ class FZooS(Federated):
     def state_metrics(self, s: FZooSState, f: Oracle) -> dict[str, torch.Tensor]:
         """Return the number of times that a surrogate needed more noise to stay positive definite."""
         return {"noise_raised": s.raised.double()}
+
+
+def _most_likely_scales(likelihoods: torch.Tensor, rows: int, dim: int) -> torch.Tensor:
+    """Return the length scales `[rows]` for likelihoods that have one row for all clients, or one for each."""
+    scales = [most_likely_scale(row, dim) for row in likelihoods.double()]
+    return torch.tensor(scales, dtype=torch.float64).expand(rows).clone()
 
 
 @dataclass

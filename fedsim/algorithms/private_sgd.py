@@ -62,16 +62,18 @@ class DPGD(PrivateAlgorithm):
 
     async def round(self, s: ServerState, k: int, f: Oracle, rng: Draws) -> ServerState:
         """Take one step along the mean of the clipped gradients plus noise."""
-        privacy_cost = self.charge
-        await Spend(k, (privacy_cost,))  # books the cost before any record is used
-        record_weights = await Subsample(k, privacy_cost) if privacy_cost.rate < 1 else None
-        max_norm = radius(self.clip_grad)
-        clip = Clip(max_norm, self.clipping == "per_layer")
-        # `Release` sums over the workers, and adds noise in proportion to `max_norm`.
-        noisy_gradient = await Release(k, f.clipped(s.x, clip, weights=record_weights), privacy_cost, max_norm)
+        gradients = await self._clipped_gradients(s.x, k, f)
+        # `Release` sums over the workers, and adds noise in proportion to the radius.
+        noisy_gradient = await Release(k, gradients, self.charge, radius(self.clip_grad))
         l2_gradient = f.regular_gradient(s.x)  # uses no records, so it needs no noise
         x, moments = self.optimiser(s.x, noisy_gradient + l2_gradient, s.moments, k, self.eta)
         return ServerState(x, moments)
+
+    async def _clipped_gradients(self, x: torch.Tensor, k: int, f: Oracle) -> torch.Tensor:
+        """Book the privacy cost of round k, and return each worker's mean of clipped gradients, still without noise."""
+        await Spend(k, (self.charge,))
+        record_weights = await Subsample(k, self.charge) if self.charge.rate < 1 else None
+        return f.clipped(x, Clip(radius(self.clip_grad), self.clipping == "per_layer"), weights=record_weights)
 
 
 @dataclass(frozen=True)

@@ -32,7 +32,7 @@ WORK = {
     **dict.fromkeys(("admm", "dane", "msda", "continuized"), "dual_gradients"),
     **dict.fromkeys(("fednl", "fednest"), "hessian_products"),
     **dict.fromkeys(("fzoos", "fedzo", "fedprox_zo", "scaffold_zo", "fd_sgd"), "queries"),
-    **dict.fromkeys(("cbo", "zo_rank_sgd", "decomfl"), "queries"),
+    **dict.fromkeys(("fzoos_gossip", "fedzo_gossip", "cbo", "zo_rank_sgd", "decomfl"), "queries"),
 }
 PERSONALISED = ("fedavg_ft", "ditto", "pfedme", "fedper", "fedbn", "fedrep", "fedproto", "ifca", "local_only")
 ROBUST = ("clipped_gossip", "fltrust", "median_sgd")
@@ -117,10 +117,14 @@ def _tuned_options_by_kind(scales: Scales) -> dict[str, Space]:
         "fedbuff": {"server_step": around_one, "buffer": Around(4, low=1), "staleness": Around(0.5)},
         "dp_srm": clipping_radii | {"momentum": Around(0.1, high=1.0)},
         "diff2_gd": clipping_radii,
+        "diff2_gossip": clipping_radii | {"restart_period": Around(8, low=1)},
+        "dp_gossip": {"clip_grad": around_one},
         "diff2_bvr_l_sgd": clipping_radii | {"clip_local": Around(scales.L)},
         "dp_fedavg": {"clip_model": around_one, "server_eta": around_one},
         "fzoos": of_zeroth_order_methods,
         "fedzo": of_zeroth_order_methods,
+        "fzoos_gossip": of_zeroth_order_methods,
+        "fedzo_gossip": of_zeroth_order_methods,
         "fedprox_zo": of_zeroth_order_methods | {"gamma": proximal_strength},
         "scaffold_zo": of_zeroth_order_methods | {"option": [2, 1]},
         "decomfl": {"mu": probe_distance},

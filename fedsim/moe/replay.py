@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Annotated, Any, ClassVar, Literal
 
@@ -15,6 +15,7 @@ from fedsim.api.algorithm import Constant, Draws, Oracle, Setting, SyncAlgorithm
 from fedsim.api.requests import Mean, Rows, Shared, Sum
 from fedsim.errors import InputError
 from fedsim.moe import rules, theory
+from fedsim.moe.gossip import gossiped, require_graph
 from fedsim.moe.host_routing import SUM_NAMES, HostRouting
 from fedsim.moe.replay_metrics import View
 from fedsim.moe.router_scores import Batch, RouterScores
@@ -35,8 +36,9 @@ class ReplayState:
         own: selections of the host's tokens, int64 `[rows, layers, E]`.
         known: loads that the host's rule uses, newest first, int64 `[rows, delay + 1, layers, E]`.
         sums: float64 `[rows, 9 * layers]`, see `fedsim.moe.host_routing.SUM_NAMES`.
-        loads: loads of all tokens, int64 `[1, layers, E]`.
+        loads: loads of all tokens, int64 `[1, layers, E]`. With gossip, no host knows them, and they are 0.
         optimum: optimum of this step's batch, or 0 if it was not computed, `[1, 1]`.
+        offset: with gossip, the tracker of the loads minus the host's own loads, `[rows, layers, E]`.
     """
 
     bias: Rows
@@ -47,6 +49,7 @@ class ReplayState:
     sums: Rows
     loads: Shared
     optimum: Shared
+    offset: Rows | None = None
 
 
 @dataclass(frozen=True)
@@ -66,6 +69,11 @@ class RouterReplay(Balancing, SyncAlgorithm):
     error in `error_unit`. `tanh` uses the tanh of kappa times the error, with momentum. `mult` takes sign steps and
     selects by gamma (1 + p). `qb` computes the quantile prices of each host's part. Their negative mean over the hosts
     is the bias of the next batch.
+
+    With `bias_sync: gossip`, a host only sends to its neighbours in the graph. One message in each step mixes its
+    biases and a tracker of its loads a: `y, p = W (y + a - a-, p)`, where y and the last loads a- start at 0. The rule
+    then takes `n y` for A. With `bias_delay`, y tracks the delayed loads. This form is fedsim's own, and the papers'
+    theorems on convergence do not cover it.
 
     Some rules use the scores of the current batch. `bip` and `sinkhorn` compute prices for each host. With
     `expert_choice`, each expert selects the K T_host / E tokens of a host with the highest scores, so that a token has
@@ -115,13 +123,19 @@ class RouterReplay(Balancing, SyncAlgorithm):
         problem = self._problem
         bias = x0.double().reshape(len(x0), problem.layers, problem.experts)
         batch = problem.batch(0, rng.shared("router scores"))
-        return await self._route(batch, bias, velocity=torch.zeros_like(bias), last=None, f=f)
+        state = await self._route(batch, bias, velocity=torch.zeros_like(bias), last=None, f=f)
+        return replace(state, offset=torch.zeros_like(bias)) if self.bias_sync == "gossip" else state
 
     async def round(self, s: ReplayState, k: int, f: Oracle, rng: Draws) -> ReplayState:
         """Update the biases from the last loads, then route batch k + 1."""
-        bias, velocity = await self._next_biases(s, step=k + 1)
+        offset = s.offset
+        if offset is None:
+            bias, velocity = await self._next_biases(s, step=k + 1)
+        else:
+            bias, offset, loads = await gossiped(self, s.bias, offset, s.known[:, -1], f.n, k + 1, s.bias.device)
+            bias, velocity = rules.updated(self, bias, s.velocity, loads, self._problem.top_k, k + 1)
         batch = self._problem.batch(k + 1, rng.shared("router scores"))
-        return await self._route(batch, bias, velocity, last=s, f=f)
+        return replace(await self._route(batch, bias, velocity, last=s, f=f), offset=offset)
 
     async def _next_biases(self, s: ReplayState, step: int) -> tuple[torch.Tensor, torch.Tensor]:
         """Return the biases and their momentum (velocity) after a step, according to the balancing rule."""
@@ -159,8 +173,11 @@ class RouterReplay(Balancing, SyncAlgorithm):
                 sums["benefit"] = sums["biased"] - bias_of_last_experts - last_score
             totals.numpy()[row, :, layer] = [sums.get(name, 0.0) for name in SUM_NAMES]
 
-        loads = (await Sum(own_loads.flatten(1))).reshape(1, problem.layers, problem.experts)
-        newest_loads = own_loads if self.bias_sync == "local" else loads.expand_as(own_loads)
+        if self.bias_sync == "gossip":
+            loads = own_loads.new_zeros(1, problem.layers, problem.experts)
+        else:
+            loads = (await Sum(own_loads.flatten(1))).reshape(1, problem.layers, problem.experts)
+        newest_loads = loads.expand_as(own_loads) if self.bias_sync == "global" else own_loads
         if last is None:
             # The first batch fills the whole history.
             known = newest_loads[:, None].repeat(1, self.bias_delay + 1, 1, 1)
@@ -242,6 +259,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
         if not isinstance(problem, RouterScores):
             raise InputError(f"router_replay needs problem 'router_scores', got {problem.kind!r}")
         rules.refuse_contradictions(self)
+        require_graph(self, setting)
         if self.bias_rule == "aux_loss" and problem.p.file is not None and problem.p.file_holds == "scores":
             raise InputError(
                 "algorithm.bias_rule: aux_loss shifts logits, but the recording contains scores. "

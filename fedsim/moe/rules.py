@@ -36,8 +36,8 @@ class Balancing:
         bias_cap: largest absolute value of a bias. By default, there is no limit.
         bias_update_interval: number of steps between two updates. Each update uses only the loads of its own step.
         bias_freeze_step: step from which on the biases stay constant. By default, they are always updated.
-        bias_sync: loads that a host uses: the `global` sum over all hosts, or its own (`local`). `local` shows the
-            effect of missing synchronisation.
+        bias_sync: loads that a host uses: the `global` sum over all hosts, an estimate of it from messages to its
+            neighbours (`gossip`), or its own (`local`). `local` shows the effect of missing synchronisation.
         bias_delay: age of the loads in steps.
         kappa: factor of the error in the rule `tanh`.
         momentum: momentum factor of the rule `tanh`.
@@ -57,7 +57,7 @@ class Balancing:
     bias_cap: Positive | None = None
     bias_update_interval: Count = 1
     bias_freeze_step: Count | None = None
-    bias_sync: Literal["global", "local"] = "global"
+    bias_sync: Literal["global", "gossip", "local"] = "global"
     bias_delay: NonNegativeInt = 0
     kappa: Positive = 1.0
     momentum: Fraction = 0.0
@@ -66,11 +66,14 @@ class Balancing:
     capacity_factor: Positive | None = None
     drop_policy: Literal["probs", "position"] = "probs"
 
+    def is_frozen(self, n: int) -> bool:
+        """Return whether the biases stay constant from step n on."""
+        return self.bias_freeze_step is not None and n >= self.bias_freeze_step
+
     def rate(self, n: int) -> float:
         """Return the step size of the biases in step n = 1, 2, ..., or 0 in steps without an update."""
-        is_frozen = self.bias_freeze_step is not None and n >= self.bias_freeze_step
         is_due = n % self.bias_update_interval == 0
-        if is_frozen or not is_due:
+        if self.is_frozen(n) or not is_due:
             return 0.0
         divisors = {"const": 1.0, "inv_sqrt": math.sqrt(n), "inv_n": float(n)}
         return self.bias_update_rate / divisors[self.bias_schedule]
@@ -89,6 +92,11 @@ def refuse_contradictions(rule: Balancing) -> None:
         raise InputError(f"algorithm.ema: got {rule.ema}, but only bias_rule qb averages its biases")
     if rule.bias_delay and rule.bias_rule not in LOAD_BASED_RULES:
         raise InputError(f"algorithm.bias_delay: got {rule.bias_delay}, but {rule.bias_rule} does not depend on loads")
+    if rule.bias_sync == "gossip" and rule.bias_rule not in LOAD_BASED_RULES:
+        raise InputError(
+            f"algorithm.bias_sync: gossip tracks the loads, which bias_rule {rule.bias_rule} does not use. Use one of"
+            f" {', '.join(LOAD_BASED_RULES)}, or bias_sync: global"
+        )
 
 
 def notes(rule: Balancing, score_func: str) -> tuple[str, ...]:
@@ -128,7 +136,7 @@ def updated(
 
     Args:
         bias, velocity: `[..., experts]`. Their data type is used for the computation.
-        loads: int64, broadcastable to the biases. Each token counts for `top_k` experts.
+        loads: counts or their estimates, broadcastable to the biases. Each token counts for `top_k` experts.
     """
     rate = rule.rate(step_number)
     if rule.bias_rule not in LOAD_BASED_RULES or rate == 0.0:

@@ -19,6 +19,7 @@ from fedsim.errors import InputError
 from fedsim.moe import model, rules, theory
 from fedsim.moe.byte_language import ByteLanguage
 from fedsim.moe.expert_host import Host
+from fedsim.moe.gossip import gossiped, require_graph
 from fedsim.moe.losses import Losses
 from fedsim.moe.training_metrics import Step, TrainingView
 
@@ -37,6 +38,7 @@ class TrainingState:
         sent: the selections that were not dropped, int64 `[rows, layers, E]`.
         known: loads that the rule uses, newest first, int64 `[rows, delay + 1, layers, E]`.
         loss: training loss of the host in the last step, float64 `[rows, 1]`.
+        offset: with gossip, the tracker of the loads minus the host's own loads, `[rows, layers, E]`.
     """
 
     weights: Shared
@@ -51,6 +53,7 @@ class TrainingState:
     sent: Rows
     known: Rows
     loss: Rows
+    offset: Rows | None = None
 
 
 class _Addresses(NamedTuple):
@@ -80,6 +83,10 @@ class MoETraining(Step, SyncAlgorithm):
     weights are averaged over the hosts (`Mean`). The norm for clipping and the loads are added up (`Sum`; the loads of
     all layers are one int64 message). After the last micro-batch of a step, the biases are updated from the loads of
     that step, counted before any dropping. The next step uses the new biases.
+
+    With `bias_sync: gossip`, the hosts track the loads and mix the biases along the edges of the graph, as in
+    `router_replay`. Tokens and common gradients are still sent between all hosts. This form is fedsim's own, and the
+    papers' theorems on convergence do not cover it.
 
     fedsim records `val_loss` (nats per byte of the validation text, with constant biases) and `maxvio_global` (on the
     same text). The following metrics belong to the last step and start after the first one: `train_loss`, `maxvio` and
@@ -151,6 +158,7 @@ class MoETraining(Step, SyncAlgorithm):
                 "bias_rule none; router_replay supports the other rules"
             )
         rules.refuse_contradictions(self)
+        require_graph(self, setting)
         if self.learning_rate_end is None:
             return self.derived(_problem=problem, _steps=0)
         # The cosine schedule of the learning rate lasts for the whole run.
@@ -163,7 +171,14 @@ class MoETraining(Step, SyncAlgorithm):
         return self.derived(_problem=problem, _steps=setting.rounds)
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
-        return rules.notes(self, self._problem.p.score_func)
+        notes = rules.notes(self, self._problem.p.score_func)
+        if self.bias_sync != "gossip":
+            return notes
+        return (
+            *notes,
+            "bias_sync: gossip sends loads and biases along the edges, but tokens and common gradients are still sent"
+            " between all hosts",
+        )
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the number of parameters, the target load L, the imbalance from sampling, and the traffic.
@@ -211,6 +226,7 @@ class MoETraining(Step, SyncAlgorithm):
             sent=known[:, 0],
             known=known,
             loss=torch.zeros(rows, 1, dtype=torch.float64),
+            offset=zero_bias if self.bias_sync == "gossip" else None,
         )
 
     async def round(self, s: TrainingState, k: int, f: Oracle, rng: Draws) -> TrainingState:
@@ -239,11 +255,18 @@ class MoETraining(Step, SyncAlgorithm):
 
         # Update the biases. Before round `bias_delay`, no loads are old enough, and equal ones leave them unchanged.
         own_loads = torch.from_numpy(np.stack([host.loads for host in hosts]))
-        total_loads = await self._total_loads(own_loads)
-        newest_loads = own_loads if self.bias_sync == "local" else total_loads.expand_as(own_loads)
+        newest_loads = own_loads
+        if self.bias_sync != "gossip":
+            total_loads = await self._total_loads(own_loads)
+            newest_loads = own_loads if self.bias_sync == "local" else total_loads.expand_as(own_loads)
         known = torch.cat([newest_loads[:, None], s.known[:, :-1]], dim=1)
-        delayed_loads = known[:, -1] if k >= self.bias_delay else torch.ones_like(own_loads)
-        bias, velocity = rules.updated(self, s.bias, s.velocity, delayed_loads, shape.top_k, step_number=k + 1)
+        loads = known[:, -1]
+        bias, offset = s.bias, s.offset
+        if offset is not None:
+            bias, offset, loads = await gossiped(self, bias, offset, loads, f.n, k + 1, problem.text.device)
+        if k < self.bias_delay:
+            loads = torch.ones_like(own_loads)
+        bias, velocity = rules.updated(self, bias, s.velocity, loads, shape.top_k, step_number=k + 1)
 
         return TrainingState(
             weights=weights,
@@ -258,6 +281,7 @@ class MoETraining(Step, SyncAlgorithm):
             sent=torch.from_numpy(np.stack([host.sent for host in hosts])),
             known=known,
             loss=torch.from_numpy(mean_losses)[:, None],
+            offset=offset,
         )
 
     def local_model(self, s: TrainingState, f: Oracle) -> torch.Tensor:

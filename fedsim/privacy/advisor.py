@@ -143,7 +143,8 @@ def advise(
         privacy: privacy options, with an epsilon.
         rounds: number of rounds.
         dim: length of a model.
-        unit_weight: largest weight of one record in the objective.
+        unit_weight: largest weight of one record in the objective. If the workers add the noise, pass the weight at
+            which a trusted server would add as much.
         clip_grad: clipping radius of gradients.
         clip_diff: clipping radius of gradient differences, per unit of distance.
         eta: step size.

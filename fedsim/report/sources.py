@@ -23,6 +23,7 @@ MEANING = {
     "paper": "written from the paper",
     "authors' code": "follows the authors' code",
     "reconstruction": "written without access to the paper, and checked as its description says",
+    "extension": "fedsim's own form of this method, which the paper does not describe",
 }
 
 

@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fedsim.algorithms.fedavg import DiLoCo
+from fedsim.algorithms.sgd import AllReduceSGD
 from fedsim.api.algorithm import DynamicsAlgorithm, SyncAlgorithm
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.problems.formula import Formula
 from fedsim.problems.parameters import ModelKeys, OnRecords
-from fedsim.scenario.combinations import reason_for_no_mixing
+from fedsim.scenario.combinations import needs_server, reason_for_no_mixing
 
 if TYPE_CHECKING:
     from fedsim.api.problem import Problem
@@ -30,12 +31,43 @@ SERVER_KEYS = (("links", "server"), ("network", "server"), ("network", "sum"))
 
 # The keys of `problem.kind: module` that only describe built-in models, and these models.
 MODELS_BY_KEY = {"hidden": ("mlp",), "activation": ("mlp",), "initial": ("mlp", "softmax")}
+FORMS_FOR_GRAPHS = {
+    **dict.fromkeys(("diff2_gd", "diff2_bvr_l_sgd"), "diff2_gossip"),
+    **dict.fromkeys(("dp_gd", "dp_sgd"), "dp_gossip"),
+    **dict.fromkeys(("fedzo", "fd_sgd"), "fedzo_gossip"),
+    **dict.fromkeys(("router_replay", "moe_training"), "bias_sync: gossip, with a rule that uses loads"),
+    "fzoos": "fzoos_gossip",
+    "fedavg": "dfedavg",
+}
 
 
 def unused_keys(p: Prepared) -> list[str]:
     """Return the notes that are known before the run."""
     notes = [f"{key} has no effect, because {reason}" for key, reason in _unused_keys_with_reasons(p)]
+    notes += unused_graph_notes(p)
     return [*notes, *_note_on_single_participant(p), *_note_on_equal_weights(p), *cluster_notes(p.topology, p.platform)]
+
+
+def unused_graph_notes(p: Prepared, totals: Mapping[str, int] | None = None) -> list[str]:
+    """Return a note if a run on a graph sends messages, but none to neighbours.
+
+    The class of a method may show this before the run. Otherwise, the `totals` at its end do.
+    """
+    algorithm = p.algorithm
+    # All-reduce is the baseline that shows what a graph costs, so it is meant to ignore the edges.
+    if not p.topology.m or not isinstance(algorithm, SyncAlgorithm) or isinstance(algorithm, AllReduceSGD):
+        return []
+    is_unused = (
+        algorithm.communicates and "edges" not in algorithm.needs and needs_server(type(algorithm), vars(algorithm))
+    )
+    if totals is not None:
+        is_unused |= 0 < totals["bytes"] == totals["bytes_up"] + totals["bytes_down"]
+    if not is_unused:
+        return []
+    note = f"{algorithm.called} only communicates with a server or all nodes, so the edges of the graph are not used"
+    if form := FORMS_FOR_GRAPHS.get(algorithm.called):
+        note += f". To send to neighbours, use {form}"
+    return [note]
 
 
 def _note_on_single_participant(p: Prepared) -> list[str]:
@@ -121,7 +153,7 @@ def _unused_timing_keys(p: Prepared) -> Iterator[tuple[str, str]]:
     """Yield the keys of `cluster` and `schedule` that have no effect on the run's method, with the reasons."""
     algorithm = p.algorithm
     cluster = p.scenario.components.get("cluster")
-    why_no_mixing = reason_for_no_mixing(type(algorithm)) if isinstance(algorithm, SyncAlgorithm) else None
+    why_no_mixing = isinstance(algorithm, SyncAlgorithm) and reason_for_no_mixing(type(algorithm), vars(algorithm))
     if cluster and cluster.loss and why_no_mixing:
         yield "cluster.loss", f"{algorithm.called} {why_no_mixing}"
     if p.platform and p.platform.buffered and not p.kind.in_rounds:

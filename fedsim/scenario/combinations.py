@@ -6,11 +6,12 @@ rules need the objects that the sections describe, and `refuse_combinations` app
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.algorithms.private import PrivateAlgorithm
+from fedsim.algorithms.private_gossip import PrivateOnGraph
 from fedsim.api.algorithm import Algorithm, ServerAlgorithm, Setting, SyncAlgorithm, refuse_other_goal
 from fedsim.cluster.sections import no_all_reduce
 from fedsim.components import registry
@@ -85,7 +86,8 @@ def complete_and_check_schedule(
             errors.add(("record", "output"), text)
         if "rates" in sections:
             errors.add(("rates",), f"{method} has no gossip rates. Remove this section")
-    why_no_mixing = reason_for_no_mixing(cls) if has_rounds else "is asynchronous and has no mixing matrix"
+    options = vars(provided.algorithm) if provided.algorithm else sections["algorithm"]
+    why_no_mixing = reason_for_no_mixing(cls, options) if has_rounds else "is asynchronous and has no mixing matrix"
     if why_no_mixing and "mixing" in sections:
         errors.add(("mixing",), f"{method} {why_no_mixing}. Remove this section")
 
@@ -103,20 +105,20 @@ def _algorithm_class(sections: dict[str, Any], base: Path, provided: ProvidedObj
     return cls if isinstance(cls, type) and issubclass(cls, Algorithm) else None
 
 
-def reason_for_no_mixing(cls: type[Algorithm]) -> str | None:
+def reason_for_no_mixing(cls: type[Algorithm], options: Mapping[str, Any]) -> str | None:
     """Return the reason why a synchronous method needs no mixing matrix, or None if it may need one."""
     if "laplacian" in cls.needs:
         return "uses the graph's Laplacian"
-    return "communicates with a server or with all nodes, not with neighbours" if needs_server(cls) else None
+    return "communicates with a server or with all nodes, not with neighbours" if needs_server(cls, options) else None
 
 
-def needs_server(cls: type[Algorithm]) -> bool:
-    """Return whether a method is known to communicate with a server or with all nodes, and not with neighbours."""
+def needs_server(cls: type[Algorithm], options: Mapping[str, Any]) -> bool:
+    """Return whether a method with these keys is known to send to a server or all nodes, and not to neighbours."""
     # A method selects the clients of its server by overriding `cohort`.
     if issubclass(cls, SyncAlgorithm) and cls.cohort is not SyncAlgorithm.cohort:
         return True
-    # Every built-in method that uses neighbours declares `traits`. A custom one need not.
-    return cls.__module__.startswith("fedsim.") and cls.traits is None
+    # Every built-in method that uses neighbours declares `traits`, unless an option decides. A custom one need not.
+    return cls.__module__.startswith("fedsim.") and cls.traits is None and options.get("bias_sync") != "gossip"
 
 
 def refuse_combinations(scenario: Scenario, topology: Topology, problem: Problem, algorithm: Algorithm) -> None:
@@ -199,7 +201,8 @@ def _refuse_faults(cluster: Cluster, topology: Topology, algorithm: Algorithm, h
 
     # A method that supports failures in general may still reject some of them, or reject them under some options.
     algorithm.refuse_failures(bool(cluster.offline or cluster.churn))
-    if isinstance(algorithm, PrivateAlgorithm) and (cluster.loss or cluster.deadline):
+    has_noisy_sums = isinstance(algorithm, PrivateAlgorithm) and not isinstance(algorithm, PrivateOnGraph)
+    if has_noisy_sums and (cluster.loss or cluster.deadline):
         raise InputError(
             f"cluster: the privacy guarantee of {algorithm.called} does not cover lost or late messages. Remove loss"
             " and deadline. Clients may be absent (offline, churn)"

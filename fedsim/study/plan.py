@@ -114,7 +114,7 @@ def _why_not_applicable(study: Study, run: Scenario, object_cache: dict[str, Any
     topology, _, problem = prepare_problem(run, object_cache)
     algorithm = run.provided.algorithm or run.make_algorithm()
 
-    if needs_server(type(algorithm)) and not topology.is_server:
+    if needs_server(type(algorithm), vars(algorithm)) and not topology.is_server:
         return "it needs a server"
     if topology.is_server and isinstance(algorithm.traits, Traits) and algorithm.traits.graph != "both ways or server":
         return "it needs a graph"

@@ -195,7 +195,9 @@ CASES: dict[str, Case] = {
     "cbo": case({"kind": "cbo", "alpha": 5, "dt": 0.1, "sigma": 1}),
     "zo_rank_sgd": case({"kind": "zo_rank_sgd", "eta": 0.05, "mu": 0.01, "m": 4, "k": 2}),
     "decomfl": case({"kind": "decomfl", "eta": 0.05, "mu": 0.01, "participants": 2}),
+    "fzoos_gossip": case({"kind": "fzoos_gossip", "features": 40, "server_active": 5, "local_steps": 2}, topology=RING),
     "moe_training": case(BALANCED, problem=EXPERTS),
+    "moe_training-gossip": case({**BALANCED, "bias_sync": "gossip"}, problem=EXPERTS, topology=RING),
     "moe-groups": case(
         {**BALANCED, "aux_loss_coeff": 0.1, "aux_loss_scope": "sequence", "simbal_coeff": 0.1, "bias_rule": "mult"},
         problem={**EXPERTS, "num_expert_groups": 5, "num_limited_groups": 2, "moe_shared_experts": 1},
@@ -291,6 +293,9 @@ CASES: dict[str, Case] = {
     # Without `privacy`, these methods sample records in the same way, and need no package for the accounting.
     "diff2_bvr_l_sgd": case({"kind": "diff2_bvr_l_sgd", "eta": 0.1, "restart_period": 2}),
     "dp_sgd": case({**DP_GD, "kind": "dp_sgd", "batch_rate": 0.5}, problem=network(plain, "dataset")),
+    "diff2_gossip": case({**DIFF2, "kind": "diff2_gossip"}, topology=RING, privacy={**RECORD, "trust": "local"}),
+    "dp_gossip": case({**DP_GD, "kind": "dp_gossip"}, topology=RING, privacy={**RECORD, "trust": "local"}),
+    "fedzo_gossip": case({"kind": "fedzo_gossip", "local_steps": 2, "optimiser": SGD}, topology=RING),
     "dp_srm": case({**DP_GD, "kind": "dp_srm", "clip_diff": 0.2, "batch_rate": 0.5}),
     "fedzo": case({"kind": "fedzo", "local_steps": 2, "optimiser": SGD}),
     "fedzo-l2": case({"kind": "fedzo", "local_steps": 2, "optimiser": SGD}, problem=mlp(l2=0.01)),

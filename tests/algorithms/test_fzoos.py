@@ -74,8 +74,11 @@ class Client:
         return spread * np.linalg.solve(matrix @ matrix.T + self.noise * np.eye(len(points)), values) @ matrix
 
 
-def from_the_paper(p, rounds, taking_part, weights, phi, T=3, scale=0.7, noise=1e-3, window=25):
-    """FZooS by its sections 3 to 6: clients one after the other; draws are the run's, nothing else is."""
+def from_the_paper(p, rounds, taking_part, weights, phi, T=3, scale=0.7, noise=1e-3, window=25, W=None):
+    """FZooS by its sections 3 to 6: clients one after the other; draws are the run's, nothing else is.
+
+    With a mixing matrix W, the clients mix their points and track their weights, instead of using a server.
+    """
     directions, phases = phi.directions.numpy(), phi.phases.numpy()
     features = lambda z: phi.amplitude * np.cos(z @ directions.T + phases)
     slope = lambda x, w: -phi.amplitude / scale * (np.sin(directions @ x / scale + phases) * w) @ directions
@@ -90,12 +93,14 @@ def from_the_paper(p, rounds, taking_part, weights, phi, T=3, scale=0.7, noise=1
     for i, client in enumerate(clients):
         client.query(np.concatenate([x[None], around(i, START, "initial", 10, x, 0.01)]))
     correction = np.zeros((p.n, len(phases)))
+    x = np.tile(x, (p.n, 1))
+    tracker = old = np.zeros_like(correction)
     for k in range(rounds):
         who = taking_part(k)
         mean = lambda of, who=who: sum(weights[i] * of[i] for i in who) / sum(weights[i] for i in who)
         ends, own = {}, {}
         for i in who:
-            z, m, v, client = x.copy(), 0.0, 0.0, clients[i]
+            z, m, v, client = x[i].copy(), 0.0, 0.0, clients[i]
             for t in range(1, T + 1):
                 g = client.gradient(z) + slope(z, correction[i]) / t
                 m, v = 0.9 * m + 0.1 * g, 0.999 * v + 0.001 * g * g
@@ -104,13 +109,19 @@ def from_the_paper(p, rounds, taking_part, weights, phi, T=3, scale=0.7, noise=1
                 if t < T:
                     client.query(client.chosen(z, around(i, k, f"candidates {t - 1}", 12, z, 0.01), 5))
             ends[i] = z
-        x = mean(ends)
+        x = np.tile(mean(ends), (p.n, 1)) if W is None else W @ np.stack([*ends.values()])
         for i in who:
-            near = around(i, k, "server candidates", 12, x, np.abs(x - ends[i]).mean() / 2)
-            clients[i].query(np.concatenate([x[None], clients[i].chosen(x, near, 6)]))
-            own[i] = clients[i].weights(x, features)
-        for i in who:
-            correction[i] = mean(own) - own[i]
+            near = around(i, k, "server candidates", 12, x[i], np.abs(x[i] - ends[i]).mean() / 2)
+            clients[i].query(np.concatenate([x[i][None], clients[i].chosen(x[i], near, 6)]))
+            own[i] = clients[i].weights(x[i], features)
+        if W is None:
+            for i in who:
+                correction[i] = mean(own) - own[i]
+        else:
+            new = np.stack([*own.values()])
+            tracker = W @ (tracker + new - old)
+            correction = tracker - new
+            old = new
     return x, correction
 
 
@@ -129,6 +140,25 @@ def test_a_run_is_that_of_the_papers_formulas():
     assert np.allclose(final["x"][0], x, rtol=1e-10)
     assert np.allclose(final["delta"], correction, rtol=1e-8, atol=1e-10 * np.abs(correction).max())
     assert (final["scale"] == 0.7).all()
+
+
+@pytest.mark.slow
+def test_a_run_on_a_ring_is_that_of_plain_loops():
+    """Four rounds with two mixings in each exchange give the points and corrections of plain NumPy."""
+    p = problem()
+    small = {**SMALL, "local_steps": 3, "window": 25, "feature_window": 25, "noise": 1e-3, "length_scale": 0.7}
+    *_, last = fedsim.steps(
+        topology={"kind": "ring", "n": 5},
+        problem=p,
+        start={"kind": "problem"},
+        algorithm={"kind": "fzoos_gossip", "gossip": 2, "feature_scale": 0.7, **small},
+        schedule={"horizon": 4},
+    )
+    W = (np.eye(5) + np.roll(np.eye(5), 1, 0) + np.roll(np.eye(5), -1, 0)) / 3
+    phi = features("se", 60, 6, int(last.state.seed))
+    x, correction = from_the_paper(p, 4, lambda k: range(5), None, phi, W=W @ W)
+    np.testing.assert_allclose(last.state.x, x, rtol=1e-9)
+    np.testing.assert_allclose(last.state.delta, correction, rtol=1e-7, atol=1e-9 * np.abs(correction).max())
 
 
 @pytest.mark.slow

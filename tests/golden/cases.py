@@ -130,6 +130,13 @@ CASES: dict[str, Section | list[Section]] = {
         },
     ),
     "fedzo": _case(SERVER, BLACK_BOX, {"kind": "fedzo", "local_steps": 3}),
+    "fzoos_gossip": _case(
+        RING,
+        BLACK_BOX,
+        {"kind": "fzoos_gossip", "features": 40, "local_steps": 3, "candidates": 9, "server_active": 0},
+        start={"kind": "problem"},
+    ),
+    "fedzo_gossip": _case(GRID, BLACK_BOX, {"kind": "fedzo_gossip", "local_steps": 3}),
     "fedprox_zo": _case(SERVER, BLACK_BOX, {"kind": "fedprox_zo", "local_steps": 3}),
     "scaffold_zo": _case(SERVER, BLACK_BOX, {"kind": "scaffold_zo", "local_steps": 3, "participants": 3}),
     "fd_sgd": _case(SERVER, BLACK_BOX, {"kind": "fd_sgd", "step": 0.01}),
@@ -219,6 +226,8 @@ CASES: dict[str, Section | list[Section]] = {
         {"kind": "dp_fedavg", "eta": 0.05, "local_steps": 3, "clip_model": 0.5, "client_rate": 0.5},
         privacy={**PRIVATE, "unit": "user"},
     ),
+    "diff2_gossip": _case(RING, LOGISTIC, {"kind": "diff2_gossip", **CORRECTED}, privacy={**PRIVATE, "trust": "local"}),
+    "dp_gossip": _case(STAR, LOGISTIC, {"kind": "dp_gossip", **CLIPPED}, privacy={**PRIVATE, "trust": "local"}),
     "moe_training": _case(SERVER, LANGUAGE, {"kind": "moe_training"}),
     "router_replay": _case(SERVER, SCORES, {"kind": "router_replay"}),
 }

@@ -91,6 +91,10 @@ PARAMETERS: dict[str, dict] = {
     },
     "dp_gd": {**CLIPPED, "clipping": "per_layer"},
     "dp_sgd": {**CLIPPED, "batch_rate": 0.5},
+    "diff2_gossip": {**CLIPPED, "restart_period": 3, "clip_diff": 0.4},
+    "dp_gossip": {**CLIPPED, "batch_rate": 0.5},
+    "fzoos_gossip": {"features": 40, "local_steps": 2, "candidates": 9, "server_candidates": 9, "server_active": 5},
+    "fedzo_gossip": {"local_steps": 2},
     "dp_srm": {**CLIPPED, "clip_diff": 0.4, "batch_rate": 0.5},
     "dp_fedavg": {"eta": 0.05, "local_steps": 3, "clip_model": 0.5, "client_rate": 0.5},
     **{kind: {"eta": 0.01} for kind in (*STEPS, *BASELINES, "choco_sgd", "beer")},
@@ -125,6 +129,8 @@ def _made(kind: str):
 
 LONG = (
     "fzoos",
+    "fzoos_gossip",
+    "fedzo_gossip",
     "moe_training",
     "fedzo",
     "scaffold_zo",
@@ -144,7 +150,7 @@ LONG = (
 )  # with the slow proofs
 
 
-ON_VALUES = ("fedzo", "fedprox_zo", "scaffold_zo")  # their batches are those of fd_sgd, in many more steps
+ON_VALUES = ("fedzo", "fedzo_gossip", "fedprox_zo", "scaffold_zo")  # They sample batches as fd_sgd does.
 AS_OTHERS = ("fedper", "fedbn", "fedrep", "fedproto", "ifca")  # they sample batches as fedavg, ditto and moon do
 WAYS = (Sampling(3), Sampling(3, "epoch"), Sampling(3, "poisson"))
 WITH_BATCHES = [

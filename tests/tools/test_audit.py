@@ -88,6 +88,27 @@ def test_many_trials_measure_mu_within_five_percent():
     assert 1.5 < verdict.certified <= 3.0
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "algorithm",
+    [{**ALGORITHM, "kind": "diff2_gossip", "eta": 0.1}, {"kind": "dp_gossip", "eta": 0.1, "clip_grad": 1.0}],
+)
+def test_the_privacy_loss_on_a_ring_is_the_claimed_one(algorithm, monkeypatch):
+    """The measured mu matches although each node has its own model, and doubles in a copy with half the noise."""
+    p = prepared(algorithm, FEW, {"epsilon": 20.0, "trust": "local"}, rounds=10, topology={"kind": "ring", "n": 5})
+    verdict = audit(p, 4000)
+    assert verdict.broken is None
+    assert verdict.mu_measured == pytest.approx(verdict.mu_claimed, rel=0.05)
+    assert verdict.reach == pytest.approx(dict.fromkeys(verdict.noise, 1))
+    assert verdict.own_reach == pytest.approx(dict.fromkeys(verdict.noise, 1))
+
+    normal = noise.Noise.normal
+    monkeypatch.setattr(noise.Noise, "normal", lambda *arguments: normal(*arguments) / 2)
+    halved = audit(p, 2000)
+    assert "times what is claimed" in halved.broken
+    assert halved.mu_measured == pytest.approx(2 * verdict.mu_claimed, rel=0.1)
+
+
 def records_weigh(times):
     """Have the problem take its gradients for so many times shorter than they are: clipping lets more through."""
 

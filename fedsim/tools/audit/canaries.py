@@ -102,14 +102,15 @@ class CanaryRecords:
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> OneCoordinateEach:
         """Return the gradients of these records: a huge entry for a planted record (canary), and 0 for any other.
 
-        This also resets `problem.sign` to +1, which tells the attacker that present canaries have positive values.
+        This also resets the signs of the node's canaries in `problem.sign` to +1: present ones have positive values.
         """
         is_canary, coordinates = self._coordinates_of(node, records)
         value_by_coordinate = self._problem._canary_gradients(x)
         value_by_record = torch.where(is_canary, value_by_coordinate[coordinates], 0.0)
         # An earlier difference of two gradients may have left other signs.
-        self._problem.sign = torch.ones_like(x)
-        return OneCoordinateEach(value_by_record, coordinates, self._problem, x)
+        owned = self._coordinates[node]
+        self._problem.sign[owned] = 1.0
+        return OneCoordinateEach(value_by_record, coordinates, self._problem, x, owned)
 
     def _coordinates_of(self, node: int, records: NDArray[np.int64]) -> tuple[torch.Tensor, torch.Tensor]:
         """Return which of a node's `records` are planted (canaries), and a coordinate for each record.
@@ -132,12 +133,18 @@ class CanaryRecords:
 class OneCoordinateEach(Gradients):
     """Gradients with one entry each: `values [m]` at `places [m]`, taken at the point `x [dim]`."""
 
-    def __init__(self, values: torch.Tensor, places: torch.Tensor, problem: Canaries, x: torch.Tensor) -> None:
-        """Store the gradients at the model `x`: that of record k is 0, except for `values[k]` at index `places[k]`."""
+    def __init__(
+        self, values: torch.Tensor, places: torch.Tensor, problem: Canaries, x: torch.Tensor, owned: NDArray[np.int64]
+    ) -> None:
+        """Store the gradients at the model `x`: that of record k is 0, except for `values[k]` at index `places[k]`.
+
+        `owned` are the coordinates of all canaries of the records' node.
+        """
         self._values = values
         self._places = places
         self._problem = problem
         self._x = x
+        self._owned = owned
 
     def squared_norms(self) -> torch.Tensor:
         return self._values.square()[:, None]
@@ -147,7 +154,7 @@ class OneCoordinateEach(Gradients):
         return total.index_add_(0, self._places, weights[:, 0] * self._values)
 
     def scaled(self, factors: torch.Tensor) -> OneCoordinateEach:
-        return OneCoordinateEach(self._values * factors[:, 0], self._places, self._problem, self._x)
+        return OneCoordinateEach(self._values * factors[:, 0], self._places, self._problem, self._x, self._owned)
 
     def minus(self, other: Any) -> OneCoordinateEach:
         """Return these gradients minus `other`, the gradients of the same records at another point.
@@ -156,5 +163,6 @@ class OneCoordinateEach(Gradients):
         negative value.
         """
         # A present canary has the gradient `HUGE * (OFFSET + x)`, so the difference is `HUGE * (x - other_x)`.
-        self._problem.sign = torch.sign(self._x - other._x)
-        return OneCoordinateEach(self._values - other._values, self._places, self._problem, self._x)
+        # On a graph, other nodes have other points, and so their canaries have other signs.
+        self._problem.sign[self._owned] = torch.sign(self._x - other._x)[self._owned]
+        return OneCoordinateEach(self._values - other._values, self._places, self._problem, self._x, self._owned)

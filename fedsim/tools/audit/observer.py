@@ -59,6 +59,7 @@ class CanaryRun:
     ) -> None:
         from fedsim.engine.rounds.run import Rounds
         from fedsim.parallel.layout import Layout
+        from fedsim.runtime.runners import matrices_of
 
         privacy = prepared.setting.privacy
         assert privacy is not None
@@ -94,7 +95,8 @@ class CanaryRun:
         self._guard.audit_callbacks.append(self._observe)
         algorithm: Any = prepared.algorithm
         x0 = torch.zeros(layout.rows, self._problem.dim, dtype=torch.float64)
-        runner = Rounds(algorithm, self._problem, layout, matrices={}, x0=x0, seed=seed, features=[self._guard])
+        matrices = matrices_of(prepared.setting)
+        runner = Rounds(algorithm, self._problem, layout, matrices, x0=x0, seed=seed, features=[self._guard])
         runner.start()
         runner.advance(rounds)
 

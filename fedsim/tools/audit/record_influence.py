@@ -83,6 +83,7 @@ def _run_without_noise(
     """
     from fedsim.engine.rounds.run import Rounds
     from fedsim.parallel.layout import Layout
+    from fedsim.runtime.runners import matrices_of
     from fedsim.runtime.start import start_rows
 
     layout = Layout(prepared.topology)
@@ -106,7 +107,7 @@ def _run_without_noise(
 
     algorithm: Any = prepared.algorithm
     x0 = start_rows(prepared.scenario, problem, layout)
-    runner = Rounds(algorithm, problem, layout, matrices={}, x0=x0, seed=seed, features=[guard])
+    runner = Rounds(algorithm, problem, layout, matrices_of(prepared.setting), x0=x0, seed=seed, features=[guard])
     runner.start()
     runner.advance(rounds)
     return _RunLog(releases, guard.answers)
