@@ -21,6 +21,7 @@ from fedsim.engine.row_blocks import Models, in_blocks
 from fedsim.errors import Diverged, InputError
 from fedsim.parallel.transport import as_bytes
 from fedsim.results.recorder import read_metrics
+from fedsim.scenario.combinations import reason_for_no_mixing
 
 if TYPE_CHECKING:
     from fedsim.api.algorithm import Algorithm
@@ -119,6 +120,8 @@ class DivergenceTracker:
             sentences.append(self._growth_sentence)
 
         advice = _step_size_advice(p)
+        if of_matrix := lazy_advice(p):
+            advice = f"{of_matrix}. If the run still diverges, t{advice.removeprefix('T')}"
         if not comes_with_fedsim(p.algorithm):
             advice += (
                 f". Or {p.algorithm.called} has an error, such as a wrong sign. To see its state after every round,"
@@ -180,6 +183,27 @@ def _describe_place(p: Prepared, node: int, index: int) -> str:
     if not p.topology.is_server:
         words.append(f"on node {p.topology.label(node)}")
     return " ".join(words)
+
+
+def lazy_advice(p: Prepared) -> str:
+    """Return the advice to mix lazily if a negative eigenvalue of W can explain a divergence, or else an empty text.
+
+    With equal Hessians and the smallest eigenvalue l < 0, tracking is unstable above `eta L = (1 + l)^2 / (2 l^2)`.
+    Below l = -1/3, that is less than the 2 of gradient descent. Other methods suffer from any negative eigenvalue,
+    which is the likely cause if the step size is at most 1/L.
+    """
+    options = vars(p.algorithm)
+    if reason_for_no_mixing(type(p.algorithm), options) or p.setting.mixing_eigenvalues is None:
+        return ""
+    smallest, _ = p.setting.mixing_eigenvalues
+    eta = options.get("eta")
+    has_small_step = isinstance(eta, int | float) and p.setting.L and eta <= 1 / p.setting.L
+    if smallest > (0 if has_small_step else -1 / 3) - 1e-6:
+        return ""
+    return (
+        f"The mixing matrix has the eigenvalue {smallest:.3g}, which can make even small steps unstable. Set"
+        " mixing.lazy=true, which mixes with (I + W) / 2"
+    )
 
 
 def _step_size_advice(p: Prepared) -> str:

@@ -11,6 +11,7 @@ from fedsim.api.problem import goal_of
 from fedsim.compression import Compressor
 from fedsim.errors import Diverged
 from fedsim.parallel.collectives import reduce_counts
+from fedsim.runtime.observing.divergence import lazy_advice
 from fedsim.runtime.start import start_rows
 
 if TYPE_CHECKING:
@@ -71,6 +72,8 @@ def _note_on_spread(p: Prepared, x: Models, observer: Observer) -> list[str]:
     )
     if compressor := _describe_compressor(p):
         note += f" The likely cause is a compressor that is too coarse for gamma and alpha: {compressor}"
+    elif advice := lazy_advice(p):
+        note += f" {advice}"
     return [note]
 
 
