@@ -71,7 +71,6 @@ class HierarchicalFedAvg(WithEta):
     paper: ClassVar[str] = "Liu et al., ICC 2020"
     provenance: ClassVar[Provenance] = "reconstruction"
     needs: ClassVar[tuple[str, ...]] = ("gradient", "laplacian", "no local layers", "no statistics")
-    needs: ClassVar[tuple[str, ...]] = ("edges",)
 
     group: Count
     every: Count = 2

@@ -16,7 +16,7 @@ from fedsim.api.algorithm import DynamicsAlgorithm, SyncAlgorithm
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.problems.formula import Formula
 from fedsim.problems.parameters import ModelKeys, OnRecords
-from fedsim.scenario.combinations import needs_server, reason_for_no_mixing
+from fedsim.scenario.combinations import NO_NEIGHBOURS, reason_for_no_mixing
 
 if TYPE_CHECKING:
     from fedsim.api.problem import Problem
@@ -57,9 +57,7 @@ def unused_graph_notes(p: Prepared, totals: Mapping[str, int] | None = None) -> 
     # All-reduce is the baseline that shows what a graph costs, so it is meant to ignore the edges.
     if not p.topology.m or not isinstance(algorithm, SyncAlgorithm) or isinstance(algorithm, AllReduceSGD):
         return []
-    is_unused = (
-        algorithm.communicates and "edges" not in algorithm.needs and needs_server(type(algorithm), vars(algorithm))
-    )
+    is_unused = algorithm.communicates and reason_for_no_mixing(type(algorithm), vars(algorithm)) == NO_NEIGHBOURS
     if totals is not None:
         is_unused |= 0 < totals["bytes"] == totals["bytes_up"] + totals["bytes_down"]
     if not is_unused:

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 # Sections of a scenario that describe parts of a method. An app has its own.
 NOT_FOR_APPS = ("adversary", "keep", "mixing", "privacy")
+NO_NEIGHBOURS = "communicates with a server or with all nodes, not with neighbours"
 COUNTS_OF_ROUNDS = (("schedule", "horizon"), ("record", "every"), ("checkpoint", "every"), ("stop", "round"))
 
 
@@ -109,7 +110,7 @@ def reason_for_no_mixing(cls: type[Algorithm], options: Mapping[str, Any]) -> st
     """Return the reason why a synchronous method needs no mixing matrix, or None if it may need one."""
     if "laplacian" in cls.needs:
         return "uses the graph's Laplacian"
-    return "communicates with a server or with all nodes, not with neighbours" if needs_server(cls, options) else None
+    return NO_NEIGHBOURS if needs_server(cls, options) else None
 
 
 def needs_server(cls: type[Algorithm], options: Mapping[str, Any]) -> bool:
