@@ -29,7 +29,7 @@ AREAS = {
         ["tests/privacy", "tests/engine/features"],
     ),
     "counts": (
-        ["engine/costs.py", "engine/oracle.py", "engine/network/answers.py", "engine/features/budget.py"],
+        ["engine/costs.py", "engine/oracle.py", "engine/network/answers.py", "engine/limits.py"],
         ["tests/engine"],
     ),
     "scores": (["runtime/observing/scores.py"], ["tests/runtime"]),

@@ -9,6 +9,7 @@ from fedsim.report.parts import Table, setting_text, text_of
 from fedsim.results.comparison.caveats import EDGE_MARK, edge_notes, tie_note
 from fedsim.results.comparison.curves import outcome_summary
 from fedsim.results.comparison.question import Question
+from fedsim.results.comparison.standings import ranking
 from fedsim.results.result import Result, StudyResult, Subset
 
 
@@ -159,6 +160,6 @@ def best_so_far(tuning: StudyResult, select: dict[str, Any]) -> StudyResult:
         candidates = finished or cells[:1]
         # `ranking` sorts named groups of runs, so each cell gets its number as a name.
         runs_by_name = {str(k): runs for k, runs in enumerate(candidates)}
-        best_name = question.ranking(runs_by_name)[0]
+        best_name = ranking(question, runs_by_name)[0]
         best_runs += runs_by_name[best_name]
     return Subset(tuning.folder, tuple(best_runs), tuning)

@@ -15,6 +15,7 @@ import fedsim
 from fedsim.results.comparison.latex import escaped
 from fedsim.results.comparison.paper import paper_table
 from fedsim.results.comparison.question import Question
+from fedsim.results.comparison.standings import judge
 from fedsim.results.comparison.tables import written
 
 PAGE = Path(__file__).parents[2] / "docs" / "guide" / "figures-for-papers.md"
@@ -71,7 +72,8 @@ def test_a_table_rounds_epsilon_up(tmp_path, metric, values, cells):
     for name, value in zip("ab", values, strict=True):
         run(tmp_path / name, name, 0, [value], metric=metric)
     runs_by_variant = {name: [fedsim.load(tmp_path / name)] for name in "ab"}
-    text = paper_table(Question(metric, highest=False, cost="round"), {"": runs_by_variant}, set(), [])
+    question = Question(metric, highest=False, cost="round")
+    text = paper_table(question, {"": judge(question, runs_by_variant)}, set(), [])
     assert all(cell in text for cell in cells), text
 
 

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
-from copy import copy
+from collections.abc import Sequence
 
 from fedsim.columns import ENORMOUS, column_of
 from fedsim.results.comparison.curves import broke_off, last_trained_row
@@ -12,7 +11,7 @@ from fedsim.results.ending import HORIZON_KEY
 from fedsim.results.result import Result, horizon_of, unfinished_extension
 
 
-def usable_row_at(run: Result, cost: str, budget: float) -> int | None:
+def usable_row_at(run: Result, cost: str, budget: float, has_broken_off: bool) -> int | None:
     """Return the index of a run's last observation within a budget.
 
     The result is None if only the start was observed by then, or if the run had already diverged, failed or been
@@ -22,7 +21,7 @@ def usable_row_at(run: Result, cost: str, budget: float) -> int | None:
     # Real time is only checked now and then, so such a run ends soon after its budget.
     if cost == "wall_seconds" and (run.ending.key, run.ending.bound) == ("seconds", budget):
         row = run.observations - 1
-    if row is None or (broke_off(run) and not was_sound_at(run, row, cost, budget)):
+    if row is None or (has_broken_off and not was_sound_at(run, row, cost, budget)):
         return None
     return row
 
@@ -66,22 +65,6 @@ def was_sound_at(run: Result, row: int, cost: str, budget: float) -> bool:
 def may_have_drifted_late(run: Result, cost: str, budget: float) -> bool:
     """Return whether a run's models have drifted apart, and it has continued beyond the budget."""
     return run.ending.has_drifted and run.has(cost) and run.last(cost) > budget
-
-
-def without_late_drift(
-    runs_by_variant: Mapping[str, Sequence[Result]], cost: str, budget: float
-) -> dict[str, list[Result]]:
-    """Replace each run that `may_have_drifted_late` by a copy that does not count as diverged."""
-
-    def as_sound(run: Result) -> Result:
-        if not may_have_drifted_late(run, cost, budget):
-            return run
-        sound_run = copy(run)
-        vars(sound_run)["facts"] = run.facts | {"diverged": False}  # This replaces the cached property.
-        vars(sound_run).pop("ending")
-        return sound_run
-
-    return {name: [*map(as_sound, runs)] for name, runs in runs_by_variant.items()}
 
 
 def runs_short_of_extension(runs: Sequence[Result]) -> set[Result]:

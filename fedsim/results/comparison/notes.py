@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from math import isfinite, isnan
 
 import numpy as np
@@ -11,8 +12,8 @@ from fedsim.columns import rounded_up
 from fedsim.errors import few
 from fedsim.results.comparison.choices import question_of_stop, stated_question
 from fedsim.results.comparison.curves import known_values, reaching_row, variants
-from fedsim.results.comparison.endings import without_late_drift
 from fedsim.results.comparison.question import Question
+from fedsim.results.comparison.standings import Doubt, judge
 from fedsim.results.result import Result, StudyResult
 from fedsim.scenario.selection import overlap_note
 
@@ -95,7 +96,7 @@ def transfer_notes(result: Result | StudyResult) -> list[str]:
     runs_by_variant = variants(result)
     if question.budget is not None:
         # Tuning runs end at the budget. Reported runs may count as diverged only because they continue.
-        runs_by_variant = without_late_drift(runs_by_variant, question.cost, question.budget)
+        question = replace(question, excuses_late_drift=True)
     tuning_scores: dict[str, float] = {}
     reported_scores: dict[str, float] = {}
     for choice in select["choices"]:
@@ -113,7 +114,7 @@ def transfer_notes(result: Result | StudyResult) -> list[str]:
     degraded = [name for name in reported_scores if _has_degraded(name, question, tuning_scores, reported_scores)]
     if degraded and question.budget is not None:
         # Tuning runs are observed at the budget. Reported runs may only look worse for lack of this.
-        excused = question.rarely_observed(runs_by_variant)
+        excused = judge(question, runs_by_variant).having(Doubt.RARELY_OBSERVED)
         degraded = [name for name in degraded if name not in excused]
     if not degraded:
         return []

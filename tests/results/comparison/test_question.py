@@ -12,6 +12,7 @@ from fedsim.report.page import live_data
 from fedsim.results.comparison.conclusion import question_notes
 from fedsim.results.comparison.curves import band, rounding_level, variants
 from fedsim.results.comparison.question import Question
+from fedsim.results.comparison.standings import judge
 from fedsim.results.comparison.tables import latex
 
 AT_20 = {"metric": "loss", "best": "lowest", "at": {"bytes": 20}}
@@ -188,8 +189,10 @@ def test_a_variant_is_only_beaten_if_its_limits_let_it_catch_up(tmp_path, questi
     runs = [one for s in range(3) for one in (("a", s, [9, 4, 1]), ("b", s, [9, 5, 3], rival))]
     result = study(tmp_path, runs, question=question)
     asked = Question.stored(question)
-    assert asked.winner(variants(result)) == (None if advice else "a")
-    assert [advice in note for note in question_notes(asked, [variants(result)])] == ([True] if advice else [])
+    assert judge(asked, variants(result)).winner == (None if advice else "a")
+    assert [advice in note for note in question_notes(asked, [judge(asked, variants(result))])] == (
+        [True] if advice else []
+    )
 
 
 def test_the_best_variant_wins_although_its_goal_has_ended_it(tmp_path):
@@ -207,7 +210,7 @@ def test_a_goal_does_not_limit_values_in_the_other_direction(tmp_path):
     result = study(tmp_path, runs)
     for run in result.runs:
         (run.folder / "scenario.yaml").write_text("stop: {loss: 1, bytes: 10}")
-    assert Question("loss", highest=True).winner(variants(result)) == "b"
+    assert judge(Question("loss", highest=True), variants(result)).winner == "b"
 
 
 @pytest.mark.parametrize(("losses", "winner"), [([9, 2, 1, 7], None), ([9, 6, 5, 7], "a"), ([9, 2, 1], "a")])
@@ -405,7 +408,7 @@ def test_losses_are_compared_by_ratio_only_on_a_logarithmic_axis(tmp_path):
     for first_loss, expected in ((99, ["A", "B"]), (-1, ["B", "A"])):
         runs = [(name, seed, [first_loss, value]) for name in finals for seed, value in enumerate(finals[name])]
         result = study(tmp_path / str(first_loss), runs, question=AT_END)
-        assert Question.stored(AT_END).ranking(variants(result)) == expected
+        assert judge(Question.stored(AT_END), variants(result)).ranking == expected
 
 
 def test_an_answer_is_about_one_folder(tmp_path):

@@ -3,10 +3,11 @@
 import pytest
 from written_results import study
 
-from fedsim.results.comparison.conclusion import conclusion, question_notes, verdicts
+from fedsim.results.comparison.conclusion import conclusion, judged_panels, question_notes, verdicts
 from fedsim.results.comparison.curves import variants
-from fedsim.results.comparison.endings import ends_before, usable_row_at
+from fedsim.results.comparison.endings import ends_before
 from fedsim.results.comparison.question import Question
+from fedsim.results.comparison.standings import Doubt, judge
 
 FINAL = Question("loss", False, "bytes")
 TARGET = Question("loss", False, "bytes", target=1.0)
@@ -20,7 +21,11 @@ def seeds(variant, losses, count=3, **options):
 
 
 def notes(result, question):
-    return list(question_notes(question, [variants(result)]))
+    return list(question_notes(question, [judge(question, variants(result))]))
+
+
+def verdicts_of(result, question):
+    return verdicts(result, judged_panels(result, question))
 
 
 def test_many_equal_variants_are_counted_and_the_own_one_gets_its_place(tmp_path):
@@ -80,14 +85,14 @@ def test_one_exact_variant_is_the_winner(tmp_path):
 def test_a_study_of_final_values_compares_costs_only_between_exact_variants(tmp_path):
     """Equal losses may still change with a longer horizon. Rounding errors cannot."""
     runs = [*seeds("A", [90, 5, 2]), *seeds("B", [90, 50, 2])]
-    (asked,) = verdicts(study(tmp_path / "asked", runs, **ASKS_FOR_FINAL), FINAL).values()
+    (asked,) = verdicts_of(study(tmp_path / "asked", runs, **ASKS_FOR_FINAL), FINAL).values()
     assert (asked.costs, asked.is_tie) == ("", False)
-    (unasked,) = verdicts(study(tmp_path / "open", runs), FINAL).values()
+    (unasked,) = verdicts_of(study(tmp_path / "open", runs), FINAL).values()
     assert unasked.costs == "In bytes to loss <= 10: A is best (10), followed by B (20), a saving of 50 %"
     assert unasked.is_tie
     runs = [*seeds("A", [1, 1e-31, 1e-31], metric="distance"), *seeds("B", [1, 0.1, 1e-31], metric="distance")]
     question = {"metric": "distance", "best": "lowest", "at": "end"}
-    (exact,) = verdicts(
+    (exact,) = verdicts_of(
         study(tmp_path / "exact", runs, question=question), Question("distance", False, "bytes")
     ).values()
     assert exact.costs.endswith("A is best (10), followed by B (20), a saving of 50 %")
@@ -97,7 +102,7 @@ def test_a_study_of_final_values_compares_costs_only_between_exact_variants(tmp_
 def test_a_cost_that_nobody_spends_is_not_compared(tmp_path):
     """All variants would tie at 0 bytes."""
     runs = [*seeds("A", [90, 5, 2], bytes_each=0), *seeds("B", [90, 50, 2], bytes_each=0)]
-    (verdict,) = verdicts(study(tmp_path, runs), FINAL).values()
+    (verdict,) = verdicts_of(study(tmp_path, runs), FINAL).values()
     assert verdict.costs == ""
 
 
@@ -132,20 +137,20 @@ def test_the_reason_for_a_missing_answer_counts_the_seeds(tmp_path):
 def test_the_share_of_failed_seeds_ranks_variants(tmp_path):
     """One success of one seed beats two of three, whatever their values."""
     runs = [*seeds("often", [9, 1], 2), ("often", 2, [9, 50], DIVERGED), ("always", 0, [9, 5])]
-    assert FINAL.ranking(variants(study(tmp_path, runs))) == ["always", "often"]
+    assert judge(FINAL, variants(study(tmp_path, runs))).ranking == ["always", "often"]
 
 
 def test_a_failed_seed_counts_as_the_largest_lead(tmp_path):
     """Five leads of 0.1 % and a failure are alike in the t-test, but within the margin. Leads of 1 % win."""
     for name, lead, leaders in [("small", 1.001, ["A", "B"]), ("large", 1.01, ["A"])]:
         runs = [*seeds("A", [9, 2], 6), *seeds("B", [9, 2 * lead], 5), ("B", 5, [9, 50], DIVERGED)]
-        assert FINAL.leaders(variants(study(tmp_path / name, runs))) == leaders
+        assert judge(FINAL, variants(study(tmp_path / name, runs))).leaders == leaders
 
 
 def test_variants_are_equal_within_the_margin_or_within_the_noise(tmp_path):
     """B is always 0.1 % behind. C is 10 % behind in the median, but ahead on one seed."""
     runs = [*seeds("A", [9, 2]), *seeds("B", [9, 2.002]), *seeds("C", [9, 2.2], 2), ("C", 2, [9, 1.8])]
-    assert FINAL.tied_for_first(variants(study(tmp_path, runs))) == ["A", "B", "C"]
+    assert judge(FINAL, variants(study(tmp_path, runs))).tied == ["A", "B", "C"]
 
 
 def test_errors_are_compared_by_ratios_and_scores_by_differences(tmp_path):
@@ -154,9 +159,9 @@ def test_errors_are_compared_by_ratios_and_scores_by_differences(tmp_path):
     for metric, highest, leaders in [("loss", False, ["low"]), ("test_accuracy", True, ["high", "low"])]:
         runs = [("low", seed, [0.9, end], {"metric": metric}) for seed, end in enumerate(ends)]
         runs += [("high", seed, [0.9, 2 * end], {"metric": metric}) for seed, end in enumerate(ends)]
-        assert Question(metric, highest).leaders(variants(study(tmp_path / metric, runs))) == leaders
+        assert judge(Question(metric, highest), variants(study(tmp_path / metric, runs))).leaders == leaders
     runs = [*seeds("zero", [9, 0]), *seeds("one", [9, 1])]
-    assert FINAL.winner(variants(study(tmp_path / "zero", runs))) == "zero"
+    assert judge(FINAL, variants(study(tmp_path / "zero", runs))).winner == "zero"
 
 
 @pytest.mark.parametrize(("stop", "leaders"), [(0.25, ["A", "B"]), (0.001, ["A"])])
@@ -167,7 +172,7 @@ def test_passing_the_level_of_stop_is_no_lead(tmp_path, stop, leaders):
     result = study(tmp_path, runs)
     for run in result.runs:
         (run.folder / "scenario.yaml").write_text(f"stop: {{loss: {stop}}}\n")
-    assert FINAL.leaders(variants(result)) == leaders
+    assert judge(FINAL, variants(result)).leaders == leaders
 
 
 @pytest.mark.parametrize(
@@ -190,16 +195,16 @@ def test_observations_are_too_rare_if_a_round_without_one_could_change_the_answe
     """The best variant reaches the target at 40 bytes, and is observed in every round."""
     curve = [float("nan") if loss is None else loss for loss in losses]
     result = study(tmp_path, [("best", 0, [9, 5, 5, 5, *[1] * 9]), ("other", 0, curve, {"bytes_each": bytes_each})])
-    assert question.rarely_observed(variants(result)) == ["other"] * is_rare
+    assert judge(question, variants(result)).having(Doubt.RARELY_OBSERVED) == ["other"] * is_rare
 
 
 def test_only_a_budget_in_real_time_may_be_passed(tmp_path):
     """A run that `stop.seconds` has ended counts with its last observation, and others with that within the budget."""
     runs = [("timed", 0, [9, 5, 3, 2], {"stopped_by": "seconds >= 1.2"}), ("full", 0, [9, 5, 3, 2])]
     timed, full = study(tmp_path, runs).runs
-    assert usable_row_at(timed, "wall_seconds", 1.2) == 3
-    assert usable_row_at(full, "wall_seconds", 1.2) == 2
-    assert usable_row_at(timed, "round", 1.2) == 1
+    assert Question("loss", False, "wall_seconds", 1.2).answering_row(timed) == 3
+    assert Question("loss", False, "wall_seconds", 1.2).answering_row(full) == 2
+    assert Question("loss", False, "round", 1.2).answering_row(timed) == 1
 
 
 def test_a_budget_per_node_is_used_if_its_total_stopped_the_run(tmp_path):
@@ -220,8 +225,8 @@ def test_a_diverged_run_answers_only_for_a_budget_that_it_passed_while_sound(tmp
     """Both runs end at 30 bytes. The finished one has diverged at an unknown time, so it has no answer at all."""
     runs = [("failed", 0, [9, 5, 3, 70], DIVERGED), ("finished", 0, [9, 5, 3, 2], {"diverged": True})]
     failed, finished = study(tmp_path, runs).runs
-    assert [usable_row_at(failed, "bytes", budget) for budget in (25, 35)] == [2, None]
-    assert usable_row_at(finished, "bytes", 25) is None
+    assert [Question("loss", False, "bytes", budget).answering_row(failed) for budget in (25, 35)] == [2, None]
+    assert Question("loss", False, "bytes", 25).answering_row(finished) is None
 
 
 def test_a_run_ends_early_only_below_the_budget_of_a_recorded_cost(tmp_path):

@@ -1,0 +1,396 @@
+"""Judges a comparison. Headlines, notes, tables and pages only format the resulting standings."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from statistics import fmean, median, stdev
+from typing import TYPE_CHECKING, Literal
+
+import numpy as np
+
+from fedsim.columns import column_of
+from fedsim.results.comparison.curves import (
+    Quartiles,
+    Spread,
+    has_log_axis,
+    known_values,
+    observed,
+    rounding_level,
+    signed_goal,
+)
+from fedsim.results.comparison.endings import (
+    ends_before,
+    has_diverged_extension,
+    may_have_drifted_late,
+    runs_short_of_extension,
+)
+from fedsim.results.comparison.question import (
+    RELATIVE_COST_MARGIN,
+    RELATIVE_VALUE_MARGIN,
+    SIGNIFICANCE_LEVEL,
+    Question,
+    Reading,
+    spread_of,
+)
+
+if TYPE_CHECKING:
+    from fedsim.results.result import Result
+
+    RunsByVariant = Mapping[str, Sequence[Result]]
+    # The seed of each run, and the number by which it is ranked. Lower is better, and a failure is infinite.
+    Scores = list[tuple[int, float]]
+
+
+class Doubt(Enum):
+    """A reason why the runs of a variant leave open how it compares with the best one."""
+
+    NO_COST = auto()  # It does not record the cost, as asynchronous methods have no rounds.
+    CUT_SHORT = auto()  # A limit has ended a run too early.
+    UNOBSERVED = auto()  # A run has no observation within the budget.
+    RARELY_OBSERVED = auto()  # It may only seem worse for lack of observations.
+    DRIFTED_LATE = auto()  # It would be a leader, but its models have drifted apart, perhaps only after the budget.
+    REFUTED = auto()  # It is only the best if a run stays as good as it ends, and a longer one has diverged.
+
+
+@dataclass(frozen=True)
+class Standing:
+    """How a variant compares with the best one.
+
+    Attributes:
+        rank: its place, from 1.
+        readings: the answers of its runs.
+        spread: their quartiles, or the reason why there are none.
+        state: `beaten` by a margin and a significant test, or for lack of any answer. Otherwise `tied` if its results
+            are similar to the best ones, as those of the best variant are, or else `open`.
+        p_value: of the two-sided paired t-test against the best variant, or NaN if there is no test.
+        doubts: what makes the comparison unfair. A variant with a doubt is never beaten.
+        early_limits: the keys of the scenario that have ended runs too early.
+    """
+
+    rank: int
+    readings: tuple[Reading, ...]
+    spread: Spread
+    state: Literal["beaten", "tied", "open"]
+    p_value: float
+    doubts: frozenset[Doubt]
+    early_limits: tuple[str, ...]
+
+    @property
+    def runs(self) -> list[Result]:
+        return [reading.run for reading in self.readings]
+
+
+@dataclass(frozen=True)
+class Standings:
+    """The result of a comparison.
+
+    Attributes:
+        question: what was compared.
+        variants: the standing of each variant, in the order of the scenario.
+    """
+
+    question: Question
+    variants: Mapping[str, Standing]
+
+    @property
+    def ranking(self) -> list[str]:
+        """The variants, the best first."""
+        return sorted(self.variants, key=lambda name: self.variants[name].rank)
+
+    @property
+    def tied(self) -> list[str]:
+        """The variants that tie for the first place. There are none if the best one lacks an answer on some seed."""
+        return [name for name in self.ranking if self.variants[name].state == "tied"]
+
+    @property
+    def leaders(self) -> list[str]:
+        """The best variant and all that it does not clearly beat, provided that it has an answer on every seed."""
+        return [name for name in self.ranking if self.variants[name].state != "beaten"] if self.tied else []
+
+    @property
+    def winner(self) -> str | None:
+        """The variant that clearly beats all others, or None. One seed is never enough."""
+        leaders = self.leaders
+        has_evidence = len(self.variants) > 1 and len(leaders) == 1 and len(self.variants[leaders[0]].readings) > 1
+        return leaders[0] if has_evidence else None
+
+    @property
+    def has_several_seeds(self) -> bool:
+        return any(len(standing.readings) > 1 for standing in self.variants.values())
+
+    def having(self, doubt: Doubt) -> list[str]:
+        """Return the variants with this doubt."""
+        return [name for name, standing in self.variants.items() if doubt in standing.doubts]
+
+    def renamed(self, new_name: Callable[[str], str]) -> Standings:
+        return replace(self, variants={new_name(name): standing for name, standing in self.variants.items()})
+
+
+def judge(question: Question, runs_by_variant: RunsByVariant) -> Standings:
+    """Rank the variants, and decide for each one whether the best variant clearly beats it."""
+    field = _Field(question, runs_by_variant)
+    best = field.ranking[0]
+    early_limits = field.early_limits()
+    doubts = field.doubts(early_limits)
+    is_complete = {name: all(map(math.isfinite, answers)) for name, answers in field.answers.items()}
+    # A final value from before the horizon of extended runs beats none, since its run may still get worse.
+    can_beat = not (doubts[best] and question.is_final) and Doubt.REFUTED not in doubts[best]
+    margin = RELATIVE_COST_MARGIN if question.compares_costs else RELATIVE_VALUE_MARGIN
+    best_median = median(field.answers[best])
+
+    variants = {}
+    for name, readings in field.readings.items():
+        state, p_value = "open", math.nan
+        if is_complete[best]:
+            has_answer = any(map(math.isfinite, field.answers[name]))
+            advantages = _advantages(field.scores[best], field.scores[name])
+            if name != best and has_answer:
+                p_value = _t_test(advantages)
+            is_close = abs(median(field.answers[name]) - best_median) <= margin * abs(best_median)
+            is_worse = not has_answer or (not is_close and p_value < SIGNIFICANCE_LEVEL and fmean(advantages) > 0)
+            if is_worse and can_beat and not doubts[name]:
+                state = "beaten"
+            elif is_complete[name] and (is_close or _is_within_noise(advantages)):
+                state = "tied"
+        rank = field.ranking.index(name) + 1
+        variants[name] = Standing(rank, readings, spread_of(readings), state, p_value, doubts[name], early_limits[name])
+    return Standings(question, variants)
+
+
+def ranking(question: Question, runs_by_variant: RunsByVariant) -> list[str]:
+    """Return the names of the variants in the order of `judge`, without its tests."""
+    return _Field(question, runs_by_variant).ranking
+
+
+class _Field:
+    """The variants of a comparison, whose runs are read once.
+
+    Attributes:
+        answers: the `_signed_answer` of each run.
+        scores: the same with the seeds. Costs, and minimised metrics on a log axis, are compared by their ratios. Their
+            scores are logarithms, unless some value is zero or negative.
+    """
+
+    def __init__(self, question: Question, runs_by_variant: RunsByVariant) -> None:
+        self._question = question
+        self._runs_by_variant = runs_by_variant
+        self._runs = [run for runs in runs_by_variant.values() for run in runs]
+        self.readings = {name: tuple(map(question.read, runs)) for name, runs in runs_by_variant.items()}
+        self.answers = {
+            name: [_signed_answer(question, reading) for reading in readings]
+            for name, readings in self.readings.items()
+        }
+        scale = math.log if self._compares_ratios() else float
+        self.scores = {
+            name: [(run.seed, scale(answer)) for run, answer in zip(runs, self.answers[name], strict=True)]
+            for name, runs in runs_by_variant.items()
+        }
+        self.ranking = sorted(runs_by_variant, key=self._rank)
+
+    def _compares_ratios(self) -> bool:
+        question = self._question
+        if not all(answer > 0 for answers in self.answers.values() for answer in answers):
+            return False
+        if question.compares_costs:
+            return True
+        with_values = [run for run in self._runs if len(known_values(run, question.metric))]
+        return not question.highest and has_log_axis(with_values, question.metric)
+
+    def _rank(self, name: str) -> tuple[float, ...]:
+        """Return the share of failed seeds, the median score and the mean one.
+
+        Variants that failed on all seeds come last, in the order of their final values. So of the variants that miss a
+        target, the one that comes nearest is the best.
+        """
+        if finite_scores := [score for _, score in self.scores[name] if math.isfinite(score)]:
+            return 1 - len(finite_scores) / len(self.scores[name]), median(finite_scores), fmean(finite_scores)
+        final = self._question.about_final_value()
+        final_values = [final.sign * final.value(run) for run in self._runs_by_variant[name]]
+        return 1, median(math.inf if math.isnan(value) else value for value in final_values), 0
+
+    def _cost_of_comparison(self) -> float:
+        """Return the cost that runs must get to: the budget, the best variant's median cost to the target, or 0."""
+        if not self._question.compares_costs:
+            return self._question.budget or 0.0
+        costs_of_best = spread_of(self.readings[self.ranking[0]])
+        return costs_of_best.median if isinstance(costs_of_best, Quartiles) else 0.0
+
+    def early_limits(self) -> dict[str, tuple[str, ...]]:
+        """Return for each variant the keys, such as `schedule.horizon`, that have ended one of its runs too early.
+
+        Too early means before the budget, or before the cost up to which the run would tie with the best variant. For
+        final values, it means before the horizon to which other runs were extended. A goal of the compared metric
+        only ends a run too early if the best variant got beyond it.
+        """
+        question = self._question
+        short_of_extension = runs_short_of_extension(self._runs) if question.is_final else ()
+        margin = RELATIVE_COST_MARGIN if question.compares_costs else 0.0
+        amount = (1 + margin) * self._cost_of_comparison()
+        best_median = median(self.answers[self.ranking[0]])
+
+        def is_early(reading: Reading) -> bool:
+            run = reading.run
+            is_at_goal = run.ending.cause == "goal" and run.ending.key == question.metric
+            if question.compares_costs:
+                if reading.row is not None:
+                    return False
+            elif is_at_goal and _signed_answer(question, reading) <= best_median:
+                return False
+            if question.is_final:
+                return is_at_goal or run in short_of_extension
+            # If a run has spent nothing of this cost, a longer one would not reach the compared amount either.
+            return ends_before(run, question.cost, amount) and run.last(question.cost) > 0
+
+        limits = {}
+        for name, readings in self.readings.items():
+            keys = [reading.run.ending.scenario_key for reading in readings if is_early(reading)]
+            limits[name] = tuple(dict.fromkeys(filter(None, keys)))
+        return limits
+
+    def doubts(self, early_limits: Mapping[str, Sequence[str]]) -> dict[str, frozenset[Doubt]]:
+        question = self._question
+        cost_of_comparison = self._cost_of_comparison()
+        drifted_leaders = self._drifted_leaders()
+        doubts = {}
+        for name, readings in self.readings.items():
+            is_best = name == self.ranking[0]
+            has_cost = question.is_final or all(run.has(question.cost) for run in observed(self._runs_by_variant[name]))
+            # One such run suffices, because it would count as a failure.
+            is_unobserved = any(reading.reason == "not observed" for reading in readings)
+            n_with_gap = sum(_has_gap_at(question, reading, cost_of_comparison) for reading in readings)
+            applies = {
+                Doubt.NO_COST: not has_cost,
+                Doubt.CUT_SHORT: bool(early_limits[name]),
+                Doubt.UNOBSERVED: is_unobserved,
+                Doubt.RARELY_OBSERVED: is_unobserved or (not is_best and n_with_gap > len(readings) / 2),
+                Doubt.DRIFTED_LATE: name in drifted_leaders,
+                Doubt.REFUTED: is_best and any(map(self._is_refuted, readings)),
+            }
+            doubts[name] = frozenset(doubt for doubt in Doubt if applies[doubt])
+        return doubts
+
+    def _is_refuted(self, reading: Reading) -> bool:
+        """Return whether an answer assumes that the run stays as good as it ends, although a longer one has diverged.
+
+        The cost to a target assumes this, and so does the value at a budget that the run has not used up.
+        """
+        question = self._question
+        if question.is_final or reading.row is None:
+            return False
+        is_open_ended = question.budget is None or ends_before(reading.run, question.cost, question.budget)
+        return is_open_ended and has_diverged_extension(reading.run)
+
+    def _drifted_leaders(self) -> set[str]:
+        """Return the variants that would be leaders if their drift, which is checked last, began after the budget."""
+        question = self._question
+        if question.budget is None or question.excuses_late_drift:
+            return set()
+        drifted = {
+            name
+            for name, runs in self._runs_by_variant.items()
+            if any(may_have_drifted_late(run, question.cost, question.budget) for run in runs)
+        }
+        if not drifted:
+            return set()
+        excused = judge(replace(question, excuses_late_drift=True), self._runs_by_variant)
+        # With one seed, every variant is a leader.
+        return drifted.intersection(excused.leaders if excused.has_several_seeds else excused.tied)
+
+
+def _signed_answer(question: Question, reading: Reading) -> float:
+    """Return a run's answer, signed so that lower is better, or infinity if it has none.
+
+    A value of the metric counts as no better than the goal at which `stop` ends the run, or than the level of
+    rounding errors. For example, the errors 1e-16 and 1e-17 then tie.
+    """
+    run, answer = reading.run, reading.value
+    if not math.isfinite(answer):
+        return math.inf
+    if question.compares_costs:
+        return answer
+    floors = []
+    # `stop` only matters if the run ended before its horizon. This check also avoids the slow `run.settings`.
+    if run.ending.cause != "horizon":
+        floors.append(signed_goal([run], question.metric, question.highest))
+    # Only errors that tend to zero, such as the distance, have a level of rounding errors.
+    if column_of(question.metric).rounding and not question.highest:
+        floors.append(rounding_level(run, question.metric))
+    return max([question.sign * answer, *floors])
+
+
+def _has_gap_at(question: Question, reading: Reading, cost_of_comparison: float) -> bool:
+    """Return whether a run may look worse than it is, because it was not observed near this cost."""
+    run, row = reading.run, reading.row
+    if row is None or cost_of_comparison == 0:
+        return False
+    costs = run.column(question.cost)
+    rows_with_value = np.flatnonzero(~np.isnan(run.column(question.metric)))
+
+    if question.compares_costs:
+        # The run may have reached the target in the round after its previous observation. For example, the best
+        # variant needs 100 rounds, and this run is short of the target in round 80, and next observed in round 160.
+        earlier_rows = rows_with_value[rows_with_value < row]
+        if not len(earlier_rows):
+            return False
+        earliest_cost = _cost_one_round_later(run, question.cost, earlier_rows[-1], row)
+        highest_tying_cost = (1 + RELATIVE_COST_MARGIN) * cost_of_comparison
+        return earliest_cost <= highest_tying_cost < float(costs[row])
+
+    # The value is outdated if it comes from well before the budget, and another round would have fitted into it.
+    # For example, the budget is 100 rounds, and the metric was observed in rounds 60 and 120.
+    rows_within_budget = rows_with_value[rows_with_value <= row]
+    rows_beyond_budget = rows_with_value[rows_with_value > row]
+    if not len(rows_beyond_budget):
+        return False
+    gap_start = rows_within_budget[-1] if len(rows_within_budget) else 0
+    if float(costs[gap_start]) >= (1 - RELATIVE_COST_MARGIN) * cost_of_comparison:
+        return False
+    return _cost_one_round_later(run, question.cost, gap_start, rows_beyond_budget[0]) <= cost_of_comparison
+
+
+def _cost_one_round_later(run: Result, cost: str, row: int, later_row: int) -> float:
+    """Estimate the cost one round after the observation `row`, by linear interpolation towards `later_row`.
+
+    For a run without rounds, this is the cost at `row`.
+    """
+    costs = run.column(cost)
+    if not run.has("round"):
+        return float(costs[row])
+    rounds = run.column("round")
+    cost_per_round = (costs[later_row] - costs[row]) / max(rounds[later_row] - rounds[row], 1)
+    return float(costs[row] + cost_per_round)
+
+
+def _advantages(first: Scores, other: Scores) -> list[float]:
+    """Return by how much the first variant is ahead of the other on each common seed.
+
+    All scores of `first` must be finite. If `other` has failed on a seed, the advantage would be infinite. It then
+    counts as the largest absolute difference on the remaining seeds, or as 1 if none of them has a difference.
+    """
+    first_by_seed = dict(first)
+    differences = [score - first_by_seed[seed] for seed, score in other if seed in first_by_seed]
+    largest = max((abs(difference) for difference in differences if math.isfinite(difference)), default=0.0)
+    return [(largest or 1.0) if difference == math.inf else difference for difference in differences]
+
+
+def _is_within_noise(differences: Sequence[float]) -> bool:
+    """Return whether the mean of paired differences is at most their standard deviation."""
+    noise = stdev(differences) if len(differences) > 1 else 0.0
+    return bool(differences) and abs(fmean(differences)) <= noise
+
+
+def _t_test(differences: Sequence[float]) -> float:
+    """Return the two-sided p-value of the t-test on paired differences, or NaN if there are fewer than two."""
+    n = len(differences)
+    if n < 2:
+        return math.nan
+    from scipy.special import stdtr as t_distribution  # It imports much faster than `scipy.stats`.
+
+    mean = fmean(differences)
+    standard_error = stdev(differences) / math.sqrt(n)
+    if standard_error == 0:
+        return 0.0 if mean else 1.0
+    return float(2 * t_distribution(n - 1, -abs(mean) / standard_error))
