@@ -6,6 +6,7 @@ directions, which preserves the mean of the models if the weights are symmetric.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -16,7 +17,7 @@ from fedsim.cluster.sections import Bursts
 from fedsim.engine.streams import Streams
 from fedsim.topology.spectral import is_symmetric
 from fedsim.topology.topology import Topology, edge_numbers
-from fedsim.topology.weights import WeightSequence
+from fedsim.topology.weights import Weights, WeightSequence
 
 if TYPE_CHECKING:
     from fedsim.cluster.sections import Cluster
@@ -87,12 +88,12 @@ def with_faults(mixing: WeightSequence, cluster: Cluster, topology: Topology, se
     lost_exchanges = Outages("lost exchange", topology.m, cluster.loss or 0.0, seed)
     offline_nodes = Outages("offline", topology.n, cluster.offline or 0.0, seed)
 
-    def at(k: int):
+    def working(k: int, weights: Weights) -> Weights:
         """Return the weights of round k, without the edges that fail or that have an offline end."""
         is_working = partial(_is_working, topology, lost_exchanges.at(k), offline_nodes.at(k))
-        return mixing.at(k).only(is_working)
+        return weights.only(is_working)
 
-    return WeightSequence(at, period=None, may_lose_mean=_is_asymmetric(mixing))
+    return replace(mixing.changed(working), period=None, may_lose_mean=_is_asymmetric(mixing))
 
 
 def _is_working(

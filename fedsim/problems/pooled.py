@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from fedsim.api.problem import Matrix, Minibatch, Nodes, Pass, Problem, Training
+from fedsim.api.problem import Matrix, Minibatch, Nodes, Pass, Problem, Training, has_user_code
 from fedsim.problems.networks.module import ModuleProblem
 
 GRADIENT_BYTES = 64 << 20  # memory for the gradients of the nodes that are computed at the same time
@@ -44,6 +44,7 @@ class Pooled(Problem):
         self.notes = problem.notes
         self.block_bytes = problem.block_bytes
         self.rows_alone = problem.rows_alone
+        self._calls_user_code = has_user_code(problem)
         self.trains = problem.trains
         self.counts_draws = problem.counts_draws
         self.node_states = problem.node_states

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,8 @@ from numpy.typing import NDArray
 
 from fedsim.components.registry import find
 from fedsim.errors import InputError
+from fedsim.system.generators import seeded
+from fedsim.system.named_arguments import call_key, global_seed, keywords, requested
 from fedsim.topology.rates.semidefinite import matching_chances
 from fedsim.topology.spectral import laplacian
 from fedsim.topology.topology import Topology
@@ -23,7 +26,7 @@ KINDS = ("one_peer", "matchings", "matcha")
 
 
 def build(
-    kind: str, topology: Topology, draws: Draws, agree: Agree, budget: float | None, base: Path
+    kind: str, topology: Topology, draws: Draws, agree: Agree, budget: float | None, base: Path, seed: int = 0
 ) -> WeightSequence:
     """Return the weights of all rounds, for one of `KINDS` or for a custom function.
 
@@ -34,12 +37,13 @@ def build(
         agree: function that distributes the result of a solver to all processes.
         budget: for matcha, the average share of the matchings that are used in a round (default 0.5).
         base: folder of the custom function's file.
+        seed: seed of the custom function's random numbers.
 
     Raises:
         InputError: the topology does not have the necessary edges, or the custom function does not exist.
     """
     if ":" in kind:
-        return custom_weights(find("mixing", kind, base), topology)
+        return custom_weights(find("mixing", kind, base), topology, seed)
     if topology.one_way and kind != "one_peer":
         raise InputError(f"mixing on {topology.name!r}: {kind} needs undirected edges. Use one_peer")
     if kind == "one_peer":
@@ -49,14 +53,34 @@ def build(
     return matcha(topology, draws, agree, 0.5 if budget is None else budget)
 
 
-def custom_weights(function: Any, topology: Topology) -> WeightSequence:
-    """Return the weights from a custom function of round and topology.
+def custom_weights(function: Any, topology: Topology, seed: int = 0) -> WeightSequence:
+    """Return the weights from a custom function of round and topology, which may also name `rng` and `exchange`.
 
-    The function returns a matrix `[n, n]` over node numbers, dense or sparse.
+    The function returns a matrix `[n, n]` over node numbers, dense or sparse. Its random numbers only depend on the
+    seed, the round and the exchange, so all processes get the same matrix.
     """
+    names = requested(function, 2, ("rng", "round", "exchange"), "mixing.kind")
+
+    @lru_cache(maxsize=1)
+    def weights(k: int, exchange: int) -> Weights:
+        key = call_key(seed, "mixing", k, exchange)
+        with seeded(global_seed(key)):
+            matrix = function(k, topology, **keywords(names, key, round=k, exchange=exchange))
+        return checked(_sparse_copy(matrix), topology)
+
+    of_exchange = weights if "exchange" in names else None
+    return WeightSequence(lambda k: weights(k, 0), period=None, of_exchange=of_exchange, is_custom=True)
+
+
+def _sparse_copy(matrix: Any) -> Any:
     from scipy.sparse import csr_array
 
-    return WeightSequence(lambda k: checked(csr_array(function(k, topology)), topology), period=None)
+    if not isinstance(matrix, np.ndarray) or matrix.ndim != 2:
+        return csr_array(matrix, copy=True)
+    # SciPy takes several times as long to find the entries of an array.
+    rows, columns = np.divmod(np.flatnonzero(matrix != 0), matrix.shape[1])
+    offsets = rows.searchsorted(np.arange(len(matrix) + 1))
+    return csr_array((np.asarray(matrix)[rows, columns], columns, offsets), shape=matrix.shape)
 
 
 def one_peer(topology: Topology) -> WeightSequence:
@@ -69,7 +93,7 @@ def one_peer(topology: Topology) -> WeightSequence:
     """
     nodes = np.arange(topology.n)
     for peers_by_round in _one_peer_patterns(topology.n):
-        if all(_are_edges(topology, senders=peers, receivers=nodes) for peers in peers_by_round):
+        if all(topology.are_edges(senders=peers, receivers=nodes).all() for peers in peers_by_round):
             return WeightSequence.in_turn([_averaging_with_peers(peers) for peers in peers_by_round])
     if topology.one_way:
         raise InputError(
@@ -91,15 +115,6 @@ def _one_peer_patterns(n: int) -> list[list[Ints]]:
         return [exponential]
     hypercube = [nodes ^ 2**k for k in range(period)]
     return [exponential, hypercube]
-
-
-def _are_edges(topology: Topology, senders: Ints, receivers: Ints) -> bool:
-    """Return whether each sender has an edge to its receiver."""
-    # `isin` compares single numbers, so each pair is coded as `sender * n + receiver`.
-    edge_senders, edge_receivers = topology.directions.T
-    edge_codes = edge_senders * topology.n + edge_receivers
-    pair_codes = senders * topology.n + receivers
-    return bool(np.isin(pair_codes, edge_codes).all())
 
 
 def _averaging_with_peers(peers: Ints) -> Weights:

@@ -48,6 +48,7 @@ def build_mixing(
     base: Path | None = None,
     draws: changing.Draws = np.random.default_rng,
     agree: Agree = lambda solve: solve(),
+    seed: int = 0,
 ) -> WeightSequence:
     """Return the mixing matrices of all rounds, from the `mixing` section of a scenario.
 
@@ -60,13 +61,14 @@ def build_mixing(
         draws: function from the number of a round to its random generator, for random matrices.
         agree: function that distributes the result of a solver to all processes, because results may differ between
             machines.
+        seed: seed of a custom function's random numbers.
 
     Raises:
         InputError: a key or kind is unknown, or a matrix does not fit the graph.
     """
     if topology.original is not None and topology.original_numbers is not None:
         # The weights belong to the graph. A user's matrix and the patterns of one_peer rely on its own numbers.
-        return build_mixing(spec, topology.original, base, draws, agree).renumbered(topology.original_numbers)
+        return build_mixing(spec, topology.original, base, draws, agree, seed).renumbered(topology.original_numbers)
     if isinstance(spec, Mixing):
         section = spec
     else:
@@ -81,7 +83,7 @@ def build_mixing(
         return _checked_user_matrices([_sparse(section.matrix, topology)], "this matrix", topology, lazy)
     is_custom_kind = ":" in kind  # a reference to the user's code, such as `file.py:name`
     if kind in changing.KINDS or is_custom_kind:
-        return _lazy_if(lazy, changing.build(kind, topology, draws, agree, section.budget, folder))
+        return _lazy_if(lazy, changing.build(kind, topology, draws, agree, section.budget, folder, seed))
     # The other kinds use the same weights in every round.
     if topology.one_way:
         return _lazy_if(lazy, WeightSequence.in_turn([_directed_weights(topology, kind)]))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -50,13 +50,13 @@ class Weights:
         """
         from scipy.sparse import csr_array
 
-        clean = csr_array(matrix, dtype=np.float64)
+        clean: Any = csr_array(matrix, dtype=np.float64)
         has_stored_zeros = not clean.data.all()
         if has_stored_zeros:
             clean = clean.copy()  # It may share its memory with the caller's matrix.
             clean.eliminate_zeros()
-        row_errors = np.abs(np.asarray(clean.sum(axis=1)).ravel() - 1)
-        column_errors = np.abs(np.asarray(clean.sum(axis=0)).ravel() - 1)
+        row_errors = np.abs(clean @ np.ones(clean.shape[1]) - 1)
+        column_errors = np.abs(np.bincount(clean.indices, clean.data, clean.shape[1]) - 1)
         is_row_stochastic = float(row_errors.max()) <= TOLERANCE
         is_column_stochastic = float(column_errors.max()) <= TOLERANCE
         if not (is_row_stochastic or is_column_stochastic):
@@ -183,15 +183,11 @@ def _refuse_stray_entries(where: str, matrix: Any, topology: Topology) -> None:
 
 def _first_stray_pair(matrix: Any, topology: Topology) -> tuple[int, int] | None:
     """Return the first pair (sender, receiver) of different nodes that has a weight but no edge, or None."""
-    entries = matrix.tocoo()
-    n = topology.n
-    is_link = (entries.row != entries.col) & (entries.data != 0)
-    # A pair gets the key `sender * n + receiver`. The columns of the matrix are the senders.
-    keys_in_matrix = entries.col[is_link].astype(np.int64) * n + entries.row[is_link]
-    senders, receivers = topology.directions.T
-    keys_in_graph = senders * n + receivers
-    stray_keys = np.setdiff1d(keys_in_matrix, keys_in_graph)
-    return divmod(int(stray_keys[0]), n) if len(stray_keys) else None
+    entries = matrix.tocsr()
+    senders = entries.indices.astype(np.int64)
+    receivers = np.repeat(np.arange(topology.n), np.diff(entries.indptr))
+    is_stray = (senders != receivers) & (entries.data != 0) & ~topology.are_edges(senders, receivers)
+    return min(zip(senders[is_stray].tolist(), receivers[is_stray].tolist(), strict=True), default=None)
 
 
 @dataclass(frozen=True, eq=False)
@@ -202,11 +198,16 @@ class WeightSequence:
         at: function from the number of a round to its weights. It returns the same weights on all processes.
         period: number of rounds after which the weights repeat (1: constant weights; None: they do not repeat).
         may_lose_mean: whether a failure can turn weights that preserve the mean into weights that do not.
+        of_exchange: function of a round and the number of an exchange in it, if each exchange has its own weights.
+            `at` then returns those of exchange 0.
+        is_custom: whether the weights come from a user's function, which need not know rounds beyond the run's.
     """
 
     at: Callable[[int], Weights]
     period: int | None = 1
     may_lose_mean: bool = False
+    of_exchange: Callable[[int, int], Weights] | None = None
+    is_custom: bool = False
 
     @classmethod
     def in_turn(cls, weights: Sequence[Weights]) -> WeightSequence:
@@ -218,14 +219,20 @@ class WeightSequence:
         """Whether the weights change from round to round."""
         return self.period != 1
 
+    def changed(self, change: Callable[[int, Weights], Weights]) -> WeightSequence:
+        """Return the sequence with `change(round, weights)` in place of all weights."""
+        original = self.of_exchange
+        of_exchange = None if original is None else lambda k, exchange: change(k, original(k, exchange))
+        return replace(self, at=lambda k: change(k, self.at(k)), of_exchange=of_exchange)
+
     def lazy(self) -> WeightSequence:
         """Return the sequence with the lazy weights `(I + W) / 2` in every round."""
-        return WeightSequence(lambda k: self.at(k).lazy(), self.period)
+        return self.changed(lambda _, weights: weights.lazy())
 
     def renumbered(self, old_numbers: Ints) -> WeightSequence:
         """Return the same sequence for a graph whose node k is the present node `old_numbers[k]`."""
         if self.period is None:
-            return WeightSequence(lambda k: self.at(k).renumbered(old_numbers), period=None)
+            return self.changed(lambda _, weights: weights.renumbered(old_numbers))
         return WeightSequence.in_turn([self.at(k).renumbered(old_numbers) for k in range(self.period)])
 
     @cached_property

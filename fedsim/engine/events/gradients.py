@@ -9,11 +9,13 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.problem import CompiledObjective, Minibatch
+from fedsim.api.problem import CompiledObjective, Minibatch, smooth_part
 from fedsim.columns import Counts
 from fedsim.engine.oracle import BlockOracle
 from fedsim.engine.sampling import draw
 from fedsim.engine.streams import Streams
+from fedsim.system.generators import seeded
+from fedsim.system.moment import Moment
 
 if TYPE_CHECKING:
     from fedsim.api.algorithm import Sampling
@@ -47,6 +49,7 @@ class RowGradients:
         compiled: CompiledObjective | None,
     ) -> None:
         self._problem = problem
+        self._has_formula = smooth_part(problem)._calls_user_code
         self._nodes = nodes
         self._sampling = sampling
         self._streams = Streams(seed)
@@ -100,6 +103,10 @@ class RowGradients:
         """
         oracle = self._oracle(rows)
         is_neural_network = self._problem.trains
+        if self._has_formula:
+            n_gradients = dict(zip(oracle.nodes.tolist(), n_earlier_gradients.tolist(), strict=True))
+            with seeded(), Moment(int(self._streams.seed), n_gradients=n_gradients):
+                return oracle.gradient(x, batch)
         if not is_neural_network:
             return oracle.gradient(x, batch)
         oracle.numbers = n_earlier_gradients

@@ -12,7 +12,9 @@ from typing import ClassVar
 import numpy as np
 
 from fedsim.engine.feature import Feature, Run
+from fedsim.engine.streams import START
 from fedsim.system.generators import seed_global_generators, seeded
+from fedsim.system.moment import Moment
 
 SEEDS_PER_CALL = 64  # number of seeds that are computed in one call
 
@@ -39,10 +41,11 @@ class GlobalGenerators(Feature):
         return seeded() if self.is_active else nullcontext()
 
     def playing(self, step: int) -> AbstractContextManager[None]:
-        """Seed the global generators for the round `step`. Nothing needs to happen when the round ends."""
-        if self.is_active:
-            seed_global_generators(self._seed_of(step))
-        return nullcontext()
+        """Seed the global generators for the round `step`, and return the context that tells formulas of it."""
+        if not self.is_active:
+            return nullcontext()
+        seed_global_generators(self._seed_of(step))
+        return Moment(int(self._run.oracles[0].streams.seed), -1 if step == START else step, n_calls={})
 
     def _seed_of(self, step: int) -> int:
         """Return this rank's seed for the round `step`. Seeds are computed for `SEEDS_PER_CALL` rounds at once."""

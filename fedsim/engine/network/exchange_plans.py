@@ -121,6 +121,8 @@ class Plans:
         # The mixing matrix repeats after so many rounds: 1 means that it is fixed, and None that it has no period.
         self._period = self._matrices_by_name["W"].period if "W" in given else 1
         self._round = 0
+        self.changes_within_round = "W" in given and self._matrices_by_name["W"].of_exchange is not None
+        self._exchange = -1  # the number of the round's latest exchange
         # A key is the name of a matrix, with the round within its period, or with the mask of participants as bytes.
         self._plans_of_run: dict[tuple[str, int | bytes], Plan] = {}
         # Plans that are only used in this round, as the matrix or the participating nodes change.
@@ -131,6 +133,12 @@ class Plans:
         if k != self._round:
             self._plans_of_round.clear()
         self._round = k
+        self._exchange = -1
+
+    def next_exchange(self) -> None:
+        """Use the matrices of the round's next exchange from now on, if `changes_within_round`."""
+        self._exchange += 1
+        self._plans_of_round.clear()
 
     def of(self, name: str, participants: NDArray[np.bool_] | None = None) -> Plan:
         """Return the cached plan of a matrix in this round: which rows this rank sends, receives and mixes.
@@ -182,7 +190,10 @@ class Plans:
         """
         # The scenario's weights are stored under the key "W". They provide all three normalisations, where these exist.
         weight_sequence = self._matrices_by_name["W"]
-        weights = weight_sequence.at(self._round)
+        if self.changes_within_round:
+            weights = weight_sequence.of_exchange(self._round, max(0, self._exchange))
+        else:
+            weights = weight_sequence.at(self._round)
         if participants is not None:
             weights = weights.only(_both_ends_participate(participants))
         matrix = weights.named(normalisation)

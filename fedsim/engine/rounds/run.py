@@ -11,7 +11,7 @@ Features do everything else in a round (clocks, budgets, noise, buffers, ...), s
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
 from operator import itemgetter
 from pathlib import Path
@@ -22,7 +22,7 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim.api.algorithm import SyncAlgorithm
-from fedsim.api.problem import Problem
+from fedsim.api.problem import Problem, has_user_code
 from fedsim.columns import Counts
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine import states
@@ -48,6 +48,7 @@ from fedsim.engine.streams import START, Streams
 from fedsim.errors import Diverged
 from fedsim.parallel.collectives import reduce_counts
 from fedsim.parallel.layout import Layout
+from fedsim.system.moment import Moment
 
 if TYPE_CHECKING:
     from fedsim.parallel.transport import Links
@@ -102,6 +103,7 @@ class Rounds(Runner):
         self._layout = layout
         self._x0 = x0
         self._streams = Streams(seed)
+        self._has_user_problem = has_user_code(problem)
         if algorithm.declared_batch is not None:
             check(algorithm.declared_batch, problem)
         is_custom = not comes_with_fedsim(algorithm)
@@ -341,7 +343,14 @@ class Rounds(Runner):
 
     def models(self, name: str | None = None) -> Models:
         # The step sizes are those of the round that has produced the state. The start has those of round 0.
-        return self._outputs.models(self._states, max(0, self._round - 1), name)
+        k = max(0, self._round - 1)
+        self._network.at_round(k)
+        with self._observing():
+            return self._outputs.models(self._states, k, name)
+
+    def _observing(self) -> AbstractContextManager[None]:
+        """Return the context in which formulas compute for an observation."""
+        return Moment(int(self._streams.seed), self._round) if self._has_user_problem else _NO_CONTEXT
 
     def state_metrics(self) -> dict[str, float | None]:
         """Return the columns of features, and the means over all nodes of the algorithm's own metrics.
@@ -356,7 +365,8 @@ class Rounds(Runner):
         if self._outputs.has_metrics:
             # They may sample minibatches, so a second call for the same state must not compute them again.
             if self._round not in self._own_metrics:
-                self._own_metrics = {self._round: self._outputs.metrics(self._states, max(0, self._round - 1))}
+                with self._observing():
+                    self._own_metrics = {self._round: self._outputs.metrics(self._states, max(0, self._round - 1))}
             metrics |= self._own_metrics[self._round]
         return metrics
 
