@@ -48,7 +48,7 @@ class OnValues(Averaging):
         if needs_loss_of_minibatch and not setting.problem.samples_loss:
             raise InputError(
                 f"algorithm.batch: problem {setting.problem.kind} cannot evaluate a part of the records, which "
-                "only networks can (problem.kind: module). Remove batch"
+                "networks, linear models and formulas can. Remove batch"
             )
         return super().resolve(setting)
 

@@ -11,6 +11,7 @@ from typing import Any, get_args, get_type_hints
 from fedsim.api.search import Around, Scales, Space
 from fedsim.api.step_sizes import StepSize
 from fedsim.errors import InputError
+from fedsim.system.authors import is_of_fedsim
 
 # Step sizes that cannot follow a schedule, and so lack the type `StepSize`.
 PLAIN_STEPS = {"dane": "eta", "dual_diffusion": "primal", "moe_training": "learning_rate"}
@@ -240,7 +241,7 @@ def is_real(cls: type, key: str) -> bool:
 def _builtin_kind(cls: type) -> str:
     """Return the `kind` of the built-in method that `cls` is or inherits from, or "" if there is none."""
     for base in cls.__mro__:
-        if base.__module__.startswith("fedsim.") and "kind" in vars(base):
+        if is_of_fedsim(base) and "kind" in vars(base):
             return vars(base)["kind"]
     return ""
 

@@ -78,6 +78,13 @@ class Prepared:
         """Whether the algorithm or the problem is the class of a user."""
         return not (comes_with_fedsim(self.algorithm) and comes_with_fedsim(self.problem))
 
+    @property
+    def has_personal_models(self) -> bool:
+        """Whether the nodes are meant to use different models, so that none of them uses the mean model."""
+        has_local_layers = self.problem.local_dim or self.problem.local_buffers
+        nodes_train_alone = not self.algorithm.communicates and not self.algorithm.pools_records
+        return bool(has_local_layers or self.algorithm.models() or nodes_train_alone)
+
     def runner(self) -> Runner:
         """Return a new runner at the starting point of the scenario, and reset the problem's node states."""
         # Node states are Python attributes that nodes have changed in their models. The runs of a study share one

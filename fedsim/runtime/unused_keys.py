@@ -13,8 +13,7 @@ import numpy as np
 from fedsim.algorithms.fedavg import DiLoCo
 from fedsim.algorithms.sgd import AllReduceSGD
 from fedsim.api.algorithm import DynamicsAlgorithm, SyncAlgorithm
-from fedsim.components.registry import comes_with_fedsim
-from fedsim.problems.formula import Formula
+from fedsim.api.problem import has_user_code
 from fedsim.problems.parameters import ModelKeys, OnRecords
 from fedsim.scenario.combinations import NO_NEIGHBOURS, reason_for_no_mixing
 
@@ -86,7 +85,7 @@ def _note_on_equal_weights(p: Prepared) -> list[str]:
     Built-in problems set these weights themselves, whereas a custom problem must set its attribute `scale`.
     """
     problem = p.problem
-    is_custom = problem.kind == Formula.kind or not comes_with_fedsim(problem)
+    is_custom = has_user_code(problem)
     if p.algorithm.weighs_samples and is_custom and _has_equal_weights_for_unequal_records(problem):
         return [
             "the clients of this custom problem have equal weights, although their numbers of records differ. To "

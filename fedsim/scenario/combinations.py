@@ -17,6 +17,7 @@ from fedsim.cluster.sections import no_all_reduce
 from fedsim.components import registry
 from fedsim.engine.features import order
 from fedsim.errors import InputError
+from fedsim.system.authors import is_of_fedsim
 
 if TYPE_CHECKING:
     from fedsim.api.problem import Problem
@@ -119,7 +120,7 @@ def needs_server(cls: type[Algorithm], options: Mapping[str, Any]) -> bool:
     if issubclass(cls, SyncAlgorithm) and cls.cohort is not SyncAlgorithm.cohort:
         return True
     # Every built-in method that uses neighbours declares `traits`, unless an option decides. A custom one need not.
-    return cls.__module__.startswith("fedsim.") and cls.traits is None and options.get("bias_sync") != "gossip"
+    return is_of_fedsim(cls) and cls.traits is None and options.get("bias_sync") != "gossip"
 
 
 def refuse_combinations(scenario: Scenario, topology: Topology, problem: Problem, algorithm: Algorithm) -> None:

@@ -12,7 +12,7 @@ from pydantic import Field
 
 from fedsim.api.frozen import field_values
 from fedsim.api.ranges import Count, NonNegativeInt, Positive
-from fedsim.columns import CLOCKS, CONDITIONS, COUNTS, column_of, score_in
+from fedsim.columns import CLOCKS, CONDITIONS, COUNTS, MAIN, OVER_NODES, column_of, score_in
 from fedsim.errors import InputError, did_you_mean, refusal
 from fedsim.scenario.grid import Axes, count_cells
 
@@ -262,6 +262,10 @@ def higher_is_better(name: str, declared: Mapping[str, str | None]) -> bool:
     for column in (name,) if summary == "spread" else (name, metric):
         if direction := declared.get(OF_COLUMN + column):
             return direction == "highest"
+    # A function of the models gives its name to its column, as in `recovery` and `server.recovery`.
+    function = name.rpartition(".")[2]
+    if declared.get(function) and function not in (*MAIN, *OVER_NODES) and column_of(name).kind == "metric":
+        return declared[function] == "highest"
     if match := score_in(name):  # such as `own_test_f1.spread`
         score_name = match["score"]
         summary_over_nodes = match["over"]

@@ -67,4 +67,5 @@ def _final_metrics(prepared: Prepared, runner: LiveEvents) -> dict[str, Any]:
 
     observer = observer_of(prepared)
     observer.model_by_name = runner.named_outputs
+    observer.now = runner.now
     return {**observer(runner.outputs()), **runner.state_metrics()}

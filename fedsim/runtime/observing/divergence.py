@@ -41,7 +41,7 @@ def refuse_diverged_row(row: Mapping[str, Any], problem: Problem) -> None:
         if not isinstance(value, float) or abs(value) < ENORMOUS:
             continue
         # The privacy loss may be arbitrarily large, and an infinite objective may only mean a violated constraint.
-        is_objective = name.rpartition(".")[2] in ("loss", "suboptimality")
+        is_objective = name.rpartition(".")[2] in ("loss", "suboptimality") or "own_loss" in name.split(".")
         if column_of(name).kind == "budget" or (problem.has_composite and is_objective and value == math.inf):
             continue
         when = f"after round {row['round']}" if "round" in row else f"at time {row['time']:g}"

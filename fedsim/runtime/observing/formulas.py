@@ -16,6 +16,8 @@ nodes leave these out, and every node is compared with its own row of the soluti
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -23,12 +25,14 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.problem import goal_of, private_dim
+from fedsim.api.problem import goal_of, has_user_code, private_dim
 from fedsim.api.rows import alike, parts, squared_distances, squares
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine.row_blocks import Models, RowBlocks, as_tensor, in_blocks
 from fedsim.engine.sums import total_of_array, total_of_equal
 from fedsim.problems.minimiser import minimiser
+from fedsim.system.generators import seeded
+from fedsim.system.moment import Moment
 
 if TYPE_CHECKING:
     from fedsim.api.byzantine import Attack
@@ -48,12 +52,16 @@ class Formulas:
 
     Attributes:
         optimum: that of the nodes that count, `[dim]`, or `[rows, dim]` with private variables. It may be None.
+        seed, now: the seed of the run, and the round or time of its latest observation. The run sets them.
     """
 
     def __init__(self, problem: Problem, layout: Layout, attack: Attack | None, optimum: torch.Tensor | None) -> None:
         self._problem = problem
         self._layout = layout
         self._is_builtin = comes_with_fedsim(problem)
+        self._has_user_code = has_user_code(problem)
+        self.seed = 0
+        self.now = 0.0
         self._private_dim = private_dim(problem)  # the last coordinates of a model, which each node has for itself
         self._stationarity_step: float | None = None
         self._optimal_loss: float | None = None
@@ -76,6 +84,15 @@ class Formulas:
             # The objective is `mean(w_i f_i) / mean(w_i) + r`, but `minimiser` does not divide. So it gets a multiple.
             multiple = cast("Problem", _WithScaledRegulariser(problem, factor=self._mean_weight))
             self.optimum = minimiser(multiple, np.flatnonzero(~self._is_uncounted))
+
+    @contextmanager
+    def _fixed_random_seed(self) -> Iterator[None]:
+        """Give the code of a custom problem the round, and random numbers that do not affect those of the run."""
+        if self._has_user_code:
+            with seeded(0), Moment(self.seed, int(self.now)):
+                yield
+        else:
+            yield
 
     def mean_of(self, values: Models) -> torch.Tensor:
         """Return the mean `[1, d]` of rows that are in blocks, share one stored row, or are a plain tensor."""
@@ -138,8 +155,28 @@ class Formulas:
         for node_block, models in in_blocks(x).pieces():
             if parameters is not None:
                 models = torch.cat([parameters[node_block].to(models.device), models[:, self._problem.dim :]], dim=1)
-            losses.append(self._problem.loss(models.cpu(), self._layout.nodes[node_block]))
+            with self._fixed_random_seed():
+                losses.append(self._problem.loss(models.cpu(), self._layout.nodes[node_block]))
         return self._mean_number(torch.cat(losses))
+
+    def _node_objectives(self, x: Models) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the loss of each model on its node's records, without the node's weight, and its term r, `[rows]`."""
+        problem = self._problem
+        losses, terms = [], []
+        for rows, block in in_blocks(x).pieces():
+            # A single row may be rounded differently, and would stand for a model that all nodes share.
+            nodes = self._layout.nodes[rows].repeat(2 if len(block) == 1 else 1)
+            models = block.cpu().expand(len(nodes), -1)
+            with nullcontext() if problem.scale.all() else problem.own_losses():
+                losses.append(problem.loss(models, nodes)[: len(block)].double())
+            terms.append(problem.composite(models)[: len(block)].double())
+        scale = torch.from_numpy(problem.scale[self._layout.nodes])
+        return torch.cat(losses).detach() / scale.where(scale > 0, 1.0), torch.cat(terms).detach()
+
+    def _own_objective(self, losses: torch.Tensor, terms: torch.Tensor) -> float:
+        """Return the objective for the result of `_node_objectives`. With equal models, it is that of `objective`."""
+        scale = torch.from_numpy(self._problem.scale[self._layout.nodes])
+        return self._mean_number(scale * losses) / self._mean_weight + self._mean_number(terms)
 
     def suboptimality(self, mean: torch.Tensor) -> float:
         """Return the objective at `mean` minus its minimum. A negative value becomes 0 if it is a rounding error."""

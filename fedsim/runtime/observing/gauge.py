@@ -64,7 +64,11 @@ class Gauge:
     def confirm_quantities(self) -> None:
         """Check the metrics that only the algorithm's `state_metrics` can provide. The runner must have started."""
         if self.observer.quantities.exist:
-            self.observer.quantities.confirm(self._as_columns(self._runner.state_metrics()), self._scenario)
+            quantities = self._runner.state_metrics()
+            self._taken_names -= {*self.observer.names}
+            self.observer.leave_to_algorithm(quantities)
+            self._taken_names |= {*self.observer.names}
+            self.observer.quantities.confirm(self._as_columns(quantities), self._scenario)
 
     def defer_exact_epsilon(self) -> None:
         """If a private run has many observations, give all but the last one an upper bound of epsilon."""
@@ -84,7 +88,7 @@ class Gauge:
         """Observe the runner, which has taken `seconds` so far. The `postponed` metrics are left for the caller."""
         runner = self._runner
         observer = self.observer
-        now = min(target, runner.now)
+        now = observer.now = min(target, runner.now)
         is_at_horizon = now >= self.horizon
         # A metric with a longer interval (`record.intervals`) stays empty if it is not due.
         skipped = observer.times.skipped_at(now) if observer.times.has_intervals and not is_at_horizon else ()
@@ -174,12 +178,19 @@ def observer_of(p: Prepared) -> Observer:
     with scenario.origin.with_source_location("record"):
         custom_scores = record.get("scores") or {}
         scores = Scores(p.problem, p.layout, custom_scores, scenario.base, scenario.score_functions, p.device.name)
+        if scores.of_models and not p.kind.has_models:
+            raise InputError("record.scores: only the Flower app has its models. Compute the metric in the app")
         # The user must know if a decision depends on a custom score whose direction fedsim guesses.
         scores.note_guesses([scenario.tuned_on, best or "", *(scenario.stop or {})])
         prediction = getattr(p.algorithm, "prediction", None)
         prediction = prediction if callable(prediction) else None
         evaluation = Evaluation(
-            tuple(p.algorithm.models()), scores, scenario.tuned_on, prediction, Quantities(p.algorithm)
+            tuple(p.algorithm.models()),
+            scores,
+            scenario.tuned_on,
+            prediction,
+            Quantities(p.algorithm),
+            p.has_personal_models,
         )
         observer = Observer(
             p.problem,
@@ -190,6 +201,7 @@ def observer_of(p: Prepared) -> Observer:
             attack=p.setting.adversary,
             evaluation=evaluation,
         )
+        observer.seed = scenario.seed
         observer.times = MetricTimes(observer.names, record.get("intervals") or {}, float(record.get("every", 1.0)))
 
     recorded = [*observer.names, *COUNTS, "seconds", p.kind.time_column]

@@ -2,36 +2,36 @@
 
 A name such as `server.own_test_f1.worst` has up to three parts: one of the algorithm's models, the metric, and a node's
 number or a summary over nodes. The metric is built in (`formulas.py`), a score of predictions (`scores.py`), or a
-function of the problem or the algorithm.
+function of the problem, the algorithm or the scenario (`model_metrics.py`).
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from inspect import signature
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
+import numpy as np
 import torch
 from numpy.typing import NDArray
 
 from fedsim.api.problem import goal_of, refuse_step, smooth_part
 from fedsim.api.rows import alike, repeated
-from fedsim.columns import OVER_NODES, TABLE, column_of, direction_note, on_test_records, score_in
+from fedsim.columns import MAIN, OVER_NODES, TABLE, column_of, direction_note, on_test_records, score_in
 from fedsim.engine.row_blocks import Models, as_tensor
 from fedsim.engine.sums import total
 from fedsim.errors import InputError, did_you_mean, few
 from fedsim.problems.black_boxes.base import BlackBox
-from fedsim.problems.held_out import TestScore
+from fedsim.problems.held_out import HeldOut, TestScore, TrainingScore
 from fedsim.runtime.long_waits import announced_if_slow
 from fedsim.runtime.observing.formulas import Formulas
 from fedsim.runtime.observing.metric_times import MetricTimes
 from fedsim.runtime.observing.quantities import Quantities
 from fedsim.runtime.observing.scores import PREDICTION, Cache, Scores
-from fedsim.system.generators import seeded
+from fedsim.system.authors import is_of_fedsim
 
 if TYPE_CHECKING:
     from fedsim.api.byzantine import Attack
@@ -57,6 +57,7 @@ class Evaluation(NamedTuple):
         tuned_on: the metric of `select`. If it is a score, it is recorded together with its value on the test records.
         prediction: the algorithm's function `(model, inputs, ...) -> outputs`, if it has one.
         quantities: takes the names that are unknown here, if the algorithm has `state_metrics`.
+        is_personal: whether the nodes are meant to use different models.
     """
 
     models: Sequence[str] = ()
@@ -64,6 +65,7 @@ class Evaluation(NamedTuple):
     tuned_on: str = ""
     prediction: Callable[..., Any] | None = None
     quantities: Quantities | None = None
+    is_personal: bool = False
 
 
 class _Models(NamedTuple):
@@ -126,16 +128,40 @@ class Observer(Formulas):
         for name, function in self.client_metrics.items():
             self._of_nodes[name] = lambda x, function=function: function(x, layout.nodes)
 
+        self._of_models = self._scores.of_models
+        if taken := sorted(self._of_models.keys() & functions.keys()):
+            raise InputError(
+                f"record.scores.{taken[0]}: this run already has a metric of this name. Choose another one"
+            )
+        # These are `own_loss` and `own_accuracy`, unless the user has metrics of these names.
+        available = _training_metrics(problem) if own is None else ()
+        self._of_training = [name for name in available if name not in (*functions, *self._of_models)]
+        self._with_value_per_node = [*self._of_nodes, *self._of_training]
+        self._known_names = dict.fromkeys((*BUILT_IN, *self._of_mean, *self._with_value_per_node, *self._of_models))
+
         chosen = self._default_names() if names is None else self._expanded(names)
+        if names is None and evaluation.is_personal and problem.has_gradient and goal_of(problem) == "minimum":
+            chosen += self._of_training
+        if self._split(evaluation.tuned_on)[1].partition(".")[0] in self._of_training:
+            chosen.append(evaluation.tuned_on)
+        chosen += self._of_models
         for_tuning = self._scores_for_tuning(evaluation.tuned_on, with_worst=names is None)
         self.names = tuple(dict.fromkeys((*chosen, *for_tuning)))
         recorded_scores = {parts["score"] for parts in map(score_in, self.names) if parts}
         self._notes += [
-            f"record.scores: {name} has no column. It needs held-out records, and test_{name} among the metrics"
+            f"record.scores: {name} has no column. It needs held-out records, and test_{name} among the metrics."
+            " A function of all nodes' models must name its parameters models, round and time"
             for name in self._scores.custom_names
             if name not in recorded_scores
         ]
         self._check_names_and_set_step(step)
+        self._notes += [
+            f"{name}.worst takes the highest values for the worst. Declare the direction in record.scores, as"
+            f" {{{name}: {{best: lowest}}}} or {{best: highest}}"
+            for name in self._of_nodes
+            if f"{name}.worst" in self.names and not column_of(name).higher_is_better
+            if name not in (*MAIN, *self._test_scores, *self._scores.declared_columns)
+        ]
         # A run replaces this to apply `record.intervals`.
         self.times = MetricTimes(self.names, intervals={}, every=1.0)
 
@@ -151,6 +177,10 @@ class Observer(Formulas):
         if names := [name for name in self.names if name not in skipped]:
             values |= self._evaluate_all(names, x, self.server_or_mean_model(x))
         return values
+
+    def leave_to_algorithm(self, quantities: Collection[str]) -> None:
+        """Do not record `own_loss` and `own_accuracy` if the algorithm has quantities of these names."""
+        self.names = tuple(name for name in self.names if name not in quantities or name not in self._of_training)
 
     def server_or_mean_model(self, x: Models) -> torch.Tensor:
         """Return the server's model if the algorithm names one, and otherwise the mean of x, `[1, dim + buffers]`."""
@@ -179,7 +209,7 @@ class Observer(Formulas):
             return False
         # The user's code may read anything, whereas a compiled problem has no side effects. With private variables,
         # there is no single mean model at which to evaluate.
-        has_custom_code = not self._is_builtin or self._scores.custom_names
+        has_custom_code = not self._is_builtin or self._scores.custom_names or self._of_models
         return not has_custom_code and not self._private_dim and self._problem.is_compiled
 
     def metrics_of_observations(
@@ -249,6 +279,8 @@ class Observer(Formulas):
     def _evaluate(self, full_name: str, cache: dict[str, _Models]) -> float | None:
         model, name = self._split(full_name)
         x, common, predictions = self._models(model, cache)
+        if name in self._of_models:
+            return self._of_models[name](x, self.now)
         if name == "test_perplexity":
             if "test_loss" in self._test_scores:
                 loss = self._scores("test_loss", x, common, self._is_uncounted, predictions)
@@ -268,8 +300,13 @@ class Observer(Formulas):
             return None if math.isnan(value) and isinstance(smooth_part(self._problem), BlackBox) else value
 
         base_name, _, suffix = name.partition(".")
+        if base_name in self._of_training and name not in self._of_mean:
+            return self._on_training_records(name, x, predictions)
         if base_name not in self._of_nodes:
-            value = self._of_mean[name](common)
+            function = self._of_mean[name]
+            if isinstance(function, TrainingScore) and self._is_uncounted.any():
+                return function(common, np.flatnonzero(~self._is_uncounted))
+            value = function(common)
             return None if value is None else float(value)
         values = self._of_nodes[base_name](as_tensor(x)).double()
         if suffix in OVER_NODES:
@@ -279,6 +316,21 @@ class Observer(Formulas):
         # All other values become 0, so the sum over all ranks is the value of this node.
         of_node = torch.where(torch.from_numpy(self._layout.nodes) == int(suffix), values, 0.0)
         return float(total(of_node[:, None], self._layout)[0])
+
+    def _on_training_records(self, name: str, x: Models, cache: Cache) -> float | None:
+        """Return `own_loss` or `own_accuracy`, which a summary or the number of a node may follow."""
+        metric, _, suffix = name.partition(".")
+        if metric == "own_accuracy":
+            values = self._scores.training_accuracies(x, cache)
+        else:
+            if (metric,) not in cache:
+                cache[metric,] = self._node_objectives(x)
+            losses, terms = cache[metric,]
+            if not suffix:
+                return self._own_objective(losses, terms)
+            values = (losses + terms).nan_to_num(math.inf, math.inf)  # Summaries must not omit a diverged model.
+        counted = np.arange(self._layout.n) == int(suffix) if suffix.isdigit() else ~self._is_uncounted
+        return self._scores.summary(name, suffix, values, counted)
 
     def _models(self, name: str, cache: dict[str, _Models]) -> _Models:
         """Return each node's version of a named model, and their common one. `cache` starts with the usual model."""
@@ -311,10 +363,6 @@ class Observer(Formulas):
 
         return {PREDICTION: predictor}
 
-    def _fixed_random_seed(self) -> AbstractContextManager[None]:
-        """Return a context with a fixed seed, because custom problems may use random numbers for a metric."""
-        return nullcontext() if self._is_builtin else seeded(0)
-
     # The meaning of a name
 
     def _split(self, name: str) -> tuple[str, str]:
@@ -329,13 +377,13 @@ class Observer(Formulas):
         """Return whether `Scores` gets a metric. It gets every name without a function here, even an invalid one."""
         if name.partition(".")[0] in self._test_scores:
             return True
-        return not (name in BUILT_IN or name in self._of_mean or name in self._of_nodes or self._is_of_some_nodes(name))
+        return not (name in self._known_names or self._is_of_some_nodes(name))
 
     def _is_of_some_nodes(self, name: str) -> bool:
         """Return whether a name is a metric of the nodes' models, followed by a node's number or by a summary."""
         metric, _, suffix = name.partition(".")
         is_node = suffix.isdigit() and int(suffix) < self._layout.n
-        return metric in self._of_nodes and (suffix in OVER_NODES or is_node)
+        return metric in self._with_value_per_node and (suffix in OVER_NODES or is_node)
 
     # Choosing and checking the metrics
 
@@ -371,7 +419,9 @@ class Observer(Formulas):
         for name in names:
             matches = []
             if name.endswith(".*"):
-                per_node = (f"{metric}.{node}" for metric in self._of_nodes for node in range(self._layout.n))
+                per_node = (
+                    f"{metric}.{node}" for metric in self._with_value_per_node for node in range(self._layout.n)
+                )
                 matches = [metric for metric in (*self._of_mean, *per_node) if metric.startswith(name[:-1])]
             expanded += matches or [name]
         return expanded
@@ -383,7 +433,8 @@ class Observer(Formulas):
         """
         parts = score_in(tuned_on)
         # Some names look like a score, but belong to a built-in metric or to one of the problem or the algorithm.
-        if not parts or self._split(tuned_on)[1] in (*BUILT_IN, *self._of_mean) or not self._problem.answer_kinds():
+        is_other = self._split(tuned_on)[1] in (*BUILT_IN, *self._of_mean, *self._of_models)
+        if not parts or is_other or not self._problem.answer_kinds():
             return []
         if not self._problem.has_records("test", own=parts["scope"] in ("own_", "pooled_")):
             return [tuned_on]
@@ -422,7 +473,8 @@ class Observer(Formulas):
             if name in metrics and self.optimum is None:
                 raise InputError(
                     f"record.metrics: {name!r} needs a unique optimum, which problem {problem.kind!r} does "
-                    "not have here (mu = 0, or not convex). Remove it, or add l2"
+                    "not have here (mu = 0, or not convex). Remove it, or add l2. For the distance to a known"
+                    " point, put a function of `models` into record.scores"
                 )
         if "relative_error" in metrics and self.optimum is not None and not self.optimum.any():
             raise InputError("record.metrics: 'relative_error' is relative to ||x*||, which is 0 here. Use 'distance'")
@@ -454,17 +506,38 @@ class Observer(Formulas):
         # Perplexity needs a test loss of classes, and only problems with classes have an accuracy.
         has_perplexity = {"test_loss", "test_accuracy"} <= self._of_mean.keys()
         lacking = meaningless if has_perplexity else [*meaningless, "test_perplexity"]
-        allowed = [metric for metric in (*BUILT_IN, *self._of_mean, *self._of_nodes) if metric not in lacking]
+        allowed = [metric for metric in self._known_names if metric not in lacking]
         if name in meaningless:
             raise InputError(
                 f"record.metrics: {name!r} has no meaning for problem {problem.kind!r}. Use one of {few(allowed)}"
             )
         if name not in allowed and not self._is_of_some_nodes(name):
+            if ":" in name:
+                raise InputError(
+                    "record.metrics: got a function, but this list only has names. Define the metric as record.scores:"
+                    " {NAME: function}, with a function of `models`"
+                )
+            if self.optimum is None and (_is_small(problem) or not problem.smallest_mu):
+                allowed = [metric for metric in allowed if metric not in METRICS_NEEDING_OPTIMUM]
             hint = did_you_mean(name, allowed)
             if "test_" in name:
                 needs = "partition.held_out" if name.startswith("own_") else "data.held_out or partition.held_out"
                 hint = f" (metrics of held-out records need {needs}, and accuracy needs classes, as does perplexity)"
             raise InputError(f"record.metrics: {name!r} is unknown{hint}. This problem has {', '.join(allowed)}")
+
+
+def _training_metrics(problem: Problem) -> list[str]:
+    """Return the metrics that a problem has for each node's model on its own training records."""
+    if problem.only_ranks:
+        return []
+    smooth = smooth_part(problem)
+    # Custom predictions only know held-out records.
+    has_classes = isinstance(smooth, HeldOut) and is_of_fedsim(smooth.predictions) and smooth.tells_classes
+    return ["own_loss", "own_accuracy"] if has_classes else ["own_loss"]
+
+
+def _is_small(problem: Problem) -> bool:
+    return problem.dim * int(problem.records.sum()) <= SMALL_PROBLEM_SIZE
 
 
 def _further_arguments(prediction: Callable[..., Any] | None, models: Sequence[str]) -> tuple[str, ...]:
@@ -481,7 +554,7 @@ def _further_arguments(prediction: Callable[..., Any] | None, models: Sequence[s
 
 def _optimum_if_needed(problem: Problem, names: Sequence[str] | None, tuned_on: str) -> torch.Tensor | None:
     """Return the problem's optimum, or None. That of a large problem takes long, so a metric must need it."""
-    if problem.dim * int(problem.records.sum()) <= SMALL_PROBLEM_SIZE:
+    if _is_small(problem):
         return problem.optimum()
     if names is not None and not any(name.rpartition(".")[2] in METRICS_NEEDING_OPTIMUM for name in (*names, tuned_on)):
         return None

@@ -20,7 +20,6 @@ from fedsim.problems.held_out import records_of
 from fedsim.results.client_metrics import write_clients
 from fedsim.results.models import BEST_FILE, NODES_FILE, cache_module, write_mean, write_points, write_rows
 from fedsim.results.recorder import read_metrics
-from fedsim.runtime.run_json import has_personal_models
 
 if TYPE_CHECKING:
     from fedsim.engine.runner import Runner
@@ -125,7 +124,7 @@ class ModelSaver:
         """
         p = self._prepared
         # Nodes of a graph usually approach one model. With a server, models that differ are the clients' own ones.
-        are_personal = p.topology.is_server or has_personal_models(p)
+        are_personal = p.topology.is_server or p.has_personal_models
         is_single_run = not p.scenario.cell  # Only the runs of a sweep have a cell of its grid.
         return is_single_run or (are_personal and not p.scenario.is_tuning)
 

@@ -26,10 +26,12 @@ from fedsim.data.table import IGNORED
 from fedsim.engine.row_blocks import each_model
 from fedsim.errors import InputError, did_you_mean
 from fedsim.parallel.transport import as_bytes
-from fedsim.problems.held_out import accuracy_of, loss_of
+from fedsim.problems.held_out import TRAINING, accuracy_of, loss_of
 from fedsim.runtime.observing.custom_scores import CustomScore
+from fedsim.runtime.observing.model_metrics import ModelMetric, is_model_metric
 from fedsim.scenario.provided_objects import SCRIPT_FUNCTION_PREFIX
 from fedsim.scenario.selection import OF_COLUMN, higher_is_better, score_directions
+from fedsim.system.named_arguments import unfilled
 
 if TYPE_CHECKING:
     from fedsim.api.problem import Problem
@@ -82,6 +84,7 @@ class Scores:
 
     Attributes:
         directions: `highest`, `lowest` or None for each custom score.
+        of_models: those of the custom functions that take the nodes' models, by name.
 
     Raises:
         InputError: a custom score has an unusable name, or is no function.
@@ -113,11 +116,16 @@ class Scores:
         self.declared_columns = [name for name in custom if OF_COLUMN + name in self.directions]
         custom = {name: entry for name, entry in custom.items() if name not in self.declared_columns}
         self._custom_scores: list[CustomScore] = []
+        self.of_models: dict[str, ModelMetric] = {}
         for name, entry in custom.items():
-            score = _load_custom_score(name, entry, base, objects or {})
+            function = _load_function(name, entry, base, objects or {})
+            if is_model_metric(function):
+                self.of_models[name] = ModelMetric(name, function, self.directions[name], problem, layout)
+                continue
+            score = _checked_score(name, function)
             self._custom_scores.append(score)
             self._functions[name] = partial(_apply_custom_score, name, score)
-        self.custom_names = tuple(custom)
+        self.custom_names = tuple(name for name in custom if name not in self.of_models)
         self._needs_outputs = False  # whether predictions must keep the model's raw outputs for some score
         self._notes_on_undefined: dict[str, str] = {}  # for each metric, a note on the clients without a value
         self._notes_on_definitions: dict[str, str] = {}  # for each score, a note on how it averages several labels
@@ -125,10 +133,10 @@ class Scores:
     @property
     def notes(self) -> list[str]:
         """Notes on guessed directions and definitions, and on the scores that were last undefined."""
-        on_shapes = [score.note for score in self._custom_scores if score.note]
+        of_functions = [score.note for score in (*self._custom_scores, *self.of_models.values()) if score.note]
         return [
             *self._notes_on_guesses,
-            *on_shapes,
+            *of_functions,
             *self._notes_on_definitions.values(),
             *self._notes_on_undefined.values(),
         ]
@@ -141,11 +149,13 @@ class Scores:
         """
         matches = [score_in(metric) for metric in deciding]
         score_names = [match["score"] for match in matches if match]  # "mine" for the metric `test_mine`
+        score_names += [metric for metric in deciding if metric in self.of_models]
         for name in dict.fromkeys(score_names):  # without repetitions
             is_direction_undeclared = name in self.directions and self.directions[name] is None
             if is_direction_undeclared:
                 # `column_of` makes the guess. It needs the name of a whole metric, so the score gets a prefix.
-                best = "highest" if column_of(f"test_{name}").higher_is_better else "lowest"
+                column = column_of(name if name in self.of_models else f"test_{name}")
+                best = "highest" if column.higher_is_better else "lowest"
                 self._notes_on_guesses.append(
                     f"record.scores.{name}: by its name, the {best} value counts as best. Declare this as "
                     f"{{function: ..., best: {best}}}"
@@ -272,6 +282,11 @@ class Scores:
             cache[key] = torch.from_numpy(np.array(values, np.float64))
         return cache[key]
 
+    def training_accuracies(self, x: Models, cache: Cache) -> torch.Tensor:
+        """Return the accuracy of each of this rank's models on the training records of its node, `[rows]`."""
+        by_node = self._predictions(_NODES_ON_OWN_RECORDS, TRAINING, x, cache)
+        return torch.tensor([accuracy_of(predictions) for predictions in by_node], dtype=torch.float64)
+
     def _parse_name(self, name: str) -> _ScoreName:
         """Split the name of a score into its parts.
 
@@ -296,6 +311,7 @@ class Scores:
         if (scope, split) in cache:
             return cache[scope, split]
         problem = self._problem
+        with_outputs = self._needs_outputs and split != TRAINING
 
         def predict(model: torch.Tensor, row: int | None) -> Predictions:
             node = None if row is None else int(self._layout.nodes[row])
@@ -304,8 +320,8 @@ class Scores:
             # A node may have changed Python attributes of its module. Its model is evaluated with these values.
             with problem.node_states.viewing(node) if problem.node_states else nullcontext():
                 if predictor is None:
-                    return problem.predictions(model, split, owner_of_records, self._needs_outputs)
-                return problem.predictions_by(predictor, model, split, owner_of_records, self._needs_outputs)
+                    return problem.predictions(model, split, owner_of_records, with_outputs)
+                return problem.predictions_by(predictor, model, split, owner_of_records, with_outputs)
 
         if scope == _COMMON_MODEL:
             predictions = [predict(x[0], row=None)]
@@ -360,8 +376,8 @@ class Scores:
         return Predictions(*fields)
 
 
-def _load_custom_score(name: str, entry: Any, base: Path, objects: Mapping[str, Any]) -> CustomScore:
-    """Return the score of an entry of `record.scores`, which is a function, its name, or `{function: ..., best: ...}`.
+def _load_function(name: str, entry: Any, base: Path, objects: Mapping[str, Any]) -> Any:
+    """Return the function of an entry of `record.scores`: the function, its name, or `{function: ..., best: ...}`.
 
     If a script has passed a function for this score in `objects`, it replaces that of the entry.
     """
@@ -375,10 +391,20 @@ def _load_custom_score(name: str, entry: Any, base: Path, objects: Mapping[str, 
         )
     if isinstance(function, str):
         function = registry.find("model", function, base)  # Names are resolved like those of models.
+    return function
+
+
+def _checked_score(name: str, function: Any) -> CustomScore:
     if name in BUILT_IN or not name.isidentifier() or not callable(function):
         raise InputError(
             f"record.scores.{name}: give a function of outputs and labels, under a name of letters and digits "
             f"other than {', '.join(BUILT_IN)}"
+        )
+    # A decorator may supply further arguments itself.
+    if (further := unfilled(function, 2)) and not hasattr(function, "__wrapped__"):
+        raise InputError(
+            f"record.scores.{name}: a score only gets outputs and labels, but the function also needs {further[0]!r}."
+            " To compute with other records, write a function of `models`, the parameters of all nodes"
         )
     return CustomScore(name, function)
 
