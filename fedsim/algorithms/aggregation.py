@@ -6,9 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Self
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 
 from fedsim.algorithms import subclass_guards
 from fedsim.algorithms.robust import Median, Robust, applied, needed_clients, refuse_weights
@@ -16,7 +14,8 @@ from fedsim.algorithms.steps import is_custom
 from fedsim.api.algorithm import Oracle, Setting, SyncAlgorithm
 from fedsim.api.requests import Attacked, Collect, Mean, Packet
 from fedsim.compression.compressors import Compression, Compressor, compressed
-from fedsim.compression.packets import Decoded, WrappedPacket
+from fedsim.compression.derived import Altered
+from fedsim.compression.packets import WrappedPacket
 from fedsim.errors import InputError, RunError
 
 Parts = tuple[torch.Tensor, ...]
@@ -98,7 +97,8 @@ class Aggregating(SyncAlgorithm):
         # This packet decodes to the models, and costs the bytes of their compressed changes.
         packet = self.packed(change, f, purpose)
         models = origin + packet.dense
-        return self._as_packet(models, packet.lengths())
+        has_server_model = isinstance(f.server, torch.Tensor) and f.server.shape == (1, f.dim)
+        return self._as_packet(models, packet, f.server if has_server_model else None)
 
     async def attacked(self, change: torch.Tensor, covers: int = 1) -> torch.Tensor:
         """Return the changes, with those of Byzantine clients forged.
@@ -117,10 +117,14 @@ class Aggregating(SyncAlgorithm):
         # With `fresh`, a method's other draws and requests do not affect the random numbers of its compressor.
         return compressed(self.compress, change, f.rng, f.rng.fresh(purpose), self._sizes)
 
-    def _as_packet(self, rows: torch.Tensor, lengths: NDArray[np.int64]) -> WrappedPacket:
-        """Return a packet that decodes to `rows [rows, dim]`, and costs `lengths` bytes for each row."""
+    def _as_packet(self, rows: torch.Tensor, packet: Packet, origin: torch.Tensor | None = None) -> WrappedPacket:
+        """Return a packet that decodes to `rows [rows, dim]`, and costs the bytes of `packet`.
+
+        Rows are sent as `packet` if they equal its rows, plus the shared `origin [1, dim]` if there is one.
+        """
         # The inner packet is the part that is sent. It is on the CPU, and leaves out the personal layers.
-        return WrappedPacket(dense=rows, packet=Decoded(rows[:, : self._sent_dim].cpu(), lengths=lengths))
+        sent = slice(self._sent_dim)
+        return WrappedPacket(rows, Altered(rows[:, sent].cpu(), packet, None if origin is None else origin[0, sent]))
 
     async def aggregate(
         self, message: Any, f: Oracle, last: torch.Tensor | None = None, are_changes: Sequence[bool] | None = None

@@ -32,7 +32,7 @@ def _upper_triangles(matrices: torch.Tensor) -> Packed:
     is_upper = torch.ones_like(matrices).triu() > 0
     masked_matrices = (matrices, is_upper)  # one part of a message, of which only the entries in the mask are sent
     decode = _flat_symmetric
-    return Packed(decode, masked_matrices)
+    return Packed(decode, masked_matrices, self_contained=True)
 
 
 def decoded(g: torch.Tensor, error: torch.Tensor, values: torch.Tensor, vectors: torch.Tensor) -> torch.Tensor:
@@ -159,7 +159,8 @@ class FedNL(SyncAlgorithm):
         errors = hessians(f, s.x) - s.learned.view(-1, d, d)
         eigenvalues, eigenvectors = torch.linalg.eigh(errors.nan_to_num())  # eigh may fail on NaN
         error_norm = self._sent_error_norm(eigenvalues)
-        return Packed(decoded, f.gradient(s.x), error_norm, *self._largest_eigenpairs(eigenvalues, eigenvectors))
+        eigenpairs = self._largest_eigenpairs(eigenvalues, eigenvectors)
+        return Packed(decoded, f.gradient(s.x), error_norm, *eigenpairs, self_contained=True)
 
     def _sent_error_norm(self, eigenvalues: torch.Tensor) -> torch.Tensor:
         """Return the norm `[rows, 1]` of each client's error, which is its true Hessian minus its learned one.

@@ -135,7 +135,7 @@ class FLTrust(WithEta):
         is_server = torch.from_numpy(f.nodes == 0).to(change.device)
         received_change = torch.where(is_server[:, None], change, compressed_change)
         # Each row costs its compressed size. `exchange` makes the server's row free.
-        return self._as_packet(received_change, packet.lengths())
+        return self._as_packet(received_change, packet)
 
     async def exchange(self, s: Any, message: tuple[torch.Tensor, ...], f: Oracle) -> tuple[tuple, dict]:
         """Return `((alpha * trusted mean of the changes,), {})`: the model's step, and no changed state fields."""

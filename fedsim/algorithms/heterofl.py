@@ -18,7 +18,7 @@ from fedsim.algorithms.robust import applied
 from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting
 from fedsim.api.ranges import Share
 from fedsim.compression import Packed, compressed
-from fedsim.compression.packets import Decoded
+from fedsim.compression.derived import Coded
 from fedsim.errors import NeedsNetwork
 
 NO_CHAIN = "problem: heterofl needs a network that is a chain of linear or convolutional layers. Use mlp"
@@ -143,7 +143,7 @@ class HeteroFL(WithEta):
         g = g + penalty_gradient(x)
         return self.limited(g, f)
 
-    def packed(self, change: torch.Tensor, f: Oracle, purpose: str = "change") -> Decoded:
+    def packed(self, change: torch.Tensor, f: Oracle, purpose: str = "change") -> Coded:
         """Return the changes, each compressed as a vector of the parameters of its client's submodel.
 
         Client i has the submodel number `i % len(rates)`. The changes decode to 0 outside of it.
@@ -153,18 +153,32 @@ class HeteroFL(WithEta):
         stream_name = f.rng.fresh(purpose)  # names the compressor's random numbers, which are new in every call
         decoded_changes = torch.zeros_like(change)
         lengths = np.zeros(len(change), np.int64)
+        packets = []
         for submodel_number, factors in enumerate(self._factors):
             is_in_submodel = (factors > 0).to(change.device)
             columns = is_in_submodel.nonzero().flatten()
             tensor_sizes = [int(tensor_mask.sum()) for tensor_mask in is_in_submodel.split(self._sizes)]
             # `f.rng` draws a row of random numbers for every client, so the compressor must get the rows of all.
             packet = compressed(self.compress, change[:, columns], f.rng, stream_name, tensor_sizes)
+            packets.append(packet)
 
             # Keep the result only for the clients that have this submodel.
             rows = np.flatnonzero(f.nodes % len(self.rates) == submodel_number)
             decoded_changes[rows[:, None], columns] = packet.dense[rows]  # a block [len(rows), len(columns)]
             lengths[rows] = packet.lengths()[rows]
-        return Decoded(decoded_changes, lengths)
+
+        def encode(row: int) -> bytes:
+            number = int(f.nodes[row]) % len(self.rates)
+            return number.to_bytes(4) + packets[number].encode(row)
+
+        def decode(body: bytes) -> NDArray:
+            number = int.from_bytes(body[:4])
+            values = packets[number].decode(body[4:])
+            row = np.zeros(f.dim, values.dtype)
+            row[(self._factors[number] > 0).cpu().numpy()] = values
+            return row
+
+        return Coded(decoded_changes, lengths, encode, decode)
 
     async def exchange(self, s: ServerState, message: tuple[torch.Tensor, ...], f: Oracle) -> tuple[tuple, dict]:
         """Upload the clients' submodels, or their changes, and average each parameter over the clients that have it.

@@ -20,7 +20,8 @@ from fedsim.algorithms.robust import applied
 from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting, checked_members
 from fedsim.api.ranges import Count
 from fedsim.api.requests import Attacked, Packet, Routed
-from fedsim.compression.packets import Decoded
+from fedsim.compression.derived import Coded
+from fedsim.compression.packets import Decoded, numbers, raw
 
 ROUTES = 4  # in a round: to the edge servers, to the cloud, and both ways back
 CLOUD = 0  # the node that is also the cloud
@@ -280,7 +281,16 @@ def _weighted_messages(sent: torch.Tensor | Packet, f: Oracle, rows: NDArray[np.
     """Return the messages of some rows, multiplied by the weights of their nodes."""
     if isinstance(sent, torch.Tensor):
         return (sent * f.scale.to(sent))[rows]
-    return Decoded((sent.dense * f.scale.to(sent.dense))[rows], sent.lengths()[rows])
+    weights = f.scale.to(sent.dense)
+
+    def encode(item: int) -> bytes:
+        return raw(weights[rows[item]]) + sent.encode(int(rows[item]))
+
+    def decode(body: bytes) -> NDArray:
+        weight = numbers(body[: weights.itemsize], weights.dtype)
+        return (torch.tensor(sent.decode(body[weights.itemsize :])) * weight).numpy()
+
+    return Coded((sent.dense * weights)[rows], sent.lengths()[rows], encode, decode)
 
 
 def totals(received: Routed) -> torch.Tensor:

@@ -27,7 +27,7 @@ def signs(v: torch.Tensor) -> Packed:
     def decode(is_negative: torch.Tensor) -> torch.Tensor:
         return 1 - 2 * is_negative.to(v.dtype)  # -1 or +1
 
-    return Packed(decode, v < 0)
+    return Packed(decode, v < 0, self_contained=True)
 
 
 def majority(votes: torch.Tensor, _: Any) -> tuple[Packed, None]:

@@ -9,7 +9,7 @@ the same tree, without the branches that have no participating client:
 So the order of additions only depends on the participating clients, and no array is as long as the list of all clients.
 Any rank can run any client without changing the result. If the work of the clients is known, ranks share it evenly.
 Rows are then sent to the rank that runs a client, and back to the rank that stores its state. If the work is not known,
-as with black boxes and private methods, every rank runs its own clients.
+as with black boxes and private methods, or if each rank has a single node, every rank runs its own clients.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class Cohort:
         # Each rank stores a range of positions, and runs a range of positions. `_stored` and `_running` have the
         # bounds of these ranges among the sorted members.
         self._running_positions = layout.ranges
-        if shared and layout.size > 1 and work is not None and len(members):
+        if shared and 1 < layout.size < layout.n and work is not None and len(members):
             self._running_positions = _boundaries_of_equal_work(self._positions, work, layout)
         self._stored = np.searchsorted(self._positions, layout.ranges)
         self._running = np.searchsorted(self._positions, self._running_positions)

@@ -20,6 +20,7 @@ from fedsim.algorithms.sgd import DecentralizedSGD
 from fedsim.api.algorithm import SyncAlgorithm
 from fedsim.engine.feature import Bound, Feature, Run
 from fedsim.engine.features.order import ALWAYS_SAVED
+from fedsim.engine.features.real_job import RealJob
 from fedsim.engine.rounds.run import Rounds
 from fedsim.engine.states import saved_fields
 from fedsim.errors import Unsupported
@@ -96,9 +97,10 @@ class RoundsDriver:
         # Without this reference, the method can free the memory of the old point.
         self.request = self.request._replace(point=self.request.point.new_empty(0))
         self._resume(gradient)
-        for note in set(self._runner.player.notes()) - self._shown_notes:
-            self._shown_notes.add(note)
-            warnings.warn(f"algorithm: {note}", stacklevel=4)
+        notes = {note: f"algorithm: {note}" for note in self._runner.player.notes()} | self._real_job.own_notes()
+        for topic in notes.keys() - self._shown_notes:
+            self._shown_notes.add(topic)
+            warnings.warn(notes[topic], stacklevel=4)
 
     def batches(self, loader: Any) -> Iterator[Any]:
         if not getattr(self._algorithm, "epochs", None):
@@ -161,6 +163,7 @@ class RoundsDriver:
         # Evaluations and checkpoints use x0 as the model, until the method has built its state.
         self._x0_before_start: torch.Tensor | None = x0.to(self._device)
         self._round_start = _RoundStart(self._groups, self._after_round)
+        self._real_job = RealJob(self._bytes_of_method)
 
         # `Rounds` resets the transport's count of requests, but the watch for stalled ranks needs one that increases.
         request = transport.request
@@ -172,7 +175,7 @@ class RoundsDriver:
             self._x0_before_start[None].clone(),
             method.seed,
             links=self._links,
-            features=[self._round_start],
+            features=[self._round_start, self._real_job],
             oracle=LoopOracle,
         )
         transport.request = request
@@ -187,9 +190,13 @@ class RoundsDriver:
     def _resume(self, answer: list[Any]) -> None:
         """Give the method its answer, take its next request, and count the bytes that it has sent meanwhile."""
         assert self._method_thread is not None
-        bytes_before = self._job.transport.bytes_sent
+        self._bytes_of_script = self._job.transport.bytes_sent - self.wire_bytes
         self.request = self._method_thread.resume(answer)
-        self.wire_bytes += self._job.transport.bytes_sent - bytes_before
+        self.wire_bytes = self._bytes_of_method()
+
+    def _bytes_of_method(self) -> int:
+        """Return the current value of `wire_bytes` while the method runs."""
+        return self._job.transport.bytes_sent - self._bytes_of_script
 
     def _play(self, saved: dict[str, NDArray] | None) -> None:
         """Run the method on the second thread, from its start or from a checkpoint. This never returns."""

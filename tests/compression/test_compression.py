@@ -449,3 +449,19 @@ def test_a_tensor_without_entries_changes_nothing(kind):
     assert compressor.quality((4, 0, 5)) == compressor.quality((4, 5))
     assert torch.equal(with_empty.dense, without.dense)
     assert np.array_equal(with_empty.lengths(), without.lengths())
+
+
+@pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.bfloat16, torch.int64, torch.bool])
+def test_any_row_is_squeezed_without_loss(dtype):
+    """Zeros, few values and few digits make a row shorter, nothing makes it longer, and every bit comes back."""
+    from fedsim.compression.packets import raw, squeezed, unsqueezed
+
+    v = 100 * torch.randn(1000, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+    odd = torch.tensor([-0.0, 0.0, torch.nan, torch.inf]).repeat(250)
+    sparse = v.where(torch.arange(1000) % 50 == 3, 0)
+    bytes_by_row = [(v, 8000), (v.bfloat16(), 3000), (v.sign(), 125), (odd, 250), (sparse, 180), (v[:0], 0)]
+    for values, n_bytes in [*bytes_by_row, (v - v, 0), (v / v, 0), (sparse != 0, 20), (v[0], 8)]:
+        row = values.to(dtype)
+        body = squeezed(row)
+        assert raw(unsqueezed(body, row[None])) == raw(row)
+        assert len(body) <= min(n_bytes + 60, row.nbytes) or dtype == torch.int64

@@ -107,6 +107,7 @@ def trained(name, rank, saved=None, step_sizes=None):
 
 def train_all(rank, names):
     warnings.simplefilter("error", UserWarning)
+    warnings.filterwarnings("ignore", "algorithm.delay: real processes wait")
     results = {}
     for name in names:
         result = results[name] = trained(name, rank)

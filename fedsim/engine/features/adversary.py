@@ -25,7 +25,7 @@ from numpy.typing import NDArray
 
 from fedsim.api.requests import Attacked, Gather, Mix, Route, Serve, ToServer, WithValues
 from fedsim.components import registry
-from fedsim.compression.packets import Decoded
+from fedsim.compression.derived import Altered
 from fedsim.engine.feature import Feature, PassOn, Run
 from fedsim.engine.network.request_rows import dense, rows_for_receivers
 from fedsim.engine.sums import tree_sum
@@ -385,7 +385,7 @@ def _with_values(requests: list[Any], values: Sequence[Any], **changes: Any) -> 
     If the requests send compressed packets, the new values cost as many bytes as these packets.
     """
     if not isinstance(requests[0].v, torch.Tensor):
-        values = [Decoded(v, request.v.lengths()) for v, request in zip(values, requests, strict=True)]
+        values = [Altered(v, request.v) for v, request in zip(values, requests, strict=True)]
     return [replace(request, v=v, **changes) for request, v in zip(requests, values, strict=True)]
 
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property, lru_cache
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -19,6 +20,7 @@ from numpy.typing import NDArray
 
 from fedsim.api.requests import Attacked, Collect, Gather, Gathered, Mean, Mix, Route, Serve, Sum, WithValues
 from fedsim.columns import Account
+from fedsim.compression.derived import Altered
 from fedsim.engine.feature_calls import NO_HOOKS, FeatureCalls
 from fedsim.engine.network.exchange_plans import Plan, Plans
 from fedsim.engine.network.halo import Underway
@@ -36,7 +38,8 @@ from fedsim.engine.network.request_rows import (
     served,
 )
 from fedsim.engine.network.routes import Routes, refuse_missing_edges, rows_at
-from fedsim.engine.sums import sum_columns, weighted
+from fedsim.engine.network.wire import Wire, total_of_uploads
+from fedsim.engine.sums import bytes_of_sum, intervals, sum_columns, weighted
 from fedsim.engine.sums import total as global_sum
 from fedsim.errors import RunError, Unsupported
 from fedsim.parallel.collectives import reduce_counts
@@ -78,6 +81,7 @@ class LocalNetwork:
         routes_anywhere: whether `Route` may connect nodes that have no edge.
         joins_parts: whether the parts of a message are joined before the features see it. Otherwise, one of them does.
         has_built_in_method: whether the requests come from one of fedsim's own methods.
+        has_built_in_packets: whether its compressors are fedsim's own, too. Other codecs are checked in every row.
         dtype: the type of the models.
     """
 
@@ -98,6 +102,7 @@ class LocalNetwork:
         self.routes_anywhere = True
         self.joins_parts = True
         self.has_built_in_method = False
+        self.has_built_in_packets = False
         self.dtype = torch.float64
         # Ranks compare the number and the description of their latest request to detect disagreement.
         layout.transport.request = (0, "")
@@ -167,6 +172,13 @@ class LocalNetwork:
     def blocks(self) -> Sequence[slice]:
         """The rows of each block."""
         return self._blocks
+
+    def _wire(self, messages: Sequence[Any]) -> Wire | None:
+        """Return the way of the blocks' packets to other ranks, or None for plain rows, and in a single process."""
+        # A codec returns arrays of NumPy, which has no bfloat16.
+        if self._layout.size == 1 or isinstance(messages[0], torch.Tensor) or messages[0].dense.dtype == torch.bfloat16:
+            return None
+        return Wire(messages, self._layout.transport, self.has_built_in_packets)
 
     # Messages between nodes
 
@@ -239,7 +251,7 @@ class LocalNetwork:
             if self._plans.has_changing_matrix or self.here is not None:
                 raise Unsupported("Route needs a fixed graph. Remove failures and time-varying mixing, or use Gather")
             refuse_missing_edges(requests, self._blocks, self._layout)
-        return self._routes.answer(requests, self.hooks.exchanged)
+        return self._routes.answer(requests, self.hooks.exchanged, self._wire([request.v for request in requests]))
 
     @cached_property
     def _routes(self) -> Routes:
@@ -266,7 +278,7 @@ class LocalNetwork:
         exchange = plan.ghost_exchange
         if isinstance(first.v, torch.Tensor):
             return exchange.send(base + offsets, like=values[0][0].detach().numpy())
-        packets = [request.v for request in requests]
+        packets = [r.v if self.has_built_in_packets else Altered(r.v.dense, r.v) for r in requests]
         if first.copies is None:
             return exchange.send_packed(packets, self._blocks)
         # Receivers keep a copy of each sender's model, and each packet is a change of that copy.
@@ -323,7 +335,9 @@ class LocalNetwork:
         mask = None if first.rows is None else first.rows[self.nodes]
 
         def sum_or_mean(by_block: Sequence[Any]) -> torch.Tensor:
-            total = self._weighted_total([_summable(dense(v)) for v in by_block], weight, mask)
+            total = self._total_of_packets(by_block, weight, mask)
+            if total is None:
+                total = self._weighted_total([_summable(dense(v)) for v in by_block], weight, mask)
             if not isinstance(first, Mean):
                 return total
             divisor = float(self.participants(first.rows)) if weight is None else self._total_weight(weight, mask)
@@ -357,6 +371,25 @@ class LocalNetwork:
             return False
         matrices = [part for part in request.v if isinstance(part, torch.Tensor) and part.ndim == 2]
         return sum(part.dtype == self.dtype and part.shape[1] >= LONG_PART for part in matrices) == len(request.v)
+
+    def _total_of_packets(
+        self, messages: Sequence[Any], weight: torch.Tensor | None, mask: NDArray[np.bool_] | None
+    ) -> torch.Tensor | None:
+        """Return the result of `_weighted_total` by exchanging packets, or None if partial sums need fewer bytes."""
+        wire = self._wire(messages)
+        if wire is None:
+            return None
+        layout = self._layout
+        sends = np.ones(len(self.nodes), bool) if mask is None else mask
+        if weight is not None:
+            sends = sends & (weight.cpu().numpy() != 0)
+        if self._cohort is None:
+            n_partial_sums = [len(intervals(lo, hi, layout.n)) for lo, hi in pairwise(layout.ranges)]
+        else:
+            n_partial_sums = self._cohort.counts()
+        like = _summable(dense(messages[0])[:0])
+        uploads = wire.uploads(self.nodes, sends, bytes_of_sum(like.shape[1] * like.itemsize, n_partial_sums), weight)
+        return None if uploads is None else total_of_uploads(uploads, layout.topology.position, like.dtype)[None]
 
     def _weighted_total(
         self, values: list[torch.Tensor], weight: torch.Tensor | None, mask: NDArray[np.bool_] | None
@@ -397,9 +430,8 @@ class LocalNetwork:
 
     def _collect(self, requests: list[Any]) -> list[torch.Tensor]:
         """Give every block the result of the server's function of all uploads. It costs the same as a sum."""
-        values = torch.cat([dense(request.v) for request in requests])
-        uploads, _ = self.gather_rows_by_node(values)
-        answer = requests[0].of(uploads)[None].to(values.device)
+        uploads, _ = self._uploads_by_node(requests)
+        answer = requests[0].of(uploads.cpu())[None].to(dense(requests[0].v).device)
         is_present = None if self.here is None else self.here[self.nodes]
         self._charge_sum(requests, None, is_present, answer.nbytes, self._n_late_among(None))
         return [answer] * len(requests)
@@ -444,9 +476,8 @@ class LocalNetwork:
             _, clients = self.gather_rows_by_node(torch.zeros(len(self.nodes), 1))
             replies, memory = served(first, None, clients)
         else:
-            own_uploads = torch.cat([dense(request.v) for request in requests])
-            uploads, clients = self.gather_rows_by_node(own_uploads)
-            replies, memory = served(first, uploads.to(own_uploads.device), clients)
+            uploads, clients = self._uploads_by_node(requests)
+            replies, memory = served(first, uploads.to(dense(first.v).device), clients)
 
         # Only the messages of participating clients count, and none of the node that hosts the server.
         is_client = np.isin(self.nodes, clients)
@@ -469,6 +500,17 @@ class LocalNetwork:
         if self._layout.rank == 0:
             self._counts.charge(exchanges=sum(sizes is not None for sizes in (up, down)))
         return [(answer, memory) for answer in answers]
+
+    def _uploads_by_node(self, requests: list[Any]) -> tuple[torch.Tensor, NDArray[np.int64]]:
+        """Return the messages of the present nodes of all ranks, sorted by node, and their node numbers."""
+        messages = [request.v for request in requests]
+        if wire := self._wire(messages):
+            like = dense(messages[0])
+            sends = np.ones(len(self.nodes), bool) if self.here is None else self.here[self.nodes]
+            if uploads := wire.uploads(self.nodes, sends, self.participants(None) * like.shape[1] * like.itemsize):
+                uploads.sort(key=lambda upload: upload.node)
+                return torch.stack([upload.row() for upload in uploads]), np.array([upload.node for upload in uploads])
+        return self.gather_rows_by_node(torch.cat([dense(v) for v in messages]))
 
     def gather_rows_by_node(
         self, values: torch.Tensor, nodes: NDArray[np.int64] | None = None

@@ -7,9 +7,11 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 import torch
+from numpy.typing import NDArray
 
 from fedsim.api.requests import Attacked, Collect, Gather, Mean, Packet, Route, Serve, Sum
-from fedsim.compression.packets import Decoded
+from fedsim.compression.derived import Coded
+from fedsim.compression.packets import Decoded, framed, numbers, raw, unframed
 from fedsim.engine.network.request_rows import dense, lengths_of
 from fedsim.errors import RunError
 
@@ -75,7 +77,7 @@ def _joined(parts: Sequence[Part], request_name: str) -> Part:
     """Flatten the rows of tensors or packets, and put them side by side: `[rows, total length]`.
 
     Plain tensors of one type give a plain tensor. For packets or mixed types, its size would not be the size of the
-    message. The result is then a `Decoded`, which also has the true bytes of each row.
+    message. The result is then a packet, in which each part keeps its encoding.
     """
     tensors = [dense(part) for part in parts]
     if any(not tensor.dim() or len(tensor) != len(tensors[0]) for tensor in tensors):
@@ -87,7 +89,18 @@ def _joined(parts: Sequence[Part], request_name: str) -> Part:
     joined = torch.cat(matrices if has_one_type else [matrix.double() for matrix in matrices], dim=1)
     if has_one_type and all(isinstance(part, torch.Tensor) for part in parts):
         return joined
-    return Decoded(joined, lengths_of(tuple(parts)))
+
+    def encode(row: int) -> bytes:
+        return framed(raw(part[row]) if isinstance(part, torch.Tensor) else part.encode(row) for part in parts)
+
+    def decode(body: bytes) -> NDArray:
+        rows = [
+            numbers(entry, part.dtype) if isinstance(part, torch.Tensor) else torch.tensor(part.decode(entry))
+            for part, entry in zip(parts, unframed(body), strict=True)
+        ]
+        return torch.cat([row.flatten().to(joined.dtype) for row in rows]).numpy()
+
+    return Coded(joined, lengths_of(tuple(parts)), encode, decode)
 
 
 def _split(rows: Any, forms: Sequence[_Form] | None) -> Any:

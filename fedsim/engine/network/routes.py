@@ -24,6 +24,7 @@ from fedsim.topology.topology import edge_numbers
 
 if TYPE_CHECKING:
     from fedsim.columns import Account
+    from fedsim.engine.network.wire import Wire
     from fedsim.parallel.layout import Layout
 
 Ints = NDArray[np.int64]
@@ -68,10 +69,11 @@ class Routes:
         self._blocks = blocks
         self._counts = counts
 
-    def answer(self, requests: list[Any], listeners: Called = ()) -> list[Routed]:
+    def answer(self, requests: list[Any], listeners: Called = (), wire: Wire | None = None) -> list[Routed]:
         """Deliver the items of all `Route` requests, and return those that each block receives.
 
         `listeners` are callbacks of features. Each gets the senders and receivers of all messages, and their sizes.
+        If the items are packets, `wire` sends them to other ranks.
 
         Raises:
             RunError: a destination or a source does not exist, or ranks make different requests.
@@ -100,7 +102,11 @@ class Routes:
             group_bytes = np.add.reduceat(item_bytes if order is None else item_bytes[order], groups.starts)
         self._charge(groups, group_bytes, listeners)
 
-        if layout.size > 1:
+        if wire is not None:
+            items = np.arange(len(values)) if order is None else order
+            values = wire.routed(np.split(items, groups.n_items_before(layout.ranges)[1:-1]), values)
+            order, groups = merged(self._exchange_groups(groups, _item_bytes(values)))
+        elif layout.size > 1:
             return self._split_by_block(*self._exchange_across_ranks(values, order, groups))
         return self._split_by_block(values if order is None else self._in_order(values, order), groups)
 
