@@ -17,6 +17,7 @@ def fastest(
     rounds: int,
     clock: Callable[[], float] = time.process_time,
     unit: float = 1.0,
+    metric: str = "consensus",
     **run: Any,
 ) -> list[float]:
     """Return the milliseconds of a round of a run, and of a call of each script. The fastest of several turns counts.
@@ -28,6 +29,7 @@ def fastest(
         rounds: number of rounds of a turn.
         clock: returns seconds.
         unit: virtual time of a round, for asynchronous methods.
+        metric: the recorded metric, which should be cheap.
         run: arguments of `fedsim.run`.
     """
     turns: list[list[float]] = []
@@ -46,7 +48,7 @@ def fastest(
 
     with tempfile.TemporaryDirectory() as folder:
         every = rounds * unit
-        sections = {"schedule": {"horizon": TURNS * every}, "record": {"every": every, "metrics": ["consensus"]}}
+        sections = {"schedule": {"horizon": TURNS * every}, "record": {"every": every, "metrics": [metric]}}
         fedsim.run(folder=f"{folder}/run", progress=progress, **sections, **run)
     # The first turn is the preparation of the run, and the second one may load compiled code.
     return [1e3 * min(times) / rounds for times in zip(*turns[2:], strict=True)]

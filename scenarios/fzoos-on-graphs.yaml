@@ -1,0 +1,24 @@
+# yaml-language-server: $schema=../fedsim/schema.json
+name: fzoos-on-graphs
+claim: >-
+  FZooS reaches a squared distance of 0.001 with 12 % more queries on a ring than with a server, and with 6 % more on
+  the Abilene network. For this, it mixes 10 and 13 times in each exchange, and a round sends 10 and 17 times the
+  bytes. With one mixing, it ends at 0.005. FedZO on the ring ends at 0.004, with twice the queries of FZooS and 3 %
+  of its bytes. (Default step sizes; two minutes.)
+seeds: 3
+data_seed: each
+topology: {kind: ring, n: 11}
+problem: {kind: synthetic_quadratic, dim: 30, heterogeneity: 5}
+start: {kind: problem}
+algorithm: {kind: fzoos_gossip, features: 1000, feature_scale: 1, gamma: 1}
+schedule: {horizon: 20}
+record: {metrics: [distance, loss, consensus]}
+variants:
+  FZooS, server:
+    topology: {kind: server, n: 11}
+    algorithm: {kind: fzoos, features: 1000, feature_scale: 1, gamma: 1}
+  FZooS, ring: {}
+  FZooS, ring, one mixing: {algorithm.gossip: 1}
+  FZooS, Abilene: {topology: {file: abilene.yaml}}
+  FedZO, ring: {algorithm: {kind: fedzo_gossip}}
+short: {schedule.horizon: 1, seeds: 1, problem.dim: 5}
