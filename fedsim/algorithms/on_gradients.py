@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from inspect import signature
 from typing import Any, ClassVar, Self
 
 import numpy as np
@@ -20,6 +19,7 @@ from fedsim.api.algorithm import Draws, Oracle, Sampling, Setting
 from fedsim.api.ranges import Count
 from fedsim.api.step_sizes import StepSize
 from fedsim.errors import InputError
+from fedsim.system.annotations import signature
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -23,6 +23,7 @@ import torch
 
 from fedsim.api.algorithm import Oracle
 from fedsim.errors import RunError
+from fedsim.system.annotations import own_annotations
 from fedsim.system.authors import is_of_fedsim
 
 # Rows look like models, and not like changes, if they are this many times nearer to the server's model than to 0.
@@ -70,7 +71,7 @@ def declares_own_compressor(cls: type, base: type) -> bool:
 
     Its custom round is then taken to compress the messages itself, and they must not be compressed twice.
     """
-    return next(c for c in cls.__mro__ if "compress" in vars(c).get("__annotations__", ())) is not base
+    return next(c for c in cls.__mro__ if "compress" in own_annotations(c)) is not base
 
 
 def record_origin(models: torch.Tensor, start: torch.Tensor, f: Oracle) -> None:

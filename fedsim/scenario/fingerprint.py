@@ -18,6 +18,7 @@ from types import CodeType, FunctionType, MappingProxyType, ModuleType, SimpleNa
 from typing import Any
 
 from fedsim.components import user_code
+from fedsim.system.annotations import own_annotations
 from fedsim.system.authors import is_user_module
 
 # Python derives these attributes of a class from the others, or fills them while the program runs.
@@ -28,6 +29,8 @@ DERIVED_ATTRIBUTES = (
     "__slotnames__",
     "__dataclass_fields__",
     "__dataclass_params__",
+    "__firstlineno__",
+    "__static_attributes__",
 )
 CACHED_FUNCTION = type(cache(len))  # the class of the results of `cache` and `lru_cache`, which has no public name
 
@@ -139,7 +142,9 @@ def _of_class(cls: type) -> tuple[Any, ...] | None:
     if not is_user_module(cls.__module__):
         return None
     attributes = {name: value for name, value in vars(cls).items() if name not in DERIVED_ATTRIBUTES}
-    return cls.__qualname__, cls.__bases__, attributes
+    # Each version of Python stores the annotations under other names, and some only after they were read.
+    attributes = {name: value for name, value in attributes.items() if not name.startswith("__annotat")}
+    return cls.__qualname__, cls.__bases__, attributes, own_annotations(cls)
 
 
 def _is_found_by_name(function: FunctionType) -> bool:

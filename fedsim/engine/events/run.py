@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from functools import cached_property, partial
-from inspect import signature
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
@@ -30,6 +29,7 @@ from fedsim.engine.states import refuse_missing_model
 from fedsim.engine.sums import total
 from fedsim.errors import Diverged, InputError
 from fedsim.parallel.collectives import reduce_counts
+from fedsim.system.annotations import signature
 
 if TYPE_CHECKING:
     from fedsim.api.algorithm import Sampling, Setting

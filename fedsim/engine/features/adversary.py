@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from inspect import signature
 from pathlib import Path
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -30,6 +29,7 @@ from fedsim.engine.feature import Feature, PassOn, Run
 from fedsim.engine.network.request_rows import dense, rows_for_receivers
 from fedsim.engine.sums import tree_sum
 from fedsim.errors import RunError, Unsupported
+from fedsim.system.annotations import signature
 
 if TYPE_CHECKING:
     from fedsim.api.byzantine import Attack

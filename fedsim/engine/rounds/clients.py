@@ -8,7 +8,6 @@ the data of the clients between their rounds.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from inspect import signature
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
@@ -23,6 +22,7 @@ from fedsim.engine.cohort import Cohort
 from fedsim.engine.rounds.coroutines import Begin, Player, drive_one
 from fedsim.engine.states import blocks_of, copies, deduplicate_shared_fields, merged, shared_fields, taken
 from fedsim.engine.streams import RoundDraws, Streams
+from fedsim.system.annotations import signature
 
 if TYPE_CHECKING:
     from fedsim.api.algorithm import SyncAlgorithm

@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
-from inspect import signature
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
@@ -31,6 +30,7 @@ from fedsim.runtime.observing.formulas import Formulas
 from fedsim.runtime.observing.metric_times import MetricTimes
 from fedsim.runtime.observing.quantities import Quantities
 from fedsim.runtime.observing.scores import PREDICTION, Cache, Scores
+from fedsim.system.annotations import signature
 from fedsim.system.authors import is_of_fedsim
 
 if TYPE_CHECKING:

@@ -1,0 +1,32 @@
+"""Reads users' functions and classes, whose annotations may name types that only a type checker imports.
+
+Since Python 3.14, annotations are evaluated when they are first read. `inspect` then raises a NameError for such names.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable
+from typing import Any
+
+if sys.version_info >= (3, 14):
+    import annotationlib
+
+
+def signature(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Return `inspect.signature`, with forward references for undefined names."""
+    if sys.version_info >= (3, 14):
+        lenient = annotationlib.Format.FORWARDREF
+        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=lenient)
+    return inspect.signature(function, follow_wrapped=follow_wrapped)
+
+
+def own_annotations(cls: type) -> dict[str, Any]:
+    """Return the annotations of a class without inherited ones. They are texts if one has an undefined name."""
+    try:
+        return inspect.get_annotations(cls)
+    except NameError:
+        if sys.version_info >= (3, 14):
+            return annotationlib.get_annotations(cls, format=annotationlib.Format.STRING)
+        raise
