@@ -15,7 +15,9 @@ MANY_MIXINGS = 50  # `auto` exceeds this on rings from 26 nodes on
 def count_mixings(gossip: int | Auto, setting: Setting, method: str) -> int:
     """Return the number of mixings in an exchange. `auto` is 1 over the spectral gap, rounded up."""
     if gossip != 1:  # Mixing twice with the same random matching has no further effect.
-        setting.require(f"{method} with several mixings per exchange (gossip: {gossip}, instead of 1)", "fixed mixing")
+        setting.require(
+            f"{method} with several mixings per exchange (gossip: {gossip}, instead of 1)", "repeated mixing"
+        )
     if gossip == "auto":
         return math.ceil(1.0 / setting.mixing_gap - 1e-9)  # A rounding error must not add a mixing.
     return gossip

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from fedsim.components.declared_keys import annotations_of, dataclasses_in, fields_by_key, kinds_of
+from fedsim.components.parse import is_number
 from fedsim.errors import InputError, Mistake, did_you_mean, quoted
 
 if TYPE_CHECKING:
@@ -175,8 +176,17 @@ def _wrong_value(item: Mapping[str, Any]) -> str:
         text += did_you_mean(str(value), allowed_values)
     looks_like_number = isinstance(value, str) and re.match(r"\s*[-+.]*\d", value)
     if looks_like_number and item["type"] in ("int_type", "float_type"):
-        text += "; write it without quotes"
+        text += _advice_on_number(value)
     return text
+
+
+def _advice_on_number(text: str) -> str:
+    """Return advice for a text in place of a number. Scenarios keep `1_000` as text, since it may be a name."""
+    if is_number(text.strip()):
+        return "; write it without quotes"
+    if is_number(digits := text.replace("_", "")):
+        return f"; write it as {digits}"
+    return "; write a plain number, such as 1000, 0.5 or 1e-3"
 
 
 def _dataclasses_at(cls: type, location: Sequence[str | int]) -> list[type]:

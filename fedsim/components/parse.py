@@ -23,6 +23,11 @@ _INT = re.compile(r"^[-+]?[0-9]+$|^0x[0-9a-fA-F]+$")
 NO_SCENARIO = "this is not a scenario. Write sections such as name:, topology: and problem:"
 
 
+def is_number(text: str) -> bool:
+    """Return whether a scenario reads this text as a number, if it has no quotes."""
+    return bool(_INT.match(text) or _FLOAT.match(text))
+
+
 class _Loader(yaml.SafeLoader):
     """A safe loader with YAML 1.2's numbers; `yes`, `no`, `on`, `off` stay words."""
 

@@ -5,6 +5,7 @@ The training records are only read. The caller adds the name of the file to erro
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -62,6 +63,15 @@ def table(columns: Mapping[str, NDArray[Any]], train: Data, name: str, drop: Col
                 f" features are 0 in {np.count_nonzero(~is_known & ~is_missing)} of {len(labels)} records"
             )
     return records(features, labels, train, name, [*notes, *notes_on_filling(tuple(gaps))], tuple(gaps))
+
+
+def names_in_other_case(names: Collection[str], train: Data) -> dict[str, str]:
+    """Return the training file's name for each column that differs from it only in letter case, and has no rival."""
+    unknown = [name for name in names if name not in train.columns]
+    absent = [name for name in train.columns if name not in names]
+    counts = Counter(name.casefold() for name in (*unknown, *absent))
+    by_folded = {name.casefold(): name for name in absent if counts[name.casefold()] == 2}
+    return {name: by_folded[name.casefold()] for name in unknown if name.casefold() in by_folded}
 
 
 def _used_columns(columns: Mapping[str, NDArray[Any]], train: Data, drop: Collection[str]) -> dict[str, NDArray[Any]]:

@@ -39,6 +39,10 @@ Load = Callable[[dict[str, Any]], "Scenario"]
 State = dict[str, NDArray]
 Argument = torch.Tensor | dict[str, torch.Tensor]
 HINT = "; a row may read other rows through requests only, and its result may not depend on how many share a call"
+ROUNDING_HINT = (
+    "; so small a difference suggests that the rounding depends on the number of rows, as in `x @ P.T`. Compute such a"
+    " product row by row, as in `torch.stack([P @ row.clone() for row in x])`"
+)
 
 
 def default_topology(algorithm: Algorithm | None, n: int) -> Topology:
@@ -296,9 +300,17 @@ class _Trials:
                 if value.tobytes() != actual_state[name].tobytes():
                     when = f"after {unit} {step}" if len(expected) > 1 else "at the end"
                     difference = _describe_difference(name, value, actual_state[name], self.prepared.layout.nodes)
+                    if _differs_by_rounding(value, actual_state[name]):
+                        how = how.replace(HINT, ROUNDING_HINT)
                     raise AssertionError(f"{difference} {when} {how}")
         if len(actual) < len(expected):
             raise AssertionError(f"the run diverges in {unit} {len(actual)} {how}")
+
+
+def _differs_by_rounding(expected: NDArray, actual: NDArray) -> bool:
+    if expected.dtype.kind != "f" or expected.shape != actual.shape or not np.isfinite(expected).all():
+        return False
+    return bool(np.abs(actual - expected).max() <= 100 * np.finfo(expected.dtype).eps * np.abs(expected).max())
 
 
 def _row_scales(n: int) -> NDArray[np.float64]:

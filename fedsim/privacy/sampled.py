@@ -9,19 +9,22 @@ from __future__ import annotations
 
 import math
 from functools import lru_cache
+from typing import Any
 
 from fedsim.errors import InputError
 from fedsim.privacy.gaussian import epsilon_of
 
 Events = tuple[tuple[float, float, int], ...]
 """Noise multiplier z, sampling rate and count, with one entry for each kind of release."""
-GRID = 1e-3  # privacy losses are rounded up to multiples of this number
+GRID = 1e-3  # the largest spacing of the privacy losses
+FINEST_GRID = 1e-6  # The accountant divides differences by the spacing, and would lose too many digits below this.
+MOST_POINTS = 50_000  # of a refined grid for one release, which then takes about a second
 MIN_MULTIPLIER = 0.01  # The grid has about 1 / (GRID z^2) points, which a smaller z would not fit into memory.
 
 
 @lru_cache(maxsize=512)
 def epsilon_of_events(events: Events, delta: float, relation: str) -> float:
-    """Return an upper bound for the epsilon of a sequence of Gaussian releases at `delta`, with the accuracy `GRID`.
+    """Return an upper bound for the epsilon of a sequence of Gaussian releases at `delta`.
 
     If there is almost no noise, the bound ignores the sampling.
 
@@ -31,11 +34,50 @@ def epsilon_of_events(events: Events, delta: float, relation: str) -> float:
     if any(z < MIN_MULTIPLIER for z, _, count in events if count):
         return _epsilon_without_sampling(events, delta)  # Sampling can only lower it.
     try:
-        from dp_accounting import dp_event
-        from dp_accounting.pld import PLDAccountant
-        from dp_accounting.privacy_accountant import NeighboringRelation
+        from dp_accounting.pld.privacy_loss_distribution import identity
     except ModuleNotFoundError:
         raise InputError("Poisson sampling needs the package dp-accounting. Run `pip install dp-accounting`") from None
+    occurring = tuple((z, rate, count) for z, rate, count in events if rate and count)
+    grid = _grid(occurring)
+    losses = identity(value_discretization_interval=grid)
+    for z, rate, count in occurring:
+        if rate < 1:
+            losses = losses.compose(_one_release(z, rate, relation, grid).self_compose(count))
+        else:
+            losses = losses.compose(_one_release(z / math.sqrt(count), 1.0, relation, grid))
+    return float(losses.get_epsilon_for_delta(delta))
+
+
+def _grid(events: Events) -> float:
+    """Return a spacing of the privacy losses with which epsilon is about 0.5 % too large at most, if it is affordable.
+
+    Every spacing gives an upper bound. Rounding adds about `grid^2 / 6` to the variance of each release's loss, so the
+    spacing must be well below its standard deviation. A halved grid contains the last one, and is thus never worse.
+    """
+    if not events:
+        return GRID
+    variance = width = 0.0
+    n_roundings = 0
+    for z, rate, count in events:
+        # Releases without sampling are joined before they are rounded.
+        z, count = (z, count) if rate < 1 else (z / math.sqrt(count), 1)
+        n_roundings += count
+        variance += count * rate**2 * math.expm1(min(z**-2, 100))
+        # The accountant covers about ten standard deviations of the noise.
+        width = max(width, math.log1p(rate * math.expm1(min(10 / z + z**-2 / 2, 100))))
+    wanted = math.sqrt(variance / n_roundings) / 4
+    grid = GRID
+    while grid > wanted and grid / 2 >= max(FINEST_GRID, width / MOST_POINTS):
+        grid /= 2
+    return grid
+
+
+@lru_cache(maxsize=4)
+def _one_release(z: float, rate: float, relation: str, grid: float) -> Any:
+    """Return a pessimistic distribution of a release's privacy loss. It takes longer than its compositions."""
+    from dp_accounting.pld.privacy_loss_distribution import from_gaussian_mechanism
+    from dp_accounting.privacy_accountant import NeighboringRelation
+
     # fedsim's noise multiplier z is the standard deviation divided by the sensitivity. The accountant divides by the
     # clipping radius instead. If a unit is replaced, the sensitivity is two radii, so z must be doubled.
     neighbouring_relation, radii_per_sensitivity = {
@@ -43,14 +85,13 @@ def epsilon_of_events(events: Events, delta: float, relation: str) -> float:
         "zero_out": (NeighboringRelation.REPLACE_SPECIAL, 1),
         "replace_one": (NeighboringRelation.REPLACE_ONE, 2),
     }[relation]
-    accountant = PLDAccountant(neighbouring_relation, value_discretization_interval=GRID)
-    for z, rate, count in events:
-        event: dp_event.DpEvent = dp_event.GaussianDpEvent(radii_per_sensitivity * z)
-        if rate < 1:
-            event = dp_event.PoissonSampledDpEvent(rate, event)
-        if count:
-            accountant.compose(event, count)
-    return float(accountant.get_epsilon(delta))
+    return from_gaussian_mechanism(
+        radii_per_sensitivity * z,
+        pessimistic_estimate=True,
+        value_discretization_interval=grid,
+        sampling_prob=rate,
+        neighboring_relation=neighbouring_relation,
+    )
 
 
 def total_epsilon(events: Events, delta: float, relation: str) -> float:

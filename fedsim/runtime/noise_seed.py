@@ -7,19 +7,13 @@ the data, but not on the place of a file.
 from __future__ import annotations
 
 import hashlib
-import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
-
 from fedsim.components import user_code
-from fedsim.data.record_lists import RecordLists
-from fedsim.data.records import Data
-from fedsim.data.sparse_features import is_sparse
-from fedsim.runtime.description import description
+from fedsim.runtime.inputs import as_bytes, contents
 from fedsim.scenario.scenario import files_of_section, hashes_of_user_modules
 
 if TYPE_CHECKING:
@@ -38,11 +32,8 @@ def sampling_seed(scenario: Scenario) -> int:
 def noise_seed(p: Prepared) -> int:
     """Return the seed of a new run. All processes must call this together."""
     hashed = _hash_of_settings(p.scenario)
-    for part in _content_of_objects(p):
-        if isinstance(part, np.ndarray):
-            hashed.update(np.ascontiguousarray(part).data)
-        else:
-            hashed.update(json.dumps(part, sort_keys=True, default=lambda value: type(value).__name__).encode())
+    for _, content in contents(p, for_noise=True):
+        hashed.update(as_bytes(content))
     seed = _first_64_bits(hashed)
     # Each process has its own copy of a script's objects, whose last digits may differ.
     return p.layout.transport.broadcast_object(seed) if p.scenario.objects else seed
@@ -83,40 +74,3 @@ def _without_paths(value: Any, hashes: Mapping[str, str]) -> Any:
         return f"{hashes[file]}:{name_in_file}"
     in_folder = [hashed for name, hashed in hashes.items() if Path(value) in Path(name).parents]
     return hashes.get(value) or in_folder or value
-
-
-def _content_of_objects(p: Prepared) -> Iterator[Any]:
-    """Yield the settings and the data of a script's objects, of which the digest only has the names.
-
-    Records that are read on demand only contribute their labels.
-    """
-    provided = p.scenario.provided
-    if provided.algorithm is not None:
-        yield description(provided.algorithm)
-    if provided.topology is not None:
-        graph = p.topology
-        yield description([graph.n, graph.edges, graph.arcs, graph.costs, graph.link_speeds, graph.link_latencies])
-    if provided.problem is None:
-        return
-    from fedsim.problems.network import Network
-
-    section = p.scenario.given["problem"]
-    if isinstance(section, Mapping):  # Only its data are objects: arrays, or a frame.
-        yield {**section, "data": section["data"].fingerprint}
-        return
-    if isinstance(provided.problem, Network):
-        yield description([type(provided.problem), provided.problem._settings()])
-    else:
-        yield description(provided.problem)
-    problem = p.problem
-    yield [problem.kind, problem.dim, description(getattr(problem, "l2", None))]
-    yield from (problem.shares, problem.records)
-    data = getattr(problem, "data", None)
-    if isinstance(data, Data):
-        features: Any = data.features
-        arrays = [features.data, features.indices, features.indptr] if is_sparse(features) else [features]
-        yield from (
-            array for array in (*arrays, data.labels) if isinstance(array, np.ndarray) and array.dtype != object
-        )
-        parts = getattr(problem, "parts", ())  # In a custom problem, this may be anything.
-        yield parts.records if isinstance(parts, RecordLists) else description(parts)

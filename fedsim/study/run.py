@@ -151,7 +151,7 @@ def resume(
 
     Raises:
         InputError: the folder contains no run, an object is missing or does not fit, or the scenario, custom code or
-            data files have changed. The data in objects are not compared, so pass equal ones.
+            data files have changed. Other data or code in an object only lead to a note.
     """
     prepare_machine()
     on_root(lambda: _repair_and_check_folder(folder, trust))

@@ -50,6 +50,11 @@ DEFAULT_NETWORK = {
     "hidden": [4],
     "data": {"kind": "synthetic_classification", "samples": 10, "dim": 7, "classes": 3, "heterogeneity": 1.0},
 }
+PROBLEM_BY_GOAL = {
+    "minimum": DEFAULT_PROBLEM,
+    "equilibrium": {"kind": "game"},
+    "bilevel": DEFAULT_PROBLEM | {"kind": "ridge_tuning"},
+}
 
 
 def check(
@@ -181,7 +186,9 @@ def _with_default_sections(sections: dict[str, Any], length: int | None) -> dict
         length = LONG if is_custom else SHORT
     defaults: dict[str, Any] = {"schedule": {"horizon": length}}
     if "problem" not in sections:
-        defaults |= {"problem": DEFAULT_PROBLEM, "data_seed": 1}
+        goals = getattr(algorithm, "goals", ())
+        of_goals = (problem for goal, problem in PROBLEM_BY_GOAL.items() if goal in goals)
+        defaults |= {"problem": next(of_goals, DEFAULT_PROBLEM), "data_seed": 1}
     if "topology" not in sections:
         # A problem that is already built has a fixed number of nodes.
         n_nodes = getattr(sections.get("problem"), "n", None) or NODES

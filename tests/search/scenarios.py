@@ -37,6 +37,8 @@ VALUES = {
     "augment": [f"{CUSTOM}:jitter"],
     "arguments": [{"norm": True}, {"dropout": 0.3}, {"frozen": True}, {"norm": True, "dropout": 0.3}, {"counts": True}],
     "local": [["head"], ["norm"], ["norm", "head"]],
+    "keep_classes": [[0, 1], [2, 0]],
+    "attempts": [1, 20],
     "hidden": [[3], [3, 3]],
     "size": [4, 2, 5, 1],
     "min_size": [4],

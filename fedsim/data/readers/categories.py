@@ -121,7 +121,12 @@ def places_among(known: Sequence[str], levels: Sequence[str]) -> NDArray[np.int6
     """Return the index of each of the `levels` among the `known` categories, or -1 if it is not one of them.
 
     Another file may spell a number differently, such as 1.0 for 1. This counts if only one category has its value.
+    The records of one of the files may also end in a full stop, as those of UCI's `adult.test` do.
     """
+    for with_stop, without in ((levels, known), (known, levels)):
+        if all(text.endswith(".") for text in with_stop) and not any(text.endswith(".") for text in without):
+            known = [text.removesuffix(".") for text in known]
+            levels = [text.removesuffix(".") for text in levels]
     by_text = {category: place for place, category in enumerate(known)}
     numbers = [_plain_number(category) for category in known]
     counts = Counter(numbers)

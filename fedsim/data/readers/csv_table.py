@@ -296,7 +296,7 @@ def _text_or_numbers(column: pyarrow.ChunkedArray, decimal_mark: str, stays_text
     levels, codes = levels_of_text(column)
     texts = [(text if text.isascii() else unicodedata.normalize("NFC", text)).strip() for text in levels]
     numbers = []
-    for text in texts:
+    for text in texts if stays_text else _without_thousands_marks(texts, decimal_mark):
         number = None if stays_text else _parse_number(text, decimal_mark)
         if number is None:
             break
@@ -308,6 +308,15 @@ def _text_or_numbers(column: pyarrow.ChunkedArray, decimal_mark: str, stays_text
     exact_integer = rf"[-+−]?\d{{1,{EXACT_DIGITS}}}"
     are_integers = all(re.fullmatch(exact_integer, text) for text in texts if text not in MISSING)
     return values.astype(np.int64) if are_integers and not np.isnan(values).any() else values
+
+
+def _without_thousands_marks(texts: list[str], decimal_mark: str) -> list[str]:
+    """Remove the separators of thousands from a column, if one of its numbers has both marks, as 3,426.63 does."""
+    mark = "," if decimal_mark == "." else "."
+    grouped = re.compile(rf"[-+−]?[1-9]\d{{0,2}}([{mark}]\d{{3}})+([{decimal_mark}]\d+)?")
+    if not any("." in text and "," in text and grouped.fullmatch(text) for text in texts):
+        return texts
+    return [text.replace(mark, "") if grouped.fullmatch(text) else text for text in texts]
 
 
 def _parse_number(text: str, decimal_mark: str) -> float | None:

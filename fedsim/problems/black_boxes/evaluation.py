@@ -77,8 +77,9 @@ class InThisProcess:
         """Return the function's value. Raise `Failed` if the function fails or does not return a finite number."""
         answer = self._call_with_seed(x, node, seed)
         try:
-            return _finite(float(answer))
-        except (TypeError, ValueError):  # `_finite` raises a ValueError for nan and infinity.
+            # An array or a tensor may hold the one number.
+            return _finite(float(answer.item() if hasattr(answer, "item") else answer))
+        except (TypeError, ValueError, RuntimeError):  # `_finite` raises a ValueError for nan and infinity.
             raise Failed(f"{self._name} returned {answer!r}; a finite number is needed") from None
 
     def _call_with_seed(self, x: Point, node: int, seed: int) -> Any:

@@ -57,7 +57,8 @@ class CustomScore:
         """Call the user's function with a fixed random seed, and report its errors as those of this score."""
         try:
             with seeded(0):
-                return float(self._function(outputs, labels))
+                value = self._function(outputs, labels)
+            return float(value.item() if hasattr(value, "item") else value)
         except Exception as error:
             raise RunError(
                 f"record.scores.{self._name}: {type(error).__name__}: {error} ({own_line(error)}). Return one number, "

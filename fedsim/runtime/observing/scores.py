@@ -12,6 +12,7 @@ import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
+from inspect import signature
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -399,6 +400,11 @@ def _checked_score(name: str, function: Any) -> CustomScore:
         raise InputError(
             f"record.scores.{name}: give a function of outputs and labels, under a name of letters and digits "
             f"other than {', '.join(BUILT_IN)}"
+        )
+    if len(unfilled(function, 0)) == 1 == len(signature(function).parameters):
+        raise InputError(
+            f"record.scores.{name}: a score takes outputs and labels. For a function of all nodes' models, name its"
+            " parameter `models`"
         )
     # A decorator may supply further arguments itself.
     if (further := unfilled(function, 2)) and not hasattr(function, "__wrapped__"):

@@ -1,0 +1,132 @@
+"""The content of a script's objects, of which a scenario only has the names.
+
+It goes into the seed of private noise. `run.json` has a hash for each of its parts, which a resumed run compares.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from torch.utils.data import ConcatDataset, Subset, TensorDataset
+
+from fedsim.data.batches import Unloaded
+from fedsim.data.record_lists import RecordLists
+from fedsim.data.sparse_features import is_sparse
+from fedsim.problems.held_out import records_of
+from fedsim.runtime.description import description
+
+if TYPE_CHECKING:
+    from fedsim.data.records import Data
+    from fedsim.runtime.prepared import Prepared
+
+_WITHOUT_CODE = "data", "graph"  # The hashes of the other parts depend on the versions of Python and the libraries.
+_MOST_PARTS = 1000
+
+
+def hashed_inputs(p: Prepared) -> dict[str, str]:
+    """Return a hash for each part that comes from objects: method, graph, problem, model, functions and data."""
+    hashes = defaultdict(hashlib.sha256)
+    for part, content in contents(p, for_noise=False):
+        hashes[part].update(as_bytes(content))
+    return {part: hashed.hexdigest()[:16] for part, hashed in hashes.items()}
+
+
+def compared_inputs(recorded: Mapping[str, Any], facts: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the facts of a resumed run that name its changed inputs, also those of an earlier resumption.
+
+    This is no error, because an object may count its calls.
+    """
+    before = recorded.get("inputs", {})
+    comparable = [part for part in before if part in _WITHOUT_CODE or recorded.get("versions") == facts["versions"]]
+    changed = {part for part in comparable if before[part] != facts["inputs"].get(part)}
+    parts = sorted(changed.union(recorded.get("changed_inputs", ())))
+    if not parts:
+        return {}
+    note = (
+        f"the run was resumed with changed objects ({', '.join(parts)}), so its results may mix two experiments. To"
+        " avoid this, pass equal objects, and seed random splits"
+    )
+    if "privacy" in recorded:
+        note += ". The privacy guarantee assumes equal objects"
+    return {"changed_inputs": parts, "notes": [*facts["notes"], note]}
+
+
+def as_bytes(content: Any) -> Any:
+    """Return an item of `contents` in the form that a hash takes."""
+    if isinstance(content, np.ndarray):
+        return np.ascontiguousarray(content).data
+    return json.dumps(content, sort_keys=True, default=lambda value: type(value).__name__).encode()
+
+
+def contents(p: Prepared, for_noise: bool) -> Iterator[tuple[str, Any]]:
+    """Yield the settings and the data of a script's objects, each with the name of its part.
+
+    The items `for_noise` must never change, since released results depend on them. They lack the common test records,
+    join a network's model and functions, and only have the labels of records that are read on demand.
+    """
+    provided = p.scenario.provided
+    if provided.algorithm is not None:
+        yield "method", description(provided.algorithm)
+    if provided.topology is not None:
+        graph = p.topology
+        arrays = graph.edges, graph.arcs, graph.costs, graph.link_speeds, graph.link_latencies
+        yield "graph", description([graph.n, *arrays])
+    if provided.problem is None:
+        return
+    from fedsim.problems.network import Network
+
+    section = p.scenario.given["problem"]
+    if isinstance(section, Mapping):  # Only its data are objects: arrays, or a frame.
+        yield "problem", {**section, "data": section["data"].fingerprint if for_noise else None}
+        if not for_noise:
+            yield "data", description(section["data"].value)
+        return
+    if not isinstance(provided.problem, Network):
+        yield "problem", description(provided.problem)
+    elif for_noise:
+        yield "problem", description([type(provided.problem), provided.problem._settings()])
+    else:
+        for name, value in provided.problem._settings().items():
+            if value is not None:
+                part = "model" if name == "model" else "functions" if callable(value) or name == "loss" else "problem"
+                yield part, [name, description(value)]
+    problem = p.problem
+    yield "problem", [problem.kind, problem.dim, description(getattr(problem, "l2", None))]
+    yield "data", problem.shares
+    yield "data", problem.records
+    if records := records_of(problem):
+        data, parts = records
+        for table in (data,) if for_noise else (data, *data.common_sets.values()):
+            yield from (("data", array) for array in _arrays_of(table))
+        yield "data", parts.records if isinstance(parts, RecordLists) else description(parts)
+        if not for_noise and isinstance(data.features, Unloaded) and isinstance(provided.problem, Network):
+            arguments = provided.problem._constructor_arguments
+            for name in sorted(arguments.keys() - provided.problem._settings().keys()):
+                yield "data", description(_without_reading(arguments[name]))
+
+
+def _without_reading(records: Any) -> Any:
+    """Return the arrays of some records, and the indices of their splits. A Dataset's own records are not read."""
+    if isinstance(records, Subset):
+        return np.asarray(records.indices), _without_reading(records.dataset)
+    if isinstance(records, ConcatDataset):
+        return _without_reading(tuple(records.datasets))
+    if isinstance(records, Mapping):
+        return _without_reading(tuple(records.values()))
+    # A long list has single records, and no clients.
+    if isinstance(records, tuple | list):
+        return [_without_reading(part) for part in records[:_MOST_PARTS]]
+    is_in_memory = type(records) in (TensorDataset, torch.Tensor, np.ndarray)
+    return records if is_in_memory else None
+
+
+def _arrays_of(data: Data) -> list[np.ndarray]:
+    features: Any = data.features
+    arrays = [features.data, features.indices, features.indptr] if is_sparse(features) else [features]
+    return [array for array in (*arrays, data.labels) if isinstance(array, np.ndarray) and array.dtype != object]
