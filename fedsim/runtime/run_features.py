@@ -34,7 +34,7 @@ def features_of(p: Prepared) -> Iterator[Feature]:
     if attack is not None and attack.forges_messages:
         from fedsim.engine.features.adversary import Adversary
 
-        yield Adversary(attack, p.scenario.base)
+        yield Adversary(attack, p.scenario.base, p.scenario.seed)
     if p.platform is not None:
         yield from _features_of_cluster(p, p.platform)
     pace = slowdown_of(p.scenario, p.layout)

@@ -160,7 +160,7 @@ def _server_runner(p: Prepared, x0: torch.Tensor) -> Runner:
     sampling.check(p.algorithm.declared_batch, p.problem)
     scenario = p.scenario
     attack = p.setting.adversary
-    adversary = Adversary(attack, scenario.base) if attack is not None and attack.forges_messages else None
+    adversary = Adversary(attack, scenario.base, scenario.seed) if attack and attack.forges_messages else None
     return ServerEvents(
         p.algorithm,
         p.problem,

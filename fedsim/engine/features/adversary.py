@@ -30,6 +30,8 @@ from fedsim.engine.network.request_rows import dense, rows_for_receivers
 from fedsim.engine.sums import tree_sum
 from fedsim.errors import RunError, Unsupported
 from fedsim.system.annotations import signature
+from fedsim.system.generators import seeded
+from fedsim.system.named_arguments import call_key, global_seed, keywords, requested
 
 if TYPE_CHECKING:
     from fedsim.api.byzantine import Attack
@@ -39,6 +41,7 @@ Mask = NDArray[np.bool_]
 CHECKPOINT_PREFIX = "adversary."  # prefix of the last honest messages in a checkpoint
 # Uploads count as whole models if they are more than this many times nearer to the server's model than to 0.
 _NEARNESS_OF_MODELS = 4
+_FACTS = "round", "receiver", "nodes", "last"  # An attack gets these even if its parameter has a default.
 
 
 class Adversary(Feature):
@@ -46,16 +49,16 @@ class Adversary(Feature):
 
     name: ClassVar[str] = "adversary"
 
-    def __init__(self, attack: Attack, base: Path = Path()) -> None:
+    def __init__(self, attack: Attack, base: Path = Path(), seed: int = 0) -> None:
         assert attack.kind is not None
         self._attack = attack
+        self._seed = seed
         self._function: Callable[..., torch.Tensor] | None = None  # a custom attack
-        self._keywords: list[
-            str
-        ] = []  # the facts, such as `round`, that it names after its three positional parameters
+        self._keywords: list[str] = []  # the facts that it names after its three positional parameters
         if callable(attack.kind) or ":" in attack.kind:
             self._function = function = registry.find("adversary", attack.kind, base)
-            self._keywords = list(signature(function).parameters)[3:]
+            self._keywords = [name for name in list(signature(function).parameters)[3:] if name in _FACTS]
+            self._keywords += requested(function, 3, (*_FACTS, "rng"), "adversary.kind")
         self._round = -1
         self._request_number = 0  # counts the attacked requests of this round
         self._n_requests_forged_in_advance = 0  # how many of the next requests send values that are already forged
@@ -355,9 +358,13 @@ class Adversary(Feature):
         if not len(honest):
             honest = byzantine if last is None else last
         facts = {"round": self._round, "receiver": receiver, "nodes": senders[~is_byzantine], "last": last}
-        keywords = {name: facts[name] for name in self._keywords if name in facts}
+        key = call_key(self._seed, "attack", self._round, self._request_number, -1 if receiver is None else receiver)
+        named = keywords(self._keywords, key, **facts)
         # The function gets a copy, because it may change its arguments, and the honest rows are needed again.
-        forged = self._function(honest.clone(), byzantine, self._attack.strength, **keywords)
+        with seeded(global_seed(key)):
+            forged = self._function(honest.clone(), byzantine, self._attack.strength, **named)
+        if isinstance(forged, np.ndarray):
+            forged = torch.from_numpy(forged.copy())
         allowed_shapes = byzantine.shape, byzantine.shape[1:], byzantine[:1].shape
         if not isinstance(forged, torch.Tensor) or forged.shape not in allowed_shapes:
             raise RunError(

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from fedsim.api.problem import has_user_code
 from fedsim.columns import COUNTS
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine.feature import Bound, Feature, Run
@@ -92,7 +93,7 @@ FEATURES = (
     Entry(
         "global_generators",
         "fedsim.engine.features.global_generators:GlobalGenerators",
-        used=lambda run: not (comes_with_fedsim(run.algorithm) and comes_with_fedsim(run.problem)),
+        used=lambda run: not comes_with_fedsim(run.algorithm) or has_user_code(run.problem),
     ),
     Entry(
         "uncounted",

@@ -114,6 +114,9 @@ class LocalNetwork:
             RunError: blocks make different requests, or a request does not fit its block.
         """
         first = requests[0]
+        # Messages that features add, such as those with running statistics, belong to the algorithm's exchange.
+        if self._plans.changes_within_round and isinstance(first, Mix | Gather):
+            self._plans.next_exchange()
         features_then_respond = self.hooks.answer or self.respond
         if not isinstance(first, WithValues):
             return features_then_respond(requests)
