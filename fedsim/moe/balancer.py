@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import warnings
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import fields
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 
@@ -14,6 +17,12 @@ from fedsim.errors import InputError
 from fedsim.moe.model import gates_of, scores_of
 from fedsim.moe.rules import LOAD_BASED_RULES, Balancing, notes_on_cap, quantile_bias, refuse_contradictions, updated
 from fedsim.moe.selection import refuse_impossible
+
+MOST_PASSES_WITHOUT_UPDATE = 1000
+# These two are no attributes, because they must be part of no copy of a model, and of no node's state.
+TRANSPORT_OF = WeakKeyDictionary["LoadBalancer", Callable[[], Any]]()
+"""For a balancer in the model of a `fedsim.Optimizer` under MPI, a function that returns the job's transport."""
+_passes_without_update = WeakKeyDictionary["LoadBalancer", int]()
 
 
 class LoadBalancer(torch.nn.Module):
@@ -26,8 +35,9 @@ class LoadBalancer(torch.nn.Module):
 
     The bias only affects the selection of experts, not their gates. It therefore has no gradient. It is a float32
     buffer, even if the model is in half precision, because half precision would round its small steps to 0. Loads are
-    added up over micro-batches, and over the processes of `torch.distributed`, until you call `update`. In `eval()`
-    mode, nothing is counted. Inside a `fedsim.Network`, every node updates its biases after each of its steps.
+    added up over micro-batches until you call `update`, and then over the processes of `torch.distributed`, or of the
+    model's `fedsim.Optimizer`. In `eval()` mode, nothing is counted. Inside a `fedsim.Network`, every node updates its
+    biases after each of its steps.
 
     Args:
         num_experts: number of experts, E.
@@ -113,15 +123,42 @@ class LoadBalancer(torch.nn.Module):
         # This is no buffer, because DistributedDataParallel overwrites buffers with those of rank 0 in every pass.
         self.counts = torch.zeros(num_experts, dtype=torch.int64)
         self.register_buffer("loads", torch.zeros(num_experts, dtype=torch.int64), persistent=False)
+        self._restore_precision()
+        if self.bias.is_meta:
+            self._was_built_on_meta = True
+
+    def reset_parameters(self) -> None:
+        """Set the biases, the loads and the number of steps to 0."""
+        self._prepare_counters()
+        # While `transformers` loads a model, the functions of `torch.nn.init` leave the loaded tensors alone.
+        for tensor in (*self.buffers(), self.counts):
+            torch.nn.init.zeros_(tensor)
+        self._scores = None
+
+    @property
+    def _is_hf_initialized(self) -> bool:
+        """The mark that `transformers` gives a layer after `_init_weights`, which does not know this class.
+
+        Buffers that a checkpoint lacks still have arbitrary numbers then, so setting the mark resets them.
+        """
+        return not vars(self).get("_was_built_on_meta")
+
+    @_is_hf_initialized.setter
+    def _is_hf_initialized(self, is_initialised: bool) -> None:
+        if is_initialised and not self.velocity.is_meta and vars(self).pop("_was_built_on_meta", False):
+            self._prepare_counters()
+            for tensor in self.buffers():
+                if not getattr(tensor, "_is_hf_initialized", False):
+                    tensor.zero_()
 
     def forward(self, logits: torch.Tensor, mask: torch.Tensor | None = None) -> tuple[torch.Tensor, torch.Tensor]:
         """Return the experts (int64) and gates of every token, `[..., K + shared]` each, for its logits `[..., E]`.
 
         Args:
             mask: `[...]`, 0 or False for padding. Padding has experts, but does not count as load. None means no
-                padding.
+                padding. Its axes, or those of the tokens, may be flattened.
         """
-        if mask is not None and mask.shape != logits.shape[:-1]:
+        if mask is not None and not _fits_tokens(mask, logits.shape[:-1]):
             raise InputError(
                 f"LoadBalancer: the mask has shape {list(mask.shape)}, and there are tokens {list(logits.shape[:-1])}."
                 " Give one value for each token."
@@ -131,7 +168,14 @@ class LoadBalancer(torch.nn.Module):
             raise InputError(f"LoadBalancer: got logits of {logits.shape[-1]} experts, but it has {n_routed}")
         float_logits = logits.float()  # In half precision, different experts could have equal scores.
         with torch.no_grad():
-            experts = self._select(float_logits, mask)
+            # torch's own sigmoid takes one step, whereas that of `scores_of` takes several.
+            scores = (
+                float_logits.sigmoid() if self.score_func == "sigmoid" else scores_of(float_logits, self.score_func)
+            )
+            if self.training:
+                self._remember_scores(scores, mask)
+            experts = self._select(scores)
+            del scores
             if self.training:
                 self._count(experts, mask)
 
@@ -150,13 +194,13 @@ class LoadBalancer(torch.nn.Module):
             gates = torch.cat([gates, gates.new_ones(*token_shape, self.shared)], dim=-1)
         return experts, gates.to(logits.dtype)
 
-    def _select(self, logits: torch.Tensor, mask: torch.Tensor | None) -> torch.Tensor:
-        """Return each token's experts `[..., K]` with the largest biased scores, within its best groups."""
-        # torch's own sigmoid takes one step, whereas that of `scores_of` takes several.
-        scores = logits.sigmoid() if self.score_func == "sigmoid" else scores_of(logits, self.score_func)
-        if self.training and self.rule.bias_rule == "qb":
+    def _remember_scores(self, scores: torch.Tensor, mask: torch.Tensor | None) -> None:
+        if self.rule.bias_rule == "qb":
             by_token = scores.flatten(0, -2)
             self._scores = by_token.clone() if mask is None else by_token[mask.flatten().bool()]
+
+    def _select(self, scores: torch.Tensor) -> torch.Tensor:
+        """Bias the scores in place, and return each token's best experts `[..., K]` within its best groups."""
         biased = scores.mul_(1 + self.bias) if self.rule.bias_rule == "mult" else scores.add_(self.bias)
 
         if self.limited < self.groups:
@@ -170,28 +214,43 @@ class LoadBalancer(torch.nn.Module):
     def _count(self, experts: torch.Tensor, mask: torch.Tensor | None) -> None:
         """Add 1 to the counts of each token's experts `[..., K]`, except for padding."""
         if self.counts.device != experts.device:  # FSDP and Accelerate move buffers without calling `_apply`.
-            self._move_counts(experts.device)
+            self._prepare_counters()
         if mask is None:
             increments = torch.ones((), dtype=torch.int64, device=experts.device)
         else:
-            increments = mask.bool().long()[..., None]
+            increments = mask.bool().long().reshape(*experts.shape[:-1], 1)
         self.counts.scatter_add_(0, experts.flatten(), increments.expand(experts.shape).flatten())
 
-    def update(self) -> None:
-        """Update the biases from the loads since the last update. All processes of a job must call it together."""
-        self._update(across_processes=torch.distributed.is_available() and torch.distributed.is_initialized())
+        # A compiled layer would be compiled again for every new number.
+        if not torch.compiler.is_compiling() and self.rule.bias_rule != "none":
+            _passes_without_update[self] = _passes_without_update.get(self, 0) + 1
+            if _passes_without_update[self] == MOST_PASSES_WITHOUT_UPDATE:
+                warnings.warn(
+                    f"LoadBalancer: it has counted {MOST_PASSES_WITHOUT_UPDATE:,} passes without an update,"
+                    " and balances nothing. Call update() after every step of the optimiser",
+                    stacklevel=1,
+                )
 
     def after_step(self) -> None:
         """Update the biases from the loads of this process alone. `fedsim.Network` calls it after every gradient."""
         self._update(across_processes=False)
 
+    def update(self, across_processes: bool = True) -> None:
+        """Update the biases from the loads since the last update.
+
+        Args:
+            across_processes: add up the loads of all processes of the job, which must then call this together.
+        """
+        self._update(across_processes)
+
     @torch.no_grad()
     def _update(self, across_processes: bool) -> None:
-        """Turn the counts into loads, optionally summed over all processes, and update the biases."""
-        self.loads.copy_(self.counts)
+        self._prepare_counters()
+        self._restore_precision()
+        if _passes_without_update.get(self, 0) < MOST_PASSES_WITHOUT_UPDATE:  # Otherwise, it has warned already.
+            _passes_without_update[self] = 0
+        self.loads.copy_(self._of_all_processes(self.counts).sum(dim=0) if across_processes else self.counts)
         self.counts.zero_()
-        if across_processes:
-            torch.distributed.all_reduce(self.loads)
         self.steps += 1
         step = int(self.steps)
 
@@ -206,13 +265,29 @@ class LoadBalancer(torch.nn.Module):
         balancing = self.bias.cpu().numpy()
         if len(self._scores):
             balancing = quantile_bias(self._scores.cpu().numpy(), balancing, self.top_k, rounds=self.rule.rule_rounds)
-        total = torch.from_numpy(balancing).to(self.bias, copy=True)
-        n_processes = torch.distributed.get_world_size() if across_processes else 1
-        if n_processes > 1:
-            torch.distributed.all_reduce(total)
+        own = torch.from_numpy(balancing).to(self.bias, copy=True)
+        targets = self._of_all_processes(own) if across_processes else own[None]
         if self.rule.rate(step) > 0:  # A schedule gives the steps without an update the rate 0.
-            self.bias.copy_(self.rule.ema * self.bias + (1 - self.rule.ema) * total / n_processes)
+            self.bias.copy_(self.rule.ema * self.bias + (1 - self.rule.ema) * targets.sum(dim=0) / len(targets))
         self._scores = None
+
+    @torch.no_grad()
+    def average(self) -> None:
+        """Replace the biases and their momentum by the means over all processes, which must call this together."""
+        bias, velocity = self._of_all_processes(torch.stack([self.bias, self.velocity])).mean(dim=0)
+        self.bias.copy_(bias)
+        self.velocity.copy_(velocity)
+
+    def _of_all_processes(self, own: torch.Tensor) -> torch.Tensor:
+        """Return the tensor of each process, `[processes, ...]`. An all-reduce would round differently under MPI."""
+        if self in TRANSPORT_OF:
+            parts = TRANSPORT_OF[self]().gather(own.cpu().numpy())
+            return torch.stack([torch.from_numpy(part) for part in parts]).to(own.device)
+        if not (torch.distributed.is_available() and torch.distributed.is_initialized()):
+            return own[None]
+        parts = [torch.empty_like(own) for _ in range(torch.distributed.get_world_size())]
+        torch.distributed.all_gather(parts, own)
+        return torch.stack(parts)
 
     @property
     def maxvio(self) -> float:
@@ -225,18 +300,36 @@ class LoadBalancer(torch.nn.Module):
 
         torch calls this method in `to`, `half` and the like. Half precision would round the biases' small steps to 0.
         """
-        before = {"bias": self.bias, "velocity": self.velocity}
-        super()._apply(fn, recurse)
-        for name, old in before.items():
-            new = self.get_buffer(name)
-            # Undo a change of type, but follow a change of device. A meta tensor has no values to restore.
-            if new.dtype != old.dtype and not old.is_meta:
-                setattr(self, name, old.to(new.device))
-        self._move_counts(self.bias.device)
+        was_meta = self.velocity.is_meta
+        with keeping_precision(self, [name for name in ("bias", "velocity") if name in self._buffers]):
+            super()._apply(fn, recurse)
+        self._prepare_counters()
+        if was_meta:  # `to_empty` leaves arbitrary numbers.
+            self.reset_parameters()
         return self
 
-    def _move_counts(self, device: torch.device) -> None:
-        self.counts = torch.zeros_like(self.counts, device=device) if self.counts.is_meta else self.counts.to(device)
+    def _load_from_state_dict(self, *args: Any, **kwargs: Any) -> None:
+        """Load the buffers. With `assign=True`, torch also takes their type and their device from the checkpoint."""
+        super()._load_from_state_dict(*args, **kwargs)
+        for name in self._non_persistent_buffers_set:
+            if self.get_buffer(name).is_meta:
+                self._buffers[name] = torch.zeros_like(self.get_buffer(name), device=self.bias.device)
+        self._prepare_counters()
+        self._restore_precision()
+
+    def _restore_precision(self) -> None:
+        """Convert the biases and their momentum to float32 if they were created or replaced in a shorter type."""
+        for tensor in (self.bias, self.velocity):
+            if tensor.itemsize < 4:
+                tensor.data = tensor.float()
+
+    def _prepare_counters(self) -> None:
+        """Move the counts and loads to the device of the other buffers. On the meta device, they had no values."""
+        device = self.velocity.device
+        for name in ("counts", "loads"):
+            tensor = getattr(self, name)
+            if tensor.device != device:
+                setattr(self, name, torch.zeros_like(tensor, device=device) if tensor.is_meta else tensor.to(device))
 
     def extra_repr(self) -> str:
         """Return the description for `print(model)`."""
@@ -244,3 +337,19 @@ class LoadBalancer(torch.nn.Module):
         defaults = field_values(Balancing())
         changed = [f"{f.name}={values[f.name]}" for f in fields(Balancing) if values[f.name] != defaults[f.name]]
         return ", ".join([f"{len(self.bias)} experts, top {self.top_k}, {self.score_func}", *changed])
+
+
+@contextmanager
+def keeping_precision(module: torch.nn.Module, names: Sequence[str]) -> Iterator[None]:
+    """Return a context in which some buffers of a module may change their device, but not their type."""
+    before = {name: module.get_buffer(name) for name in names}
+    yield
+    for name, old in before.items():
+        new = module.get_buffer(name)
+        if new.dtype != old.dtype:
+            module._buffers[name] = new.to(old.dtype) if old.is_meta else old.to(new.device)
+
+
+def _fits_tokens(mask: torch.Tensor, tokens: torch.Size) -> bool:
+    """Return whether a mask has a value for each token. A transposed mask would hide the wrong ones."""
+    return mask.shape == tokens or (mask.numel() == tokens.numel() and 1 in (mask.ndim, len(tokens)))

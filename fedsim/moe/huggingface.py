@@ -1,0 +1,283 @@
+"""Load balancing for the mixtures of experts of Hugging Face's `transformers`, by hooks on their routers.
+
+Such a router returns its logits, the gates and the selected experts. If it has its own bias, a balancer only counts
+its selection and updates that bias. Otherwise, the balancer selects again, and computes the gates as the router does.
+"""
+
+from __future__ import annotations
+
+import inspect
+import warnings
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from fedsim.components.factory import make
+from fedsim.errors import InputError
+from fedsim.moe.balancer import LoadBalancer, keeping_precision
+from fedsim.moe.rules import Balancing
+
+# The class of each supported router, and that of the decoder around it, which gets the attention mask.
+DECODER_BY_ROUTER = {
+    "DeepseekV3TopkRouter": "DeepseekV3Model",
+    "Glm4MoeTopkRouter": "Glm4MoeModel",
+    "Qwen3MoeTopKRouter": "Qwen3MoeModel",
+    "MixtralTopKRouter": "MixtralModel",
+    "OlmoeTopKRouter": "OlmoeModel",
+}
+ROUTER_BIAS = "e_score_correction_bias"
+FILE = "balancers.pt"
+_STATE = ("bias", "velocity", "steps")
+_OTHER_VERSION = (
+    "balance: the routers of this version of transformers work in another way. Use version 5.27, or put a"
+    " fedsim.LoadBalancer into the layer"
+)
+
+
+def balance(model: torch.nn.Module, **rule: Any) -> Balancers:
+    """Attach a `LoadBalancer` to each router of a model of `transformers`, and return these balancers.
+
+        balancers = fedsim.moe.balance(model, bias_update_rate=1e-3)
+        balancers.update()                             # in a loop, after every step of the optimiser
+        trainer.add_callback(balancers.callback())     # or once, with a Trainer
+
+    The model's outputs do not change before the first update. Tokens outside the `attention_mask` are no load.
+
+    Args:
+        model: DeepseekV3, GLM4-MoE, Qwen3-MoE, Mixtral or OLMoE, with any head, and possibly with adapters.
+        rule: the keys of the balancing rule, as for `LoadBalancer`.
+
+    Raises:
+        InputError: the model has other routers or is already balanced, or the rule is wrong. Nothing has changed.
+    """
+    checked_rule: Balancing = make(Balancing, rule, at=("balance",))
+    decoders = [layer for layer in model.modules() if _library_names(layer) & {*DECODER_BY_ROUTER.values()}]
+    routers: list[Any] = [layer for decoder in decoders for layer in decoder.modules() if _is_supported_router(layer)]
+    _refuse_other_routers(model, routers)
+    if len(Balancers(model)):
+        raise InputError("balance: this model already has balancers. Use the result of the first call")
+    for router in routers:
+        if not hasattr(router, "top_k"):
+            raise InputError(_OTHER_VERSION)
+        if checked_rule.bias_rule == "mult" and hasattr(router, ROUTER_BIAS):
+            raise InputError(f"balance: bias_rule mult multiplies, but {type(router).__name__} adds its bias. Use sign")
+
+    for router in routers:
+        router.balancer = _RouterBalancer(router, rule)
+        router.register_forward_hook(_route, prepend=True)
+        if hasattr(router, ROUTER_BIAS):
+            router._apply = partial(_convert_router, router)
+    for decoder in decoders:
+        decoder.register_forward_pre_hook(_begin_pass, with_kwargs=True)
+        decoder.register_forward_hook(_end_pass, always_call=True)
+    balancers = Balancers(model)
+    balancers._save_with(model)
+    return balancers
+
+
+class Balancers:
+    """The balancers that `balance` has attached to a model. Iterating gives the `LoadBalancer` of each router."""
+
+    def __init__(self, model: torch.nn.Module) -> None:
+        self._model = model
+
+    def __iter__(self) -> Iterator[LoadBalancer]:
+        # They are looked up every time, because adapters may replace a router by a copy.
+        return (layer for layer in self._model.modules() if isinstance(layer, _RouterBalancer))
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+    def update(self, across_processes: bool = True) -> None:
+        """Update all biases, as `LoadBalancer.update` does. Call it after every step of the optimiser."""
+        balancers = list(self)
+        for balancer in balancers:
+            balancer.update(across_processes)
+        if not any(balancer.training or balancer.loads.any() for balancer in balancers):
+            warnings.warn("balance: the model is in evaluation mode, and counts no load. Call train()", stacklevel=2)
+
+    def average(self) -> None:
+        """Average the biases of all processes, as `LoadBalancer.average` does."""
+        for balancer in self:
+            balancer.average()
+
+    @property
+    def maxvio(self) -> float:
+        """The mean of `LoadBalancer.maxvio` over the routers that had any load at the last update."""
+        values = [balancer.maxvio for balancer in self if balancer.loads.any()]
+        return sum(values) / max(len(values), 1)
+
+    def callback(self, across_processes: bool = True) -> Any:
+        """Return a callback with which a Trainer updates the biases, and restores them from its checkpoints.
+
+        Without `across_processes`, it needs a `fedsim.Optimizer`, and averages the biases at the end of each round.
+        """
+        from fedsim.moe.trainer import BalancerCallback
+
+        return BalancerCallback(self, across_processes)
+
+    def save(self, folder: str | Path) -> None:
+        """Write the biases and the state of their rule to `balancers.pt` in a folder. `save_pretrained` calls this."""
+        Path(folder).mkdir(parents=True, exist_ok=True)
+        torch.save([{name: getattr(balancer, name).cpu() for name in _STATE} for balancer in self], Path(folder, FILE))
+
+    def load(self, folder: str | Path) -> None:
+        """Load the result of `save`.
+
+        Raises:
+            InputError: the file is missing, or belongs to a model with other routers.
+        """
+        path = Path(folder, FILE)
+        if not path.is_file():
+            raise InputError(f"balance: {path} does not exist. Write it with balancers.save(folder)")
+        states = torch.load(path, weights_only=True)
+        saved_sizes = [len(state["bias"]) for state in states]
+        sizes = [len(balancer.bias) for balancer in self]
+        if saved_sizes != sizes:
+            raise InputError(
+                f"balance: {path} has routers of {saved_sizes} experts, not {sizes}. Load it into its model"
+            )
+        for balancer, state in zip(self, states, strict=True):
+            balancer.counts.zero_()
+            for name in _STATE:
+                getattr(balancer, name).copy_(state[name])
+
+    def _save_with(self, model: torch.nn.Module) -> None:
+        """Let `save_pretrained` also save the balancers, which the files of adapters would lack."""
+        for layer in model.modules():
+            if hasattr(type(layer), "save_pretrained") and len(Balancers(layer)):
+                save = layer.save_pretrained
+                if getattr(save, "func", None) is not _save_pretrained:
+                    vars(layer)["save_pretrained"] = partial(_save_pretrained, layer, save)
+
+
+def _save_pretrained(model: Any, save: Any, /, save_directory: str | Path, *args: Any, **kwargs: Any) -> Any:
+    if kwargs.get("is_main_process", True):
+        Balancers(model).save(save_directory)
+    return save(save_directory, *args, **kwargs)
+
+
+class _RouterBalancer(LoadBalancer):
+    """The balancer of one router.
+
+    Attributes:
+        is_counting: whether the decoder is in its forward pass. Activation checkpointing repeats layers outside of it.
+        attention_mask: that of this pass, `[sequences, tokens]`, or None.
+    """
+
+    def __init__(self, router: Any, rule: dict[str, Any]) -> None:
+        has_bias = hasattr(router, ROUTER_BIAS)
+        super().__init__(
+            len(router.weight),
+            router.top_k,
+            score_func="sigmoid" if has_bias else "softmax",
+            route_norm=getattr(router, "norm_topk_prob", True),
+            **rule,
+        )
+        self.is_counting = False
+        self.attention_mask: torch.Tensor | None = None
+        self._is_checked = False
+        self.to(router.weight.device).train(router.training)
+        # The library's class knows no further buffers, so `state_dict` only has those that the rule needs.
+        self.register_buffer("velocity", self.velocity, persistent=self.rule.bias_rule == "tanh")
+        schedule = self.rule.bias_schedule, self.rule.bias_update_interval, self.rule.bias_freeze_step
+        self.register_buffer("steps", self.steps, persistent=schedule != ("const", 1, None))
+        if has_bias:
+            del self.bias
+            vars(self)["_router"] = router  # A plain assignment would make it a submodule.
+            self._restore_precision()
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "bias" and "_router" in vars(self):
+            return getattr(vars(self)["_router"], ROUTER_BIAS)
+        return super().__getattr__(name)
+
+    def routed(self, logits: torch.Tensor, gates: torch.Tensor, experts: torch.Tensor) -> tuple[torch.Tensor, ...]:
+        """Return the router's results under the bias, and count the loads."""
+        if self.score_func == "softmax":
+            scores = logits.softmax(dim=-1, dtype=torch.float32)
+            if not self._is_checked and not torch.compiler.is_compiling():
+                self._refuse_other_gates(scores, gates, experts)
+            experts = self._select(scores.detach().clone())
+            gates = self._gates(scores, experts).to(gates.dtype)
+        else:
+            scores = logits.detach().float().sigmoid()
+        if self.training and self.is_counting:
+            mask = self.attention_mask
+            if mask is not None:
+                # The mask also covers the tokens in a cache, which come first.
+                mask = mask[:, -(len(logits) // len(mask)) :].flatten().to(logits.device)
+            self._remember_scores(scores.detach(), mask)
+            self._count(experts, mask)
+        return logits, gates, experts
+
+    def _gates(self, scores: torch.Tensor, experts: torch.Tensor) -> torch.Tensor:
+        chosen = scores.gather(-1, experts)
+        return chosen / chosen.sum(dim=-1, keepdim=True) if self.route_norm else chosen
+
+    @torch.no_grad()
+    def _refuse_other_gates(self, scores: torch.Tensor, gates: torch.Tensor, experts: torch.Tensor) -> None:
+        if not torch.allclose(self._gates(scores, experts).to(gates.dtype), gates, equal_nan=True):
+            raise InputError(_OTHER_VERSION)
+        self._is_checked = True
+
+
+def _route(router: Any, _inputs: Any, output: Any) -> tuple[torch.Tensor, ...]:
+    if not isinstance(output, tuple) or len(output) != 3:
+        raise InputError(_OTHER_VERSION)
+    return router.balancer.routed(*output)
+
+
+def _convert_router(router: Any, /, *args: Any, **kwargs: Any) -> Any:
+    with keeping_precision(router, [ROUTER_BIAS]):
+        return type(router)._apply(router, *args, **kwargs)
+
+
+def _begin_pass(decoder: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    by_position = dict(zip(inspect.signature(decoder.forward).parameters, args, strict=False)) if args else {}
+    mask = (by_position | kwargs).get("attention_mask")
+    if mask is not None and getattr(mask, "ndim", None) != 2:
+        if decoder.training:
+            warnings.warn("balance: attention_mask is not [sequences, tokens], so padding counts as load", stacklevel=1)
+        mask = None
+    _set_pass(decoder, True, mask)
+
+
+def _end_pass(decoder: Any, _inputs: Any, _output: Any) -> None:
+    _set_pass(decoder, False, None)
+
+
+def _set_pass(decoder: torch.nn.Module, is_counting: bool, mask: torch.Tensor | None) -> None:
+    for layer in decoder.modules():
+        if isinstance(layer, _RouterBalancer):
+            layer.is_counting = is_counting
+            layer.attention_mask = mask
+
+
+def _library_names(layer: torch.nn.Module) -> set[str]:
+    """Return the names of a layer's classes in `transformers`. Code from the hub uses them for other classes."""
+    return {cls.__name__ for cls in type(layer).__mro__ if cls.__module__.startswith("transformers.models.")}
+
+
+def _is_supported_router(layer: torch.nn.Module) -> bool:
+    """Return whether a layer is of exactly one of the supported classes. A subclass may route in another way."""
+    return type(layer).__name__ in DECODER_BY_ROUTER and type(layer).__module__.startswith("transformers.models.")
+
+
+def _refuse_other_routers(model: torch.nn.Module, routers: list[Any]) -> None:
+    """Raise an error if a model has no supported router, or has experts with another one."""
+    others = set()
+    for layer in model.modules():
+        children = dict(layer.named_children())
+        if children.keys() & {"experts", "router"} and not any(part in routers for part in layer.modules()):
+            router = children.get("router", children.get("gate", layer))
+            others.add(f"{type(router).__name__} in {type(layer).__name__}")
+    if others or not routers:
+        fault = f"routes with {', '.join(sorted(others))}" if others else "has no router that fedsim knows"
+        raise InputError(
+            f"balance: {type(model).__name__} {fault}. Use a whole DeepseekV3, GLM4-MoE, Qwen3-MoE, Mixtral or OLMoE of"
+            " transformers 5, or put a fedsim.LoadBalancer into the layer"
+        )

@@ -1,0 +1,220 @@
+"""`fedsim.moe.balance` with the real classes of `transformers`, in tiny configurations."""
+
+import copy
+from types import SimpleNamespace
+
+import pytest
+import torch
+from devices import far
+from training.jobs import returned
+
+import fedsim
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+SIZES = {"vocab_size": 32, "hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 2, "num_experts_per_tok": 2}
+COMMON = SIZES | {"num_attention_heads": 2, "num_key_value_heads": 2, "initializer_range": 0.2, "eos_token_id": 1}
+GROUPED = {"n_routed_experts": 8, "n_group": 2, "topk_group": 1, "first_k_dense_replace": 0, "moe_intermediate_size": 8}
+LATENT = {"kv_lora_rank": 8, "q_lora_rank": 8, "qk_rope_head_dim": 4, "qk_nope_head_dim": 4, "v_head_dim": 8}
+FAMILIES = {
+    "DeepseekV3": GROUPED | LATENT,
+    "Glm4Moe": GROUPED,
+    "Qwen3Moe": {"num_experts": 8, "moe_intermediate_size": 8, "norm_topk_prob": True},
+    "Mixtral": {"num_local_experts": 8},
+    "Olmoe": {"num_experts": 8},
+}
+TOKENS = torch.randint(2, 32, (16, 9), generator=torch.Generator().manual_seed(0))
+MASK = (torch.arange(9) < 3 + torch.arange(16)[:, None] % 7).long()
+RULE = {"bias_rule": "tanh", "momentum": 0.5, "bias_schedule": "inv_sqrt", "bias_update_rate": 0.03}
+
+
+def tiny(family, **options):
+    transformers = pytest.importorskip("transformers")
+    torch.manual_seed(0)
+    config = getattr(transformers, f"{family}Config")(**COMMON, **FAMILIES.get(family, {}), **options)
+    return getattr(transformers, f"{family}ForCausalLM")(config)
+
+
+def biases(balancers):
+    return torch.stack([balancer.bias for balancer in balancers])
+
+
+def logits_of(model):
+    return model.eval()(TOKENS, MASK).logits
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("family", FAMILIES)
+def test_a_loop_takes_the_steps_of_the_sign_rule(family, dtype, tmp_path):
+    """The first logits and gradients are unchanged. Padding and repeated layers are no load. The biases are saved."""
+    model, twin = tiny(family).to(dtype), tiny(family).to(dtype)
+    balancers = fedsim.moe.balance(model, bias_update_rate=0.03)
+    assert torch.equal(logits_of(model), logits_of(twin))
+    gradients = [torch.autograd.grad(logits_of(m).sum(), m.model.layers[0].mlp.gate.weight) for m in (model, twin)]
+    torch.testing.assert_close(*gradients)
+
+    model.train().activation_checkpointing_enable()
+    used = []
+    layers = model.model.layers
+    hooks = [layer.mlp.experts.register_forward_pre_hook(lambda _, inputs: used.append(inputs[1])) for layer in layers]
+    expected = torch.zeros(2, 8)
+    for _ in range(3):
+        loads = 0
+        for tokens, mask in zip(TOKENS.chunk(2), MASK.chunk(2), strict=True):
+            used.clear()
+            loss = model(tokens, mask, labels=tokens).loss
+            loads += torch.stack([experts[mask.flatten() == 1].flatten().bincount(minlength=8) for experts in used])
+            loss.backward()
+        balancers.update()
+        assert torch.equal(torch.stack([balancer.loads for balancer in balancers]), loads)
+        step = 0.03 * (loads.float().mean(dim=1, keepdim=True) - loads).sign()
+        expected += step - step.mean(dim=1, keepdim=True)
+    for hook in hooks:
+        hook.remove()
+    model.to(dtype)
+    torch.testing.assert_close(biases(balancers), expected)
+    assert not torch.equal(logits_of(model), logits_of(twin))
+    assert torch.equal(logits_of(copy.deepcopy(model)), logits_of(model))
+
+    model.save_pretrained(tmp_path)
+    loaded, report = type(model).from_pretrained(tmp_path, output_loading_info=True)
+    if "n_group" in FAMILIES[family]:
+        assert not report["unexpected_keys"]
+        assert torch.equal(loaded.model.layers[1].mlp.gate.e_score_correction_bias, biases(balancers)[1])
+    else:
+        fedsim.moe.balance(loaded).load(tmp_path)
+    if dtype == torch.float32:
+        assert torch.equal(logits_of(loaded), logits_of(model))
+
+
+@pytest.mark.parametrize("rule", [{"bias_rule": "qb", "ema": 0.5}, {"bias_rule": "prop", "bias_update_rate": 0.02}])
+def test_the_loads_become_even(rule):
+    """The largest excess of an expert falls to less than half."""
+    model = tiny("Olmoe")
+    balancers = fedsim.moe.balance(model, **rule)
+    excess = []
+    for _ in range(20):
+        model.model(TOKENS, MASK)
+        balancers.update()
+        excess.append(balancers.maxvio)
+    assert excess[-1] < excess[0] / 2
+
+
+def test_other_routers_and_wrong_calls_are_rejected(tmp_path):
+    """The error names the router or the key, and leaves the model as it was."""
+    model = tiny("DeepseekV3")
+    for wrong, rule, message in (
+        (tiny("GptOss", num_local_experts=4), {}, "GptOssTopKRouter"),
+        (tiny("Llama"), {}, "LlamaForCausalLM has no router"),
+        (model, {"bias_rule": "mult"}, "adds its bias"),
+        (model, {"groups": 2}, "groups"),
+    ):
+        with pytest.raises(fedsim.InputError, match=message):
+            fedsim.moe.balance(wrong, **rule)
+    balancers = fedsim.moe.balance(model.eval())
+    with pytest.raises(fedsim.InputError, match="already has balancers"):
+        fedsim.moe.balance(model)
+    with pytest.raises(fedsim.InputError, match="does not exist"):
+        balancers.load(tmp_path)
+    with pytest.warns(UserWarning, match="evaluation mode"):
+        balancers.update()
+
+
+def test_from_pretrained_keeps_or_resets_a_custom_balancer(tmp_path, monkeypatch):
+    """In bfloat16, a saved bias comes back exactly, and one that the checkpoint lacks is 0."""
+    transformers = pytest.importorskip("transformers")
+
+    class Model(transformers.PreTrainedModel):
+        config_class = transformers.PretrainedConfig
+
+        def __init__(self, config, n_balancers):
+            super().__init__(config)
+            self.gate = torch.nn.Linear(4, 8)
+            self.balancers = torch.nn.ModuleList(fedsim.LoadBalancer(8, 2) for _ in range(n_balancers))
+            self.post_init()
+
+    model = Model(transformers.PretrainedConfig(), 1)
+    bias = model.balancers[0].bias.normal_()
+    model.save_pretrained(tmp_path)
+    monkeypatch.setattr(torch, "empty_like", torch.ones_like)
+    saved, new = Model.from_pretrained(tmp_path, 2, dtype=torch.bfloat16).balancers
+    assert torch.equal(saved.bias, bias)
+    assert not any(tensor.any() for tensor in (*new.buffers(), saved.loads))
+
+
+def trained(folder, family, lora=True, method=None, resumes=None, **options):
+    import peft
+    import transformers
+
+    from fedsim.training.huggingface import FedsimCallback
+
+    model = tiny(family)
+    balancers = fedsim.moe.balance(model, **RULE)
+    if lora:
+        model = peft.get_peft_model(model, peft.LoraConfig(r=2, target_modules=["o_proj"], task_type="CAUSAL_LM"))
+    records = [{"input_ids": t, "attention_mask": m, "labels": t} for t, m in zip(TOKENS, MASK, strict=True)]
+    options |= {"max_steps": 4, "save_steps": 2, "per_device_train_batch_size": 4, "gradient_accumulation_steps": 2}
+    quiet = {"report_to": "none", "disable_tqdm": True}
+    arguments = transformers.TrainingArguments(folder, use_cpu=True, ddp_backend="gloo", **options, **quiet)
+    ours = {}
+    if method:
+        ours = {"optimizers": (fedsim.Optimizer(model, method, "server"), None), "callbacks": [FedsimCallback()]}
+    trainer = transformers.Trainer(model, arguments, train_dataset=records, eval_dataset=records, **ours)
+    trainer.add_callback(balancers.callback(across_processes=not method))
+    trainer.train(resume_from_checkpoint=resumes)
+    torch.distributed.barrier()
+    return SimpleNamespace(balancers=balancers, trainer=trainer, biases=biases(balancers), logits=logits_of(model))
+
+
+def jobs_of_trainers(rank):
+    diloco = {"kind": "diloco", "lr": 0.01, "local_steps": 2}
+    results = []
+    for family, options in ("DeepseekV3", {}), ("Mixtral", {}), ("Qwen3Moe", {"lora": False, "method": diloco}):
+        whole = trained(family, family, **options)
+        assert [int(balancer.steps) for balancer in whole.balancers] == [4, 4]
+        assert all((balancer.loads.sum() == 2 * MASK.sum()) == (not options) for balancer in whole.balancers)
+        resumed = trained("resumed", family, resumes=f"{family}/checkpoint-2", **options)
+        assert torch.equal(resumed.biases, whole.biases), family
+        assert torch.equal(resumed.logits, whole.logits), family
+        results.append(whole.biases)
+
+    steps = set()
+    for is_worst in True, False:
+        selection = {"load_best_model_at_end": True, "metric_for_best_model": "loss", "greater_is_better": is_worst}
+        trainer = trained(f"best {is_worst}", "Olmoe", eval_strategy="steps", eval_steps=2, **selection).trainer
+        assert trainer.evaluate()["eval_loss"] == trainer.state.best_metric
+        steps.add(trainer.state.best_global_step)
+    assert steps == {2, 4}
+    return torch.stack(results)
+
+
+def test_a_trainer_updates_once_in_a_step_and_resumes(tmp_path):
+    """With accumulation, padding, and LoRA or DiLoCo, two ranks have the same biases, also after a checkpoint."""
+    pytest.importorskip("peft")
+    assert torch.equal(*returned(jobs_of_trainers, 2, tmp_path))
+
+
+def routers_on_both_devices(rank):
+    models = [(tiny(family), device) for device in ("cpu", far.NAME) for family in ("DeepseekV3", "Mixtral")]
+    states = torch.randn(MASK.numel(), 16)
+    far.install()
+    results = []
+    for model, device in models:
+        balancers = fedsim.moe.balance(model, **RULE)
+        router = model.to(device).model.layers[0].mlp.gate
+        model.model.forward = lambda attention_mask, router=router: router(states.to(attention_mask.device))
+        for _ in range(2):
+            model.model(MASK.to(device))
+            balancers.update()
+            balancers.save("saved")
+            balancers.load("saved")
+        results.append(biases(balancers).cpu())
+    return results
+
+
+@pytest.mark.skipif(far.SETUP is None, reason="torch can imitate a device since version 2.9")
+def test_balancers_move_with_their_model(tmp_path):
+    """On an imitated GPU, the routers get the biases of the CPU."""
+    pytest.importorskip("transformers")
+    (results,) = returned(routers_on_both_devices, 1, tmp_path, launcher=False)
+    assert all(bias.any() for bias in results)
+    torch.testing.assert_close(results[:2], results[2:])
