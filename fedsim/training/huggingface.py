@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import warnings
+from pathlib import Path
 from typing import Any
 
 from transformers.trainer_callback import TrainerCallback, TrainerControl, TrainerState
+from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 from transformers.training_args import TrainingArguments
 
 from fedsim.errors import InputError
@@ -63,7 +65,7 @@ class FedsimCallback(TrainerCallback):
         if control.should_evaluate or control.should_save or control.should_training_stop:
             self._optimizer.eval()
         if control.should_save:
-            self._collect_states(args)
+            self._collect_states(args, state)
 
     on_epoch_end = on_step_end
 
@@ -76,7 +78,7 @@ class FedsimCallback(TrainerCallback):
     def on_evaluate(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         """Prepare a checkpoint if the result of the evaluation decides about it."""
         if args.save_strategy == "best" and self._is_training:
-            self._collect_states(args)
+            self._collect_states(args, state)
 
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         """Free the states of the other ranks."""
@@ -98,7 +100,7 @@ class FedsimCallback(TrainerCallback):
     def _is_training(self) -> bool:
         return hasattr(self, "_optimizer") and self._optimizer._has_callback
 
-    def _collect_states(self, args: TrainingArguments) -> None:
+    def _collect_states(self, args: TrainingArguments, state: TrainerState) -> None:
         if args.save_only_model:
             return
         optimizer = self._optimizer
@@ -106,4 +108,5 @@ class FedsimCallback(TrainerCallback):
             "scaler": None if self._scaler is None else self._scaler.state_dict(),
             "lost steps": optimizer._driver.n_unsaved_gradients,
         }
-        optimizer._collect_states(optimizer._own_state() | {"trainer": trainer_state}, saves=args.should_save)
+        folder = Path(str(args.output_dir), f"{PREFIX_CHECKPOINT_DIR}-{state.global_step}")
+        optimizer._collect_states(optimizer._own_state() | {"trainer": trainer_state}, args.should_save, folder)

@@ -19,6 +19,7 @@ import torch
 
 from fedsim.errors import InputError
 from fedsim.training.optimizer import Optimizer
+from fedsim.training.tensors import Snapshots
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
@@ -56,6 +57,7 @@ class FedsimCallback(*(callbacks.Callback for callbacks in _CALLBACKS)):
                 "FedsimCallback: every optimiser must be a fedsim.Optimizer. Replace those of torch by allreduce_sgd"
             )
         self._optimizers = optimizers
+        self._snapshots = [Snapshots(optimizer._other_tensors) for optimizer in optimizers]
         for optimizer in optimizers:
             optimizer._has_callback = True
         self._wrap_saving(trainer)
@@ -151,7 +153,7 @@ class FedsimCallback(*(callbacks.Callback for callbacks in _CALLBACKS)):
         if self._is_between_rounds and self._optimizers and not self._has_new_iterator:
             self._note_progress(trainer)  # A validation may have changed callbacks and schedulers.
         progress = dict(self._progress)
-        for optimizer, noted in zip(optimizers, progress.pop("optimizers"), strict=True):
+        for optimizer, noted, snapshots in zip(optimizers, progress.pop("optimizers"), self._snapshots, strict=True):
             if optimizer.round != noted["round"]:
                 raise InputError(
                     "FedsimCallback: the optimisers have not ended their rounds in the same batch, so no checkpoint"
@@ -162,6 +164,9 @@ class FedsimCallback(*(callbacks.Callback for callbacks in _CALLBACKS)):
                 group | options for group, options in zip(state["param_groups"], noted["groups"], strict=True)
             ]
             state["fedsim"] |= noted["fedsim"]
+            if self._is_between_rounds and self._optimizers:
+                snapshots.take(reads_all=True)
+            state["fedsim"]["other tensors"] = snapshots.checked(state["fedsim"]["other tensors"])
             optimizer._collect_states(state, saves=trainer.is_global_zero)
         self._progress_by_rank = optimizers[0]._job.collect(
             "a checkpoint of Lightning", progress, trainer.is_global_zero
@@ -199,12 +204,16 @@ class FedsimCallback(*(callbacks.Callback for callbacks in _CALLBACKS)):
             "optimizers": [_noted(optimizer) for optimizer in self._optimizers],
         }
         self._is_between_rounds = True
+        for snapshots in self._snapshots:
+            snapshots.take()
 
     def _continue_loader(self, trainer: Trainer) -> None:
         """Create the iterator of the interrupted epoch as it was created before, and skip its used batches."""
         progress: dict[str, Any] = self._progress
         self._progress = progress | {"optimizers": [_noted(optimizer) for optimizer in self._optimizers]}
         self._is_between_rounds = True
+        for snapshots in self._snapshots:
+            snapshots.take()
         self._generators_of_iterator = progress["generators of iterator"]
         self._generators_of_first_batch = progress["generators of first batch"]
         fetcher: Any = trainer.fit_loop._data_fetcher
@@ -231,11 +240,7 @@ class FedsimCallback(*(callbacks.Callback for callbacks in _CALLBACKS)):
 def _noted(optimizer: Optimizer) -> dict[str, Any]:
     """Return the parts of an optimiser's state that change within a round."""
     groups = [{key: value for key, value in group.items() if key != "params"} for group in optimizer.param_groups]
-    entries = {
-        "other tensors": optimizer._other_tensors.save(),
-        "steps": optimizer.steps,
-        "skipped": optimizer._n_skipped_steps,
-    }
+    entries = {"steps": optimizer.steps, "skipped": optimizer._n_skipped_steps}
     return {"round": optimizer.round, "groups": copy.deepcopy(groups), "fedsim": entries}
 
 

@@ -84,6 +84,15 @@ class LoopModel:
         """Whether `begin_evaluation` was called last, and not `end_evaluation` or `write`."""
         return self._statistics_before_evaluation is not None
 
+    def follow_device(self) -> bool:
+        """Accept it if the script has moved all trained parameters to another device, and return whether it has."""
+        device, *others = {parameter.device for parameter in self.layout.trained}
+        if others or device == self.device:
+            return False
+        self.device = device
+        self.layout.initial = self.layout.initial.to(device)
+        return True
+
     def parameters(self) -> torch.Tensor:
         """Return the current parameters, `[dim]`."""
         return self.layout.read_parameters().to(self.dtype)

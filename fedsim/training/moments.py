@@ -6,7 +6,7 @@ A method keeps its moments itself. The entries only exist to notice a script tha
 from __future__ import annotations
 
 import warnings
-from collections.abc import MutableMapping, Sequence
+from collections.abc import Mapping, MutableMapping, Sequence
 from typing import Any
 
 import torch
@@ -44,8 +44,13 @@ def mark(state: MutableMapping[Any, Any], parameters: Sequence[torch.Tensor]) ->
         state[parameter] = _Entry(state.get(parameter, ()), **{_MARK: one})
 
 
+def with_plain_marks(saved: Mapping[Any, Any]) -> dict[Any, Any]:
+    """Return saved entries with truth values as marks. torch would convert a tensor to the model's type, and warn."""
+    return {key: {**entry, _MARK: bool(entry[_MARK])} if _MARK in entry else entry for key, entry in saved.items()}
+
+
 def renew_marks(state: MutableMapping[Any, Any]) -> None:
-    """Mark a loaded state again, since torch has made plain dictionaries of its entries, on the model's device."""
+    """Mark a loaded state again, since torch has made plain dictionaries of its entries."""
     mark(state, [parameter for parameter, entry in state.items() if entry.get(_MARK)])
 
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import inspect
+import sys
 import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
+from pathlib import Path
 from typing import Any, TypeVar
 
 import torch
@@ -16,9 +17,11 @@ from fedsim.algorithms.optimisers import SGD, Adam, Muon
 from fedsim.algorithms.sgd import AllReduceSGD
 from fedsim.api.algorithm import Algorithm, SyncAlgorithm
 from fedsim.errors import InputError, quoted
+from fedsim.system.callers import running_calls
 from fedsim.system.generators import repeater
 from fedsim.topology.topology import Topology
-from fedsim.training import moments
+from fedsim.training import moments, rank_files
+from fedsim.training.balancers import connect_balancers
 from fedsim.training.driver import Driver, averaged
 from fedsim.training.groups import Groups
 from fedsim.training.job import UNEQUAL_LOADERS, joined
@@ -71,9 +74,6 @@ class Optimizer(torch.optim.Optimizer):
         InputError: an argument is wrong, or the method needs more than gradients.
     """
 
-    # A GradScaler then calls `step` even after an overflow. Otherwise, the other ranks would wait for this one.
-    _step_supports_amp_scaling = True
-
     def __init__(
         self,
         model: torch.nn.Module | Iterable[Any],
@@ -125,11 +125,13 @@ class Optimizer(torch.optim.Optimizer):
         weakref.finalize(self, self._wrappers.close).atexit = False
 
         self.steps = 0
+        self._has_stepped = False  # Unlike `steps`, this is no part of the state.
         self._n_skipped_steps = 0
         self._has_marked_state = False
-        # The callbacks of trainers use these three, see `_collect_states`.
+        # The callbacks of trainers use these four, see `_collect_states`.
         self._has_callback = False
-        self._collected_states: dict[str, Any] | None = None
+        self._collected_states: list[dict[str, Any]] | None = None
+        self._checkpoint_folder: Path | None = None
         self._loaded_trainer_state: Any = None
         self._driver: Driver
         if isinstance(method.algorithm, SyncAlgorithm):
@@ -140,6 +142,19 @@ class Optimizer(torch.optim.Optimizer):
             self._driver = GossipDriver(method, self._groups, self._job, self._model)
         weakref.finalize(self, self._driver.close).atexit = False
         self._model.write(self._driver.request.point, self._driver.request.statistics)
+        self._connect_balancers()
+
+    def _connect_balancers(self) -> None:
+        connect_balancers(self._model.layout.model, self._job.transport, not isinstance(self._driver, RoundsDriver))
+
+    @property
+    def _step_supports_amp_scaling(self) -> bool:
+        """True, so that a GradScaler calls `step` even after an overflow. Otherwise, the other ranks would wait.
+
+        Lightning reads this name too, and would neither unscale nor clip the gradients. So it gets False.
+        """
+        reader = sys._getframe(1).f_globals.get("__name__", "")
+        return reader.partition(".")[0] not in ("lightning", "lightning_fabric", "pytorch_lightning")
 
     def _grouped_parameters(self) -> list[torch.Tensor]:
         return [parameter for group in self.param_groups for parameter in group["params"]]
@@ -168,6 +183,8 @@ class Optimizer(torch.optim.Optimizer):
         """
         self._check_script()
         self._groups.read(self.param_groups)
+        if not self._has_stepped:
+            self._prepare_first_step()
         self._collected_states = None
         trained = self._model.layout.trained
         replay_random_numbers = nullcontext if closure is None else repeater()
@@ -203,6 +220,16 @@ class Optimizer(torch.optim.Optimizer):
             moments.mark(self.state, trained)
             self._has_marked_state = True
         return loss
+
+    def _prepare_first_step(self) -> None:
+        """Follow the changes that trainers make to a model after its optimiser exists."""
+        self._has_stepped = True
+        self._connect_balancers()
+        if self._model.follow_device() and isinstance(self._driver, RoundsDriver):
+            self._job.meet("the first step of a moved model (move it on all ranks, or before you create the optimiser)")
+            arrays = {name: array.copy() for name, array in self._driver.save().items()}
+            self._driver.use_device(self._model.device)
+            self._driver.load(arrays)
 
     def _check_script(self) -> None:
         """Raise an error if the script has done something that the next step would ignore."""
@@ -311,7 +338,11 @@ class Optimizer(torch.optim.Optimizer):
         """Return the state of this rank after the last complete round. It contains the model, and needs no message."""
         self._refuse_copy()
         if self._collected_states is not None:
-            return self._collected_states
+            first, *others = self._collected_states
+            # The trainer creates the folder before it asks for the state.
+            if others and self._checkpoint_folder is not None and self._checkpoint_folder.is_dir():
+                return rank_files.written(self._collected_states, self._checkpoint_folder)
+            return first | {"other ranks": others}
         if unsaved := self._driver.n_unsaved_gradients:
             warnings.warn(
                 f"optimizer.state_dict: the state is that after round {self.round}, without the {unsaved}"
@@ -338,14 +369,16 @@ class Optimizer(torch.optim.Optimizer):
         entries = {number: dict(entry) for number, entry in of_torch["state"].items()}
         return of_torch | {"state": entries, "fedsim": state}
 
-    def _collect_states(self, own_state: dict[str, Any], saves: bool) -> None:
+    def _collect_states(self, own_state: dict[str, Any], saves: bool, folder: Path | None = None) -> None:
         """Let `state_dict` return the states of all ranks on those that save it, until the next step.
 
         Trainers write one file, and give it to `load_state_dict` on all ranks. An entry "trainer" of `own_state` comes
-        back in `_loaded_trainer_state`. All ranks call this.
+        back in `_loaded_trainer_state`. If the checkpoint is a `folder`, each state gets a separate file there. All
+        ranks call this.
         """
         states = self._job.collect("a checkpoint of the trainer", own_state, saves)
-        self._collected_states = own_state if states is None else states[0] | {"other ranks": states[1:]}
+        self._collected_states = states or [own_state]
+        self._checkpoint_folder = folder
 
     def _end_training(self) -> None:
         """Load the trained model at the end of a trainer's loop, and warn of an unfinished round."""
@@ -383,8 +416,12 @@ class Optimizer(torch.optim.Optimizer):
         self._refuse_copy()
         if 0 < self.rank <= len(state_dict.get("other ranks", ())):
             state_dict = state_dict["other ranks"][self.rank - 1]
+        why_unreadable = None
+        if rank_files.KEY in state_dict:
+            content = rank_files.read(state_dict[rank_files.KEY], self.rank)
+            state_dict, why_unreadable = ({}, content) if isinstance(content, str) else (content, None)
         state = state_dict.get("fedsim")
-        self._check_states_of_all_ranks(state)
+        self._check_states_of_all_ranks(state, why_unreadable)
         assert state is not None
         has_weights_of_script = any(self._model.differences())
         # Scripts load an earlier state to reset the moments, which in torch keeps the weights.
@@ -395,11 +432,15 @@ class Optimizer(torch.optim.Optimizer):
                 stacklevel=2,
             )
 
-        super().load_state_dict({key: state_dict[key] for key in ("state", "param_groups")})
+        entries = moments.with_plain_marks(state_dict["state"])
+        super().load_state_dict({"state": entries, "param_groups": state_dict["param_groups"]})
         self._groups.read(self.param_groups)
         arrays = {name: tensor.cpu().numpy().copy() for name, tensor in state["arrays"].items()}
         if state["format"] == 1 and self._groups.update is not None:
             arrays = {name: self._groups.update.with_counted_steps(array) for name, array in arrays.items()}
+        has_moved = any(self._job.transport.gather_objects(self._model.follow_device()))
+        if has_moved and isinstance(self._driver, RoundsDriver):
+            self._driver.use_device(self._model.device)
         self._driver.load(arrays)
         self._other_tensors.load(state.get("other tensors", {}))
         self.steps = state["steps"]
@@ -433,10 +474,10 @@ class Optimizer(torch.optim.Optimizer):
                 stacklevel=3,
             )
 
-    def _check_states_of_all_ranks(self, state: dict[str, Any] | None) -> None:
+    def _check_states_of_all_ranks(self, state: dict[str, Any] | None, why_unreadable: str | None) -> None:
         """Raise the same error on all ranks if one cannot load its state, or if the states are of different rounds."""
         own_round = state.get("time") if state else None
-        own_report = (self._why_unloadable(state), own_round)
+        own_report = (why_unreadable or self._why_unloadable(state), own_round)
         report_by_rank = self._job.meet("optimizer.load_state_dict()", own_report)
         for rank, (why_unloadable, _) in enumerate(report_by_rank):
             if why_unloadable:
@@ -477,9 +518,4 @@ def _has_gradient(parameter: torch.Tensor) -> bool:
 
 def _callback_of_calling_trainer() -> str | None:
     """Return the module with the callback for the trainer that is calling, or None in a plain loop."""
-    frame = inspect.currentframe()
-    while frame is not None:
-        if module := CALLBACK_BY_TRAINER.get(frame.f_globals.get("__name__", "")):
-            return module
-        frame = frame.f_back
-    return None
+    return next((CALLBACK_BY_TRAINER[module] for module, _ in running_calls() if module in CALLBACK_BY_TRAINER), None)

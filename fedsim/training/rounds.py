@@ -67,14 +67,21 @@ class RoundsDriver:
         self._saves_memory = type(method.algorithm) is DecentralizedSGD
         if groups.update is not None:
             groups.update.overwrites = self._saves_memory
-        self._device = x0.device if algorithm.on_device else torch.device("cpu")
-        self._links = links_between(self._device, job.transport)
+        self.use_device(x0.device)
         self._method_thread: Suspended | None = None
         self._answers_with_zeros = False
         self._shown_notes = set[str]()
         self.wire_bytes = 0
         method.problem.ask = self._wait_for_gradient
         self._launch(x0, saved=None)
+
+    def use_device(self, device: torch.device) -> None:
+        """Keep the state on the model's device from the next `load` on, if the method can. All ranks call this."""
+        self._device = device if self._algorithm.on_device else torch.device("cpu")
+        self._links = links_between(self._device, self._job.transport)
+        problem = self._method.problem
+        if problem.initial_buffers is not None:
+            problem.initial_buffers = problem.initial_buffers.to(device)
 
     @property
     def round(self) -> int:

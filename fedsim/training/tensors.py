@@ -7,7 +7,7 @@ moving average or a queue, every rank has its own values, which belong to its st
 from __future__ import annotations
 
 import warnings
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -96,14 +96,19 @@ class OtherTensors:
         parameters = self._module.named_parameters()
         self._initial_sums: dict[str, int | None] = {name: checksum(p) for name, p in parameters if not p.requires_grad}
 
-    def save(self) -> dict[str, torch.Tensor]:
-        """Return copies on the CPU, by name."""
+    def by_name(self) -> dict[str, torch.Tensor]:
+        """Return the tensors themselves, without reading them."""
         statistics_ids = set(map(id, self._model.statistics_tensors))
-        tensors = {name: buffer for name, buffer in self._module.named_buffers() if id(buffer) not in statistics_ids}
-        for name, parameter in self._module.named_parameters():
-            if name in self._initial_sums and checksum(parameter) != self._initial_sums[name]:
-                tensors[name] = parameter
-        return {name: tensor.detach().to("cpu", copy=True) for name, tensor in tensors.items()}
+        buffers = {name: buffer for name, buffer in self._module.named_buffers() if id(buffer) not in statistics_ids}
+        return buffers | {name: p for name, p in self._module.named_parameters() if name in self._initial_sums}
+
+    def save(self, skipped: Collection[str] = ()) -> dict[str, torch.Tensor]:
+        """Return copies on the CPU, by name."""
+        return {
+            name: tensor.detach().to("cpu", copy=True)
+            for name, tensor in self.by_name().items()
+            if name not in skipped and (name not in self._initial_sums or checksum(tensor) != self._initial_sums[name])
+        }
 
     @torch.no_grad()
     def load(self, saved: Mapping[str, torch.Tensor]) -> None:
@@ -126,3 +131,63 @@ class OtherTensors:
             warnings.warn(
                 f"optimizer.load_state_dict: the model lacks {few(unknown)}, which the state has", stacklevel=3
             )
+
+
+class Snapshots:
+    """Keeps the result of `OtherTensors.save` at the end of the last round, without reading the constant tensors.
+
+    torch counts the changes of a tensor, except those through `.data`. To find tensors that change in this way, all are
+    read for the snapshots number 1, 2, 4, 8 and so on, and for every checkpoint.
+    """
+
+    def __init__(self, tensors: OtherTensors) -> None:
+        self._tensors = tensors
+        self._n_taken = 0
+        self._saved: dict[str, torch.Tensor] = {}
+        self._versions: dict[str, tuple[torch.Tensor, int]] = {}
+        self._changing = set[str]()
+        self._skipped = set[str]()
+
+    def take(self, reads_all: bool = False) -> None:
+        """Remember the current values."""
+        self._n_taken += 1
+        reads_all |= self._n_taken.bit_count() == 1
+        self._skipped = set() if reads_all else self._untouched() - self._changing
+        copies = self._tensors.save(self._skipped)
+        if self._n_taken > 1:
+            self._changing.update(self._newly_changed(copies))
+        self._saved = {name: values for name, values in self._saved.items() if name in self._skipped} | copies
+        self._versions = {name: (t, _version(t)) for name, t in self._tensors.by_name().items()}
+
+    def checked(self, current: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+        """Return the snapshot. Warn if the `current` result of `save` shows a change that it may have missed."""
+        assumed_constant = self._skipped & self._untouched()
+        if missed := [name for name in self._newly_changed(current) if name in assumed_constant]:
+            warnings.warn(
+                f"FedsimCallback: {few(missed)} has begun to change through .data, so this checkpoint has its current"
+                " value instead of that after the last round. Change it under torch.no_grad() instead",
+                stacklevel=1,
+            )
+            self._changing.update(missed)
+            self._saved |= {name: current[name] for name in missed}
+        return dict(self._saved)
+
+    def _untouched(self) -> set[str]:
+        tensors = self._tensors.by_name()
+        return {
+            name
+            for name, (tensor, version) in self._versions.items()
+            if tensors.get(name) is tensor and _version(tensor) == version
+        }
+
+    def _newly_changed(self, copies: Mapping[str, torch.Tensor]) -> list[str]:
+        return [
+            name
+            for name, values in copies.items()
+            if name not in self._changing
+            and not (name in self._saved and torch.equal(values.to_dense(), self._saved[name].to_dense()))
+        ]
+
+
+def _version(tensor: torch.Tensor) -> int:
+    return 0 if tensor.is_inference() else tensor._version

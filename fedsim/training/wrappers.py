@@ -10,6 +10,7 @@ anything but another `fedsim.Optimizer` trained them, so that is an error.
 from __future__ import annotations
 
 import gc
+import warnings
 import weakref
 from collections.abc import Iterator, Sequence
 from functools import partial
@@ -33,11 +34,13 @@ class Wrappers:
         # Each wrapper has its other parameters by name, and `_sums` has their checksums in the first step.
         self._wrappers = weakref.WeakKeyDictionary[DistributedDataParallel, dict[str, torch.Tensor]]()
         self._sums: dict[int, int] = {}
+        self._has_warned_of_subgroup = False
         existing = [
             w for w in _instances(DistributedDataParallel) if self._wraps_parameters(w, w._modules.get("module"))
         ]
         for wrapper in existing:
             _switch_off_averaging(wrapper)  # This may raise an error, which must leave no hook behind.
+            self._warn_of_subgroup(wrapper)
         self._hooks = [
             torch.nn.modules.module.register_module_module_registration_hook(self._watch_if_wrapper),
             register_optimizer_step_pre_hook(self._refuse_optimiser_of_torch),
@@ -70,6 +73,7 @@ class Wrappers:
         """
         for wrapper, others in self._wrappers.items():
             _switch_off_averaging(wrapper)
+            self._warn_of_subgroup(wrapper)
             if torch.distributed.get_world_size() == 1:
                 continue
             for name, parameter in others.items():
@@ -77,6 +81,18 @@ class Wrappers:
                     current_sum = checksum(parameter)
                     if self._sums.setdefault(id(parameter), current_sum) != current_sum:
                         raise _not_averaged(name)
+
+    def _warn_of_subgroup(self, wrapper: Any) -> None:
+        n_in_group = wrapper.process_group.size()
+        n_processes = torch.distributed.get_world_size()
+        if 1 < n_in_group < n_processes and not self._has_warned_of_subgroup:
+            self._has_warned_of_subgroup = True
+            warnings.warn(
+                f"model: DistributedDataParallel has a subgroup of {n_in_group} processes, but averages nothing there."
+                f" A node is one process, so the method has {n_processes} nodes. To average within groups more often"
+                " than between them, use hierarchical_fedavg",
+                stacklevel=2,
+            )
 
     def _refuse_optimiser_of_torch(self, optimizer: torch.optim.Optimizer, _args: Any, _kwargs: Any) -> None:
         """Raise an error if another optimiser uses a gradient that is not averaged. torch calls this in every step."""

@@ -11,9 +11,10 @@ import numpy as np
 import pytest
 from golden.cases import CLIENT, NORMED
 from launching import command, needs_mpi
+from rank_one import State
 
 import fedsim
-from fedsim import Mean, Rows, SyncAlgorithm
+from fedsim import Mean, SyncAlgorithm
 from fedsim.algorithms.fedavg import FedAvg
 from fedsim.components.registry import find, kinds
 from fedsim.compression import Bits, Compressor, Packed, Quality, TopK, compressed
@@ -45,30 +46,6 @@ PROBLEMS = {
     "hierarchical_fedavg": UNEQUAL,
     "own_client": {"kind": "logistic", "l2": 0.1, "data": DATA | {"classes": 2, "dim": 2000}},
 }
-
-
-@dataclass
-class State:
-    x: Rows
-
-
-@dataclass(frozen=True)
-class RankOne(SyncAlgorithm):
-    self_contained: bool
-
-    async def start(self, x0, f, rng):
-        return State(x0)
-
-    async def round(self, s, k, f, rng):
-        g = f.gradient(s.x)
-        packet = Packed(
-            lambda u, v: (u[:, :, None] * v[:, None]).flatten(1),
-            s.x[:, :101],
-            s.x[:, :103] + g[:, :103],
-            self_contained=self.self_contained,
-        )
-        mean, share = await Mean((packet, g[:, :1] > 0), forward=True)
-        return State(s.x - mean * (1 + share.float()))
 
 
 @dataclass(frozen=True)
@@ -136,8 +113,8 @@ def scenarios():
         "custom compressor": scenario("fedavg", compress=custom, participants=2),
         "custom models": scenario(f"{__file__}:SendsModels", compress=FOUR_BITS),
         "changed packet": scenario(f"{__file__}:ChangesItsPacket"),
-        "rank one": scenario(f"{__file__}:RankOne", self_contained=True),
-        "rank one as rows": scenario(f"{__file__}:RankOne", self_contained=False),
+        "rank one": scenario("rank_one:RankOne", self_contained=True),
+        "rank one as rows": scenario("rank_one:RankOne", self_contained=False),
         "several clients": scenario("fedavg", UNEQUAL, n=11, participants=7, sections={"engine": {"block": 2}}),
         "many clients": scenario("fedavg", n=48, compress={"kind": "low_precision"}),
     }

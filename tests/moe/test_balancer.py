@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from launching import command
+from launching import command, needs_mpi
 
 import fedsim
 from fedsim.moe.model import scores_of
@@ -209,3 +209,120 @@ def test_sqrtsoftplus_has_the_right_derivative_at_zero():
     logits = torch.tensor([-1.5, 0.0, 2.0], dtype=torch.float64, requires_grad=True)
     (gradient,) = torch.autograd.grad(scores_of(logits, "sqrtsoftplus").sum(), logits)
     assert torch.allclose(gradient, logits.sigmoid() / (2 * logits.exp().log1p().sqrt()))
+
+
+def built_in_bfloat16():
+    torch.set_default_dtype(torch.bfloat16)
+    try:
+        return fedsim.LoadBalancer(16, 2)
+    finally:
+        torch.set_default_dtype(torch.float32)
+
+
+def on_meta():
+    with torch.device("meta"):
+        return fedsim.LoadBalancer(16, 2).bfloat16()
+
+
+def assigned_in_bfloat16():
+    balancer = on_meta()
+    zeros = {name: torch.zeros(16).bfloat16() for name in ("bias", "velocity")}
+    balancer.load_state_dict(zeros | {"steps": torch.tensor(0)}, assign=True)
+    return balancer.to("cpu")
+
+
+def materialised():
+    return on_meta()._apply(lambda tensor: torch.full_like(tensor, 7, device="cpu"))
+
+
+def reset():
+    balancer = fedsim.LoadBalancer(16, 2)
+    balancer(logits(seed=5))
+    balancer.update()
+    balancer(logits(seed=5))
+    balancer.reset_parameters()
+    return balancer
+
+
+@pytest.mark.parametrize("built", [built_in_bfloat16, assigned_in_bfloat16, materialised, reset])
+def test_every_way_to_build_a_balancer_gives_the_plain_one(built):
+    """It starts from 0, and takes its steps in float32."""
+    balancers = built(), fedsim.LoadBalancer(16, 2)
+    assert balancers[0].bias.dtype == torch.float32
+    for balancer in balancers:
+        balancer(logits(seed=1))
+        balancer.update()
+    torch.testing.assert_close(*(dict(balancer.named_buffers()) for balancer in balancers), rtol=0, atol=0)
+
+
+def test_a_mask_fits_flattened_tokens():
+    """It may keep the shape of the batch, but a transposed mask is an error."""
+    scores, mask = torch.randn(3, 5, 8), torch.arange(5) < torch.tensor([[5], [2], [3]])
+    balancer = fedsim.LoadBalancer(8, 2)
+    balancer(scores.flatten(0, 1), mask=mask.long())
+    assert torch.equal(balancer.counts, scores[mask].topk(2).indices.flatten().bincount(minlength=8))
+    with pytest.raises(fedsim.InputError, match="the mask has shape"):
+        balancer(scores, mask=mask.T)
+
+
+def test_a_forgotten_update_gets_one_warning(monkeypatch):
+    """Regular updates get none."""
+    monkeypatch.setattr("fedsim.moe.balancer.MOST_PASSES_WITHOUT_UPDATE", 3)
+    balancer = fedsim.LoadBalancer(16, 2)
+
+    def two_steps(n_passes):
+        for _ in range(2):
+            for _ in range(n_passes):
+                balancer(torch.randn(4, 16))
+            balancer.update()
+
+    two_steps(2)
+    with pytest.warns(UserWarning, match="3 passes without an update") as caught:
+        two_steps(7)
+    assert len(caught) == 1
+
+
+IN_A_JOB = """
+import sys, torch, fedsim
+
+torch.manual_seed(0)
+tokens = torch.randn(2, 64, 4) + torch.tensor([1.0, -1.0]).view(2, 1, 1)
+biases = []
+for kind, rule, whole in ("allreduce_sgd", "sign", True), ("allreduce_sgd", "qb", False), ("gossip_sgd", "prop", True):
+    balancer = fedsim.LoadBalancer(4, 2, bias_rule=rule, route_norm=False)
+    model = torch.nn.Sequential(torch.nn.Linear(4, 4), balancer)
+    optimizer = fedsim.Optimizer(model if whole else model.parameters(), {"kind": kind, "lr": 0.01}, "complete")
+    own = tokens[optimizer.rank]
+    for _ in range(5):
+        optimizer.zero_grad()
+        model(own)[1].mean().backward()
+        optimizer.step()
+        balancer.update()
+        assert balancer.loads.sum() == 256
+    optimizer.eval()
+    model(own)
+    balancer.update(across_processes=False)
+    assert balancer.loads.sum() == 128
+    balancer.average()
+    biases.append(balancer.bias)
+
+outside = fedsim.LoadBalancer(4, 2)
+outside(own)
+outside.update()
+assert outside.loads.sum() == (128 if sys.argv[1] == "mpi" else 256)
+torch.save(torch.stack(biases[:2]), f"{sys.argv[1]}{optimizer.rank}.pt")
+"""
+
+
+@pytest.mark.slow
+@needs_mpi
+def test_both_launchers_give_the_same_biases(tmp_path):
+    """Under mpirun, only the balancers in the model of an optimiser communicate."""
+    (tmp_path / "job.py").write_text(IN_A_JOB)
+    for kind in "mpi", "torch":
+        done = subprocess.run(
+            command(kind, 2, "job.py", kind), cwd=tmp_path, capture_output=True, text=True, timeout=200
+        )
+        assert done.returncode == 0, done.stderr[-2000:]
+    first, *others = map(torch.load, tmp_path.glob("*.pt"))
+    torch.testing.assert_close(others, [first] * 3, rtol=0, atol=0)

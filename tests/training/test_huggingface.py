@@ -1,9 +1,11 @@
 """With the callback, Hugging Face's Trainer saves the trained model, and continues a killed job."""
 
 import os
+import shutil
 import signal
 import warnings
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -104,10 +106,42 @@ def assert_resumes(folder, stop, **options):
     return whole
 
 
+def assert_loads_own_state(rank, expected):
+    """Resume from a moved checkpoint, and from one in the form of version 0.5.0."""
+    if rank == 0:
+        shutil.move("steps/whole/checkpoint-6", "moved")
+        shutil.copytree("moved", "old", ignore=shutil.ignore_patterns("fedsim-*"))
+        first, second = (torch.load(f"moved/fedsim-rank-{number}.pt") for number in range(2))
+        torch.save(first | {"other ranks": [second]}, "old/optimizer.pt")
+    torch.distributed.barrier()
+    for folder, files in ("moved", [f"moved/fedsim-rank-{rank}.pt"]), ("old", []):
+        trainer = trainer_of(f"from {folder}")
+        with mock.patch("torch.load", wraps=torch.load) as load:
+            trainer.train(resume_from_checkpoint=folder)
+        assert [str(call.args[0]) for call in load.call_args_list if "fedsim-" in str(call.args[0])] == files
+        assert_equal(weights(trainer), expected)
+    reference = torch.load("moved/optimizer.pt", map_location=lambda *_: pytest.fail("the common file has a tensor"))
+    with pytest.raises(fedsim.InputError, match=r"fedsim-rank-0\.pt is missing"):
+        trainer.optimizer.load_state_dict(reference)
+    trainer.optimizer.load_state_dict(torch.load("steps/whole/checkpoint-12/optimizer.pt"))
+
+
+def assert_keeps_own_scale(rank):
+    for initial_scale, resumes in (2.0 ** (3 + rank), None), (1.0, True):
+        trainer = trainer_of("scaled", max_steps=6 if resumes else 3)
+        trainer.accelerator.scaler = torch.amp.GradScaler("cpu", init_scale=initial_scale)
+        trainer.train(resume_from_checkpoint=resumes)
+        torch.distributed.barrier()
+    assert trainer.accelerator.scaler.get_scale() == 2.0 ** (3 + rank)
+
+
 def tiny_jobs(rank):
     warnings.filterwarnings("error", "optimizer|FedsimCallback")
-    assert_resumes("steps", stop=8)
+    whole = assert_resumes("steps", stop=8)
     assert checkpoints("steps/whole") == [6, 9, 12]
+    torch.distributed.barrier()
+    assert_loads_own_state(rank, weights(whole))
+    assert_keeps_own_scale(rank)
     assert_resumes("epochs", stop=13, max_steps=15, save_strategy="epoch", eval_strategy="epoch")
     assert checkpoints("epochs/whole") == [6, 12, 15]
     assert_resumes("best", stop=8, save_strategy="best", metric_for_best_model="loss")

@@ -3,6 +3,7 @@
 import warnings
 from importlib import import_module
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -39,7 +40,7 @@ def fitted(
         def training_step(self, batch):
             if self.global_step == stop:
                 raise Interrupted
-            self.mean.lerp_(batch[0].mean(0), 0.1)
+            self.mean.data.lerp_(batch[0].mean(0), 0.1)
             return loss_of(self.network, (batch[0] - self.mean, batch[1]))
 
         def validation_step(self, batch):
@@ -113,10 +114,45 @@ def job_on_one_rank(rank):
     assert_resumes(
         "alone", {"every_n_train_steps": 1}, [1, 4, 7, 10], devices=1, strategy="auto", package="pytorch_lightning"
     )
+    with pytest.warns(UserWarning, match=r"Add fedsim.training.lightning.FedsimCallback\(\)"):
+        fitted("without", {}, max_epochs=1, callback=False, devices=1, strategy="auto", package="pytorch_lightning")
+    for package in "lightning.pytorch", "pytorch_lightning":
+        for precision in "bf16-mixed", "16-mixed":
+            ours, theirs = (clipped(import_module(package), precision, uses_fedsim) for uses_fedsim in (True, False))
+            torch.testing.assert_close(ours, theirs, rtol=0, atol=1e-6)
     return True
 
 
-def test_a_single_process_repeats_the_order_of_its_epoch(tmp_path):
-    """Its loader shuffles with the global generator, and not with the number of the epoch. It uses the old package."""
+def clipped(lightning, precision, uses_fedsim):
+    """Return the weights after 31 clipped steps in mixed precision. A frozen tensor must only be read a few times."""
+    from fedsim.training.lightning import FedsimCallback
+
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.network = network().float()
+            self.network[0].weight.requires_grad_(False)
+
+        def training_step(self, batch):
+            return loss_of(self.network, (batch[0].float(), batch[1]))
+
+        def configure_optimizers(self):
+            if uses_fedsim:
+                return fedsim.Optimizer(self, {"kind": "allreduce_sgd", "lr": 0.125})
+            return torch.optim.SGD(self.parameters(), lr=0.125)
+
+    scaler = torch.amp.GradScaler("cpu", init_scale=1024) if precision == "16-mixed" else None
+    options = {"plugins": lightning.plugins.MixedPrecision(precision, "cpu", scaler), "gradient_clip_val": 0.1}
+    callbacks = [FedsimCallback()] * uses_fedsim
+    trainer = lightning.Trainer(accelerator="cpu", max_steps=31, barebones=True, callbacks=callbacks, **options)
+    module = Module()
+    with mock.patch("fedsim.training.tensors.checksum", return_value=0) as checksum:
+        trainer.fit(module, DataLoader(TensorDataset(*RECORDS[2])))
+    assert checksum.call_count <= 7
+    return flat(module)
+
+
+def test_a_single_process_repeats_its_epoch_and_clips(tmp_path):
+    """Its loader shuffles with the global generator. In mixed precision, both packages clip as with torch's SGD."""
     pytest.importorskip("lightning")
     assert returned(job_on_one_rank, 1, tmp_path, launcher=False) == [True]

@@ -362,3 +362,38 @@ def test_the_state_of_another_method_is_rejected_and_changes_nothing():
     for model, optimizer in pairs:
         step(model, optimizer, BATCHES[0])
     assert_same(pairs)
+
+
+def test_torch_gets_no_tensor_of_another_type_to_load():
+    """The marks of a float64 model are float32, of which newer versions of torch would warn."""
+    model = network()
+    optimizer = fedsim.Optimizer(model, {"kind": "allreduce_sgd", "lr": 0.1, "optimiser": {"kind": "adam"}})
+    step(model, optimizer, RECORDS[0])
+    entries = []
+    optimizer.register_load_state_dict_pre_hook(lambda _, saved: entries.extend(saved["state"].values()))
+    optimizer.load_state_dict(optimizer.state_dict())
+    assert [type(value) for entry in entries for value in entry.values()] == [bool] * 4
+
+
+def test_snapshots_follow_tensors_that_begin_to_change():
+    """A counted change is found at once. One through `.data` gets a warning at a checkpoint, and is then followed."""
+    from fedsim.training.tensors import Snapshots
+
+    model = network()
+    frozen = model[0].bias.requires_grad_(False).zero_()
+    model.register_buffer("mean", torch.zeros(()))
+    tensors = fedsim.Optimizer(model, {"kind": "allreduce_sgd", "lr": 0.1})._other_tensors
+    snapshots = Snapshots(tensors)
+    for _ in range(8):
+        snapshots.take()
+
+    def saved_within_a_round(tensor):
+        tensor += 1
+        snapshots.take()
+        tensor += 1
+        return snapshots.checked(tensors.save())
+
+    assert saved_within_a_round(frozen)["0.bias"].tolist() == [1] * 4
+    with pytest.warns(UserWarning, match="has begun to change through .data"):
+        saved_within_a_round(model.mean.data)
+    assert saved_within_a_round(model.mean.data)["mean"] == 3

@@ -2,11 +2,13 @@
 
 import copy
 import gc
+import warnings
 from contextlib import nullcontext
 
 import pytest
 import torch
 import torch.distributed as dist
+from rank_one import RankOne
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.nn.parallel import DistributedDataParallel
@@ -137,13 +139,39 @@ def buffers_of_first_rank(rank):
         model.register_buffer("expanded", torch.randn(()).expand(3))
         model.register_buffer("sparse", torch.randn(3, 3).relu().to_sparse())
         model.register_buffer("own", torch.tensor(rank))
-        model._ddp_params_and_buffers_to_ignore = ["own"]
+        DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(model, ["own"])
         return model
 
     model = with_buffers(rank)
     optimizer = fedsim.Optimizer(model, ALLREDUCE)
     optimizer.load_state_dict(through_file(optimizer.state_dict()))
     torch.testing.assert_close(dict(model.named_buffers()), dict(with_buffers(0).named_buffers()), rtol=0, atol=0)
+
+
+def buffers_stay_with_their_rank(rank):
+    model = network()
+    model.register_buffer("own", torch.zeros(()))
+    wrapped = DistributedDataParallel(model)
+    optimizer = fedsim.Optimizer(wrapped, ALLREDUCE)
+    model.own += rank
+    train(wrapped, rank, optimizer.step)
+    assert model.own == rank
+
+
+def state_of_a_compiled_model(rank):
+    model, resumed = network(), network()
+    model.register_buffer("own", torch.ones(()))
+    resumed.register_buffer("own", torch.zeros(()))
+    state = fedsim.Optimizer(torch.compile(model, backend="eager"), ALLREDUCE).state_dict()
+    fedsim.Optimizer(resumed, ALLREDUCE).load_state_dict(state)
+    assert resumed.own == 1
+
+
+def a_sharded_model(rank):
+    from torch.distributed.fsdp import FullyShardedDataParallel
+
+    with pytest.raises(fedsim.InputError, match="is sharded"):
+        fedsim.Optimizer(FullyShardedDataParallel(network(), device_id=torch.device("cpu")), ALLREDUCE)
 
 
 def state_of_first_rank_for_allreduce(rank):
@@ -214,6 +242,9 @@ HABITS = (
     a_scheduler_that_one_rank_skips,
     a_communication_hook,
     buffers_of_first_rank,
+    buffers_stay_with_their_rank,
+    state_of_a_compiled_model,
+    a_sharded_model,
     state_of_first_rank_for_allreduce,
     streams_of_unequal_length,
     balancer_with_micro_batches,
@@ -232,3 +263,30 @@ def test_habits_give_the_result_of_torch_or_an_error(tmp_path):
     """Both ranks pass the assertions of every habit."""
     pytest.importorskip("datasets")
     assert returned(all_habits, 2, tmp_path) == [len(HABITS)] * 2
+
+
+def warnings_of_three_ranks(rank):
+    dist.init_process_group("gloo")
+    pair, single = dist.new_group([0, 1]), dist.new_group([2])
+    top_k = {"kind": "top_k", "ratio": 0.01}
+    diloco = {"kind": "diloco", "lr": 0.1, "local_steps": 1, "compress": top_k}
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always", UserWarning)
+        for method in diloco, diloco | {"delay": 1}, RankOne(self_contained=False):
+            model = nn.Linear(102, 101)
+            optimizer = fedsim.Optimizer(model, method, "server")
+            if method is diloco:
+                model = DistributedDataParallel(model, process_group=pair if rank < 2 else single)
+            for _ in range(4):
+                model(torch.randn(102)).square().mean().backward()
+                optimizer.step()
+                optimizer.eval()
+                optimizer.train()
+    return [str(warning.message)[:15] for warning in caught]
+
+
+def test_a_job_says_once_how_it_differs_from_its_description(tmp_path):
+    """A subgroup is no node, a delay overlaps nothing, and some messages are longer than counted."""
+    of_all = ["algorithm.delay", "after its first"]
+    of_pair = ["model: Distribu", *of_all]
+    assert returned(warnings_of_three_ranks, 3, tmp_path) == [of_pair, of_pair, of_all]

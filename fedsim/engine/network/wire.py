@@ -130,7 +130,7 @@ class Wire:
 
     def _decoded(self, body: bytes) -> torch.Tensor:
         like = self._decoder.dense
-        row = np.require(self._decoder.decode(body), requirements="CW")
+        row = np.require(self._decoder.decode(body), requirements=["C", "W"])
         return torch.from_numpy(row).reshape(like.shape[1:]).to(like.device)
 
 
