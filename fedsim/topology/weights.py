@@ -50,7 +50,8 @@ class Weights:
         """
         from scipy.sparse import csr_array
 
-        clean: Any = csr_array(matrix, dtype=np.float64)
+        is_ready = type(matrix) is csr_array and matrix.dtype == np.float64
+        clean: Any = matrix if is_ready else csr_array(matrix, dtype=np.float64)
         has_stored_zeros = not clean.data.all()
         if has_stored_zeros:
             clean = clean.copy()  # It may share its memory with the caller's matrix.
@@ -186,7 +187,9 @@ def _first_stray_pair(matrix: Any, topology: Topology) -> tuple[int, int] | None
     entries = matrix.tocsr()
     senders = entries.indices.astype(np.int64)
     receivers = np.repeat(np.arange(topology.n), np.diff(entries.indptr))
-    is_stray = (senders != receivers) & (entries.data != 0) & ~topology.are_edges(senders, receivers)
+    is_link = (senders != receivers) & (entries.data != 0)
+    senders, receivers = senders[is_link], receivers[is_link]
+    is_stray = ~topology.are_edges(senders, receivers)
     return min(zip(senders[is_stray].tolist(), receivers[is_stray].tolist(), strict=True), default=None)
 
 

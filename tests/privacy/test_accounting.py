@@ -376,3 +376,14 @@ def test_many_unequal_workers_cost_one_call_of_the_accountant(monkeypatch):
     asked.clear()
     ledger.epsilon()
     assert sorted(asked) == sorted([((3.0, 0.1, 9),), ((2.0, 0.1, 1), (3.0 / (1 - 7 / 400), 0.1, 9))])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("z", "rate", "count"), [(4, 64 / 60000, 1000), (3.3, 64 / 60000, 9375), (30, 1e-3, 10000)])
+def test_small_epsilons_are_tight(z, rate, count):
+    """A small epsilon is at most 1 % above that of a far finer grid, and not below it."""
+    import dp_accounting as dp
+
+    accountant = dp.pld.PLDAccountant(value_discretization_interval=1e-6)
+    finer = accountant.compose(dp.PoissonSampledDpEvent(rate, dp.GaussianDpEvent(z)), count).get_epsilon(DELTA)
+    assert finer <= epsilon_of_events(((z, rate, count),), DELTA, "zero_out") <= 1.01 * finer

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from copy import copy
 from typing import TYPE_CHECKING
 
@@ -9,7 +10,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.problem import CompiledObjective, Minibatch, smooth_part
+from fedsim.api.problem import CompiledObjective, Minibatch, has_user_code, smooth_part
 from fedsim.columns import Counts
 from fedsim.engine.oracle import BlockOracle
 from fedsim.engine.sampling import draw
@@ -49,6 +50,7 @@ class RowGradients:
         compiled: CompiledObjective | None,
     ) -> None:
         self._problem = problem
+        self._has_user_code = has_user_code(problem)
         self._has_formula = smooth_part(problem)._calls_user_code
         self._nodes = nodes
         self._sampling = sampling
@@ -103,9 +105,12 @@ class RowGradients:
         """
         oracle = self._oracle(rows)
         is_neural_network = self._problem.trains
-        if self._has_formula:
+        if self._has_user_code and not is_neural_network:  # A custom problem may contain a formula.
             n_gradients = dict(zip(oracle.nodes.tolist(), n_earlier_gradients.tolist(), strict=True))
-            with seeded(), Moment(int(self._streams.seed), n_gradients=n_gradients):
+            with (
+                seeded() if self._has_formula else nullcontext(),
+                Moment(int(self._streams.seed), n_gradients=n_gradients),
+            ):
                 return oracle.gradient(x, batch)
         if not is_neural_network:
             return oracle.gradient(x, batch)

@@ -143,7 +143,7 @@ def by_position(matrix: Any, topology: Topology) -> tuple[NDArray[np.int64], NDA
     """
     from scipy.sparse import csr_array
 
-    by_node = csr_array(matrix)
+    by_node = matrix if isinstance(matrix, csr_array) else csr_array(matrix)
     n = topology.n
     n_entries_by_node = np.diff(by_node.indptr)
     # Find the new row and the new column of every stored entry.
