@@ -9,7 +9,6 @@ import torch
 from fedsim.api.algorithm import Constant
 from fedsim.api.rows import squares
 from fedsim.compression.compressors import Quality
-from fedsim.system.authors import is_of_fedsim
 
 
 def clipped(g: torch.Tensor, limit: float | None) -> torch.Tensor:
@@ -38,4 +37,4 @@ def quality_constants(quality: Quality, of: str = "") -> tuple[Constant, ...]:
 
 def is_custom(function: Any) -> bool:
     """Return whether a function or method is defined outside of fedsim."""
-    return not is_of_fedsim(function)
+    return not function.__module__.startswith("fedsim.")

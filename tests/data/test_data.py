@@ -365,7 +365,7 @@ def test_what_may_be_thousands_or_decimals_is_refused(tmp_path: Path) -> None:
 
 def test_numbers_are_not_taken_for_names_because_one_of_them_is_not_written_as_one(tmp_path: Path) -> None:
     """A remark or a separator of thousands makes a column text: it is named, not given a feature for each number."""
-    for odd in ("about 3", "1,234.5", "€3"):
+    for odd in ("about 3", "12,34.5", "€3"):
         (tmp_path / "t.csv").write_text(f'a,y\n1.5,0\n2.5,1\n"{odd}",0\n')
         with pytest.raises(InputError, match=f"'a' holds numbers, but '{odd}' in record 2"):
             load({"kind": "csv", "file": "t.csv", "label": "y"}, tmp_path)

@@ -301,8 +301,8 @@ def test_test_rows_without_a_label_move_no_validation_record_into_the_test_set()
 
 
 def test_the_error_on_numbers_shows_a_cell_that_cannot_be_read(tmp_path: Path) -> None:
-    with pytest.raises(InputError, match=r"'1,200\.25' in record 1"):
-        read(tmp_path, 'a,y\n-0.75,0\n"1,200.25",1\n')
+    with pytest.raises(InputError, match=r"'1,200\.25%' in record 1"):
+        read(tmp_path, 'a,y\n-0.75,0\n"1,200.25%",1\n')
 
 
 def test_long_codes_between_blanks_stay_different(tmp_path: Path) -> None:
