@@ -97,6 +97,13 @@ dz &= \alpha (\tilde z - z)\,dt, & d\tilde z &= \tilde\alpha (z - \tilde z)\,dt
     "msda": [
         r"""v^+ = s - \eta\,A_G(\theta), \quad s^+ = (1 + m)\,v^+ - m\,v, \quad \theta_i = \nabla f_i^*(s_i)""",
     ],
+    "opapc": [
+        r"""\begin{aligned}
+x_g &= \tau x + (1-\tau)\,x_f, \quad g = \nabla f_i(x_g) - \mu x_g \\
+y^+ &= y + \theta\,A_G\left(\frac{x - \eta\,(g + y)}{1 + \eta\mu}\right) \\
+x^+ &= \frac{x - \eta\,(g + y^+)}{1 + \eta\mu}, \quad x_f^+ = x_g + \frac{2\tau}{2-\tau}\,(x^+ - x)
+\end{aligned}""",
+    ],
     "adom_plus": [
         r"""\begin{aligned}
 x_g &= \tau_1 x + (1-\tau_1) x_f, \quad y_g = \sigma_1 y + (1-\sigma_1) y_f, \quad

@@ -100,7 +100,7 @@ def continuized(n, dim, dual, events, edges, w, mu, L):
     """Even et al. 2021, appendix H, at rates of any total; returns y, z at last events."""
     total = sum(w)
     chi1, chi2, resistance = chis(n, edges, np.asarray(w) / total)
-    eta = total * math.sqrt(1 / (chi1 * 2 * chi2)) * math.sqrt(mu / L)
+    eta = total * math.sqrt(1 / (chi1 * 4 * chi2)) * math.sqrt(mu / L)
     gamma, gamma_z = mu / (4 * chi2), math.sqrt(L * mu * chi1 / (4 * chi2))
     y, z, last = np.zeros((n, dim)), np.zeros((n, dim)), np.zeros(n)
     of_edge = {frozenset(edge): r for edge, r in zip(edges, resistance, strict=True)}
@@ -112,6 +112,27 @@ def continuized(n, dim, dual, events, edges, w, mu, L):
         step = gamma * of_edge[frozenset((i, j))] * G
         y[i], y[j], z[i], z[j] = y[i] - step, y[j] + step, z[i] - gamma_z * G, z[j] + gamma_z * G
     return y, z
+
+
+def opapc(x, gradient, edges, mu, L, rounds):
+    """Kovalev et al. 2020, with the Chebyshev polynomial applied to eigenvalues; returns x."""
+    values, vectors = np.linalg.eigh(laplacian(len(x), edges, np.ones(len(edges))))
+    chi = values[-1] / values[1]
+    T = math.floor(math.sqrt(chi) + 1e-6)
+    c1, c2, c3 = (chi**0.5 - 1) / (chi**0.5 + 1), (chi + 1) / (chi - 1), 2 / (values[1] + values[-1])
+    polynomial = np.polynomial.Chebyshev.basis(T)
+    gossip = vectors * (1 - polynomial(c2 * (1 - c3 * values)) / polynomial(c2)) @ vectors.T
+    tau = min(1, math.sqrt(mu / L) / 2 * (1 + c1**T) / (1 - c1**T))
+    eta = 1 / (4 * tau * L)
+    theta = (1 + c1 ** (2 * T)) / (1 + c1**T) ** 2 / eta
+    x_f, y = x, np.zeros_like(x)
+    for _ in range(rounds):
+        x_g = x_f + tau * (x - x_f)
+        forward = x + eta * mu * x_g - eta * np.array([gradient(i, row) for i, row in enumerate(x_g)])
+        y = y + theta * gossip @ (forward - eta * y) / (1 + eta * mu)
+        move = (forward - eta * y) / (1 + eta * mu) - x
+        x, x_f = x + move, x_g + move * 2 * tau / (2 - tau)
+    return x
 
 
 def msda(n, dim, dual, edges, mu, L, rounds):

@@ -26,22 +26,24 @@ class Continuized(DynamicsAlgorithm):
 
     The output model of node i is `D_i(z_i)`. P denotes the communication rates, normalised to one event per unit of
     time. With `mu_g = 1/chi1[P]`, `Rmax = 2 chi2[P]`, and `R_e` as the effective resistance of edge e in P, the
-    constants are `eta = sqrt(mu_g/Rmax) sqrt(mu/L)`, `gamma = mu/(2 Rmax)` and `gamma' = sqrt(L mu/(2 mu_g Rmax))`. If
-    the actual rates add up to `s`, the same process runs `s` times as fast: only `eta` is multiplied by `s`.
+    dual problem has the strong convexity `sigma = mu_g/L`. Its smoothness along a random edge is `S = 2 Rmax/mu`,
+    because an event changes two nodes. Accelerated coordinate descent then has the constants `eta = sqrt(sigma/S)`,
+    `gamma = 1/S` and `gamma' = 1/sqrt(sigma S)`. If the actual rates add up to `s`, the same process runs `s` times as
+    fast: only `eta` is multiplied by `s`.
 
     Reference: Even, Berthier, Bach, Flammarion, Hendrikx, Gaillard, Massoulié & Taylor, *Continuized Accelerations of
     Deterministic and Stochastic Gradient Descents, and of Gossip Algorithms*, NeurIPS 2021 (arXiv 2106.07644),
     appendix H.
 
-    Differences from the paper: the constants are those of the DADAO authors' code, which moves a factor 2 of eq. (63)
-    to the numerator. That code supports only uniform edge rates, whereas fedsim supports any rates.
+    Differences from the DADAO authors' code: their `eta` lacks the factor 2 of S, and diverges on ill-conditioned
+    problems. That code supports only uniform edge rates, whereas fedsim supports any rates.
     """
 
     kind: ClassVar[str] = "continuized"
     goals: ClassVar[tuple[str, ...]] = ("minimum",)
     traits: ClassVar[Traits | None] = Traits("dim per exchange", exact=True, assumes="strongly convex, dual gradients")
     paper: ClassVar[str] = "Even et al., NeurIPS 2021, appendix H"
-    provenance: ClassVar[Provenance] = "authors' code"
+    provenance: ClassVar[Provenance] = "reconstruction"
     needs: ClassVar[tuple[str, ...]] = ("dual", "L", "mu", "rates")
 
     def dynamics(self, setting: Setting) -> Dynamics:
@@ -88,7 +90,7 @@ class Continuized(DynamicsAlgorithm):
         return (
             Constant("chi1", setting.chi1 * total_rate, "chi1 of rates normalised to one event per unit of time"),
             Constant("chi2", setting.chi2 * total_rate, "chi2 of rates normalised to one event per unit of time"),
-            Constant("eta", eta, "sqrt(mu_g/Rmax) sqrt(mu/L), mu_g = 1/chi1, Rmax = 2 chi2"),
+            Constant("eta", eta, "sqrt(mu_g/(2 Rmax)) sqrt(mu/L), mu_g = 1/chi1, Rmax = 2 chi2"),
             Constant("gamma", gamma, "mu / (2 Rmax)"),
             Constant("gamma_z", gamma_z, "sqrt(L mu / (2 mu_g Rmax))"),
         )
@@ -112,7 +114,7 @@ def _constants(setting: Setting) -> _Constants:
     # Dividing all rates by their sum divides the gap by that sum, and multiplies the resistances by it.
     spectral_gap = 1 / (setting.chi1 * total_rate)
     largest_resistance = 2 * setting.chi2 * total_rate
-    eta = math.sqrt(spectral_gap / largest_resistance * setting.mu / setting.L)
+    eta = math.sqrt(spectral_gap / (2 * largest_resistance) * setting.mu / setting.L)
     gamma = setting.mu / (2 * largest_resistance)
     gamma_z = math.sqrt(setting.L * setting.mu / (2 * spectral_gap * largest_resistance))
     return _Constants(eta=eta, gamma=gamma, gamma_z=gamma_z, total_rate=total_rate)

@@ -82,7 +82,7 @@ class MSDA(SyncAlgorithm):
         super().resolve(setting)
         assert setting.L is not None
         assert setting.mu is not None
-        chebyshev = _coefficients(*setting.laplacian_eigenvalues, len(setting.edges))
+        chebyshev = chebyshev_of(setting)
         q = chebyshev.q
         sqrt_condition_number = math.sqrt(setting.L / setting.mu)
         eta = setting.mu * (1 + q**2) / (1 + q) ** 2
@@ -111,38 +111,43 @@ class MSDA(SyncAlgorithm):
 
     async def round(self, s: MSDAState, k: int, f: Oracle, rng: Draws) -> MSDAState:
         """Take a step of Nesterov's method on the dual problem, with K mixing steps and one dual gradient per node."""
+        assert self._chebyshev is not None
         momentum = self._m
         old_dual_point, old_v = s.s, s.v  # v is the result of a gradient step, before the momentum is added
         old_dual_gradient = s.theta  # at the old dual point
-        new_v = old_dual_point - self._eta * (await self._accelerated_gossip(old_dual_gradient))
+        new_v = old_dual_point - self._eta * (await accelerated_gossip(old_dual_gradient, self._chebyshev))
         new_dual_point = (1 + momentum) * new_v - momentum * old_v
         return MSDAState(theta=f.dual_gradient(new_dual_point), s=new_dual_point, v=new_v)
 
     def local_model(self, s: MSDAState, f: Oracle) -> torch.Tensor:
         return s.theta
 
-    async def _accelerated_gossip(self, x: torch.Tensor) -> torch.Tensor:
-        """Return an approximation of x minus its mean over the nodes, from K exchanges.
 
-        The mean is approximated by `T_K(c2 A) x / T_K(c2)`. A is `_averaging_step`, and T_K is the Chebyshev polynomial
-        of degree K.
-        """
-        chebyshev = self._chebyshev
-        assert chebyshev is not None
-        # c3 is the step size for the matrix `Laplacian / scale`, but `Mix` applies the Laplacian itself.
-        step = chebyshev.c3 / chebyshev.scale
-        c2 = chebyshev.c2
-        one_step_gives_mean = math.isinf(c2)  # as in a complete graph
-        if one_step_gives_mean:
-            return step * (await Mix(x, "laplacian"))  # this is `x - A x`
+def chebyshev_of(setting: Setting) -> Chebyshev:
+    """Return the constants of the accelerated gossip on a run's graph."""
+    return _coefficients(*setting.laplacian_eigenvalues, len(setting.edges))
 
-        # `current` is `T_k(c2 A) x` for k = 1, ..., K, by the recursion `T_{k+1}(z) = 2 z T_k(z) - T_{k-1}(z)`.
-        previous = x
-        current = c2 * await _averaging_step(x, step)
-        for _ in range(chebyshev.K - 1):
-            averaged = await _averaging_step(current, step)
-            previous, current = current, 2 * c2 * averaged - previous
-        return x - current / _chebyshev_polynomial(c2, degree=chebyshev.K)
+
+async def accelerated_gossip(x: torch.Tensor, chebyshev: Chebyshev) -> torch.Tensor:
+    """Return an approximation of x minus its mean over the nodes, from K exchanges.
+
+    The mean is approximated by `T_K(c2 A) x / T_K(c2)`. A is `_averaging_step`, and T_K is the Chebyshev polynomial
+    of degree K.
+    """
+    # c3 is the step size for the matrix `Laplacian / scale`, but `Mix` applies the Laplacian itself.
+    step = chebyshev.c3 / chebyshev.scale
+    c2 = chebyshev.c2
+    one_step_gives_mean = math.isinf(c2)  # as in a complete graph
+    if one_step_gives_mean:
+        return step * (await Mix(x, "laplacian"))  # this is `x - A x`
+
+    # `current` is `T_k(c2 A) x` for k = 1, ..., K, by the recursion `T_{k+1}(z) = 2 z T_k(z) - T_{k-1}(z)`.
+    previous = x
+    current = c2 * await _averaging_step(x, step)
+    for _ in range(chebyshev.K - 1):
+        averaged = await _averaging_step(current, step)
+        previous, current = current, 2 * c2 * averaged - previous
+    return x - current / _chebyshev_polynomial(c2, degree=chebyshev.K)
 
 
 def _chebyshev_polynomial(z: float, degree: int) -> float:

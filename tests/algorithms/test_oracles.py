@@ -16,6 +16,7 @@ from fedsim.algorithms.continuized import Continuized
 from fedsim.algorithms.dadao import DADAO
 from fedsim.algorithms.gossip import AcceleratedGossip, RandomisedGossip
 from fedsim.algorithms.msda import MSDA
+from fedsim.algorithms.opapc import OPAPC
 from fedsim.api.step_sizes import Inverse
 from fedsim.engine.events.run import Events
 from fedsim.engine.rounds.run import Rounds
@@ -285,3 +286,12 @@ def test_relabelled_nodes_give_relabelled_results():
     twin.events = [(t, name[i], None if j is None else name[j]) for t, i, j in case.events]
     found = twin.by_node(twin.play(DADAO()).outputs().numpy())[name]
     assert close(found, case.by_node(case.play(DADAO()).outputs().numpy()))
+
+
+@pytest.mark.parametrize("graph", ["lollipop", "wheel", "K23", "star9"])
+def test_opapc_is_its_loop(graph):
+    """A round has the gossip of MSDA, and one gradient for each node."""
+    case = Case(graph)
+    found, counts = case.rounds(OPAPC(), 12)
+    assert close(found, paper.opapc(case.x0, case.grad, case.edges, case.mu, case.L, 12))
+    assert (counts.communications, counts.gradients) == (case.rounds(MSDA(), 12)[1].communications, 12 * case.n)

@@ -72,6 +72,7 @@ CASES: dict[str, Section | list[Section]] = {
     "randomised_gossip": _case(STAR, AVERAGE, {"kind": "randomised_gossip"}),
     "accelerated_gossip": _case(RING, AVERAGE, {"kind": "accelerated_gossip"}),
     "continuized": _case(GRID, RIDGE, {"kind": "continuized"}),
+    "opapc": _case(GRID, RIDGE, {"kind": "opapc"}),
     "msda": _case(GRID, RIDGE, {"kind": "msda"}),
     "adom_plus": _case(STAR, SOFTMAX, {"kind": "adom_plus", "multi_consensus": True}),
     "dproxsgt": _case(

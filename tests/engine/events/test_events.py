@@ -126,6 +126,7 @@ def test_continuized_trace(player):
     for count, error in {1: 2.3550210932, 2: 2.3360818487, 60: 0.0778526791, 240: 6.3779e-9}.items():
         k = np.arange(count)
         time = (0.9 * (k + 1) + 0.2 * np.sin(k)) / 3.91968889462913  # the trace is at one event per unit of time
+        time *= 2**0.5  # The flow of the authors' code is too fast by this factor.
         run = play_golden(Continuized(), player, time, (k**2 + k // 3) % 3, np.full(count, -1))
         found = float(((run.outputs() - problem.optimum()) ** 2).sum(dim=1).mean())
         assert found == pytest.approx(error, abs=3e-9 if count < 240 else 1e-12)  # printed from single precision parts
