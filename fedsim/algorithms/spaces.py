@@ -57,7 +57,8 @@ def _tuned_options_by_kind(scales: Scales) -> dict[str, Space]:
     penalty = Around(scales.penalty)
     around_sqrt_L_mu = Around(math.sqrt(scales.L * scales.mu))
     proximal_strength = Around(scales.L / 100, neutral=0.0)
-    smoothness = Around(scales.L, low=min(scales.mu, scales.L))
+    # Accelerated methods derive all steps from L and mu. Near the optimum, these bounds are often far too cautious.
+    curvatures = {"problem.L": Around(scales.L, low=min(scales.mu, scales.L)), "problem.mu": Around(scales.mu)}
     probe_distance = Around(0.01)
     # Adam moves every coordinate by about its step size, whatever the scale of the problem.
     of_zeroth_order_methods = {"optimiser.step": Around(0.01)}
@@ -92,8 +93,9 @@ def _tuned_options_by_kind(scales: Scales) -> dict[str, Space]:
         "dfedavg": {"local_steps": small_count, "momentum": momentum},
         "clipped_gossip": {"radius": around_one},
         "dual_diffusion": {"dual": around_sqrt_L_mu},
-        "adom_plus": {"problem.L": smoothness, "multi_consensus": [False, True]},
-        "dadao": {"problem.L": smoothness},
+        "adom_plus": curvatures | {"multi_consensus": [False, True]},
+        "dadao": curvatures | {"init": ["local", "auto"]},
+        **dict.fromkeys(("msda", "continuized", "opapc"), curvatures),
         "fedavgm": {"server.step": around_one, "server.momentum": Around(0.5, high=0.99, neutral=0.0, momentum=True)},
         # Nesterov's momentum cannot be 0.
         "diloco": {

@@ -39,13 +39,13 @@ def check(
 
     with compilation_explained(None if as_json else write_to_stderr):
         import fedsim.study.check
-        from fedsim.study.check import as_text
+        from fedsim.study.check import study_as_text
 
         variants = fedsim.study.check.check(scenario, overrides=overrides or (), short=short, precision=to, ranks=ranks)
     if as_json:
         print(to_json(variants))
     else:
-        print(wrapped("\n\n".join(map(as_text, variants)), sys.stdout))
+        print(wrapped(study_as_text(variants), sys.stdout))
 
 
 def certify(

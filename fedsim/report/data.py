@@ -83,6 +83,7 @@ def page_data(answer: Answer, swept: StudyResult | None, select: dict[str, Any])
             variant = {"name": name, "look": colour_numbers[method]}
             variant |= _table_row(answer.question, view.level, variant_runs, its_metrics, its_costs)
             variant["method"] = method
+            variant["sameAs"] = view.standings.variants[name].same_as
             variant["curves"] = {
                 metric: {
                     cost: _store_curves(variant_runs, metric, cost, columns[metric]["log"], max_points, pool)

@@ -40,7 +40,7 @@ const label = (column) => data.columns[column].label;
 const colourOf = (item) => COLOURS[item.look] ?? GREY;
 const lookOf = (item) => ({ colour: colourOf(item), dash: DASHES[item.look % 4], marker: MARKERS[item.look % 4] });
 const view = () => data.views.find((one) => one.title === $("view").value) ?? data.views[0];
-const isTicked = (variant) => state.ticked.get(variant.name) ?? variant.look < COLOURS.length;
+const isTicked = (variant) => state.ticked.get(variant.name) ?? (variant.look < COLOURS.length && !variant.sameAs);
 const ticked = () => view()?.variants.filter(isTicked) ?? [];
 
 function extent(values) {
@@ -174,7 +174,7 @@ function drawCurves() {
   };
   const drawn = view().variants.filter((variant) => curveOf(variant)?.line);
   const lines = drawn.filter(isTicked).map(lineOf).reverse();
-  const others = drawn.filter((one) => !isTicked(one) && one.look >= COLOURS.length).map(lineOf);
+  const others = drawn.filter((one) => !isTicked(one) && !one.sameAs && one.look >= COLOURS.length).map(lineOf);
   const broken = ticked().flatMap((variant) =>
     (curveOf(variant)?.broken ?? []).map(([x, y]) => ({
       ...lookOf(variant),
@@ -281,7 +281,8 @@ function drawTable() {
       const [, median, quartiles] = of(variant) ?? [null, "–", ""];
       return make("td", { className: "number" }, median, make("small", {}, quartiles.replaceAll("-", "-\u2060")));
     });
-    return make("tr", {}, make("th", { scope: "row" }, make("label", {}, box, variant.name)), ...cells);
+    const label = variant.sameAs ? `${variant.name} (same as ${variant.sameAs})` : variant.name;
+    return make("tr", {}, make("th", { scope: "row" }, make("label", {}, box, label)), ...cells);
   });
   $("ranking").replaceChildren(make("thead", {}, make("tr", {}, ...heads)), make("tbody", {}, ...rows));
 }

@@ -65,17 +65,21 @@ def check(
     if study.uses_builtin_search:
         announce(study, prints_plan=True)
     refuse_mixtures((run.variant or run.folder, run.privacy) for run in (*study.tuning, *study.runs))
-    return map_variants(study, lambda p: describe(p, precision, ranks), shared={})
+    baselines = study.baselines.get("kinds", {})
+    return map_variants(
+        study, lambda p: describe(p, precision, ranks, p.scenario.parent_variant in baselines), shared={}
+    )
 
 
-def describe(p: Prepared, precision: float, ranks: int | None = None) -> dict[str, Any]:
-    """Return the facts of one prepared run as plain data."""
+def describe(p: Prepared, precision: float, ranks: int | None = None, is_baseline: bool = False) -> dict[str, Any]:
+    """Return the facts of one prepared run as plain data. A baseline is yet to be tuned, so it gets no proof."""
     # The rehearsal of a round is not the user's run, so prints and breakpoints in custom classes are suppressed.
     with unseen() if p.has_custom_classes else nullcontext():
         unconfirmed = rehearse(p)
         bound = guarantee_of(p)
         facts = _description(p)
         facts["warnings"] += unconfirmed
+        facts["is_baseline"] = is_baseline
 
         # A Flower app hides its models, which the two forecasts need.
         if ranks is not None and p.kind.has_models:
@@ -84,7 +88,7 @@ def describe(p: Prepared, precision: float, ranks: int | None = None) -> dict[st
             facts["cluster"] = forecast_on_cluster(p)
 
         # fedsim tries to prove a rate itself, and the method may state a bound `prefactor * exp(-rate * t)`.
-        if (certificate := try_quick_proof(p)) is not None:
+        if not is_baseline and (certificate := try_quick_proof(p)) is not None:
             facts["certified"] = {**certificate.as_dict(), "about": certificate.scope_text(which="every")}
         if bound is not None:
             facts["guarantee"] = asdict(bound)
@@ -178,6 +182,20 @@ def _warnings(p: Prepared) -> list[str]:
     if p.rates is not None and not p.setting.chi.exact:
         warnings.append("chi1, chi2 are certified upper bounds at this size, not exact values")
     return warnings
+
+
+def study_as_text(variants: Sequence[dict[str, Any]]) -> str:
+    """Return the facts of the user's variants, or else of the first baseline. The others only add their notes."""
+    shown = [facts for facts in variants if not facts["is_baseline"]] or variants[:1]
+    others = [facts for facts in variants if facts not in shown]
+    blocks = [as_text(facts) for facts in shown]
+    if others:
+        shown_notes = {note for facts in shown for note in facts["warnings"]}
+        lines = [f"baselines: {len(others)} more can run; --json has their constants"]
+        for note in dict.fromkeys(note for facts in others for note in facts["warnings"] if note not in shown_notes):
+            lines.append(f"  note on {few(facts['variant'] for facts in others if note in facts['warnings'])}: {note}")
+        blocks.append("\n".join(lines))
+    return "\n\n".join(blocks)
 
 
 def as_text(facts: dict[str, Any]) -> str:

@@ -7,6 +7,7 @@ workers, and a restarted search finds its cells again in the folders of its runs
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
@@ -18,8 +19,9 @@ from fedsim.results.comparison.curves import broke_off
 from fedsim.results.comparison.question import Question
 from fedsim.results.comparison.tuning import Choice, choose, score_of
 from fedsim.results.result import Result
-from fedsim.scenario.grid import UNSETTLED_CAVEAT, Axes, Cell, count_values, value_as_text
+from fedsim.scenario.grid import UNSETTLED_CAVEAT, Axes, Cell, count_values, edge_descriptions, value_as_text
 from fedsim.scenario.load import Study, load_study
+from fedsim.study.confirmation import finalists, further_seeds
 from fedsim.study.plan import STEP_SAFETY_FACTOR, say, step_keys_to_reduce
 from fedsim.study.rank_agreement import on_root
 from fedsim.study.walk import next_cell
@@ -52,6 +54,7 @@ def open_search(
     """Tune every variant with fedsim's own search, which is called open because it needs no fixed ranges.
 
     It tries one cell (combination of values) after another, until it has converged or has tried `select.trials` cells.
+    If the result of the best cell depends on the seed, further tuning seeds then select among the `finalists`.
 
     Args:
         study: the study.
@@ -71,20 +74,33 @@ def open_search(
     step_key_by_variant = step_keys_to_reduce(study)
     choices: dict[str | None, Choice] = {}  # of the variants whose search has ended
 
+    question = Question.of(select)
+    seeds = further_seeds({run.seed for run in study.tuning}, {run.seed for run in study.runs})
+
+    def study_so_far() -> Study:
+        tuning = tuple(run for search in searches.values() for run in search.runs)
+        return replace(study, tuning=tuning, confirmation_seeds=seeds)
+
+    def simulate(runs: Sequence[Scenario]) -> None:
+        for run in runs:
+            searches[run.parent_variant].runs.append(run)
+        on_root(partial(create_folders, study_so_far()))
+        simulate_runs(runs)
+
     while True:
         # Each variant proposes its next cell, or ends here if it has converged or has no trials left.
         cells = {}
         for variant, search in searches.items():
             if variant in choices:
                 continue
-            cell = next_cell(search.axes, search.history)
+            cell = next_cell(search.axes, search.history, lambda score: question.compares_costs and score[0] == 0)
             if cell is not None and len(search.history) < select.trials:
                 cells[variant] = cell
                 continue
             # Only rank 0 reads the results. It sends the choice to the others as plain data.
             name = variant or study.name
             best = Choice(**on_root(partial(_choice_fields, select, name, search, folder, has_converged=cell is None)))
-            choices[variant] = _with_smaller_step(best, step_key_by_variant.get(variant))
+            choices[variant] = best
             on_unused_trials(select.n_cells_tried(search.axes) - len(search.history))
             say("tuned", f"{len(choices)} of {len(searches)}: {name} in {best.cells} cells: {_as_text(best.cell)}")
         if not cells:
@@ -92,19 +108,34 @@ def open_search(
 
         # The proposed cells are simulated together, and their scores extend the histories.
         new_runs = list(_tuning_runs(study, cells))
-        for run in new_runs:
-            searches[run.parent_variant].runs.append(run)
-        study = replace(study, tuning=tuple(run for search in searches.values() for run in search.runs))
-        on_root(partial(create_folders, study))
-        simulate_runs(new_runs)
+        simulate(new_runs)
         scores = on_root(partial(_scores, select, folder, cells, new_runs))
         for (variant, cell), score in zip(cells.items(), scores, strict=True):
             searches[variant].history.append((cell, score))
 
+    # One run of the selected cell shows whether its result depends on the seed. If so, all finalists get all seeds.
+    rivals = {variant: finalists(choices[variant].cell, search.history) for variant, search in searches.items()}
+    rivals = {variant: cells for variant, cells in rivals.items() if len(cells) > 1}
+    if rivals:
+        further_runs = load_study(**study.source, cells=rivals, tuning_seeds=seeds).tuning
+        runs_of = {variant: [run for run in further_runs if run.parent_variant == variant] for variant in rivals}
+        simulate([runs[0] for runs in runs_of.values()])
+        noisy = [
+            variant
+            for variant in rivals
+            if on_root(partial(_depends_on_seed, choices[variant].cell, searches[variant].runs, folder))
+        ]
+        simulate([run for variant in noisy for run in runs_of[variant][1:]])
+        for variant in noisy:
+            confirm = partial(_confirmed_fields, select, choices[variant], searches[variant], runs_of[variant], folder)
+            choices[variant] = best = Choice(**on_root(confirm))
+            say("selected", f"{best.variant} on {len(seeds)} further seeds: {_as_text(best.cell)}")
+    choices = {variant: _with_smaller_step(best, step_key_by_variant.get(variant)) for variant, best in choices.items()}
+
     # A study creates its runs when it is loaded, so it is loaded again with the chosen cells.
     chosen_cells = {variant: [choice.cell] for variant, choice in choices.items()}
     reported_runs = load_study(**study.source, cells=chosen_cells).runs
-    return replace(study, runs=reported_runs), [choices[variant] for variant in searches]
+    return replace(study_so_far(), runs=reported_runs), [choices[variant] for variant in searches]
 
 
 def _tuning_runs(study: Study, cells: Mapping[str | None, Cell]) -> Iterator[Scenario]:
@@ -161,6 +192,32 @@ def _choice_fields(
     # A search tries many similar cells near the optimum, so ties are normal, and a note on them would only distract.
     # `decided` names the criterion that has broken a tie.
     return asdict(replace(choice, ties=[], decided=""))
+
+
+def _depends_on_seed(cell: Cell, runs: Sequence[Scenario], folder: Path) -> bool:
+    """Return whether the runs of a cell differ in their final states or their costs."""
+    return len({Result(folder / run.folder).digest for run in runs if run.cell == cell}) > 1
+
+
+def _confirmed_fields(
+    select: Select, choice: Choice, search: _VariantSearch, further_runs: Sequence[Scenario], folder: Path
+) -> dict[str, Any]:
+    """Return as plain data the `Choice` of the finalist that is best on the further seeds alone."""
+    runs = [(dict(run.cell), Result(folder / run.folder)) for run in further_runs]
+    # A median would hide a divergence on one seed.
+    n_failures = Counter(repr(cell) for cell, run in runs if broke_off(run))
+    fewest = min(n_failures[repr(cell)] for cell, _ in runs)
+    safest = [(cell, run) for cell, run in runs if n_failures[repr(cell)] == fewest]
+    try:
+        (best,) = choose(select, {choice.variant: safest}, {choice.variant: search.axes})
+    except RunError:  # No finalist has a result.
+        return asdict(choice)
+    edges = edge_descriptions(best.cell, search.axes, [cell for cell, _ in search.history])
+    edges += [caveat for caveat in choice.edges if caveat == UNSETTLED_CAVEAT]
+    seeds = sorted({run.seed for run in further_runs})
+    return asdict(
+        replace(choice, cell=best.cell, value=best.value, judged=best.judged, edges=edges, confirmed_on=seeds)
+    )
 
 
 def _needs_more_trials(search: _VariantSearch) -> bool:

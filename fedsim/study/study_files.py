@@ -97,7 +97,8 @@ def _write_study(study: Study, root: Path, runs: Sequence[Scenario], choices: Se
         facts["baselines"] = {key: study.baselines[key] for key in ("own", "left_out")}
 
     if study.select:
-        facts["select"] = as_facts(study.select, sorted({run.seed for run in study.tuning}), choices)
+        seeds = {run.seed for run in study.tuning}.difference(study.confirmation_seeds)
+        facts["select"] = as_facts(study.select, sorted(seeds), choices)
         if study.select.trials and choices:
             searcher = "scipy" if study.uses_builtin_search else "optuna"
             facts["versions"] = {searcher: version(searcher)}

@@ -45,7 +45,8 @@ def sweep(
 
     A cell is one combination of the swept values. The reporting seeds are those of the final results, after the tuning.
     A scenario without a `sweep` section is accepted, too, if it has several variants or seeds. If you add values,
-    variants or seeds and repeat the call, only the new runs are simulated.
+    variants or seeds and repeat the call, only the new runs are simulated. By default, the tuning seeds follow the
+    reported ones, so further seeds repeat the tuning. To keep it, list them, as in `select.seeds: [100]`.
 
     Args:
         scenario: as for `run`.

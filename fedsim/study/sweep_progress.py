@@ -35,10 +35,11 @@ class SweepProgress:
         # The cells of a search are not known in advance, but all have the same seeds.
         self._n_seeds_of_search = max(self._n_seeds_by_title.values(), default=0)
 
+        self._tuning_seeds = {run.seed for run in study.tuning}
         self._total = len(study.runs)
         if study.select:
             n_cells = sum(map(study.select.n_cells_tried, study.axes.values()))
-            self._total = n_cells * len({run.seed for run in study.tuning}) + count_final_runs(study)
+            self._total = n_cells * len(self._tuning_seeds) + count_final_runs(study)
 
         # Without `select`, the first run with results supplies a default metric.
         self._question = Question.of(study.select) if study.select else None
@@ -58,7 +59,10 @@ class SweepProgress:
             return
         self._status_by_folder[folder] = run.status
         # With `select`, only the tuning runs compete. The others repeat the selected cells on new seeds.
-        if run.status != "pruned" and (not self._study.select or run.folder.parent.name == TUNING):
+        is_tuning = run.folder.parent.name == TUNING
+        if is_tuning and run.seed not in self._tuning_seeds:  # It confirms a cell, which was not foreseen.
+            self._total += 1
+        elif run.status != "pruned" and (not self._study.select or is_tuning):
             self._compare_with_best(run)
 
         statuses = list(self._status_by_folder.values())

@@ -408,7 +408,7 @@ def test_on_the_complete_graph_one_exchange_averages():
 
 
 def test_continuized_needs_dual_gradients_and_keeps_its_sums():
-    """Its constants are the reference's, apart from the factor that its eta lacks; gossip moves the two ends by opposite amounts."""
+    """Its constants are the reference's, whose eta lacks a factor; gossip moves the two ends by opposite amounts."""
     where = golden_setting()
     p = Continuized().resolve(where)
     values = {c.name: c.value for c in p.constants(where)}

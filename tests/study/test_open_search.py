@@ -138,7 +138,7 @@ def test_every_search_space_has_only_keys_and_starts_that_its_method_accepts():
     spaces = {
         kind: space_of(registry.find("algorithm", kind, Path()), Scales()) for kind in registry.kinds("algorithm")
     }
-    empty = {"randomised_gossip", "accelerated_gossip", "continuized", "msda", "own_client", "router_replay"}
+    empty = {"randomised_gossip", "accelerated_gossip", "own_client", "router_replay"}
     assert {kind for kind, space in spaces.items() if not space} == empty
 
 

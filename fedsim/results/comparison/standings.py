@@ -68,6 +68,7 @@ class Standing:
         p_value: of the two-sided paired t-test against the best variant, or NaN if there is no test.
         doubts: what makes the comparison unfair. A variant with a doubt is never beaten.
         early_limits: the keys of the scenario that have ended runs too early.
+        same_as: the baseline of which this one is a copy. A copy follows its original, and is no rival.
     """
 
     rank: int
@@ -77,6 +78,7 @@ class Standing:
     p_value: float
     doubts: frozenset[Doubt]
     early_limits: tuple[str, ...]
+    same_as: str | None = None
 
     @property
     def runs(self) -> list[Result]:
@@ -113,8 +115,9 @@ class Standings:
     @property
     def winner(self) -> str | None:
         """The variant that clearly beats all others, or None. One seed is never enough."""
-        leaders = self.leaders
-        has_evidence = len(self.variants) > 1 and len(leaders) == 1 and len(self.variants[leaders[0]].readings) > 1
+        rivals = self.without_copies()
+        leaders = rivals.leaders
+        has_evidence = len(rivals.variants) > 1 and len(leaders) == 1 and len(self.variants[leaders[0]].readings) > 1
         return leaders[0] if has_evidence else None
 
     @property
@@ -125,13 +128,20 @@ class Standings:
         """Return the variants with this doubt."""
         return [name for name, standing in self.variants.items() if doubt in standing.doubts]
 
+    def without_copies(self) -> Standings:
+        return replace(self, variants={name: each for name, each in self.variants.items() if not each.same_as})
+
     def renamed(self, new_name: Callable[[str], str]) -> Standings:
         return replace(self, variants={new_name(name): standing for name, standing in self.variants.items()})
 
 
-def judge(question: Question, runs_by_variant: RunsByVariant) -> Standings:
-    """Rank the variants, and decide for each one whether the best variant clearly beats it."""
-    field = _Field(question, runs_by_variant)
+def judge(question: Question, runs_by_variant: RunsByVariant, copies: Mapping[str, str] | None = None) -> Standings:
+    """Rank the variants, and decide for each one whether the best variant clearly beats it.
+
+    `copies` maps baselines to those whose results they have; see `copies_among`.
+    """
+    copies = copies or {}
+    field = _Field(question, runs_by_variant, copies)
     best = field.ranking[0]
     early_limits = field.early_limits()
     doubts = field.doubts(early_limits)
@@ -156,13 +166,15 @@ def judge(question: Question, runs_by_variant: RunsByVariant) -> Standings:
             elif is_complete[name] and (is_close or _is_within_noise(advantages)):
                 state = "tied"
         rank = field.ranking.index(name) + 1
-        variants[name] = Standing(rank, readings, spread_of(readings), state, p_value, doubts[name], early_limits[name])
+        variants[name] = Standing(
+            rank, readings, spread_of(readings), state, p_value, doubts[name], early_limits[name], copies.get(name)
+        )
     return Standings(question, variants)
 
 
 def ranking(question: Question, runs_by_variant: RunsByVariant) -> list[str]:
     """Return the names of the variants in the order of `judge`, without its tests."""
-    return _Field(question, runs_by_variant).ranking
+    return _Field(question, runs_by_variant, copies={}).ranking
 
 
 class _Field:
@@ -174,7 +186,7 @@ class _Field:
             scores are logarithms, unless some value is zero or negative.
     """
 
-    def __init__(self, question: Question, runs_by_variant: RunsByVariant) -> None:
+    def __init__(self, question: Question, runs_by_variant: RunsByVariant, copies: Mapping[str, str]) -> None:
         self._question = question
         self._runs_by_variant = runs_by_variant
         self._runs = [run for runs in runs_by_variant.values() for run in runs]
@@ -188,7 +200,8 @@ class _Field:
             name: [(run.seed, scale(answer)) for run, answer in zip(runs, self.answers[name], strict=True)]
             for name, runs in runs_by_variant.items()
         }
-        self.ranking = sorted(runs_by_variant, key=self._rank)
+        by_results = sorted(runs_by_variant, key=self._rank)
+        self.ranking = sorted(by_results, key=lambda name: (by_results.index(copies.get(name, name)), name in copies))
 
     def _compares_ratios(self) -> bool:
         question = self._question
