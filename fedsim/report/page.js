@@ -554,7 +554,7 @@ function drawTuning() {
   const notes = [
     rings.length && "A ring marks the selected cell.",
     shown.some((cell) => cell.pruned) && "Hollow cells were pruned, and show their value then.",
-    points.some((point) => point.marker === "x") && "A cross is a cell without a value, or far off the scale.",
+    points.some((point) => point.marker === "x") && "A cross has no value, was ended early, or is off the scale.",
   ];
   $("tuning-note").replaceChildren(...legend([...variants.values()]), notes.filter(Boolean).join(" "));
 }

@@ -69,6 +69,8 @@ class RunBuilder:
             # Only the selected cell is reported, so the reported runs are named after the variant instead of the cell.
             run, sections = self._run_of_cell(plan, variant, cell, cell_title=None)
             reported_run, tuning_run = self._reported_and_tuning_version(run, select)
+            if not plan.variant.sections.get("record") and not any(key.startswith("record") for key in cell):
+                tuning_run = _with_lean_record(tuning_run, select)
             reported_runs += _for_each_seed(reported_run, sections, plan.seeds, plan.name)
             tuning_runs += _for_each_seed(tuning_run, sections, plan.tuning_seeds, cell_name)
         return reported_runs, tuning_runs
@@ -183,6 +185,18 @@ def _check_tuning_run(run: Scenario, select: Select, errors: ValidationErrors) -
             if isinstance(end, int | float) and end <= last_budget:
                 text = f"got {last_budget:g}, but runs end at {cost} = {end:g}. Use lower budgets"
                 errors.add(("select", "halving"), text)
+
+
+def _with_lean_record(run: Scenario, select: Select) -> Scenario:
+    """Return a tuning run that computes most metrics only at its start and its end, if the selection reads no more."""
+    stop = run.stop or {}
+    ends_at_budget = select.at == "end" or all((count_of(cost) or cost) in stop for cost in select.at)
+    reads_curve_of_score = select.goal and score_in(select.goal.metric) and select.goal.metric not in stop
+    horizon = (run.schedule or {}).get("horizon")
+    is_valid = run.record and isinstance(horizon, int | float) and 1 < horizon < math.inf
+    if not is_valid or not ends_at_budget or reads_curve_of_score or select.halving or "app" in (run.problem or {}):
+        return run
+    return replace(run, sections={**run.sections, "record": {**run.record, "intervals": {"*": float(horizon)}}})
 
 
 def _with_metric_recorded(variant: Variant, metric: str) -> Variant:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -21,6 +21,8 @@ from fedsim.results.comparison.tuning import Choice, choose, score_of
 from fedsim.results.result import Result
 from fedsim.scenario.grid import UNSETTLED_CAVEAT, Axes, Cell, count_values, edge_descriptions, value_as_text
 from fedsim.scenario.load import Study, load_study
+from fedsim.scenario.run_folders import with_folders
+from fedsim.study.capped_trials import capped, cost_to_beat, score_of_capped
 from fedsim.study.confirmation import finalists, further_seeds
 from fedsim.study.plan import STEP_SAFETY_FACTOR, say, step_keys_to_reduce
 from fedsim.study.rank_agreement import on_root
@@ -37,11 +39,12 @@ INVALID_SCORE = [math.inf] * 3  # score of a cell with a value that the method r
 
 @dataclass
 class _VariantSearch:
-    """The search of one variant: its cells with their scores, and their runs."""
+    """The search of one variant: its cells with their scores, their runs, and the cost at which trials end."""
 
     axes: Axes
     history: list[tuple[Cell, list[float]]] = field(default_factory=list)
     runs: list[Scenario] = field(default_factory=list)
+    cap: float = math.inf
 
 
 def open_search(
@@ -107,11 +110,14 @@ def open_search(
             break
 
         # The proposed cells are simulated together, and their scores extend the histories.
-        new_runs = list(_tuning_runs(study, cells))
+        trials = [capped(question, run, searches[run.parent_variant].cap) for run in _tuning_runs(study, cells)]
+        new_runs = with_folders(trials, study.name, sweep=True)
         simulate(new_runs)
-        scores = on_root(partial(_scores, select, folder, cells, new_runs))
-        for (variant, cell), score in zip(cells.items(), scores, strict=True):
-            searches[variant].history.append((cell, score))
+        for variant, cell in cells.items():
+            search = searches[variant]
+            runs = [run for run in new_runs if run.parent_variant == variant]
+            score, search.cap = on_root(partial(_score_and_cap, question, folder, runs, search.cap))
+            search.history.append((cell, score))
 
     # One run of the selected cell shows whether its result depends on the seed. If so, all finalists get all seeds.
     rivals = {variant: finalists(choices[variant].cell, search.history) for variant, search in searches.items()}
@@ -151,19 +157,16 @@ def _tuning_runs(study: Study, cells: Mapping[str | None, Cell]) -> Iterator[Sce
             yield from _tuning_runs(study, {variant: cell})
 
 
-def _scores(
-    select: Select, folder: Path, variants: Iterable[str | None], runs: Sequence[Scenario]
-) -> list[list[float]]:
-    """Return one score for each variant, computed from its finished runs among `runs`. Lower is better."""
-    scores = []
-    for variant in variants:
-        results = [Result(folder / run.folder) for run in runs if run.parent_variant == variant]
-        if results:
-            scores.append(score_of(Question.of(select), results))
-        else:
-            # The variant has no runs, because its method has rejected the proposed values. It gets the worst score.
-            scores.append(INVALID_SCORE)
-    return scores
+def _score_and_cap(question: Question, folder: Path, runs: Sequence[Scenario], cap: float) -> tuple[list[float], float]:
+    """Return the score of a cell's finished runs, of which lower is better, and the cost at which later trials end."""
+    if not runs:  # The method has rejected the proposed values.
+        return INVALID_SCORE, cap
+    results = [Result(folder / run.folder) for run in runs]
+    # With several seeds, one slow run does not decide the median.
+    if len(runs) > 1 or not question.compares_costs:
+        return score_of(question, results), cap
+    score = score_of_capped(question, results[0], cap, horizon=runs[0].schedule["horizon"])
+    return score, min(cap, cost_to_beat(question, results[0]))
 
 
 def _choice_fields(

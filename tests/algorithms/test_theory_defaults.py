@@ -17,7 +17,7 @@ GRAPHS = {
     "star": {"kind": "star", "n": N},
     "barbell": {"kind": "barbell", "clique": N // 2},
 }
-ACCELERATED = ["dadao", "continuized", "msda", "opapc", "adom_plus"]
+ACCELERATED = ["dadao", "continuized", "msda", "opapc", pytest.param("adom_plus", marks=pytest.mark.long)]
 PLAIN = ["extra", "exact_diffusion", "nids", "proxskip", "admm", "dlm"]
 
 

@@ -13,10 +13,11 @@ from fedsim.problems.analytic.newton import Vector, conjugate_gradients
 MOST_STEPS = 500
 MAX_DIM_FOR_HESSIAN = 300  # largest dimension at which a step forms the Hessian
 _RELATIVE_RESIDUAL = 1e-8  # conjugate gradients stop at this residual, relative to the norm of the gradient
-_NEGLIGIBLE_MARGIN_CHANGE = 1e-8  # along such a short step, the loss is quadratic up to rounding
+NEGLIGIBLE_MARGIN_CHANGE = 1e-8  # along such a short step, the loss is quadratic up to rounding
+NEGLIGIBLE_RELATIVE_STEP = 1e-13  # The points of a diverging method are too large for the absolute test.
 # A Newton step that changes no margin by more than this always descends. The curvature then grows by at most the factor
 # `exp(0.5)` along the step, and any factor below 2 guarantees descent.
-_SAFE_MARGIN_CHANGE = 0.5
+SAFE_MARGIN_CHANGE = 0.5
 
 
 def minimiser(a: Any, signs: Vector, weight: float, ridge: Vector, linear: Vector) -> Vector:
@@ -142,8 +143,8 @@ def _newton(
             has_direction = np.isfinite(g).all() and g.any()
             step = step_for(curvature, g) if has_direction else g
             largest_change = float(np.abs(margin_changes(step)).max(initial=0.0))
-            is_last_step = largest_change <= _NEGLIGIBLE_MARGIN_CHANGE or np.isnan(largest_change)
-            if is_last_step:
+            is_last_step = largest_change <= NEGLIGIBLE_MARGIN_CHANGE or np.isnan(largest_change)
+            if is_last_step or np.abs(step).max() <= NEGLIGIBLE_RELATIVE_STEP * np.abs(x).max():
                 return x - step
             size, g, curvature = _halve_until_descent(gradient_and_curvature, x, step, margin_change=largest_change)
             x = x - size * step
@@ -161,7 +162,7 @@ def _halve_until_descent(
     """
     size = 1.0
     g, curvature = gradient_and_curvature(x - step)
-    while size * margin_change > _SAFE_MARGIN_CHANGE:
+    while size * margin_change > SAFE_MARGIN_CHANGE:
         slope_at_end = -(g @ step)  # in the direction of movement, which is `-step`
         has_passed_minimum = slope_at_end > 0
         if not has_passed_minimum:

@@ -24,6 +24,10 @@ class LocallySolved(RecordsProblem):
     def local_minimiser(self, records: slice, weight: float, ridge: Vector, linear: Vector) -> Vector:
         """Return the minimiser of `weight sum_j loss_j(x) + x' diag(ridge) x / 2 - linear'x` over some records."""
 
+    def _has_cheap_minimiser(self, records: slice) -> bool:
+        """Return whether `local_minimiser` is faster than Nesterov's method for any condition number."""
+        return False
+
     def dual_gradient(self, s: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         """Return the point at which the gradient of each `f_i` is `s_i`.
 
@@ -43,17 +47,18 @@ class LocallySolved(RecordsProblem):
         """Return the minimiser of `f_i(x) + |x - v_i|^2 / (2 step_i)` for each row of v.
 
         Rows with a condition number above `MIN_CONDITION_FOR_NEWTON` use Newton's method, whose cost hardly depends
-        on that number. The other rows use the method of the base class.
+        on that number, and so do small problems. The other rows use the method of the base class.
         """
         step = step.expand(len(v), 1)
         ridges = 1 / step[:, 0].double().cpu().numpy()
         assert self.mu is not None
         # The condition number of a row's proximal problem is `(L + ridge) / (mu + ridge)`.
-        is_hard = self.L[nodes] + ridges > MIN_CONDITION_FOR_NEWTON * (self.mu[nodes] + ridges)
-        if not is_hard.any():
+        uses_newton = self.L[nodes] + ridges > MIN_CONDITION_FOR_NEWTON * (self.mu[nodes] + ridges)
+        uses_newton |= [self._has_cheap_minimiser(self.of(node)) for node in nodes]
+        if not uses_newton.any():
             return super().local_prox(v, step, nodes)
-        hard = np.flatnonzero(is_hard).tolist()
-        easy = np.flatnonzero(~is_hard).tolist()
+        hard = np.flatnonzero(uses_newton).tolist()
+        easy = np.flatnonzero(~uses_newton).tolist()
         x = torch.empty_like(v)
         # Up to a constant, `|x - v|^2 / (2 step)` is `ridge |x|^2 / 2 - linear'x`.
         x[hard] = self._minimisers(linear=v[hard] / step[hard], ridges=ridges[hard], nodes=nodes[hard])
@@ -67,9 +72,9 @@ class LocallySolved(RecordsProblem):
         Here, `f_i = scale_i * (mean loss + l2 penalty)`.
         """
         rows = []
+        is_penalised = self.penalties()  # 1 or 0 for each coordinate
         for node, linear_term, ridge in zip(nodes, linear.double().cpu().numpy(), ridges, strict=True):
             records = self.of(node)  # the slice of the node's records
-            is_penalised = self.penalties()  # 1 or 0 for each coordinate
             l2_plus_ridge = self.scale[node] * self.l2 * is_penalised + ridge
             record_weight = float(self.scale[node]) / (records.stop - records.start)
             rows.append(self.local_minimiser(records, record_weight, l2_plus_ridge, linear_term))

@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from fedsim.columns import CLOCKS, COUNTS, column_of, recorded_as
+from fedsim.columns import CLOCKS, COUNTS, column_of, recorded_as, score_in
 from fedsim.engine.rounds.run import Rounds
 from fedsim.errors import InputError
 from fedsim.parallel.collectives import reduce_counts
@@ -202,7 +202,10 @@ def observer_of(p: Prepared) -> Observer:
             evaluation=evaluation,
         )
         observer.seed = scenario.seed
-        observer.times = MetricTimes(observer.names, record.get("intervals") or {}, float(record.get("every", 1.0)))
+        # A selection reads the curve of an error to break ties by speed, but only the last value of a score.
+        deciding = [*(scenario.stop or {}), best or "", "" if score_in(scenario.tuned_on) else scenario.tuned_on]
+        intervals = record.get("intervals") or {}
+        observer.times = MetricTimes(observer.names, intervals, float(record.get("every", 1.0)), deciding)
 
     recorded = [*observer.names, *COUNTS, "seconds", p.kind.time_column]
     if p.setting.privacy:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, TypeVar
 
 from fedsim.errors import InputError, few
@@ -40,15 +40,20 @@ class MetricTimes:
         names: the recorded metrics. A name in `intervals` also stands for its variants, such as `NAME.worst`.
         intervals: rounds or units of time between two values of a metric.
         every: rounds or units of time between two observations.
+        deciding: the metrics that the run needs at every observation, so that the interval `*` leaves them out.
     """
 
     has_advised = False  # A study needs the advice only once.
 
-    def __init__(self, names: Sequence[str], intervals: Mapping[str, float], every: float) -> None:
+    def __init__(
+        self, names: Sequence[str], intervals: Mapping[str, float], every: float, deciding: Collection[str] = ()
+    ) -> None:
         """Check the `intervals`, and find that of each recorded metric. `every` is the interval of observations."""
         # A key of `intervals` may apply to several metrics: `loss` also sets the interval of `loss.worst`.
         key_by_metric = _keys_of_intervals(names, intervals)
-        used_keys = key_by_metric.values()
+        if "*" in intervals:
+            key_by_metric = {name: "*" for name in names if name not in deciding} | key_by_metric
+        used_keys = {*key_by_metric.values(), "*"}
         for key, interval in intervals.items():
             if key not in used_keys:
                 raise InputError(

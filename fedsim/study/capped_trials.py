@@ -1,0 +1,80 @@
+"""Ends a trial of the open search at the lowest cost with which its method has reached the target so far.
+
+Such a trial cannot be selected. But the simplex also needs the order of the worse cells, so its curve is extrapolated.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from fedsim.columns import CLOCKS, CONDITIONS, count_of
+from fedsim.results.comparison.curves import broke_off
+from fedsim.results.comparison.tuning import score_of
+
+if TYPE_CHECKING:
+    from fedsim.results.comparison.question import Question
+    from fedsim.results.result import Result
+    from fedsim.scenario.scenario import Scenario
+
+
+def _limited_cost(question: Question) -> str:
+    """Return the key of `stop` for the compared cost. That of a count per node is the total."""
+    return count_of(question.cost) or question.cost
+
+
+def cost_to_beat(question: Question, run: Result) -> float:
+    """Return the cost at which the target has ended a run, or else infinity."""
+    has_stopped_at_target = run.ending.goal == (question.metric, question.highest, question.target)
+    if not has_stopped_at_target or question.answering_row(run) is None:
+        return math.inf
+    return run.last(_limited_cost(question))
+
+
+def capped(question: Question, run: Scenario, cap: float) -> Scenario:
+    """Return the run with the limit `cap`, if that only shortens it."""
+    key = _limited_cost(question)
+    stop = run.stop or {}
+    # The noise of a private run depends on its scenario. A total only stands for a count per node on the same graph.
+    has_own_graph = key != question.cost and any(name.partition(".")[0] == "topology" for name in run.cell)
+    is_live = run.schedule.get("kind") == "live"
+    if key not in CONDITIONS or run.privacy is not None or has_own_graph or is_live:
+        return run
+    if not 0 < cap < stop.get(key, math.inf):
+        return run
+    return replace(run, sections={**run.sections, "stop": {**stop, key: cap}})
+
+
+def score_of_capped(question: Question, run: Result, cap: float, horizon: float) -> list[float]:
+    """Return `score_of` a run, or if `cap` has ended it, the score that the trend of its second half would give."""
+    score = score_of(question, [run])
+    if broke_off(run) or (run.ending.key, run.ending.bound) != (_limited_cost(question), cap) or not score[0]:
+        return score
+    assert question.target is not None
+    has_value = ~np.isnan(run.column(question.metric))
+    values = run.column(question.metric)[has_value]
+    times = run.column(next(filter(run.has, CLOCKS)))[has_value]
+    if len(values) < 2:
+        return score
+
+    # Errors fall geometrically. On this scale, the target is at 0, and the run is above it.
+    is_error = not question.highest
+    gaps = np.log(values / question.target) if is_error else question.target - values
+    middle = (len(gaps) - 1) // 2
+    if not (gaps[-1] < gaps[middle] < math.inf and times[middle] < times[-1]):
+        return score
+    speed = (gaps[middle] - gaps[-1]) / (times[-1] - times[middle])
+    arrival = times[-1] + gaps[-1] / speed
+    if arrival > horizon:
+        gap = float(speed * (arrival - horizon))
+        return [1, math.inf, _rounded(question.target * math.exp(gap) if is_error else gap - question.target)]
+    cost_at_cap = cap if _limited_cost(question) == question.cost else cap / run.facts["topology"]["n"]
+    return [0, max(_rounded(run.last(question.cost) * arrival / times[-1]), cost_at_cap), score[-1]]
+
+
+def _rounded(estimate: float) -> float:
+    """Keep rounding errors from steering the search."""
+    return float(f"{estimate:.6g}")
