@@ -132,7 +132,7 @@ def scenarios(kind: str) -> list[str]:
     lines = []
     for file, content in _shipped().items():
         changes = (v or {} for v in (content.get("variants") or {}).values())
-        kinds = {content["algorithm"]["kind"]} | {
+        kinds = {content.get("algorithm", {}).get("kind")} | {
             v.get("algorithm.kind") or (v.get("algorithm") or {}).get("kind") for v in changes
         }
         if kind in kinds:

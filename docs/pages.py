@@ -9,6 +9,7 @@ from pathlib import Path
 
 from algorithm_pages import common_page, index, page
 from reference_pages import references
+from suite_page import page as suite_page
 
 from fedsim.components import registry
 
@@ -17,7 +18,7 @@ DOCS = Path(__file__).parent
 
 def pages() -> dict[Path, str]:
     """Return the text of every generated page by its file."""
-    texts = {"algorithms/README": index(), "reference/algorithm-keys": common_page()}
+    texts = {"algorithms/README": index(), "reference/algorithm-keys": common_page(), "suite/README": suite_page()}
     texts |= {f"algorithms/{kind}": page(kind) for kind in registry.kinds("algorithm")}
     texts |= {f"reference/{name}": text for name, text in references().items()}
     return {DOCS / f"{name}.md": text for name, text in texts.items()}

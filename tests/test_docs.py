@@ -118,7 +118,7 @@ def test_generated_pages_are_current(monkeypatch):
     for file, text in texts.items():
         assert file.read_text() == text, file
     generated = [*(ROOT / "docs" / "algorithms").glob("*.md"), *(ROOT / "docs" / "reference").glob("*.md")]
-    assert {*texts} == {*generated} - {*WRITTEN}
+    assert {*texts} == {*generated, DOCS / "suite" / "README.md"} - {*WRITTEN}
 
 
 def faulty_rows(text):

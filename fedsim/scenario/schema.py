@@ -72,6 +72,8 @@ def _keys_of_study() -> dict[str, Any]:
     """Return the schemas of the keys that name a study, choose its seeds, or turn one run into several."""
     methods = {"type": "array", "items": {"enum": known_baselines()}}
     all_except = {"type": "object", "properties": {"except": methods}, "required": ["except"], "maxProperties": 1}
+    cells = {"type": "object", "additionalProperties": {"type": "object"}}
+    stored = {"type": "object", "properties": {"tuned": cells, "unsettled": methods}, "required": ["tuned"]}
     any_section = "|".join(key for key in TOP_LEVEL_KEYS if key not in STUDY_ONLY_KEYS)
     overrides = {"type": "object", "propertyNames": {"pattern": rf"^({any_section})(\..+)?$"}}
 
@@ -125,7 +127,7 @@ def _keys_of_study() -> dict[str, Any]:
             "additionalProperties": {**overrides, "type": ["object", "null"]},
         },
         "baselines": {
-            "anyOf": [{"const": "all"}, methods, all_except],
+            "anyOf": [{"const": "all"}, methods, all_except, stored],
             "description": "methods that are tuned next to yours, with the same effort",
         },
         "sweep": {

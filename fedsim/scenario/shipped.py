@@ -61,3 +61,10 @@ def located(scenario: str | PathLike[str]) -> Path:
         f"{scenario}: there is no such file, and no scenario of this name comes with fedsim{hint}. Give the path of a"
         " scenario (.yaml), or a name from `fedsim list scenario`"
     )
+
+
+def base_of(file: Path) -> Path:
+    """Return the folder of a scenario's relative names. The tasks of the suite have no files besides the user's."""
+    folder = file.resolve().parent
+    is_of_suite = any(folder == (scenarios / "suite").resolve() for scenarios in shipped_folders("scenarios"))
+    return Path.cwd() if is_of_suite else folder

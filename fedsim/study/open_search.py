@@ -103,6 +103,8 @@ def open_search(
             # Only rank 0 reads the results. It sends the choice to the others as plain data.
             name = variant or study.name
             best = Choice(**on_root(partial(_choice_fields, select, name, search, folder, has_converged=cell is None)))
+            if variant in study.baselines.get("unsettled", ()):
+                best = replace(best, edges=[*best.edges, UNSETTLED_CAVEAT])
             choices[variant] = best
             on_unused_trials(select.n_cells_tried(search.axes) - len(search.history))
             say("tuned", f"{len(choices)} of {len(searches)}: {name} in {best.cells} cells: {_as_text(best.cell)}")

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from multiprocessing import get_context
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 from cases import without_trials
@@ -20,9 +21,10 @@ from fedsim.api.search import Scales
 from fedsim.components import registry
 from fedsim.report.page import live_data
 from fedsim.results.comparison.tables import latex
+from fedsim.results.plots import best_of
 from fedsim.results.result import with_runs
 from fedsim.scenario.load import load_study
-from fedsim.study.check import check
+from fedsim.study.check import check, study_as_text
 from fedsim.study.pending import simulate_folder
 from fedsim.study.plan import fitted_to_problem
 
@@ -163,6 +165,10 @@ def test_given_keys_stay_fixed_and_a_sweep_replaces_its_axis():
     [
         ({"select": None}, "baselines: there is no question to tune them for"),
         ({"baselines": ["nid"]}, "'nid' is not a method of fedsim (did you mean 'nids'?)"),
+        ({"baselines": {"except": ["nid"]}}, "'nid' is not a method of fedsim"),
+        ({"baselines": {"except": ["dgd"]}}, "Name decentralized_sgd instead"),
+        ({"baselines": {"tuned": {"nids": {"eta": 1}}}}, "Give methods with dotted keys"),
+        ({"baselines": {"tuned": 3}}, "Give methods with dotted keys"),
         ({"baselines": "nids"}, "Use all, or a list of methods"),
         ({"baselines": ["fedavg"]}, "fedavg does not apply: it needs a server"),
         ({"select": {"to": "loss=1", "cost": "cluster_seconds"}}, "select: this scenario has no cluster_seconds"),
@@ -219,7 +225,7 @@ def test_a_table_of_tuned_private_methods_says_that_the_tuning_spent_privacy(tmp
     study = fedsim.run(SERVER | private, folder=tmp_path)
     for text in (latex(fedsim.compare(study)), str(fedsim.answer(study))):
         assert "The tuning has spent privacy, too" in text
-        assert "All 3 private runs together" in text
+        assert f"All {len(study.cells)} private runs together" in text
 
 
 @pytest.mark.slow
@@ -325,3 +331,78 @@ def test_a_value_that_an_axis_replaces_gets_a_warning():
     assert "topology.n has no effect" in str(load_study(graphs, overrides=["topology.n=8"]).warnings)
     sizes = plain | {"sweep": {"schedule.horizon": [40, 80]}, "short": {"schedule.horizon": 4}}
     assert "replaces its value of schedule.horizon" in str(load_study(sizes, short=True).warnings)
+
+
+@pytest.mark.slow
+def test_all_can_leave_out_methods_and_check_sums_the_baselines_up():
+    """The plan names the exceptions."""
+    study = load_study(GRAPH | {"baselines": {"except": ["admm"]}})
+    assert study.baselines["left_out"]["admm"] == "baselines.except names it"
+    assert "nids" in study.axes
+    text = study_as_text(check(GRAPH | {"algorithm": {"kind": "nids"}}))
+    assert text.count("variant ") == 1
+    assert "baselines: 2 more can run" in text
+
+
+@pytest.mark.slow
+def test_further_seeds_select_among_noisy_cells_and_survive_more_reported_seeds(tmp_path):
+    """The finalist with the best median on them wins. The start is a finalist, and no reported seed takes part."""
+    noisy = SERVER | {"baselines": ["fedavg"], "algorithm": {"batch": {"size": 1}}, "schedule": {"horizon": 3}}
+    noisy["select"] = {"metric": "loss", "trials": 6, "seeds": [10]}
+    study = fedsim.run(noisy, seeds=[0, 12], folder=tmp_path)
+    (choice,) = study.facts["select"]["choices"]
+    assert (study.facts["select"]["seeds"], choice["confirmed_on"]) == ([10], [11, 13, 14, 15])
+    ends = study.tuning.metrics.query("round == 3 and seed > 10")
+    ((key, step),) = choice["cell"].items()
+    medians = ends.groupby(key)["loss"].median()
+    assert (step, choice["value"]) == (medians.idxmin(), pytest.approx(medians.min()))
+    assert study.tuning.runs[0].facts["cell"][key] in medians
+    folders = set(tmp_path.glob("tuning/*"))
+    fedsim.run(noisy, seeds=[0, 1, 12], folder=tmp_path)
+    assert set(tmp_path.glob("tuning/*")) == folders
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cost", ["communications", "gradients_per_node", "round"])
+def test_trials_end_at_the_best_cost_and_select_the_same_step(tmp_path, cost):
+    """Two tuning seeds give the same runs in full length. Only a scenario with `record` observes all their metrics."""
+    select = {"to": "distance=1e-4", "cost": cost, "trials": 7}
+    task = GRAPH | {"baselines": ["extra"], "select": select}
+    lean = fedsim.run(task, folder=tmp_path / "lean")
+    full = fedsim.run(task, select=select | {"seeds": 2}, record={"every": 1}, folder=tmp_path / "full")
+    assert lean.digest == full.digest
+    best = 30
+    for run in lean.tuning.runs:
+        assert run.last("round") <= best
+        best = run.last("round") if run.ending.goal else best
+    assert any(run.ending.cause == "limit" for run in lean.tuning.runs)
+    assert not any(run.ending.cause == "limit" for run in full.tuning.runs)
+    assert lean.tuning.runs[0].metrics["loss"].count() == 2
+    assert not any(np.isnan(run.column("loss")).any() for run in (lean.runs[0], full.tuning.runs[0]))
+
+
+@pytest.mark.slow
+def test_a_baseline_at_its_neutral_values_is_no_rival(tmp_path):
+    """FedProx without its penalty is FedAvg, which still wins, and has the only curve of the two."""
+    steps = {"fedprox": 0.2, "fedavg": 0.2, "scaffold": 0.01}
+    cells = {name: {"algorithm.optimiser.step": step} for name, step in steps.items()}
+    cells["fedprox"]["algorithm.gamma"] = 0
+    study = fedsim.run(SERVER, baselines={"tuned": cells}, schedule={"horizon": 3}, seeds=2, folder=tmp_path)
+    answer = fedsim.answer(study)
+    assert answer.views[0].winner == "fedavg"
+    assert answer.selected_values(answer.views[0])["fedprox"] == "same as fedavg"
+    (legend,) = fedsim.plot(best_of(study), out=tmp_path / "figure.png").figure.legends
+    assert [text.get_text() for text in (legend.get_title(), *legend.texts)] == [
+        "2 of 3 variants",
+        "fedavg",
+        "scaffold",
+    ]
+
+
+@pytest.mark.slow
+def test_accelerated_methods_are_tuned_and_the_table_shows_local_work(tmp_path):
+    """The bound L of this problem is far too cautious. DADAO must not prefer to stand still."""
+    select = {"to": "distance=1e-4", "cost": "communications", "trials": 5}
+    study = fedsim.run(GRAPH, problem=TABLE, baselines=["dadao", "msda", "opapc"], select=select, folder=tmp_path)
+    assert all(choice["cell"]["problem.L"] < 2 for choice in study.facts["select"]["choices"])
+    assert f"{study.runs[1].last('dual_gradients'):.0f} dual gradients" in str(study)

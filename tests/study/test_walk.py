@@ -89,3 +89,11 @@ def test_a_momentum_near_one_is_tried_first(start):
     values = [cell["beta"] for cell in cells]
     assert next_cell({"beta": Around(start, momentum=True)}, []) == {"beta": start}
     assert min(values) < start < max(values) < 1
+
+
+def test_a_search_without_success_looks_behind_a_hill():
+    """From the start, higher values do ever less harm, but only much lower ones make progress."""
+    history = []
+    while len(history) < 10 and (cell := next_cell({"L": Around(16.0)}, history, lambda score: score < 0.5)):
+        history.append((cell, 0.1 if 0.5 < cell["L"] < 2 else 1 + 1 / cell["L"]))
+    assert min(score for _, score in history) == 0.1

@@ -416,3 +416,14 @@ def test_an_answer_is_about_one_folder(tmp_path):
     studies = [study(tmp_path / name, [("A", 0, [2, 1])]) for name in "ab"]
     with pytest.raises(fedsim.InputError, match=r"got 2 folders.*fedsim\.compare"):
         fedsim.answer(studies)
+
+
+def test_compare_shows_the_p_value_that_decides_the_winner(tmp_path):
+    """Five seeds suffice for the t-test, although Wilcoxon's p-value cannot fall below 0.0625."""
+    from scipy.stats import ttest_rel
+
+    first, other = [1.0, 1.3, 0.9, 1.2, 1.1], [1.4, 1.5, 1.3, 1.3, 1.6]
+    frame = fedsim.compare(ending(tmp_path, B=other, A=first))
+    expected = ttest_rel(np.log(other), np.log(first)).pvalue
+    assert frame.loc["B", "p_best"] == pytest.approx(expected)
+    assert f"against A, which decide the winner: B p = {expected:.2g}" in repr(frame)

@@ -1,0 +1,85 @@
+"""Writes the page "Which method when" from the results that `make suite` has stored in `docs/suite`."""
+
+from __future__ import annotations
+
+import json
+import textwrap
+from pathlib import Path
+
+import yaml
+
+DOCS = Path(__file__).parent
+FILE = DOCS / "suite" / "README.md"
+
+INTRODUCTION = """# Which method when
+
+The suite has small tasks that need no download. On each of them, fedsim has tuned every method that applies with the
+same effort, at most 64 cells, and has stored the selected values. This command tunes only
+[your method](../guide/own-method.md), and ranks it among the others:
+
+```text
+fedsim run suite/sparse algorithm.kind=mine.py:Mine
+```
+
+Your class gets the task's `batch`, `participants`, `local_steps` and `compress` if it has these keys. The stored values
+only hold for their task. If you change the graph, the problem or the question, add `baselines=all`, which tunes all
+methods again.
+
+Use the tables to choose candidates, and then [compare them on your problem](../guide/fair-comparison.md). The tasks
+have at most ten nodes, so they do not show how a method scales. Tuned steps often exceed those that theory permits.
+Accelerated methods are tuned by the L and mu that they assume.
+
+Numbers are medians and quartiles on seeds that the tuning has not seen. The other costs are those up to the answer. A
+dual gradient is the exact solution of a local problem, and costs many gradients. A dagger, †, means that the search had
+not settled, or that random cells in wider ranges gained more than a quarter. `make suite` computes everything again.
+"""
+
+# What follows from each task, and what does not. Read these again after `make suite`.
+LESSONS = {}
+
+
+def section(task: str) -> list[str]:
+    """Return the paragraphs on a task: its answer, figure and table, and the methods without a row."""
+    scenario = yaml.safe_load((DOCS.parent / "scenarios" / "suite" / f"{task}.yaml").read_text(encoding="utf-8"))
+    facts = json.loads((FILE.parent / f"{task}.json").read_text(encoding="utf-8"))
+    costs = [cost for cost in ("communications", "bytes", "local work") if cost != scenario["select"].get("cost")]
+    if scenario["select"].get("cost") == "gradients":
+        costs.remove("local work")
+    table = [["method", facts["question"], *costs], ["---", *["---:"] * (1 + len(costs))]]
+    missed, gains = [], []
+    for name, row in facts["rows"].items():
+        label = f"`{name}`{'†' if name in scenario['baselines']['unsettled'] else ''}"
+        if row["answer"] == "not reached":
+            missed.append(f"{label} ({row['final'].partition(' ')[0]})")
+        else:
+            label += f", same as `{row['same_as']}`" if row["same_as"] else ""
+            table.append([label, row["answer"], *(row.get(cost, "–") for cost in costs)])
+        if "random_gain" in row:
+            gains.append(f"`{name}` {100 * row['random_gain']:.0f} %")
+
+    notes = []
+    if missed:
+        horizon = f"{scenario['schedule']['horizon']} rounds or units of time"
+        notes.append(f"These methods miss the target within {horizon}, and end at these values: {', '.join(missed)}.")
+    notes.append(f"The best of {facts['random_cells']} random cells gained this much: {', '.join(gains)}.")
+    return [
+        f"## {task}",
+        wrapped(f"[`suite/{task}`](../../scenarios/suite/{task}.yaml): {scenario['claim']} {LESSONS.get(task, '')}"),
+        f"![The curves of the best methods on the task {task}]({task}.png)",
+        "\n".join(f"| {' | '.join(cells)} |" for cells in table),
+        *map(wrapped, notes),
+    ]
+
+
+def wrapped(text: str) -> str:
+    return textwrap.fill(" ".join(text.split()), 120, break_long_words=False, break_on_hyphens=False)
+
+
+def page() -> str:
+    stored = sorted(file.stem for file in FILE.parent.glob("*.json"))
+    tasks = [task for task in dict.fromkeys([*LESSONS, *stored]) if task in stored]
+    return INTRODUCTION + "".join(f"\n{paragraph}\n" for task in tasks for paragraph in section(task))
+
+
+if __name__ == "__main__":
+    FILE.write_text(page(), encoding="utf-8")

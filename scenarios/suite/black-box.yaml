@@ -1,0 +1,14 @@
+# yaml-language-server: $schema=../../fedsim/schema.json
+# Rank your method: `fedsim run suite/black-box algorithm.kind=mine.py:Mine`
+name: suite-black-box
+claim: >-
+  A quadratic of 10 variables on a ring of 5 nodes, which only see noisy values of their functions.
+topology: {kind: ring, n: 5}
+problem: {kind: synthetic_quadratic, dim: 10, heterogeneity: 5, noise: 0.001}
+start: {kind: problem}
+algorithm: {local_steps: 2}
+select: {metric: suboptimality, at: {queries: 2500}, seeds: [100]}
+schedule: {horizon: 300}
+seeds: 5
+short: {baselines: [fedzo_gossip], select.trials: 1, seeds: 1, schedule.horizon: 4}
+baselines: all
