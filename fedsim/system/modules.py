@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from functools import partial
@@ -49,14 +49,21 @@ def copied(model: torch.nn.Module, loss: Any = None, *, share_frozen: bool = Fal
     to_copy, to_share = _objects_to_copy_and_share(modules, extra_roots=[loss, hooks])
     memo |= to_share
 
-    # `deepcopy` would share functions. They and other objects may refer to each other, so each function gets an
-    # unfilled copy first, and its variables afterwards.
+    # `deepcopy` shares functions. They and other objects may refer to each other, so each function gets an unfilled
+    # copy first, and its variables afterwards. At last, these copies replace the originals in all copied objects.
     functions = [value for value in to_copy.values() if isinstance(value, FunctionType)]
-    memo |= {id(function): _unfilled_copy(function, replaced_ids=to_copy) for function in functions}
+    function_copies = {id(function): _unfilled_copy(function, replaced_ids=to_copy) for function in functions}
+
+    def copy_of(value: Any) -> Any:
+        return _replaced(deepcopy(value, memo), function_copies)
+
     with DetachedCopies():
-        model_copy, loss_copy, hooks_copy = deepcopy((model, loss, hooks), memo)
+        model_copy, loss_copy, hooks_copy = copy_of((model, loss, hooks))
         for function in functions:
-            _fill_copy(memo[id(function)], function, memo)
+            _fill_copy(function_copies[id(function)], function, copy_of)
+    for key, original in to_copy.items() if functions else ():
+        if memo.get(key, original) is not original:
+            _replace_within(memo[key], function_copies)
 
     for parameter, (gradient_hooks, accumulation_hooks) in zip(model_copy.parameters(), hooks_copy, strict=True):
         # TorchScript copies parameters by an operation that has a gradient.
@@ -87,18 +94,45 @@ def _unfilled_copy(function: FunctionType, replaced_ids: Container[int]) -> Func
     return unfilled
 
 
-def _fill_copy(function_copy: FunctionType, function: FunctionType, memo: dict[int, Any]) -> None:
+def _fill_copy(function_copy: FunctionType, function: FunctionType, copy_of: Callable[[Any], Any]) -> None:
     """Complete an `_unfilled_copy` with deep copies of the function's closure variables, globals and defaults.
 
     Cells and globals that both functions still share need no copy, and stay unchanged.
     """
     for new, cell in zip(function_copy.__closure__ or (), function.__closure__ or (), strict=True):
         if new is not cell:
-            new.cell_contents = deepcopy(cell.cell_contents, memo)
+            new.cell_contents = copy_of(cell.cell_contents)
     if function_copy.__globals__ is not function.__globals__:
-        function_copy.__globals__.update(deepcopy(globals_of(function), memo))
-    function_copy.__defaults__ = deepcopy(function.__defaults__, memo)
-    function_copy.__kwdefaults__ = deepcopy(function.__kwdefaults__, memo)
+        function_copy.__globals__.update({name: copy_of(value) for name, value in globals_of(function).items()})
+    function_copy.__defaults__ = copy_of(function.__defaults__)
+    function_copy.__kwdefaults__ = {name: copy_of(value) for name, value in (function.__kwdefaults__ or {}).items()}
+
+
+def _replaced(value: Any, replacements: dict[int, Any]) -> Any:
+    """Return the replacement of a value, by its id, or else the value. A tuple with replaced items is built again."""
+    if isinstance(value, tuple) and len(value) <= LONGEST:
+        items = [_replaced(item, replacements) for item in value]
+        if any(new is not old for new, old in zip(items, value, strict=True)):
+            return tuple.__new__(type(value), items)  # This also builds named tuples.
+    return replacements.get(id(value), value)
+
+
+def _replace_within(holder: Any, replacements: dict[int, Any]) -> None:
+    """Replace the items and attributes of a mutable object, in all places that `_referents` searches."""
+    if isinstance(holder, partial):
+        function, arguments = _replaced((holder.func, holder.args), replacements)
+        _replace_within(holder.keywords, replacements)
+        holder.__setstate__((function, arguments, holder.keywords, vars(holder)))  # type: ignore[attr-defined]
+    elif isinstance(holder, set):
+        items = [_replaced(item, replacements) for item in holder]
+        holder.clear()
+        holder.update(items)
+    elif isinstance(holder, dict | list | deque) and not isinstance(holder, torch.nn.Module):
+        for place, old in list(holder.items() if isinstance(holder, dict) else enumerate(holder)):
+            if (new := _replaced(old, replacements)) is not old:
+                holder[place] = new
+    elif has_attributes(holder):
+        _replace_within(vars(holder), replacements)
 
 
 class DetachedCopies(TorchFunctionMode):
