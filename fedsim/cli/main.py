@@ -105,7 +105,13 @@ def _prepare_interpreter() -> None:
     # Imported objects are never freed. Garbage collection would scan them repeatedly and at the end, which takes a
     # third of a short run.
     gc.set_threshold(20_000, 10, 10)
-    atexit.register(gc.freeze)
+    atexit.register(_skip_last_collection)
+
+
+def _skip_last_collection() -> None:
+    """Leave all objects uncollected, unless nanobind is loaded, as by Triton. It would report them as leaks."""
+    if not any(metaclass.__module__ == "nanobind" for metaclass in type.__subclasses__(type)):
+        gc.freeze()
 
 
 def _exit_if_explainable(error: Exception) -> None:

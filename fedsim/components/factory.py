@@ -22,7 +22,6 @@ from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, field, fields, is_dataclass, make_dataclass, replace
 from functools import cache, partial
-from inspect import signature
 from numbers import Real
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_args
@@ -31,6 +30,7 @@ from fedsim.components import registry
 from fedsim.components.declared_keys import annotations_of, dataclasses_in, fields_by_key
 from fedsim.components.mistakes import MISSING, Key, mistakes_in
 from fedsim.errors import InputError, did_you_mean, quoted, refusal
+from fedsim.system.annotations import signature
 from fedsim.system.authors import is_of_fedsim
 
 if TYPE_CHECKING:

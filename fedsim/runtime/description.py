@@ -130,7 +130,8 @@ def _parts(value: Any) -> Iterable[Any]:
     if hasattr(type(value), "to_numpy") and hasattr(type(value), "__array__"):  # a frame, a series or an index
         return tuple(getattr(value, "columns", ())), _of_array(value.to_numpy())
     if isinstance(value, CodeType):
-        return value.co_code, value.co_names, value.co_consts
+        # Since Python 3.14, a slice such as `:3` is one constant, and its bounds are no constants themselves.
+        return value.co_code, value.co_names, tuple(repr(c) if isinstance(c, slice) else c for c in value.co_consts)
     if isinstance(value, FunctionType):
         return _of_function(value)
     if isinstance(value, MethodType):

@@ -13,6 +13,7 @@ import signal
 import sys
 import threading
 import traceback
+import warnings
 from collections.abc import Callable
 from contextlib import suppress
 from typing import IO, ClassVar, Self
@@ -53,7 +54,9 @@ class Fork:
         self.returncode: int | None = None
         self._wait_lock = threading.Lock()
         self._register_parent_ends()
-        self.pid = os.fork()
+        # Since version 3.12, Python warns of any other thread. `may_fork` has excluded those that the copy would need.
+        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+            self.pid = os.fork()
         is_child = self.pid == 0
         if is_child:
             self._run_child_and_exit(main, child_input, child_output)

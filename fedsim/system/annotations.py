@@ -14,12 +14,11 @@ if sys.version_info >= (3, 14):
     import annotationlib
 
 
-def signature(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
-    """Return `inspect.signature`, with forward references for undefined names."""
-    if sys.version_info >= (3, 14):
-        lenient = annotationlib.Format.FORWARDREF
-        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=lenient)
-    return inspect.signature(function, follow_wrapped=follow_wrapped)
+def signature(function: Callable[..., Any], **options: Any) -> inspect.Signature:
+    """Return `inspect.signature`, with forward references for undefined names unless `eval_str` is set."""
+    if sys.version_info >= (3, 14) and not options.get("eval_str"):
+        options["annotation_format"] = annotationlib.Format.FORWARDREF
+    return inspect.signature(function, **options)
 
 
 def own_annotations(cls: type) -> dict[str, Any]:

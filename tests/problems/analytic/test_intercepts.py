@@ -35,7 +35,8 @@ def test_optima_are_those_of_scikit_learn():
     found = problem("ridge", AMOUNTS, l2=l2).optimum()
     assert found.numpy() == pytest.approx([*ridge.coef_, ridge.intercept_], rel=1e-6)
     assert float(problem("ridge", AMOUNTS, True, l2=l2).optimum()[2]) < 40
-    logistic = LogisticRegression(C=1 / (m * l2), tol=1e-10, max_iter=10_000).fit(FEATURES, RARE)
+    # Weights set the strength of the penalty, whose own argument depends on the version of scikit-learn.
+    logistic = LogisticRegression(tol=1e-10, max_iter=10_000).fit(FEATURES, RARE, np.full(m, 1 / (m * l2)))
     found = problem("logistic", RARE, l2=l2).optimum()
     assert found.numpy() == pytest.approx([*logistic.coef_[0], *logistic.intercept_], rel=1e-4)
 
