@@ -1,5 +1,7 @@
 # Everything a newcomer needs: `make quickstart`, `make test`.
-PYTHON ?= python3
+# The pins in constraints.txt have wheels for these versions. PYTHON=... selects an interpreter.
+PYTHONS := $(if $(PYTHON),'$(PYTHON)',python3 python3.14 python3.13 python3.12 python3.11)
+IS_SUPPORTED := -c 'import ensurepip, sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))' >/dev/null 2>&1
 VENV   ?= .venv
 BIN    := $(VENV)/bin
 PYTEST := $(BIN)/python -m pytest -q -p no:benchmark
@@ -17,10 +19,15 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: quickstart check test test-slow test-long search search-methods mutants lint docs bench clean
 
+$(BIN)/pip:
+	@for python in $(PYTHONS); do $$python $(IS_SUPPORTED) && exec $$python -m venv $(VENV); done; \
+	echo "fedsim needs Python 3.11, 3.12, 3.13 or 3.14 with venv (on Debian: python3-venv). Tried: $(PYTHONS)." >&2; \
+	echo "Install one of these versions, or name it: make PYTHON=/path/to/python3.13 $(MAKECMDGOALS)" >&2; exit 1
+
 # A stamp, so that the environment is made once and refreshed when the pins change.
-$(VENV)/.installed: pyproject.toml constraints.txt
-	@echo "Making a virtual environment in $(VENV) (a few minutes)..."
-	@test -x $(BIN)/pip || $(PYTHON) -m venv $(VENV)
+$(VENV)/.installed: pyproject.toml constraints.txt | $(BIN)/pip
+	@$(BIN)/python $(IS_SUPPORTED) || { echo "$(VENV) needs Python 3.11 to 3.14. Remove this folder" >&2; exit 1; }
+	@echo "Installing fedsim into $(VENV) (a few minutes)..."
 	@$(PIP) --constraint constraints.txt torch -e ".[mpi,dp,tune,slurm]"
 	@touch $@
 
@@ -84,4 +91,4 @@ bench: $(VENV)/.test
 	$(BIN)/python -m benchmarks
 
 clean:
-	rm -rf $(VENV) .oldest runs site docs/api/generated
+	rm -rf $(VENV) .oldest .newest runs site docs/api/generated
