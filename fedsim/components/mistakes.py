@@ -176,7 +176,7 @@ def _wrong_value(item: Mapping[str, Any]) -> str:
         text += did_you_mean(str(value), allowed_values)
     looks_like_number = isinstance(value, str) and re.match(r"\s*[-+.]*\d", value)
     if looks_like_number and item["type"] in ("int_type", "float_type"):
-        text += _advice_on_number(value)
+        text += _advice_on_number(str(value))
     return text
 
 

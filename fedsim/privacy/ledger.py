@@ -109,6 +109,8 @@ class Ledger:
     Attributes:
         entries: the releases, in order.
         promised: events that are known to fit into the budget, from the calibrated schedule, or None.
+        refines_grid: whether the accountant may refine its grid. Runs that versions before 0.6.0 have started keep
+            the coarse one, so that their epsilon continues the recorded values.
     """
 
     def __init__(self, delta: float, relation: str, exposure: Sequence[float], fresh: bool = False) -> None:
@@ -131,6 +133,7 @@ class Ledger:
 
         # These save calls of the accountant when the budget is checked.
         self.promised: Events | None = None
+        self.refines_grid = True
         self._known_to_fit: list[_Counts] = []
         self._n_repetitions_to_test = 64
 
@@ -253,7 +256,7 @@ class Ledger:
         events_by_worker = [self._events_of_worker(self._totals.counts, worker) for worker in range(n_workers)]
         if len(set(events_by_worker)) > _MAX_ACCOUNTANT_CALLS:
             return [self.epsilon()] * n_workers
-        return [total_epsilon(events, self.delta, self.relation) for events in events_by_worker]
+        return [total_epsilon(events, self.delta, self.relation, self.refines_grid) for events in events_by_worker]
 
     def bound(self) -> list[tuple[float, float, int]]:
         """Return events that reveal at least as much as those of any worker.
@@ -289,7 +292,7 @@ class Ledger:
         # A worker is left out if another one reveals at least as much in every kind of release.
         candidates = {self._events_of_worker(counts, worker) for worker in most_exposed_by_group.values()}
         return max(
-            total_epsilon(events, self.delta, self.relation)
+            total_epsilon(events, self.delta, self.relation, self.refines_grid)
             for events in candidates
             if not any(events != other and _is_contained(events, other) for other in candidates)
         )

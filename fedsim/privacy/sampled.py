@@ -23,10 +23,10 @@ MIN_MULTIPLIER = 0.01  # The grid has about 1 / (GRID z^2) points, which a small
 
 
 @lru_cache(maxsize=512)
-def epsilon_of_events(events: Events, delta: float, relation: str) -> float:
+def epsilon_of_events(events: Events, delta: float, relation: str, refines: bool = True) -> float:
     """Return an upper bound for the epsilon of a sequence of Gaussian releases at `delta`.
 
-    If there is almost no noise, the bound ignores the sampling.
+    If there is almost no noise, the bound ignores the sampling. Without `refines`, the spacing is always `GRID`.
 
     Raises:
         InputError: dp-accounting is not installed.
@@ -38,7 +38,7 @@ def epsilon_of_events(events: Events, delta: float, relation: str) -> float:
     except ModuleNotFoundError:
         raise InputError("Poisson sampling needs the package dp-accounting. Run `pip install dp-accounting`") from None
     occurring = tuple((z, rate, count) for z, rate, count in events if rate and count)
-    grid = _grid(occurring)
+    grid = _grid(occurring) if refines else GRID
     losses = identity(value_discretization_interval=grid)
     for z, rate, count in occurring:
         if rate < 1:
@@ -54,18 +54,16 @@ def _grid(events: Events) -> float:
     Every spacing gives an upper bound. Rounding adds about `grid^2 / 6` to the variance of each release's loss, so the
     spacing must be well below its standard deviation. A halved grid contains the last one, and is thus never worse.
     """
-    if not events:
-        return GRID
-    variance = width = 0.0
-    n_roundings = 0
+    # Repeating a release must not refine the grid, or epsilon could fall during a run.
+    wanted = GRID
+    width = 0.0
     for z, rate, count in events:
-        # Releases without sampling are joined before they are rounded.
-        z, count = (z, count) if rate < 1 else (z / math.sqrt(count), 1)
-        n_roundings += count
-        variance += count * rate**2 * math.expm1(min(z**-2, 100))
+        if rate < 1:
+            wanted = min(wanted, rate * math.sqrt(math.expm1(min(z**-2, 100))) / 4)
+        else:  # These releases are joined, and rounded only once.
+            z /= math.sqrt(count)
         # The accountant covers about ten standard deviations of the noise.
         width = max(width, math.log1p(rate * math.expm1(min(10 / z + z**-2 / 2, 100))))
-    wanted = math.sqrt(variance / n_roundings) / 4
     grid = GRID
     while grid > wanted and grid / 2 >= max(FINEST_GRID, width / MOST_POINTS):
         grid /= 2
@@ -94,11 +92,11 @@ def _one_release(z: float, rate: float, relation: str, grid: float) -> Any:
     )
 
 
-def total_epsilon(events: Events, delta: float, relation: str) -> float:
+def total_epsilon(events: Events, delta: float, relation: str, refines: bool = True) -> float:
     """Return the epsilon of a sequence of releases at `delta`. It is exact if no release uses sampling."""
     if all(rate == 1 for _, rate, _ in events):
         return _epsilon_without_sampling(events, delta)
-    return epsilon_of_events(events, delta, relation)
+    return epsilon_of_events(events, delta, relation, refines)
 
 
 def _epsilon_without_sampling(events: Events, delta: float) -> float:

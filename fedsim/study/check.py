@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import asdict
@@ -188,7 +189,18 @@ def study_as_text(variants: Sequence[dict[str, Any]]) -> str:
     """Return the facts of the user's variants, or else of the first baseline. The others only add their notes."""
     shown = [facts for facts in variants if not facts["is_baseline"]] or variants[:1]
     others = [facts for facts in variants if facts not in shown]
-    blocks = [as_text(facts) for facts in shown]
+    # Notes that several variants share come once, below them.
+    counts = Counter(note for facts in shown for note in dict.fromkeys(facts["warnings"]))
+    blocks = [
+        as_text(facts | {"warnings": [note for note in facts["warnings"] if counts[note] == 1]}) for facts in shown
+    ]
+    shared: dict[str, list[str]] = {}
+    for note, count in counts.items():
+        if count > 1:
+            names = [str(facts["variant"]) for facts in shown if note in facts["warnings"]]
+            heading = "all variants:" if count == len(shown) else f"variants {few(names)}:"
+            shared.setdefault(heading, []).append(f"  note: {note}")
+    blocks += ["\n".join([heading, *lines]) for heading, lines in shared.items()]
     if others:
         shown_notes = {note for facts in shown for note in facts["warnings"]}
         lines = [f"baselines: {len(others)} more can run; --json has their constants"]

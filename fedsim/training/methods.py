@@ -21,6 +21,7 @@ from fedsim.runtime.setting import RunSetting
 from fedsim.scenario.combinations import refuse_local_layers
 from fedsim.scenario.defaults import weighs_samples
 from fedsim.scenario.load import load_study
+from fedsim.system.authors import is_of_fedsim
 from fedsim.topology import build, generators
 from fedsim.topology.topology import Topology
 from fedsim.topology.weights import Weights, WeightSequence
@@ -212,7 +213,7 @@ def _built_in_kind(algorithm: Algorithm) -> str:
     """Return the kind of a built-in method, or of the nearest such ancestor of a custom one, or an empty text."""
     for cls in type(algorithm).__mro__:
         kind = vars(cls).get("kind")
-        if kind and cls.__module__.startswith("fedsim."):
+        if kind and is_of_fedsim(cls):
             return kind
     return ""
 

@@ -32,7 +32,7 @@ def accountant_calls(monkeypatch):
     """Let epsilon be the sum of `rate / z^2`, which grows like the real one. `test_accounting` has the real one."""
     calls = []
 
-    def total(events, delta, relation):
+    def total(events, delta, relation, refines):
         calls.append(events)
         return sum(count * rate / z**2 for z, rate, count in events)
 

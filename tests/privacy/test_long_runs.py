@@ -5,6 +5,7 @@ import pytest
 from private_cases import scenario
 
 import fedsim
+from fedsim.privacy.noise_multipliers import _calibrated
 from fedsim.privacy.sampled import epsilon_of_events
 
 
@@ -32,3 +33,34 @@ def test_rows_bound_epsilon_and_the_last_one_is_exact(tmp_path, monkeypatch):
     assert (np.diff(rough) >= 0).all()
     assert (exact <= rough).all()
     assert (rough <= 1.1 * exact).all()
+
+
+@pytest.mark.slow
+def test_a_run_of_an_earlier_version_keeps_its_coarse_grid(tmp_path, monkeypatch):
+    """A resumed run keeps its noise and continues its epsilon, although a new run has a tighter bound."""
+    sections = {
+        "topology": {"kind": "server", "n": 2},
+        "problem": {"kind": "logistic", "l2": 0.1, "data": {"kind": "breast_cancer", "normalise": "rows"}},
+        "algorithm": {"kind": "dp_sgd", "eta": 0.01, "clip_grad": 1, "batch_rate": 0.01},
+        "privacy": {"epsilon": 0.011, "delta": 1e-5, "relation": "zero_out", "trust": "central"},
+        "schedule": {"horizon": 6},
+        "checkpoint": {"every": 2},
+    }
+
+    def interrupt(name, now, horizon, row):
+        if now >= 3:
+            raise KeyboardInterrupt
+
+    with monkeypatch.context() as earlier:
+        earlier.setattr("fedsim.privacy.sampled.FINEST_GRID", 1.0)
+        whole = fedsim.run(**sections, folder=tmp_path / "whole")
+        with pytest.raises(KeyboardInterrupt):
+            fedsim.run(**sections, folder=tmp_path / "cut", progress=interrupt)
+    epsilon_of_events.cache_clear()
+    _calibrated.cache_clear()
+    ledger = tmp_path / "cut/ledger.jsonl"
+    ledger.write_text(ledger.read_text().replace(', "refines_grid": true', ""))
+
+    resumed = fedsim.resume(tmp_path / "cut")
+    assert resumed.digest == whole.digest != fedsim.run(**sections, folder=tmp_path / "new").digest
+    assert resumed.metrics["epsilon"].equals(whole.metrics["epsilon"])

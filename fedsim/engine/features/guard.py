@@ -413,12 +413,14 @@ class Guard(Feature):
         try:
             if text:
                 _refuse_other_ledger(file, text, guarantee, ledger.exposure)
+                header, _ = read(text)
+                ledger.refines_grid = header.get("refines_grid", False)
             ledger.merge(text, least=n_saved, seal=seal, reached=int(saved.get("ledger.reached", n_saved)))
         except RunError:
             self.close()
             raise
         if is_writer and not text:
-            ledger.begin({**guarantee, "exposure": ledger.exposure.tolist()})
+            ledger.begin({**guarantee, "exposure": ledger.exposure.tolist(), "refines_grid": True})
 
         # A ledger that has lost releases has a lower epsilon than the metrics. It is computed in the same way as there.
         recorded = observed("epsilon")
@@ -509,7 +511,7 @@ class Guard(Feature):
 def _refuse_other_ledger(file: Path, text: str, guarantee: dict[str, Any], exposure: NDArray[np.float64]) -> None:
     """Reject a ledger with another privacy guarantee or other weights, since the costs depend on both."""
     header, _ = read(text)
-    old_guarantee = dict(header)
+    old_guarantee = {name: value for name, value in header.items() if name != "refines_grid"}
     old_exposure = np.asarray(old_guarantee.pop("exposure", ()))
     if old_guarantee != guarantee:
         raise RunError(f"{file}: started under {old_guarantee}, but the scenario now says {guarantee}. Start a new run")
