@@ -3,7 +3,8 @@
 For 40 pairs of a method and a task, fedsim tunes the method as a baseline with the default effort. The reference is
 the best of 500 cells of a random search in the same space. It shares no code with the open search, and never sees its
 cells. Both are judged on the tuning seed, by the cost at which the straight line between two observations of the
-logarithm reaches the target.
+logarithm reaches the target. The search is therefore judged by its best cell on this seed, before further seeds
+select among its finalists.
 
 The references take about 13 CPU minutes, so `baselines.json` keeps them. Remove it to compute them again.
 """
@@ -18,6 +19,7 @@ from typing import Any
 import numpy as np
 
 import fedsim
+from fedsim.results.comparison.tuning import choose
 from fedsim.runtime.build import prepare
 from fedsim.runtime.play import observer_of
 from fedsim.scenario.load import Study, load_study
@@ -169,7 +171,13 @@ def main(tasks: list[str]) -> None:
         judge = Judge(fitted_to_problem(load_study(TASKS[task])))
         best = references(task, judge)
         with tempfile.TemporaryDirectory() as folder:
-            choices = fedsim.sweep(TASKS[task], folder=folder).facts["select"]["choices"]
+            study = fedsim.sweep(TASKS[task], folder=folder)
+            trials: dict[str, list[Any]] = {}
+            for run in study.cells:
+                if run.seed in study.facts["select"]["seeds"]:
+                    trials.setdefault(run.facts["of"], []).append((run.facts["cell"], run))
+            assert judge.study.select
+            choices = [*map(vars, choose(judge.study.select, trials, judge.study.axes))]
         for choice in choices:
             method = choice["variant"]
             cost, _ = judge.score(method, choice["cell"])

@@ -71,6 +71,9 @@ def score_of_capped(question: Question, run: Result, cap: float, horizon: float)
     if arrival > horizon:
         gap = float(speed * (arrival - horizon))
         return [1, math.inf, _rounded(question.target * math.exp(gap) if is_error else gap - question.target)]
+    # A whole run would only notice the target at its next observation.
+    interval = times[1] - times[0]
+    arrival = interval * math.ceil(arrival / interval)
     cost_at_cap = cap if _limited_cost(question) == question.cost else cap / run.facts["topology"]["n"]
     return [0, max(_rounded(run.last(question.cost) * arrival / times[-1]), cost_at_cap), score[-1]]
 
