@@ -182,7 +182,7 @@ class Averaging(WithLocalSteps):
         moments = memory.moments
         # The engine allows overwriting if the round replaces the whole state, so that the old one is not needed again.
         if in_place and moments is not None and (alike(moments) or not getattr(f, "may_overwrite", False)):
-            moments = moments.clone(memory_format=torch.contiguous_format)
+            moments = empty_rows(moments).copy_(moments)
         return _TrainingClients(f, start, x, gradient_sum, moments, correction, memory.steps)
 
     def train_some(

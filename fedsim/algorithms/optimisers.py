@@ -22,9 +22,10 @@ from fedsim.api.algorithm import Constant
 from fedsim.api.frozen import field_values, with_fields
 from fedsim.api.problem import Problem
 from fedsim.api.ranges import Fraction, NonNegativeFloat, NonNegativeInt, Positive
-from fedsim.api.rows import descended, parts
+from fedsim.api.rows import LARGE, descended, parts
 from fedsim.api.step_sizes import StepSize
 from fedsim.errors import InputError
+from fedsim.system.kernels import njit
 
 Moments = torch.Tensor | None
 Number = int | torch.Tensor
@@ -473,10 +474,46 @@ def _write_adam_step(
     old_mean, old_square = moments
     mean_correction, square_correction = bias_corrections
     new_x, mean, square = into
+    if _fit_kernels((x, g, *moments, *into), (step, *bias_corrections)):
+        number = x.numpy().dtype.type
+        factors = options.beta1, 1.0 - options.beta1, options.beta2, 1.0 - options.beta2, square_correction
+        root = torch.empty_like(x)
+        # The loops work in place, because they are not vectorised if an input may be an output, too.
+        for new, old in (new_x, x), (mean, old_mean), (square, old_square):
+            if new.data_ptr() != old.data_ptr():
+                new.copy_(old)
+        _update_means(*(row.numpy()[0] for row in (g, mean, square, root)), *map(number, factors))
+        root.sqrt_()  # The last bit of torch's root differs from that of a compiled loop on some machines.
+        _move(*(row.numpy()[0] for row in (new_x, mean, root)), *map(number, (step, mean_correction, options.epsilon)))
+        return
     torch.add(options.beta1 * old_mean, (1.0 - options.beta1) * g, out=mean)
     torch.add(options.beta2 * old_square, (1.0 - options.beta2) * g * g, out=square)
     denominator = (square / square_correction).sqrt_().add_(options.epsilon)
     torch.sub(x, (step * (mean / mean_correction)).div_(denominator), out=new_x)
+
+
+def _fit_kernels(rows: Sequence[torch.Tensor], numbers: Sequence[Step]) -> bool:
+    """Return whether the compiled loops can take these: single long rows of one type on the CPU, and plain numbers."""
+    first = rows[0]
+    if first.numel() < LARGE or len(first) > 1 or not first.is_cpu or first.dtype not in (torch.float32, torch.float64):
+        return False
+    are_alike = all(row.shape == first.shape and row.dtype == first.dtype and not row.requires_grad for row in rows)
+    return are_alike and all(isinstance(number, int | float) for number in numbers)
+
+
+@njit(cache=True, error_model="numpy")
+def _update_means(g, mean, square, corrected, beta1, rest1, beta2, rest2, correction):  # pragma: no cover - compiled
+    """This loop and the next one have the operations of `_write_adam_step` in the same order, and so its bits."""
+    for k in range(len(g)):
+        mean[k] = beta1 * mean[k] + rest1 * g[k]
+        square[k] = beta2 * square[k] + rest2 * g[k] * g[k]
+        corrected[k] = square[k] / correction
+
+
+@njit(cache=True, error_model="numpy")
+def _move(x, mean, root, step, correction, epsilon):  # pragma: no cover - compiled
+    for k in range(len(x)):
+        x[k] -= step * (mean[k] / correction) / (root[k] + epsilon)
 
 
 def _orthogonal(u: torch.Tensor) -> torch.Tensor:

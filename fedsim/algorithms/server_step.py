@@ -10,7 +10,7 @@ from pydantic import AfterValidator, Field
 
 from fedsim.algorithms.optimisers import SGD, Moments, with_step
 from fedsim.api.ranges import Fraction, Positive
-from fedsim.api.rows import PART, parts
+from fedsim.api.rows import PART, empty_rows, parts
 from fedsim.api.step_sizes import StepSize
 
 
@@ -63,20 +63,17 @@ class Adaptive:
 
 
 def moved_towards(
-    optimiser: SGD | Adaptive, x: torch.Tensor, to: torch.Tensor, moments: Moments, k: int
+    optimiser: SGD | Adaptive, x: torch.Tensor, to: torch.Tensor, moments: Moments, k: int, reuse: bool = False
 ) -> tuple[torch.Tensor, Moments]:
-    """Return the server's next point and the new moments, after step k from x towards `to`, both `[1, dim]`."""
+    """Return the server's next point and the new moments, after step k from x towards `to`, both `[1, dim]`.
+
+    With `reuse`, the next point may overwrite `to`.
+    """
     if x.shape[1] <= PART:
         return optimiser(x, x - to, moments, k)
-    return _moved_in_slices(optimiser, x, to, moments, k)
-
-
-def _moved_in_slices(
-    optimiser: SGD | Adaptive, x: torch.Tensor, to: torch.Tensor, moments: Moments, k: int
-) -> tuple[torch.Tensor, Moments]:
-    """Take the step of `moved_towards` in slices of columns, so that a large model needs little temporary memory."""
-    new_x = torch.empty_like(x)
-    new_moments = None if moments is None else torch.empty_like(moments)
+    # A large model takes its step in slices of columns, which need little temporary memory.
+    new_x = to if reuse else empty_rows(x)
+    new_moments = None if moments is None else empty_rows(moments)
     for columns in parts(x):
         moments_before = None if moments is None else moments[..., columns]  # plain SGD has no moments
         new_x[:, columns], moments_after = optimiser(x[:, columns], x[:, columns] - to[:, columns], moments_before, k)

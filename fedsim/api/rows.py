@@ -56,7 +56,7 @@ def empty_rows(like: torch.Tensor) -> torch.Tensor:
     """
     if not like.is_cpu or like.numel() < PART:
         return torch.empty_like(like, memory_format=torch.contiguous_format)
-    raw_bytes = torch.from_numpy(np.empty(like.nbytes, np.uint8))
+    raw_bytes = torch.from_numpy(empty_array((like.nbytes,), np.uint8))
     return raw_bytes.view(like.dtype).view(like.shape)
 
 

@@ -18,7 +18,7 @@ import torch
 from numpy.typing import NDArray
 
 LARGE = 16 << 20  # bytes from which on the allocator may not reuse a block
-SPARE = 3  # number of unused blocks that are kept
+SPARE = 4  # number of unused blocks that are kept
 
 _ACTIVE: ContextVar[Recycler | None] = ContextVar("recycler", default=None)
 
@@ -37,14 +37,15 @@ class Recycler:
         return torch.from_numpy(self.block(size)).view(dtype).view(shape)
 
     def block(self, size: int) -> NDArray[np.uint8]:
-        """Return an uninitialised array of `size` bytes, which reuses the last spare block if that has this size.
+        """Return an uninitialised array of `size` bytes, which reuses a spare block of this size if there is one.
 
         The memory becomes a spare block again when the array and all its views have been freed.
         """
-        block = self._spare.pop() if self._spare else None
-        if block is None or len(block) != size:
-            block = np.empty(size, np.uint8)
-        return self._lend(block)
+        for place in reversed(range(len(self._spare))):
+            if len(self._spare[place]) == size:
+                return self._lend(self._spare.pop(place))
+        del self._spare[:1]  # The oldest block makes room for the new one.
+        return self._lend(np.empty(size, np.uint8))
 
     def _lend(self, block: NDArray[np.uint8]) -> NDArray[np.uint8]:
         """Return a second array on the memory of `block`. When that array is freed, `_take_back` gets the block."""

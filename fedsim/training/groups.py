@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import torch
 
+from fedsim.algorithms.diloco import DiLoCo
 from fedsim.algorithms.on_gradients import WithEta
 from fedsim.algorithms.optimisers import SGD, Adam, Muon
 from fedsim.algorithms.spaces import step_key
@@ -168,8 +169,8 @@ class Groups:
     def following_algorithm(self) -> Algorithm:
         """Return a copy of the method that uses the values of the groups."""
         algorithm = self._algorithm
-        # The engine would move clients between ranks to even out their `work`, but the data of a loop cannot move.
-        members: dict[str, Any] = {"work": lambda _self, _records: None}
+        # Nothing in DiLoCo reads the workers' mean after the server's step.
+        members: dict[str, Any] = {"_overwrites_mean": True} if type(algorithm) is DiLoCo else {}
         optimiser_members: dict[str, Any] = {}
         if self.step_key == "optimiser.step":
             optimiser_members["step"] = self._property("step")

@@ -5,6 +5,7 @@ import pytest
 import torch
 from threads import in_ranks
 
+import fedsim
 from fedsim.api.requests import Mean, Mix
 from fedsim.columns import Counts
 from fedsim.engine.network.answers import LocalNetwork
@@ -40,3 +41,27 @@ def test_long_rows_have_the_bits_of_one_process(name, size):
     assert torch.equal(torch.cat(results), answer(None)[0])
     if name != "mix":
         assert sum(sent) == 2 * (size - 1) * rows[0].nbytes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+def test_a_large_model_has_the_bits_of_the_plain_steps(dtype, monkeypatch):
+    """Neither the compiled loops of Adam nor the server's step in place change the result of DiLoCo."""
+
+    def trained():
+        torch.manual_seed(0)
+        model = torch.nn.Linear(500, 333, dtype=dtype)
+        inner = {"kind": "adamw", "weight_decay": 0.3, "beta1": 0.8, "epsilon": 1e-4}
+        optimizer = fedsim.Optimizer(
+            model, {"kind": "diloco", "lr": 0.03, "local_steps": 2, "optimiser": inner}, "server"
+        )
+        for inputs in torch.randn(7, 500, dtype=dtype):
+            optimizer.zero_grad()
+            model(inputs).square().mean().backward()
+            optimizer.step()
+        return model.weight
+
+    fast = trained()
+    monkeypatch.setattr("fedsim.algorithms.optimisers.LARGE", 10**9)
+    monkeypatch.setattr("fedsim.algorithms.server_step.PART", 10**9)
+    assert torch.equal(fast, trained())

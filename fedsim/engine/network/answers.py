@@ -400,9 +400,9 @@ class LocalNetwork:
         """Return the sum `[1, dim]` over all ranks of the blocks' rows that are in the mask, times their weights."""
         layout = self._layout
         is_plain = weight is None and mask is None and values[0].is_cpu and values[0].ndim == 2
-        # A rank's only row needs no copy. The sum over a cohort would overwrite it.
-        if is_plain and self._cohort is None and 1 < layout.size == layout.n:
-            return self.total(values[0])[None]
+        # A rank's only row needs no copy. A cohort of all nodes has the same tree, but would copy or overwrite it.
+        if is_plain and 1 < layout.size == layout.n == self.participants(None):
+            return global_sum(values[0], layout)[None]
 
         # Rows of weight 0 must be left out, because their values may be NaN.
         if weight is not None and not weight.all():
