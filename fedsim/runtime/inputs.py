@@ -5,9 +5,8 @@ It goes into the seed of private noise. `run.json` has a hash for each of its pa
 
 from __future__ import annotations
 
-import hashlib
 import json
-from collections import defaultdict
+import zlib
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -31,10 +30,11 @@ _MOST_PARTS = 1000
 
 def hashed_inputs(p: Prepared) -> dict[str, str]:
     """Return a hash for each part that comes from objects: method, graph, problem, model, functions and data."""
-    hashes = defaultdict(hashlib.sha256)
+    # Every run pays for this, and a checksum notices accidents in half the time of SHA-256.
+    hashes: dict[str, int] = {}
     for part, content in contents(p, for_noise=False):
-        hashes[part].update(as_bytes(content))
-    return {part: hashed.hexdigest()[:16] for part, hashed in hashes.items()}
+        hashes[part] = zlib.crc32(as_bytes(content), hashes.get(part, 0))
+    return {part: f"{hashed:08x}" for part, hashed in hashes.items()}
 
 
 def compared_inputs(recorded: Mapping[str, Any], facts: Mapping[str, Any]) -> dict[str, Any]:

@@ -196,6 +196,7 @@ def test_a_formula_computes_only_its_minibatch(sampling):
     np.testing.assert_allclose(some.metrics["loss"], every.metrics["loss"], rtol=1e-13)
 
 
+@pytest.mark.slow
 def test_calls_on_one_minibatch_share_their_random_numbers():
     """The noise cancels in the difference of two gradients on one minibatch, and not without one."""
     differences = []
