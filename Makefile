@@ -17,7 +17,7 @@ INSTALL_TOOLS ?= $(PIP)
 # Hundreds of tests start processes, which would compile the project anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: quickstart check test test-slow test-long search search-methods mutants lint docs bench clean
+.PHONY: quickstart check test test-slow test-long search search-methods mutants lint docs bench suite clean
 
 $(BIN)/pip:
 	@for python in $(PYTHONS); do $$python $(IS_SUPPORTED) && exec $$python -m venv $(VENV); done; \
@@ -89,6 +89,10 @@ bench: $(VENV)/.test
 	$(BIN)/python -m benchmarks.large_models
 	$(BIN)/python -m benchmarks.paper_sizes
 	$(BIN)/python -m benchmarks
+
+# Tunes the tasks of scenarios/suite again, or only TASKS="sparse private". Repeat it after an interruption.
+suite: $(VENV)/.installed
+	$(BIN)/python -m benchmarks.suite $(TASKS)
 
 clean:
 	rm -rf $(VENV) .oldest .newest runs site docs/api/generated

@@ -192,7 +192,7 @@ def _with_lean_record(run: Scenario, select: Select) -> Scenario:
     stop = run.stop or {}
     ends_at_budget = select.at == "end" or all((count_of(cost) or cost) in stop for cost in select.at)
     reads_curve_of_score = select.goal and score_in(select.goal.metric) and select.goal.metric not in stop
-    horizon = (run.schedule or {}).get("horizon")
+    horizon: Any = (run.schedule or {}).get("horizon")
     is_valid = run.record and isinstance(horizon, int | float) and 1 < horizon < math.inf
     if not is_valid or not ends_at_budget or reads_curve_of_score or select.halving or "app" in (run.problem or {}):
         return run
