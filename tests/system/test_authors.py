@@ -1,11 +1,14 @@
 """Code belongs to fedsim, to a library, or to the user."""
 
+from pathlib import Path
+
 import numpy as np
 import pytest
 import torch
 
+import fedsim
 from fedsim.components import user_code
-from fedsim.system.authors import is_user_module
+from fedsim.system.authors import is_user_file, is_user_module
 from fedsim.system.tensor_bytes import tensor_bytes
 
 
@@ -41,3 +44,33 @@ def test_bytes_of_a_tensor_ignore_its_strides(index):
     """Any view of a tensor has the bytes that NumPy gives, even one number with a stride above 1."""
     array = np.arange(12.0).reshape(3, 4)
     assert tensor_bytes(torch.from_numpy(array)[index]).tobytes() == array[index].tobytes()
+
+
+@pytest.mark.slow
+def test_a_run_that_has_hashed_a_library_still_resumes(tmp_path, monkeypatch):
+    """Version 0.5.0 recorded libraries on PYTHONPATH. Only a change of the user's own modules stops such a run."""
+    library = tmp_path / "site-packages"
+    library.mkdir()
+    (library / "hashed_library.py").write_text("")
+    helper = tmp_path / "hashed_helper.py"
+    helper.write_text("")
+    (tmp_path / "box.py").write_text("import hashed_helper, hashed_library\ndef cost(x, node): return x @ x")
+    monkeypatch.syspath_prepend(library)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(user_code, "is_user_file", lambda file: Path(file).is_relative_to(tmp_path))
+    result = fedsim.run(
+        topology={"kind": "server", "n": 2},
+        problem={"kind": "function", "function": "box.py:cost", "dim": 2},
+        algorithm={"kind": "fedzo", "local_steps": 1},
+        schedule={"horizon": 1},
+        checkpoint={"every": 1},
+        folder="run",
+    )
+    assert "hashed_library" in result.facts["modules"]
+    monkeypatch.setattr(user_code, "is_user_file", is_user_file)
+
+    helper.write_text("changed = True")
+    with pytest.raises(fedsim.InputError, match=": hashed_helper changed"):
+        fedsim.resume("run", overrides={"schedule.horizon": 2})
+    helper.write_text("")
+    assert fedsim.resume("run", overrides={"schedule.horizon": 2}).last("round") == 2
