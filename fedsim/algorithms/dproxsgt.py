@@ -279,9 +279,8 @@ def step_constants(eta: float, setting: Setting) -> tuple[Constant, ...]:
     """Return the step size and rho, the factor by which one mixing shrinks the nodes' disagreement.
 
     For a fixed mixing matrix W, rho is `||W - J||`, where J averages all nodes. If W changes, rho is an average.
-    A user's function has none, because it may only know the rounds of the run.
     """
-    if setting.has_mixing_function:
+    if setting.known_mixing_gap is None:
         return (Constant("eta", eta, "from the scenario"),)
     if setting.mixing_changes:
         formula = "contraction of a round, on average"

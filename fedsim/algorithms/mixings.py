@@ -33,7 +33,7 @@ async def mixed(message: Any, gossip: int | Auto, models: Sequence[bool] | None 
 
 def many_mixings_notes(gossip: int | Auto, setting: Setting) -> tuple[str, ...]:
     """Return a note if the resolved option `gossip` is that of `auto`, and is very large."""
-    if int(gossip) <= MANY_MIXINGS or gossip != count_mixings("auto", setting, ""):
+    if int(gossip) <= MANY_MIXINGS or not setting.known_mixing_gap or gossip != count_mixings("auto", setting, ""):
         return ()
     return (
         f"algorithm.gossip: auto is {gossip:,} mixings in each exchange, because the spectral gap is only"

@@ -130,7 +130,7 @@ def _description(p: Prepared) -> dict[str, Any]:
     elif setting.mixing is not None:
         sequence = setting.mixing if isinstance(setting.mixing, WeightSequence) else None  # time-varying matrices
         facts["mixing"] = {
-            "spectral_gap": setting.mixing_gap,
+            "spectral_gap": setting.known_mixing_gap,
             # Without a period, the gap is estimated from the first rounds.
             "is_estimate": sequence is not None and sequence.period is None,
             "changes": setting.mixing_changes,
@@ -283,6 +283,8 @@ def _rate_lines(rates: dict[str, Any], schedule: dict[str, float]) -> list[str]:
 def _mixing_text(mixing: dict[str, Any]) -> str:
     if not mixing["changes"]:
         return f"spectral gap {mixing['spectral_gap']:.6g}"
+    if mixing["spectral_gap"] is None:
+        return "time-varying; the speed is unknown, because the function fails in one of the first 100 rounds"
     if mixing["exact_after"] is not None:
         speed = f"{mixing['exact_after']} rounds give all nodes the exact average"
     else:

@@ -23,6 +23,8 @@ from fedsim.topology.weights import Agree, Weights, WeightSequence, checked
 Draws = Callable[[int], np.random.Generator]
 Ints = NDArray[np.int64]
 KINDS = ("one_peer", "matchings", "matcha")
+_ESTIMATED_ROUNDS = 100  # of `WeightSequence.contraction`
+_MOST_KEPT_ENTRIES = 50_000  # of a matrix; those of all estimated rounds then take at most 80 MB
 
 
 def build(
@@ -60,13 +62,20 @@ def custom_weights(function: Any, topology: Topology, seed: int = 0) -> WeightSe
     seed, the round and the exchange, so all processes get the same matrix.
     """
     names = requested(function, 2, ("rng", "round", "exchange"), "mixing.kind")
+    # The estimate of the spectral gap asks for the first rounds, and then the run does.
+    kept: dict[tuple[int, int], Weights] = {}
 
     @lru_cache(maxsize=1)
     def weights(k: int, exchange: int) -> Weights:
+        if (k, exchange) in kept:
+            return kept[k, exchange]
         key = call_key(seed, "mixing", k, exchange)
         with seeded(global_seed(key)):
-            matrix = function(k, topology, **keywords(names, key, round=k, exchange=exchange))
-        return checked(_sparse_copy(matrix), topology)
+            matrix = _sparse_copy(function(k, topology, **keywords(names, key, round=k, exchange=exchange)))
+        result = checked(matrix, topology)
+        if k < _ESTIMATED_ROUNDS and exchange == 0 and matrix.nnz <= _MOST_KEPT_ENTRIES:
+            kept[k, exchange] = result
+        return result
 
     of_exchange = weights if "exchange" in names else None
     return WeightSequence(lambda k: weights(k, 0), period=None, of_exchange=of_exchange, is_custom=True)

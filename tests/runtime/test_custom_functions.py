@@ -221,7 +221,7 @@ def test_calls_on_one_minibatch_share_their_random_numbers():
 
 
 def test_each_exchange_can_have_its_matrix():
-    """Repeated lazy mixing uses the function's matrix of each exchange, and asks for no other one."""
+    """Repeated lazy mixing uses the function's matrix of each exchange, which is computed once."""
     asked = []
 
     def mixing(k, topology, rng, exchange):
@@ -235,7 +235,7 @@ def test_each_exchange_can_have_its_matrix():
         new = w @ x - 0.1 * y
         x, y = new, w @ y + new - x
     np.testing.assert_allclose(models_of(result, 6), x, atol=1e-14)
-    assert asked == [(k, exchange) for k in range(4) for exchange in range(3)]
+    assert sorted(call for call in asked if call[0] < 4) == [(k, exchange) for k in range(4) for exchange in range(3)]
 
 
 @pytest.mark.slow
@@ -285,3 +285,25 @@ def test_models_beyond_the_memory_are_rejected_before_the_run(monkeypatch):
     monkeypatch.setattr("fedsim.runtime.observing.model_metrics.memory", lambda: 200)
     with pytest.raises(fedsim.InputError, match="memory for 6 models"):
         run(record={"scores": {"mine": lambda models: 1 / 0}})
+
+
+def test_a_run_records_the_contraction_of_a_mixing_function_and_reuses_its_matrices(tmp_path):
+    """The constant rho is that of the matrices, and the run does not compute them again."""
+    rounds = []
+
+    def weights(k, topology):
+        rounds.append(k)
+        return 0.7 * np.eye(6) + 0.05
+
+    sections = {**USUAL, "algorithm": {"kind": "dproxsgt", "eta": 0.1}, "mixing": {"kind": weights}}
+    result = fedsim.run(**sections, folder=tmp_path / "run")
+    assert {c["name"]: c["value"] for c in result.constants}["rho"] == pytest.approx(0.7)
+    assert rounds.count(2) == 1
+
+
+def test_a_mixing_function_only_needs_the_rounds_of_the_run(tmp_path):
+    """With matrices that were computed in advance, a short run can be checked and run, without a spectral gap."""
+    matrices = [0.7 * np.eye(6) + 0.05] * 4
+    sections = {**USUAL, "algorithm": {"kind": "dproxsgt", "eta": 0.1}, "mixing": {"kind": lambda k, _: matrices[k]}}
+    assert fedsim.check(**sections)[0]["mixing"]["spectral_gap"] is None
+    assert [c["name"] for c in fedsim.run(**sections, folder=tmp_path / "run").constants] == ["eta"]
