@@ -11,4 +11,10 @@ select: {metric: suboptimality, at: {queries: 2500}, seeds: [100]}
 schedule: {horizon: 300}
 seeds: 5
 short: {baselines: [fedzo_gossip], select.trials: 1, seeds: 1, schedule.horizon: 4}
-baselines: all
+baselines:
+  # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
+  # the command.
+  tuned:
+    fzoos_gossip: {algorithm.optimiser.step: 0.0367}
+    fedzo_gossip: {algorithm.optimiser.step: 0.0566}
+  unsettled: []
