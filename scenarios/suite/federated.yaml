@@ -15,4 +15,19 @@ select: {metric: validation_loss, seeds: [100]}
 schedule: {horizon: 12}
 seeds: 5
 short: {baselines: [fedavg], select.trials: 1, seeds: 1, schedule.horizon: 4}
-baselines: all
+baselines:
+  # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
+  # the command.
+  tuned:
+    fedavg: {algorithm.optimiser.step: 1.6}
+    fedprox: {algorithm.optimiser.step: 2.29, algorithm.gamma: 0.00341}
+    scaffold: {algorithm.optimiser.step: 0.972, algorithm.option: 2}
+    fednova: {algorithm.optimiser.step: 1.6}
+    feddyn: {algorithm.optimiser.step: 0.847, algorithm.alpha: 0.0823}
+    diloco: {algorithm.optimiser.step: 0.874, algorithm.server.step: 1.36, algorithm.server.momentum: 0.545}
+    moon: {algorithm.optimiser.step: 1.6, algorithm.gamma: 0.0}
+    ef21: {algorithm.eta: 1.6}
+    diana: {algorithm.eta: 0.951}
+    fedavgm: {algorithm.optimiser.step: 0.929, algorithm.server.step: 1.61, algorithm.server.momentum: 0.372}
+    fedadam: {algorithm.optimiser.step: 0.311, algorithm.server.step: 0.0681}
+  unsettled: []
