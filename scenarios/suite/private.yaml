@@ -11,4 +11,10 @@ schedule: {horizon: 200}
 record: {every: 23, metrics: [stationarity]}
 seeds: 5
 short: {baselines: [diff2_gossip], select.trials: 1, seeds: 1, schedule.horizon: 4}
-baselines: all
+baselines:
+  # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
+  # the command.
+  tuned:
+    diff2_gossip: {algorithm.eta: 1.2, algorithm.clip_grad: 0.437, algorithm.clip_diff: 0.285, algorithm.restart_period: 9}
+    dp_gossip: {algorithm.eta: 7.47, algorithm.clip_grad: 0.0787}
+  unsettled: [diff2_gossip, dp_gossip]
