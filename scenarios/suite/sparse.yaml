@@ -16,4 +16,18 @@ schedule: {horizon: 250}
 record: {metrics: [distance]}
 seeds: 3
 short: {baselines: [cdproxsgt], select.trials: 1, seeds: 1, schedule.horizon: 4}
-baselines: all
+baselines:
+  # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
+  # the command.
+  tuned:
+    dproxsgt: {algorithm.eta: 1.36, algorithm.order: atc}
+    cdproxsgt: {algorithm.eta: 1.02, algorithm.gamma_x: 1.0, algorithm.gamma_y: 0.523}
+    prox_gt_sa: {algorithm.eta: 1.36, algorithm.gossip: 1, algorithm.order: atc}
+    deepstorm: {algorithm.eta: 1.26, algorithm.beta: 0.867}
+    decentralized_sgd: {algorithm.eta: 0.149, algorithm.order: step_first}
+    extra: {algorithm.eta: 1.02}
+    exact_diffusion: {algorithm.eta: 1.8, algorithm.lazy: true}
+    nids: {algorithm.eta: 2.28, algorithm.lazy: true}
+    choco_sgd: {algorithm.eta: 0.147, algorithm.gamma: 0.942}
+    extragradient: {algorithm.eta: 0.146}
+  unsettled: []
