@@ -15,4 +15,12 @@ schedule: {horizon: 150}
 record: {metrics: [distance]}
 seeds: 3
 short: {baselines: [dadao], select.trials: 1, seeds: 1, schedule.horizon: 4}
-baselines: all
+baselines:
+  # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
+  # the command.
+  tuned:
+    dadao: {problem.L: 0.571, problem.mu: 0.1, algorithm.init: local}
+    a2cid2: {algorithm.step: 0.143, algorithm.momentum: 0.016}
+    gossip_sgd: {algorithm.step: 0.131, algorithm.momentum: 0.025}
+    continuized: {problem.L: 0.417, problem.mu: 0.129}
+  unsettled: []
