@@ -65,6 +65,7 @@ def section(task: str) -> list[str]:
     return [
         f"## {task}",
         wrapped(f"[`suite/{task}`](../../scenarios/suite/{task}.yaml): {scenario['claim']} {LESSONS.get(task, '')}"),
+        wrapped(f"**{facts['answer']}**"),
         f"![The curves of the best methods on the task {task}]({task}.png)",
         "\n".join(f"| {' | '.join(cells)} |" for cells in table),
         *map(wrapped, notes),

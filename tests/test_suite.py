@@ -1,0 +1,78 @@
+"""The stored values of the suite still give its stored results, and a user's method can challenge them."""
+
+import json
+from pathlib import Path
+
+import pytest
+import yaml
+
+import fedsim
+from fedsim.runtime.build import prepare
+from fedsim.runtime.observing.gauge import observations
+from fedsim.scenario.load import load_study
+
+ROOT = Path(__file__).parents[1]
+SCENARIOS = {file.stem: yaml.safe_load(file.read_text()) for file in sorted(ROOT.glob("scenarios/suite/*.yaml"))}
+STORED = [task for task, scenario in SCENARIOS.items() if scenario["baselines"] != "all"]
+# Other processors round differently. Networks, surrogates and methods that never settle amplify this.
+COST_TOLERANCE = 1.1
+VALUE_TOLERANCE = 1.3
+MINE = """
+from dataclasses import dataclass
+from fedsim.algorithms.extra import NIDS
+
+@dataclass(frozen=True)
+class Mine(NIDS):
+    pass
+"""
+
+
+def test_the_page_has_exactly_the_tasks_with_stored_values():
+    """A task that has not been computed has no results."""
+    assert {file.stem for file in ROOT.glob("docs/suite/*.json")} == set(STORED)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("task", STORED)
+def test_no_baseline_has_become_worse(task):
+    """The first seed gives the stored cost or value. After an intended change, run `make suite TASKS=...`."""
+    facts = json.loads((ROOT / "docs" / "suite" / f"{task}.json").read_text())
+    study = load_study(f"suite/{task}", overrides={"seeds": 1})
+    assert {run.variant for run in study.runs} == facts["rows"].keys()
+    select = study.select
+    metric = select.compared_metric.replace("validation_", "test_")
+    objects, worse = {}, {}
+    for run in study.runs:
+        answer, final = facts["rows"][run.variant]["replay"]
+        if final is None:  # It has diverged.
+            continue
+        prepared = prepare(run, objects)
+        *_, last = observations(prepared, prepared.runner())
+        has_cost = select.goal and answer is not None
+        value_limit = VALUE_TOLERANCE * (select.goal.value if has_cost else final)
+        if last[metric] > value_limit or (has_cost and last[select.cost] > COST_TOLERANCE * answer):
+            worse[run.variant] = answer, final, last
+    assert not worse
+
+
+@pytest.mark.slow
+def test_one_command_tunes_only_the_method_of_the_user(tmp_path, monkeypatch):
+    """Its file is in the working folder, and the baselines keep their values, their compressor and their daggers."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "mine.py").write_text(MINE)
+    changes = ["algorithm.kind=mine.py:Mine", "algorithm.lazy=true", "select.trials=3", "seeds=1"]
+    study = fedsim.run("suite/sparse", overrides=[*changes, "schedule.horizon=3", "baselines.unsettled=[extra]"])
+    mine, *others = study.facts["select"]["choices"]
+    assert (mine["variant"], mine["cells"], [*mine["cell"]]) == ("Mine", 3, ["algorithm.eta"])
+    assert {choice["variant"]: choice["cell"] for choice in others} == SCENARIOS["sparse"]["baselines"]["tuned"]
+    assert {choice["cells"] for choice in others} == {1}
+    assert [choice["variant"] for choice in others if choice["edges"]] == ["extra"]
+    sections = {run.variant: run.settings["algorithm"] for run in study.runs}
+    assert sections["cdproxsgt"]["compress"]["ratio"] == 0.2
+    assert "baselines=all" in str(study)
+
+
+@pytest.mark.slow
+def test_a_method_without_the_minibatches_of_a_task_gets_a_warning():
+    """Its gradients would have no noise."""
+    assert "opapc has no key batch" in str(load_study("suite/network", overrides=["algorithm.kind=opapc"]).warnings)
