@@ -263,9 +263,9 @@ def test_long_parts_are_joined_for_a_mixing(monkeypatch):
     answers.answered_together.assert_called_once()
 
 
-@pytest.mark.parametrize(("n", "has_cohort", "is_copied"), [(2, False, False), (2, True, True), (3, False, True)])
+@pytest.mark.parametrize(("n", "has_cohort", "is_copied"), [(2, False, False), (2, True, False), (3, True, True)])
 def test_only_the_single_row_of_a_rank_is_summed_without_a_copy(n, has_cohort, is_copied, monkeypatch):
-    """A cohort overwrites the terms of a sum, so it needs a copy, too."""
+    """This also holds in a cohort of all nodes, and the rows stay unchanged."""
     monkeypatch.setattr(answers, "weighted", Mock(wraps=answers.weighted))
     topology = build(f"complete:n={n}")
 
@@ -274,7 +274,9 @@ def test_only_the_single_row_of_a_rank_is_summed_without_a_copy(n, has_cohort, i
         network = LocalNetwork(layout, [slice(0, layout.rows)], {}, Counts())
         cohort = Cohort(layout, np.arange(n))
         with network.serving(cohort, network.blocks) if has_cohort else nullcontext():
-            np.testing.assert_allclose(network.answer([Sum(X[network.nodes])])[0][0], X[:n].sum(dim=0))
+            rows = X[network.nodes]
+            np.testing.assert_allclose(network.answer([Sum(rows)])[0][0], X[:n].sum(dim=0))
+            assert torch.equal(rows, X[network.nodes])
 
     in_ranks(2, add)
     assert answers.weighted.called == is_copied
