@@ -16,6 +16,11 @@ from pathlib import Path
 
 _FEDSIM_FOLDER = Path(__file__).parent.parent
 _PACKAGE_FOLDERS = {"site-packages", "dist-packages"}  # Debian and Ubuntu use the latter.
+# An import hook reads these. It must not be the first to call `sysconfig`, which then imports a module itself.
+_PYTHON_FOLDERS = tuple(
+    os.path.join(folder, "")
+    for folder in (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
+)
 
 
 def is_of_fedsim(code: object) -> bool:
@@ -69,10 +74,4 @@ def _installed_in(folder: Path) -> frozenset[str]:
 
 def _is_of_python(file: str) -> bool:
     """Return whether a file is built into the interpreter, or is in one of its own folders."""
-    return file in ("built-in", "frozen") or file.startswith(("<frozen", *_folders_of_python()))
-
-
-@cache
-def _folders_of_python() -> tuple[str, ...]:
-    folders = sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages()
-    return tuple(os.path.join(folder, "") for folder in folders)
+    return file in ("built-in", "frozen") or file.startswith(("<frozen", *_PYTHON_FOLDERS))
