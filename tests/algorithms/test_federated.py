@@ -371,8 +371,8 @@ def test_values_of_a_network_are_taken_on_minibatches(tmp_path):
     assert on_few.metrics["loss"].iloc[-1] == pytest.approx(whole.metrics["loss"].iloc[-1], rel=0.2)
     assert on_few.metrics["loss"].iloc[-1] != whole.metrics["loss"].iloc[-1]
     assert trained("fedzo", **few, **exact).digest == trained("fedavg", **few).digest
-    network = {"kind": "ridge", "data": "diabetes", "l2": 0.1}
-    with pytest.raises(InputError, match=r"algorithm\.batch: problem ridge cannot evaluate a part of the records"):
+    network = {"kind": "quadratic", "dim": 3}
+    with pytest.raises(InputError, match=r"algorithm\.batch: problem quadratic cannot evaluate a part of the records"):
         trained("fedzo", **few)
 
 
