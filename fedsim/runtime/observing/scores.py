@@ -12,7 +12,6 @@ import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
-from inspect import signature
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -32,6 +31,7 @@ from fedsim.runtime.observing.custom_scores import CustomScore
 from fedsim.runtime.observing.model_metrics import ModelMetric, is_model_metric
 from fedsim.scenario.provided_objects import SCRIPT_FUNCTION_PREFIX
 from fedsim.scenario.selection import OF_COLUMN, higher_is_better, score_directions
+from fedsim.system.annotations import signature
 from fedsim.system.named_arguments import unfilled
 
 if TYPE_CHECKING:
