@@ -122,13 +122,17 @@ class Balancers:
     def save(self, folder: str | Path) -> None:
         """Write the biases and the state of their rule to `balancers.pt` in a folder. `save_pretrained` calls this."""
         Path(folder).mkdir(parents=True, exist_ok=True)
-        torch.save([{name: getattr(balancer, name).cpu() for name in _STATE} for balancer in self], Path(folder, FILE))
+        states = [
+            {name: getattr(balancer, name).cpu() for name in _STATE} | {"rule": balancer.rule.bias_rule}
+            for balancer in self
+        ]
+        torch.save(states, Path(folder, FILE))
 
     def load(self, folder: str | Path) -> None:
         """Load the result of `save`.
 
         Raises:
-            InputError: the file is missing, or belongs to a model with other routers.
+            InputError: the file is missing, belongs to a model with other routers, or its biases act in another way.
         """
         path = Path(folder, FILE)
         if not path.is_file():
@@ -141,6 +145,11 @@ class Balancers:
                 f"balance: {path} has routers of {saved_sizes} experts, not {sizes}. Load it into its model"
             )
         for balancer, state in zip(self, states, strict=True):
+            if (state["rule"] == "mult") != (balancer.rule.bias_rule == "mult"):
+                raise InputError(
+                    f"balance: the biases in {path} would select other experts under bias_rule"
+                    f" {balancer.rule.bias_rule}. Call balance(model, bias_rule={state['rule']!r})"
+                )
             balancer.counts.zero_()
             for name in _STATE:
                 getattr(balancer, name).copy_(state[name])

@@ -119,6 +119,17 @@ def test_other_routers_and_wrong_calls_are_rejected(tmp_path):
         balancers.update()
 
 
+def test_factors_are_not_loaded_as_summands(tmp_path):
+    """The biases of `mult` need that rule again, whereas those of the other rules only need the default."""
+    for rule in "mult", "prop":
+        fedsim.moe.balance(tiny("Olmoe"), bias_rule=rule).save(tmp_path / rule)
+    fedsim.moe.balance(tiny("Olmoe"), bias_rule="mult").load(tmp_path / "mult")
+    balancers = fedsim.moe.balance(tiny("Olmoe"))
+    balancers.load(tmp_path / "prop")
+    with pytest.raises(fedsim.InputError, match="bias_rule='mult'"):
+        balancers.load(tmp_path / "mult")
+
+
 def test_from_pretrained_keeps_or_resets_a_custom_balancer(tmp_path, monkeypatch):
     """In bfloat16, a saved bias comes back exactly, and one that the checkpoint lacks is 0."""
     transformers = pytest.importorskip("transformers")
