@@ -13,4 +13,37 @@ schedule: {horizon: 200}
 record: {metrics: [distance]}
 seeds: 3
 short: {baselines: [nids], select.trials: 1, seeds: 1, schedule.horizon: 4}
-baselines: all
+baselines:
+  # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
+  # the command.
+  tuned:
+    dadao: {problem.L: 0.137, problem.mu: 0.02, algorithm.init: local}
+    a2cid2: {algorithm.step: 0.543, algorithm.momentum: 0.0}
+    gossip_sgd: {algorithm.step: 0.52, algorithm.momentum: 0.0}
+    opapc: {problem.L: 0.0659, problem.mu: 0.0153}
+    adom_plus: {problem.L: 0.049, problem.mu: 0.0465, algorithm.multi_consensus: true}
+    dproxsgt: {algorithm.eta: 3.43, algorithm.order: atc}
+    cdproxsgt: {algorithm.eta: 3.2, algorithm.gamma_x: 1.0, algorithm.gamma_y: 0.825}
+    gradient_tracking: {algorithm.eta: 3.43, algorithm.order: atc}
+    prox_gt_sa: {algorithm.eta: 7.88, algorithm.gossip: 7, algorithm.order: atc}
+    deepstorm: {algorithm.eta: 3.19, algorithm.beta: 0.914}
+    decentralized_sgd: {algorithm.eta: 0.543, algorithm.order: step_first}
+    extra: {algorithm.eta: 2.58}
+    exact_diffusion: {algorithm.eta: 4.84, algorithm.lazy: true}
+    nids: {algorithm.eta: 4.84, algorithm.lazy: true}
+    led: {algorithm.eta: 5.64, algorithm.local_steps: 1}
+    proxskip: {algorithm.eta: 4.84, algorithm.probability: 1.0}
+    k_gt: {algorithm.eta: 3.16, algorithm.local_steps: 1}
+    dlm: {algorithm.eta: 3.09, algorithm.penalty: 0.041}
+    lt_admm: {algorithm.eta: 3.46, algorithm.penalty: 0.0536, algorithm.local_steps: 1}
+    decentlam: {algorithm.eta: 0.054, algorithm.momentum: 0.933}
+    qg_dsgdm: {algorithm.eta: 0.144, algorithm.momentum: 0.782}
+    lead: {algorithm.eta: 4.65, algorithm.gamma: 1.0, algorithm.alpha: 0.924}
+    sgp: {algorithm.eta: 0.543}
+    push_diging: {algorithm.eta: 3.21}
+    ab: {algorithm.eta: 3.28}
+    choco_sgd: {algorithm.eta: 0.546, algorithm.gamma: 1.0}
+    beer: {algorithm.eta: 1.93, algorithm.gamma: 0.896}
+    dfedavg: {algorithm.eta: 0.539, algorithm.local_steps: 1, algorithm.momentum: 0.071}
+    extragradient: {algorithm.eta: 0.555}
+  unsettled: [dadao, adom_plus, prox_gt_sa]
