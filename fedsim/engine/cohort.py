@@ -67,7 +67,10 @@ class Cohort:
         # bounds of these ranges among the sorted members.
         self._running_positions = layout.ranges
         if shared and 1 < layout.size < layout.n and work is not None and len(members):
-            self._running_positions = _boundaries_of_equal_work(self._positions, work, layout)
+            even = _boundaries_of_equal_work(self._positions, work, layout)
+            # A moved client's state is sent uncompressed, which only pays if the busiest rank gets less work.
+            if _most_work(self._positions, work, even) < _most_work(self._positions, work, layout.ranges):
+                self._running_positions = even
         self._stored = np.searchsorted(self._positions, layout.ranges)
         self._running = np.searchsorted(self._positions, self._running_positions)
         self.has_moved_clients = not np.array_equal(self._stored, self._running)
@@ -255,6 +258,12 @@ def _boundaries_of_equal_work(positions: Ints, work: Ints, layout: Layout) -> In
     positions_and_end = np.append(positions, layout.n)  # [1, 4, 6, 8]
     position_of_cut = positions_and_end[n_clients_before_cut]  # [6]
     return np.concatenate([[0], position_of_cut, [layout.n]]).astype(np.int64)  # [0, 6, 8]
+
+
+def _most_work(positions: Ints, work: Ints, bounds: Ints) -> float:
+    """Return the work of the busiest rank, if rank r runs the positions `bounds[r] : bounds[r + 1]`."""
+    work_before = np.append(0, np.cumsum(work))
+    return float(np.diff(work_before[np.searchsorted(positions, bounds)]).max())
 
 
 def _overlaps(bounds: Ints, rank: int, other_bounds: Ints) -> Ints:

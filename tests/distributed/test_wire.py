@@ -116,6 +116,7 @@ def scenarios():
         "rank one": scenario("rank_one:RankOne", self_contained=True),
         "rank one as rows": scenario("rank_one:RankOne", self_contained=False),
         "several clients": scenario("fedavg", UNEQUAL, n=11, participants=7, sections={"engine": {"block": 2}}),
+        "five workers": scenario("diloco", n=5),
         "many clients": scenario("fedavg", n=48, compress={"kind": "low_precision"}),
     }
 
