@@ -101,6 +101,7 @@ def scenarios():
     ]
     custom = {"kind": f"{__file__}:FourLevels"}
     attack = {"adversary": {"kind": "sign_flip", "nodes": [1]}}
+    cluster = {"compute": {"gradient_seconds": 0.1}, "links": {"upload": 1e9}}
     return {kind: scenario(kind, PROBLEMS.get(kind, {})) for kind in compressing} | {
         "sign_sgd": scenario("sign_sgd"),
         "fednl": scenario("fednl", {"kind": "logistic", "l2": 0.1, "data": DATA | {"classes": 2}}),
@@ -116,6 +117,7 @@ def scenarios():
         "rank one": scenario("rank_one:RankOne", self_contained=True),
         "rank one as rows": scenario("rank_one:RankOne", self_contained=False),
         "several clients": scenario("fedavg", UNEQUAL, n=11, participants=7, sections={"engine": {"block": 2}}),
+        "fedbuff": scenario("fedbuff", buffer=2, sections={"cluster": cluster}),
         "five workers": scenario("diloco", n=5),
         "many clients": scenario("fedavg", n=48, compress={"kind": "low_precision"}),
     }
@@ -162,6 +164,8 @@ def test_each_packet_is_sent_once_to_each_other_rank(launcher, alone, tmp_path):
     excess = {}
     for name, result in ranks[0].items():
         assert result["digest"] == alone[name]["digest"], name
+        if name == "fedbuff":  # It has no rounds, and says that it sends dense models.
+            continue
         sent, counted, uploads = np.sum([rank[name]["traffic"] for rank in ranks], axis=0) / (ROUNDS - 1)
         allowed = counted if name in ON_GRAPHS else 2 * uploads
         if name == "fltrust":  # All ranks compute the server's step, and need its own exact change.
@@ -175,7 +179,11 @@ def test_each_packet_is_sent_once_to_each_other_rank(launcher, alone, tmp_path):
     notes = [
         (name, note[:15]) for name in alone for note in ranks[0][name]["notes"] if note not in alone[name]["notes"]
     ]
-    assert notes == [("delay", "algorithm.delay"), ("rank one as rows", "after its first")]
+    assert notes == [
+        ("delay", "algorithm.delay"),
+        ("rank one as rows", "after its first"),
+        ("fedbuff", "algorithm.compr"),
+    ]
 
 
 if __name__ == "__main__":
