@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedsim.results.comparison.choices import variants_of_user
+from fedsim.results.comparison.choices import question_of, variants_of_user
 from fedsim.results.comparison.curves import broke_off, known_values
-from fedsim.results.comparison.question import RELATIVE_VALUE_MARGIN, Question
+from fedsim.results.comparison.question import RELATIVE_COST_MARGIN, RELATIVE_VALUE_MARGIN, Question
 
 if TYPE_CHECKING:
     from fedsim.results.result import Result, StudyResult
@@ -30,12 +30,17 @@ def copies_among(
         for name, runs in runs_by_variant.items()
         if all(run.variant not in own and run.status == "finished" and not broke_off(run) for run in runs)
     }
+    if not baselines:
+        return {}
     # An accuracy takes few values, so the loss must agree, too.
-    columns = [column for column in (question.metric, question.cost, "loss") if column]
+    margins = dict.fromkeys((question.metric, "loss"), RELATIVE_VALUE_MARGIN)
+    # Final values do not depend on the cost, so a small overhead, such as that of FedNova, makes no rival.
+    cost = question.cost or question_of(results[0]).cost
+    margins.setdefault(cost, RELATIVE_COST_MARGIN if question.is_final else RELATIVE_VALUE_MARGIN)
     originals: list[str] = []
     copies = {}
     for name in sorted(baselines, key=lambda name: len(baselines[name][0].facts.get("cell", ()))):
-        original = next((other for other in originals if _agree(baselines[other], baselines[name], columns)), None)
+        original = next((other for other in originals if _agree(baselines[other], baselines[name], margins)), None)
         if original is None:
             originals.append(name)
         else:
@@ -43,20 +48,21 @@ def copies_among(
     return copies
 
 
-def _agree(runs: Sequence[Result], others: Sequence[Result], columns: Sequence[str]) -> bool:
-    """Return whether all differences are invisible in three digits, both of a value and of its change in the run."""
+def _agree(runs: Sequence[Result], others: Sequence[Result], margins: Mapping[str, float]) -> bool:
+    """Return whether each column agrees within its margin, relative to both its value and its change in the run."""
+    metric, *_ = margins
     if [run.seed for run in runs] != [run.seed for run in others]:
         return False
     for run, other in zip(runs, others, strict=True):
         # Different methods may end at the same optimum, so the start and the end alone prove nothing.
-        if len(np.unique(known_values(run, columns[0]))) < 3:
+        if len(np.unique(known_values(run, metric))) < 3:
             return False
-        for column in columns:
+        for column, margin in margins.items():
             curve, other_curve = known_values(run, column), known_values(other, column)
             if len(curve) != len(other_curve) or not np.isfinite(curve).all():
                 return False
             if len(curve):
-                tolerance = RELATIVE_VALUE_MARGIN * np.minimum(np.abs(curve), np.ptp(curve))
+                tolerance = margin * np.minimum(np.abs(curve), np.ptp(curve))
                 if (np.abs(curve - other_curve) > tolerance).any():
                     return False
     return True

@@ -1,0 +1,51 @@
+"""A tuned study gives the same answer wherever, and by whichever version, it is read."""
+
+import pytest
+
+import fedsim
+from fedsim.errors import InputError
+from fedsim.scenario.load import load_study
+
+pytestmark = pytest.mark.slow
+
+SERVER = {
+    "topology": {"kind": "server", "n": 4},
+    "problem": {"kind": "logistic", "l2": 0.1, "data": {"kind": "breast_cancer", "normalise": "columns"}},
+    "baselines": {"tuned": {name: {"algorithm.optimiser.step": 0.2} for name in ("fedavg", "fednova")}},
+    "select": {"metric": "loss"},
+    "schedule": {"horizon": 4},
+}
+
+
+def test_the_answer_and_compare_agree_on_a_copy_with_a_small_overhead(tmp_path):
+    """FedNova has the models of FedAvg here, and sends 3 % more bytes."""
+    study = fedsim.run(SERVER, seeds=2, folder=tmp_path)
+    assert "same as fedavg" in str(fedsim.answer(study))
+    assert "same as fedavg" in str(fedsim.compare(study))
+    assert "fednova p" not in str(fedsim.compare(study))
+    assert "must also lead by 10 %" in str(fedsim.compare(study, to="loss=0.6", columns="bytes"))
+
+
+def test_compare_says_if_tuning_runs_lack_the_curve_of_its_target(tmp_path):
+    """The note's advice brings the curve back."""
+    lean = fedsim.run(SERVER, folder=tmp_path / "lean").tuning
+    full = fedsim.run(SERVER, record={"every": 1}, folder=tmp_path / "full").tuning
+    assert "upper bounds" in str(fedsim.compare(lean, to="distance=1"))
+    assert "upper bounds" not in str(fedsim.compare(lean, to="loss=0.6"))
+    assert "upper bounds" not in str(fedsim.compare(full, to="distance=1"))
+
+
+def test_a_later_version_does_not_replace_a_finished_study_when_it_resumes(tmp_path, monkeypatch):
+    """Its search may select other values."""
+    folders = [run.folder for run in fedsim.run(SERVER, folder=tmp_path).runs]
+    for module in ("scenario.scenario", "results.versions"):
+        monkeypatch.setattr(f"fedsim.{module}.__version__", "99.0")
+    assert [run.folder for run in fedsim.resume(tmp_path).runs] == folders
+
+
+def test_stored_baselines_can_be_left_out():
+    """The others keep their values, and a misspelt name is an error."""
+    (run,) = load_study(SERVER, overrides=["baselines.except=[fedavg]"]).runs
+    assert (run.variant, run.algorithm["optimiser"]["step"]) == ("fednova", 0.2)
+    with pytest.raises(InputError, match="did you mean 'fedavg'"):
+        load_study(SERVER, overrides=["baselines.except=[fedavh]"])
