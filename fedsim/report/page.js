@@ -499,7 +499,7 @@ function drawTuning() {
   const cells = data.tuning.cells.filter(
     (cell) => (!cell.view || !view()?.title || cell.view === view().title) && !isHidden(cell),
   );
-  const keys = [...new Set(data.tuning.cells.flatMap((cell) => Object.keys(cell.values)))];
+  const keys = [...new Set([...cells, ...data.tuning.cells].flatMap((cell) => Object.keys(cell.values)))];
   const key = menu("parameter", [...keys, ...(isSearch ? ["trial"] : [])]);
   const placeOf = (cell) => (key === "trial" ? cell.trial : cell.values[key]);
   const shown = cells.filter((cell) => placeOf(cell) !== undefined);

@@ -65,10 +65,12 @@ def _criterion_line(select: dict[str, Any]) -> str:
     seeds = ", ".join(map(str, select["seeds"]))
     question = Question.stored(select)
     criterion = f"the {'highest' if question.sign < 0 else 'lowest'} {label_of(question)}"
-    return (
-        f"For each variant, the cell with {criterion} (median over seeds) was selected. Only the tuning seeds {seeds}"
-        " were used; the results above come from other seeds."
-    )
+    line = f"For each variant, the cell with {criterion} (median over seeds) was selected."
+    further = sorted({seed for choice in select["choices"] for seed in choice.get("confirmed_on", ())})
+    if further:
+        seeds += f", {', '.join(map(str, further))}"
+        line += f" With noise, the mean on the last {len(further)} tuning seeds decided among the best cells."
+    return f"{line} Only the tuning seeds {seeds} were used; the results above come from other seeds."
 
 
 def _effort_lines(study: StudyResult) -> list[str]:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Sequence
 from itertools import count, islice
+from statistics import fmean
 
 from fedsim.scenario.grid import Cell
 
-N_BEST_CELLS = 3
+N_BEST_CELLS = 4
+LEAST_DIFFERENCE = 0.15  # relative difference in some number from which two cells are distinct
 LEAST_SEEDS = 4
 
 
@@ -20,14 +22,33 @@ def further_seeds(tuning: Collection[int], reported: Collection[int]) -> list[in
 
 
 def finalists(selected: Cell, history: Sequence[tuple[Cell, list[float]]]) -> list[Cell]:
-    """Return the cells to confirm: the selected and the next best ones, the best early one, and the start.
+    """Return the cells to confirm: the selected one, the next best ones that are distinct, and the start.
 
-    The best cells are often neighbours that share their luck, or diverge together. The early ones differ from them.
+    Close neighbours would share their luck, or diverge together.
     """
+    ranked = [cell for cell, score in sorted(history, key=lambda trial: trial[1]) if math.isfinite(score[-1])]
+    cells = [selected]
+    for cell in ranked:
+        if len(cells) < N_BEST_CELLS and not any(_are_close(cell, other) for other in cells):
+            cells.append(cell)
+    start, _ = history[0]
+    return [*cells, start] if start in ranked and start not in cells else cells
 
-    def best_first(trials: Sequence[tuple[Cell, list[float]]]) -> list[Cell]:
-        return [cell for cell, score in sorted(trials, key=lambda trial: trial[1]) if math.isfinite(score[-1])]
 
-    next_best = [cell for cell in best_first(history) if cell != selected][: N_BEST_CELLS - 1]
-    cells = [selected, *next_best, *best_first(history[: len(history) // 3])[:1], *best_first(history[:1])]
-    return list({repr(cell): cell for cell in cells}.values())
+def _are_close(cell: Cell, other: Cell) -> bool:
+    def is_close(first: object, second: object) -> bool:
+        if isinstance(first, float) and isinstance(second, float):
+            return math.isclose(first, second, rel_tol=LEAST_DIFFERENCE)
+        return first == second
+
+    return all(is_close(value, other[key]) for key, value in cell.items())
+
+
+def mean_score(scores: Sequence[Sequence[float]]) -> list[float]:
+    """Combine the scores of a finalist's runs: the number of failures, and then the finite mean of each entry.
+
+    A median would hide that a cell is unstable on some seeds.
+    """
+    n_failures = sum(math.isinf(score[-1]) for score in scores)
+    finite_entries = [[*filter(math.isfinite, entries)] for entries in zip(*scores, strict=True)]
+    return [n_failures, *(fmean(entries or [math.inf]) for entries in finite_entries)]

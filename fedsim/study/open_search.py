@@ -7,7 +7,6 @@ workers, and a restarted search finds its cells again in the folders of its runs
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
@@ -23,7 +22,7 @@ from fedsim.scenario.grid import UNSETTLED_CAVEAT, Axes, Cell, count_values, edg
 from fedsim.scenario.load import Study, load_study
 from fedsim.scenario.run_folders import with_folders
 from fedsim.study.capped_trials import capped, cost_to_beat, score_of_capped
-from fedsim.study.confirmation import finalists, further_seeds
+from fedsim.study.confirmation import finalists, further_seeds, mean_score
 from fedsim.study.plan import STEP_SAFETY_FACTOR, say, step_keys_to_reduce
 from fedsim.study.rank_agreement import on_root
 from fedsim.study.walk import next_cell
@@ -209,12 +208,13 @@ def _confirmed_fields(
 ) -> dict[str, Any]:
     """Return as plain data the `Choice` of the finalist that is best on the further seeds alone."""
     runs = [(dict(run.cell), Result(folder / run.folder)) for run in further_runs]
-    # A median would hide a divergence on one seed.
-    n_failures = Counter(repr(cell) for cell, run in runs if broke_off(run))
-    fewest = min(n_failures[repr(cell)] for cell, _ in runs)
-    safest = [(cell, run) for cell, run in runs if n_failures[repr(cell)] == fewest]
+    scores: dict[str, list[list[float]]] = {}
+    for cell, run in runs:
+        scores.setdefault(repr(cell), []).append(score_of(Question.of(select), [run]))
+    lowest = min(map(mean_score, scores.values()))
+    best_runs = [(cell, run) for cell, run in runs if mean_score(scores[repr(cell)]) == lowest]
     try:
-        (best,) = choose(select, {choice.variant: safest}, {choice.variant: search.axes})
+        (best,) = choose(select, {choice.variant: best_runs}, {choice.variant: search.axes})
     except RunError:  # No finalist has a result.
         return asdict(choice)
     edges = edge_descriptions(best.cell, search.axes, [cell for cell, _ in search.history])

@@ -25,6 +25,7 @@ from fedsim.results.plots import best_of
 from fedsim.results.result import with_runs
 from fedsim.scenario.load import load_study
 from fedsim.study.check import check, study_as_text
+from fedsim.study.confirmation import finalists, mean_score
 from fedsim.study.pending import simulate_folder
 from fedsim.study.plan import fitted_to_problem
 
@@ -346,7 +347,7 @@ def test_all_can_leave_out_methods_and_check_sums_the_baselines_up():
 
 @pytest.mark.slow
 def test_further_seeds_select_among_noisy_cells_and_survive_more_reported_seeds(tmp_path):
-    """The finalist with the best median on them wins. The start is a finalist, and no reported seed takes part."""
+    """The finalist with the best mean on them wins. The start is a finalist, and no reported seed takes part."""
     noisy = SERVER | {"baselines": ["fedavg"], "algorithm": {"batch": {"size": 1}}, "schedule": {"horizon": 3}}
     noisy["select"] = {"metric": "loss", "trials": 6, "seeds": [10]}
     study = fedsim.run(noisy, seeds=[0, 12], folder=tmp_path)
@@ -355,7 +356,7 @@ def test_further_seeds_select_among_noisy_cells_and_survive_more_reported_seeds(
     ends = study.tuning.metrics.query("round == 3 and seed > 10")
     ((key, step),) = choice["cell"].items()
     medians = ends.groupby(key)["loss"].median()
-    assert (step, choice["value"]) == (medians.idxmin(), pytest.approx(medians.min()))
+    assert (step, choice["value"]) == (ends.groupby(key)["loss"].mean().idxmin(), pytest.approx(medians[step]))
     assert study.tuning.runs[0].facts["cell"][key] in medians
     folders = set(tmp_path.glob("tuning/*"))
     fedsim.run(noisy, seeds=[0, 1, 12], folder=tmp_path)
@@ -406,3 +407,11 @@ def test_accelerated_methods_are_tuned_and_the_table_shows_local_work(tmp_path):
     study = fedsim.run(GRAPH, problem=TABLE, baselines=["dadao", "msda", "opapc"], select=select, folder=tmp_path)
     assert all(choice["cell"]["problem.L"] < 2 for choice in study.facts["select"]["choices"])
     assert f"{study.runs[1].last('dual_gradients'):.0f} dual gradients" in str(study)
+
+
+def test_finalists_keep_away_from_a_cliff_and_one_bad_seed_counts():
+    """The best cells of a search are often next to one that diverges."""
+    steps = [0.1, 1.0, 0.99, 0.95, 0.8, 0.75, 0.5, 0.3, 0.2]
+    history = [({"eta": step}, [1 / step]) for step in steps]
+    assert [cell["eta"] for cell in finalists({"eta": 1.0}, history)] == [1.0, 0.8, 0.5, 0.3, 0.1]
+    assert mean_score([[2], [2], [2]]) < mean_score([[1], [1], [50]]) < mean_score([[1], [1], [np.inf]])
