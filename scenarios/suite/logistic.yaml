@@ -17,9 +17,9 @@ baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
   # the command.
   tuned:
-    dadao: {problem.L: 0.137, problem.mu: 0.02, algorithm.init: local}
-    a2cid2: {algorithm.step: 0.543, algorithm.momentum: 0.0}
-    gossip_sgd: {algorithm.step: 0.52, algorithm.momentum: 0.0}
+    dadao: {problem.L: 0.166, problem.mu: 0.02, algorithm.init: local}
+    a2cid2: {algorithm.step: 0.532, algorithm.momentum: 0.0}
+    gossip_sgd: {algorithm.step: 0.509, algorithm.momentum: 0.0}
     opapc: {problem.L: 0.0659, problem.mu: 0.0153}
     adom_plus: {problem.L: 0.049, problem.mu: 0.0465, algorithm.multi_consensus: true}
     dproxsgt: {algorithm.eta: 3.43, algorithm.order: atc}
@@ -38,7 +38,7 @@ baselines:
     lt_admm: {algorithm.eta: 3.46, algorithm.penalty: 0.0536, algorithm.local_steps: 1}
     decentlam: {algorithm.eta: 0.054, algorithm.momentum: 0.933}
     qg_dsgdm: {algorithm.eta: 0.144, algorithm.momentum: 0.782}
-    lead: {algorithm.eta: 4.65, algorithm.gamma: 1.0, algorithm.alpha: 0.924}
+    lead: {algorithm.eta: 4.57, algorithm.gamma: 1.0, algorithm.alpha: 0.711}
     sgp: {algorithm.eta: 0.543}
     push_diging: {algorithm.eta: 3.21}
     ab: {algorithm.eta: 3.28}
