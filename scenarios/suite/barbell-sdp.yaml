@@ -19,8 +19,8 @@ baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
   # the command.
   tuned:
-    dadao: {problem.L: 0.571, problem.mu: 0.1, algorithm.init: local}
-    a2cid2: {algorithm.step: 0.143, algorithm.momentum: 0.016}
-    gossip_sgd: {algorithm.step: 0.131, algorithm.momentum: 0.025}
+    dadao: {problem.L: 0.664, problem.mu: 0.1, algorithm.init: local}
+    a2cid2: {algorithm.step: 0.146, algorithm.momentum: 0.0}
+    gossip_sgd: {algorithm.step: 0.121, algorithm.momentum: 0.097}
     continuized: {problem.L: 0.417, problem.mu: 0.129}
   unsettled: []
