@@ -18,10 +18,10 @@ baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
   # the command.
   tuned:
-    dadao: {problem.L: 0.559, problem.mu: 0.1, algorithm.init: local}
-    a2cid2: {algorithm.step: 0.159, algorithm.momentum: 0.0}
-    gossip_sgd: {algorithm.step: 0.0474, algorithm.momentum: 0.646}
-    continuized: {problem.L: 0.457, problem.mu: 0.188}
+    dadao: {problem.L: 0.664, problem.mu: 0.1, algorithm.init: local}
+    a2cid2: {algorithm.step: 0.143, algorithm.momentum: 0.0}
+    gossip_sgd: {algorithm.step: 0.0304, algorithm.momentum: 0.765}
+    continuized: {problem.L: 0.451, problem.mu: 0.168}
     msda: {problem.L: 2.39, problem.mu: 0.149}
     opapc: {problem.L: 0.295, problem.mu: 0.0786}
     adom_plus: {problem.L: 1.84, problem.mu: 0.024, algorithm.multi_consensus: true}
@@ -42,7 +42,7 @@ baselines:
     lt_admm: {algorithm.eta: 0.507, algorithm.penalty: 0.34, algorithm.local_steps: 2}
     decentlam: {algorithm.eta: 0.0113, algorithm.momentum: 0.929}
     qg_dsgdm: {algorithm.eta: 0.0246, algorithm.momentum: 0.793}
-    lead: {algorithm.eta: 0.711, algorithm.gamma: 1.0, algorithm.alpha: 0.5}
+    lead: {algorithm.eta: 0.714, algorithm.gamma: 1.0, algorithm.alpha: 0.495}
     sgp: {algorithm.eta: 0.0851}
     push_diging: {algorithm.eta: 0.19}
     ab: {algorithm.eta: 0.198}
