@@ -19,10 +19,10 @@ baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
   # the command.
   tuned:
-    dadao: {problem.L: 30.6, problem.mu: 1.28, algorithm.init: local}
-    a2cid2: {algorithm.step: 0.00545, algorithm.momentum: 0.0}
-    gossip_sgd: {algorithm.step: 0.00511, algorithm.momentum: 0.0}
-    continuized: {problem.L: 67.7, problem.mu: 1.0}
+    dadao: {problem.L: 30.7, problem.mu: 1.33, algorithm.init: local}
+    a2cid2: {algorithm.step: 0.00534, algorithm.momentum: 0.0}
+    gossip_sgd: {algorithm.step: 0.00525, algorithm.momentum: 0.032}
+    continuized: {problem.L: 77.1, problem.mu: 1.0}
     msda: {problem.L: 132.0, problem.mu: 1.23}
     opapc: {problem.L: 52.0, problem.mu: 0.581}
     adom_plus: {problem.L: 160.0, problem.mu: 0.0598, algorithm.multi_consensus: false}
@@ -43,7 +43,7 @@ baselines:
     lt_admm: {algorithm.eta: 0.0158, algorithm.penalty: 13.7, algorithm.local_steps: 3}
     decentlam: {algorithm.eta: 0.000288, algorithm.momentum: 0.97}
     qg_dsgdm: {algorithm.eta: 0.000758, algorithm.momentum: 0.958}
-    lead: {algorithm.eta: 0.0213, algorithm.gamma: 1.0, algorithm.alpha: 0.5}
+    lead: {algorithm.eta: 0.0213, algorithm.gamma: 1.0, algorithm.alpha: 0.587}
     sgp: {algorithm.eta: 0.00692}
     push_diging: {algorithm.eta: 0.0213}
     ab: {algorithm.eta: 0.0228}
