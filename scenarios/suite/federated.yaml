@@ -23,11 +23,11 @@ baselines:
     fedprox: {algorithm.optimiser.step: 2.29, algorithm.gamma: 0.00341}
     scaffold: {algorithm.optimiser.step: 0.972, algorithm.option: 2}
     fednova: {algorithm.optimiser.step: 1.6}
-    feddyn: {algorithm.optimiser.step: 0.847, algorithm.alpha: 0.0823}
-    diloco: {algorithm.optimiser.step: 0.874, algorithm.server.step: 1.36, algorithm.server.momentum: 0.545}
-    moon: {algorithm.optimiser.step: 1.6, algorithm.gamma: 0.0}
+    feddyn: {algorithm.optimiser.step: 0.851, algorithm.alpha: 0.0688}
+    diloco: {algorithm.optimiser.step: 0.66, algorithm.server.step: 1.26, algorithm.server.momentum: 0.664}
+    moon: {algorithm.optimiser.step: 1.69, algorithm.gamma: 0.0106}
     ef21: {algorithm.eta: 1.6}
-    diana: {algorithm.eta: 0.951}
-    fedavgm: {algorithm.optimiser.step: 0.929, algorithm.server.step: 1.61, algorithm.server.momentum: 0.372}
-    fedadam: {algorithm.optimiser.step: 0.311, algorithm.server.step: 0.0681}
+    diana: {algorithm.eta: 0.835}
+    fedavgm: {algorithm.optimiser.step: 0.667, algorithm.server.step: 2.25, algorithm.server.momentum: 0.339}
+    fedadam: {algorithm.optimiser.step: 0.397, algorithm.server.step: 0.0613}
   unsettled: []
