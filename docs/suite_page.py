@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import textwrap
 from pathlib import Path
 
@@ -31,11 +32,35 @@ Accelerated methods are tuned by the L and mu that they assume.
 
 Numbers are medians and quartiles on seeds that the tuning has not seen. The other costs are those up to the answer. A
 dual gradient is the exact solution of a local problem, and costs many gradients. A dagger, †, means that the search had
-not settled, or that random cells in wider ranges gained more than a quarter. `make suite` computes everything again.
+not settled, or that random cells in wider ranges gained more than a quarter. If a method misses the target, this
+gain refers to its final value. `make suite` computes everything again.
 """
 
 # What follows from each task, and what does not. Read these again after `make suite`.
-LESSONS = {}
+LESSONS = {
+    "quadratic": """Acceleration and local steps both save more than half of the communications of NIDS, and OPAPC needs
+        by far the fewest gradients. Its curve oscillates, and may leave the target again. DADAO needs a longer
+        horizon. It never waits for a slow node, which no task of the suite rewards.""",
+    "logistic": """Several gossip steps for each gradient pay off here. OPAPC needs little more than half the gradients
+        of NIDS, with similar communications. Dual methods are left out, because gradients do not count their work.""",
+    "barbell": """The continuized method communicates least, but solves two local problems for each exchange. With plain
+        gradients, take exact diffusion or NIDS. Gradient tracking also converges, but needs a longer horizon.""",
+    "barbell-sdp": """These rates about halve the communications of DADAO and of the continuized method. The gain comes
+        from the bottleneck: on a ring, uniform rates are already optimal.""",
+    "sparse": """Compression saves two thirds of the bytes of DProxSGT. The lead over exact diffusion, which does not
+        compress, is small, and costs almost four times the communications. So it may vanish if latency matters.""",
+    "network": """Compression and rare communication both beat plain gossip at this budget. ProxSkip tunes how often it
+        communicates, whereas other methods have at most two local steps. The theory of LEAD does not cover top-k. This
+        is the training loss of the mean model, which says nothing about generalisation.""",
+    "federated": """FedDyn and a server with momentum improve on FedAvg, whereas FedProx and MOON hardly do. EF21 and
+        DIANA have no local steps, so a comparison after equally many rounds does not suit them. Twelve rounds only
+        show the early phase of a training.""",
+    "private": """DIFF2 has the lower median at the same epsilon, with twice the traffic, but five seeds do not prove a
+        difference. All records have the same curvature, which favours it. This epsilon does not cover the tuning.""",
+    "black-box": """FZooS gets much further with the same queries. It sends hundreds of times more bytes, and fits
+        Gaussian processes, so it suits expensive functions. Only the step sizes are tuned, and a smooth quadratic is
+        easy for a surrogate.""",
+}
 
 
 def section(task: str) -> list[str]:
@@ -55,7 +80,7 @@ def section(task: str) -> list[str]:
             label += f", same as `{row['same_as']}`" if row["same_as"] else ""
             table.append([label, row["answer"], *(row.get(cost, "–") for cost in costs)])
         if "random_gain" in row:
-            gains.append(f"`{name}` {100 * row['random_gain']:.0f} %")
+            gains.append(f"`{name}` {100 * row['random_gain']:.0f}\N{NO-BREAK SPACE}%")
 
     notes = []
     if missed:
@@ -73,7 +98,7 @@ def section(task: str) -> list[str]:
 
 
 def wrapped(text: str) -> str:
-    return textwrap.fill(" ".join(text.split()), 120, break_long_words=False, break_on_hyphens=False)
+    return textwrap.fill(re.sub(r"\n *", " ", text).strip(), 120, break_long_words=False, break_on_hyphens=False)
 
 
 def page() -> str:
