@@ -172,8 +172,8 @@ class DIANA(CompressedGradients):
         omega = resolved.compress.quality(resolved._sizes).omega
         if omega is None:
             raise InputError(
-                "algorithm.compress: diana needs an unbiased compressor. Use random_k, qsgd or natural, or the "
-                "method ef21 for biased ones"
+                "algorithm.compress: diana needs an unbiased compressor. Use qsgd, natural, or random_k with "
+                "unbiased: true, or the method ef21 for biased ones"
             )
         if self.alpha != "auto":
             return resolved
