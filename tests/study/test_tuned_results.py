@@ -49,3 +49,12 @@ def test_stored_baselines_can_be_left_out():
     assert (run.variant, run.algorithm["optimiser"]["step"]) == ("fednova", 0.2)
     with pytest.raises(InputError, match="did you mean 'fedavg'"):
         load_study(SERVER, overrides=["baselines.except=[fedavh]"])
+
+
+def test_a_method_does_not_win_because_the_cost_ignores_its_work(tmp_path):
+    """ADMM solves local problems exactly, so a budget of gradients would never end it."""
+    scenario = SERVER | {"topology": {"kind": "ring", "n": 4}, "algorithm": {"kind": "admm", "penalty": 0.1}}
+    scenario["baselines"] = {"tuned": {"extra": {"algorithm.eta": 0.01}}}
+    study = fedsim.run(scenario, select={"metric": "loss", "at": {"gradients": 8}}, seeds=2, folder=tmp_path)
+    assert fedsim.answer(study).views[0].standings.winner is None
+    assert "admm do not record gradients" in str(study)

@@ -31,6 +31,7 @@ from fedsim.results.comparison.question import (
     RELATIVE_COST_MARGIN,
     RELATIVE_VALUE_MARGIN,
     SIGNIFICANCE_LEVEL,
+    WORK_COSTS,
     Question,
     Reading,
     spread_of,
@@ -147,7 +148,7 @@ def judge(question: Question, runs_by_variant: RunsByVariant, copies: Mapping[st
     doubts = field.doubts(early_limits)
     is_complete = {name: all(map(math.isfinite, answers)) for name, answers in field.answers.items()}
     # A final value from before the horizon of extended runs beats none, since its run may still get worse.
-    can_beat = not (doubts[best] and question.is_final) and Doubt.REFUTED not in doubts[best]
+    can_beat = not (doubts[best] and question.is_final) and doubts[best].isdisjoint({Doubt.REFUTED, Doubt.NO_COST})
     margin = RELATIVE_COST_MARGIN if question.compares_costs else RELATIVE_VALUE_MARGIN
     best_median = median(field.answers[best])
 
@@ -270,7 +271,8 @@ class _Field:
         doubts = {}
         for name, readings in self.readings.items():
             is_best = name == self.ranking[0]
-            has_cost = question.is_final or all(run.has(question.cost) for run in observed(self._runs_by_variant[name]))
+            runs = observed(self._runs_by_variant[name])
+            has_cost = question.is_final or all(_is_measured_by(run, question.cost) for run in runs)
             # One such run suffices, because it would count as a failure.
             is_unobserved = any(reading.reason == "not observed" for reading in readings)
             n_with_gap = sum(_has_gap_at(question, reading, cost_of_comparison) for reading in readings)
@@ -311,6 +313,14 @@ class _Field:
         excused = judge(replace(question, excuses_late_drift=True), self._runs_by_variant)
         # With one seed, every variant is a leader.
         return drifted.intersection(excused.leaders if excused.has_several_seeds else excused.tied)
+
+
+def _is_measured_by(run: Result, cost: str) -> bool:
+    """Return whether a cost applies to a run. For example, a budget of queries does not limit one with gradients."""
+    if cost not in WORK_COSTS or not run.has(cost):
+        return run.has(cost)
+    units = [unit for unit in WORK_COSTS if run.has(unit) and run.last(unit) > 0]
+    return cost in units or not units
 
 
 def _signed_answer(question: Question, reading: Reading) -> float:
