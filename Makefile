@@ -9,7 +9,7 @@ PYTEST := $(BIN)/python -m pytest -q -p no:benchmark
 SHARED := --dist worksteal
 # The slow tests of jobs whose processes watch each other need the whole machine, and come after the others.
 ASIDE  := $(SHARED) --ignore tests/distributed/test_faults.py --ignore tests/distributed/test_live.py
-# Several slow tests need these libraries on every rank. tests/forked.py imports them once.
+# Several slow tests need these libraries on every rank. tests/support/forked.py imports them once.
 TRAINERS := PRELOAD="datasets lightning peft transformers.trainer transformers.models.gpt2.modeling_gpt2"
 PIP    := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 INSTALL_TOOLS ?= $(PIP)
@@ -67,7 +67,7 @@ search-methods: $(VENV)/.test
 # Small wrong changes of the code, which the quick tests must notice.
 mutants: $(VENV)/.test
 	@$(PIP) --constraint constraints.txt coverage
-	$(BIN)/python tests/mutants.py $(MUTANTS)
+	$(BIN)/python tests/support/mutants.py $(MUTANTS)
 
 # The short loop of a contributor: the linter, and the stored numbers of every method.
 check: $(VENV)/.test

@@ -33,7 +33,7 @@ os.fsync = lambda descriptor: None
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_setupnodes(specs):
     """The processes that share the tests are forks, so the libraries are imported once for them and all their jobs."""
-    from forked import interpreter
+    from support.forked import interpreter
 
     if sys.platform == "linux":  # On macOS, some libraries crash in a fork.
         for spec in specs:
@@ -45,7 +45,7 @@ def pytest_collectstart():
     from fedsim.parallel.machine import prepare
 
     prepare()
-    import forked  # noqa: F401 (its server gets the environment that is now set)
+    from support import forked  # noqa: F401 (its server gets the environment that is now set)
 
 
 def pytest_collection_modifyitems(items):
@@ -69,7 +69,7 @@ def _small_heap():
 @pytest.fixture(scope="module", autouse=True)
 def _forked_workers():
     """The workers of sweeps are forks that have their libraries already. `search/test_methods.py` starts a real one."""
-    from forked import interpreter, restore_environment
+    from support.forked import interpreter, restore_environment
 
     from fedsim.study import worker_pool
 

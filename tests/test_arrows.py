@@ -10,7 +10,7 @@ from pathlib import Path
 
 import networkx as nx
 import pytest
-from forked import interpreter
+from support.forked import interpreter
 
 import fedsim
 from fedsim.components.moved import MOVED

@@ -8,7 +8,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from forked import interpreter
+from support.forked import interpreter
 
 ROOT = Path(__file__).parent.parent
 DOCS = ROOT / "docs"
@@ -97,7 +97,7 @@ def quoted(text):
 )
 def test_commands_in_prose_are_ones_that_the_command_line_takes(file):
     """Arguments and options of every quoted `fedsim COMMAND ...` parse; nothing is run."""
-    from launching import PARSERS
+    from support.launching import PARSERS
 
     from fedsim.cli.main import app
 

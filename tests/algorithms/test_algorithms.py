@@ -11,8 +11,9 @@ import networkx as nx
 import numpy as np
 import pytest
 import torch
-from cases import quadratic, without_proofs
 from scipy.linalg import expm
+from support.cases import quadratic, without_proofs
+from support.runs import started_runner
 
 import fedsim
 from fedsim.algorithms.a2cid2 import A2CiD2, GossipSGD
@@ -24,7 +25,6 @@ from fedsim.algorithms.msda import MSDA, _coefficients
 from fedsim.api.algorithm import Sampling
 from fedsim.data.table import Data
 from fedsim.engine.events.flow import Flow
-from fedsim.engine.rounds.run import Rounds
 from fedsim.errors import InputError
 from fedsim.parallel.layout import Layout
 from fedsim.problems.analytic.least_squares import LeastSquares
@@ -313,10 +313,9 @@ def golden_rounds(algorithm):
     where = golden_setting()
     x0 = torch.tensor([[0.1 * (i + 1) * (c + 1) for c in range(2)] for i in range(4)], dtype=torch.float64)
     layout = Layout(where.topology)
-    made = Rounds(
+    made = started_runner(
         algorithm.resolve(where), where.problem, layout, {"laplacian": laplacian(where.topology)}, x0[layout.nodes], 0
     )
-    made.start()
     return where, made
 
 
@@ -399,9 +398,9 @@ def test_on_the_complete_graph_one_exchange_averages():
     layout, x0 = Layout(where.topology), torch.zeros(5, 3).double()
     runs = []
     for algorithm in (MSDA(), ADOMPlus(), ADOMPlus(True)):
-        made = Rounds(algorithm.resolve(where), problem, layout, {"laplacian": laplacian(where.topology)}, x0, 0)
-        made.start()
-        made.advance(300)
+        made = started_runner(
+            algorithm.resolve(where), problem, layout, {"laplacian": laplacian(where.topology)}, x0, 0, until=300
+        )
         runs.append(made.outputs())
     assert torch.allclose(runs[0], problem.optimum().expand(5, -1), atol=1e-10)
     assert torch.allclose(runs[1], runs[2], rtol=0, atol=1e-12)

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import numpy as np
 import pytest
 import torch
-from cases import in_turn, without_trials
+from support.cases import in_turn, without_trials
 from torch import nn
 from torch.nn.functional import cross_entropy
 

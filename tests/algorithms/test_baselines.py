@@ -6,8 +6,9 @@ import networkx as nx
 import numpy as np
 import pytest
 import torch
-from cases import in_turn
-from common_problem import BEST, CENTRES, DIM, RING, A, B, H, N, answers, distance, gradient, player, rounds_to
+from support.cases import in_turn
+from support.common_problem import BEST, CENTRES, DIM, RING, A, B, H, N, answers, distance, gradient, player, rounds_to
+from support.runs import prepared_run
 
 import fedsim
 from fedsim.algorithms.admm import ADMM, DLM, LTADMM
@@ -29,8 +30,6 @@ from fedsim.problems.analytic.least_squares import LeastSquares
 from fedsim.problems.analytic.quadratic import Quadratic
 from fedsim.problems.composite import L1
 from fedsim.problems.regularised import Regularised
-from fedsim.runtime.build import prepare
-from fedsim.scenario.load import load_study
 from fedsim.topology.mixing import mixing_matrix
 from fedsim.topology.topology import Topology
 
@@ -283,7 +282,7 @@ def test_proxskip_bounds_its_step_with_a_server_or_a_fixed_matrix(sections, has_
     """The bound is 2 / L. Its proof does not cover time-varying mixing."""
     method = {"kind": "proxskip", "eta": 0.01, "probability": 0.5}
     scenario = sections | {"problem": {"kind": "quadratic", "dim": 3}, "algorithm": method, "schedule": {"horizon": 1}}
-    prepared = prepare(load_study(scenario).runs[0])
+    prepared = prepared_run(scenario)
     expected = 2 / prepared.problem.L.max() if has_bound else None
     assert prepared.algorithm.largest_step(prepared.setting) == expected
 

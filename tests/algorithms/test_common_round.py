@@ -5,14 +5,13 @@ import math
 import numpy as np
 import pytest
 import torch
+from support.runs import prepared_run
 from torch import nn
 from torch.nn.functional import cosine_similarity, cross_entropy
 
 import fedsim
 from fedsim.algorithms.robust import Bucketing, Bulyan, Median, MultiKrum
 from fedsim.errors import InputError
-from fedsim.runtime.build import prepare
-from fedsim.scenario.load import load_study
 
 HERE = "algorithms.test_common_round"  # A module is imported once, whereas a file would run for each scenario.
 SHARED = {}  # As in a study, runs with the same problem build it only once.
@@ -132,7 +131,7 @@ def played(data, kind, options, weights="samples", model=None, local=(), **secti
         "algorithm": {"kind": kind, **steps, **options},
         "schedule": {"horizon": ROUNDS},
     }
-    prepared = prepare(load_study(scenario | sections).runs[0], SHARED)
+    prepared = prepared_run(scenario | sections, shared=SHARED)
     runner = prepared.runner()
     runner.start()
     runner.advance(ROUNDS)
@@ -557,7 +556,7 @@ def with_unseen_clients(algorithm, n_unseen, **sections):
     clients = [(INPUTS[i].expand(4, -1), LABELS[i].expand(4)) for i in range(n)]
     problem = fedsim.Network(network(), clients=clients, partition={"unseen": n_unseen} if n_unseen else None)
     scenario = {"topology": {"kind": "server", "n": n}, "problem": problem, "schedule": {"horizon": 3}}
-    return prepare(load_study({**scenario, "algorithm": algorithm, **sections}).runs[0])
+    return prepared_run({**scenario, "algorithm": algorithm, **sections})
 
 
 @pytest.mark.slow

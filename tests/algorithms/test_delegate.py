@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from common_problem import N, player
+from support.common_problem import N, player
 
 import fedsim
 from fedsim.algorithms.own_client import OwnClient

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from support.runs import started_runner
 
 import fedsim
 from fedsim.algorithms.cdproxsgt import BEER, CDProxSGT, ChocoSGD, allowed_gamma
@@ -14,7 +15,6 @@ from fedsim.algorithms.sgd import AllReduceSGD, DecentralizedSGD, Deepstorm
 from fedsim.api.algorithm import Sampling
 from fedsim.api.problem import Problem
 from fedsim.compression import QSGD, Identity, LowPrecision, Natural, RandomK, Sign, TopK
-from fedsim.engine.rounds.run import Rounds
 from fedsim.parallel.layout import Layout
 from fedsim.problems.composite import L1, Box, Nothing, Term
 from fedsim.problems.regularised import Regularised
@@ -72,8 +72,7 @@ def played(algorithm, rounds, problem=LASSO, topology="ring:5", W=None, seed=0, 
     algorithm = algorithm.resolve(RunSetting(problem, graph, None, None, W))
     x0 = torch.zeros(problem.n, problem.dim, dtype=torch.float64)
     order = Layout(graph)
-    player = Rounds(algorithm, problem, order, {"W": W}, x0, seed)
-    player.start()
+    player = started_runner(algorithm, problem, order, {"W": W}, x0, seed)
     for k in range(rounds if watch else 0):
         player.advance(k + 1)
         watch(k, Fields(player))
@@ -431,16 +430,15 @@ def test_the_mean_tracker_does_not_drift():
     W = mixing_matrix(build("ring:5"))
     for problem, bound in ((Lasso(), 2e-15), (Short(), 1e-6)):
         setting = RunSetting(problem, build("ring:5"), None, None, W)
-        player = Rounds(
+        player = started_runner(
             algorithm.resolve(setting),
             problem,
             Layout(build("ring:5")),
             {"W": W},
             torch.zeros(5, 6).to(problem.dtype),
             0,
+            until=1000,
         )
-        player.start()
-        player.advance(1000)
         s = Fields(player)
         assert np.abs(s.y.mean(axis=0, dtype=np.float64) - s.g.mean(axis=0, dtype=np.float64)).max() < bound
 

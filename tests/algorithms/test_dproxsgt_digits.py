@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 import torch
+from support.runs import started_runner
 
 from fedsim.algorithms.cdproxsgt import CDProxSGT, ChocoSGD
 from fedsim.algorithms.dproxsgt import DProxSGT
@@ -10,7 +11,6 @@ from fedsim.algorithms.sgd import AllReduceSGD, DecentralizedSGD, Deepstorm
 from fedsim.api.algorithm import Sampling
 from fedsim.compression import QSGD, Identity, TopK
 from fedsim.data.table import Data
-from fedsim.engine.rounds.run import Rounds
 from fedsim.parallel.layout import Layout
 from fedsim.problems.analytic.multinomial import Multinomial
 from fedsim.problems.composite import L1
@@ -93,15 +93,14 @@ def trained(digits, algorithm, sparse, seed):
     problem, graph = digits.problem[sparse], build("ring:5")
     W, layout = mixing_matrix(graph), Layout(graph)
     algorithm = algorithm.resolve(RunSetting(problem, graph, None, None, W))
-    player = Rounds(algorithm, problem, layout, {"W": W}, digits.starts(seed)[layout.nodes], seed)
-    player.start()
-    player.advance(EPOCH * EPOCHS)
+    player = started_runner(
+        algorithm, problem, layout, {"W": W}, digits.starts(seed)[layout.nodes], seed, until=EPOCH * EPOCHS
+    )
     return player.outputs().numpy()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
-@pytest.mark.long
 def test_training_agrees_with_the_published_code(digits, name):
     """Five seeds of our own lie around its one run: accuracy, distance between nodes, loss of the average.
 
@@ -139,9 +138,9 @@ def test_tracking_agrees_where_averaging_does_not(softmax, algorithm, agree):
     graph = build("ring:5")
     W, layout = mixing_matrix(graph), Layout(graph)
     algorithm = algorithm.resolve(RunSetting(softmax, graph, None, None, W))
-    player = Rounds(algorithm, softmax, layout, {"W": W}, torch.zeros(5, 650, dtype=torch.float64), 0)
-    player.start()
-    player.advance(2000)
+    player = started_runner(
+        algorithm, softmax, layout, {"W": W}, torch.zeros(5, 650, dtype=torch.float64), 0, until=2000
+    )
     x = player.outputs().numpy()
     consensus = ((x - x.mean(axis=0)) ** 2).sum()
     assert consensus < 1e-9 if agree else consensus > 1e-2

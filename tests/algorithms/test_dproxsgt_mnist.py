@@ -5,11 +5,10 @@ from pathlib import Path
 import pytest
 import torch
 import yaml
+from support.runs import prepared_run
 
 import fedsim
 from fedsim.data.catalogue import locate
-from fedsim.runtime.build import prepare
-from fedsim.scenario.load import load_study
 
 SCENARIO = Path(__file__).parents[2] / "scenarios" / "dproxsgt-mnist.yaml"
 
@@ -24,7 +23,7 @@ def test_lenet5_leaves_the_plateau_within_two_hundred_steps(tmp_path):
     content = yaml.safe_load(SCENARIO.read_text())
     one = {k: v for k, v in content.items() if k not in ("variants", "seeds", "short")}
     one |= {"schedule": {"horizon": 200}, "record": {**content["record"], "every": 100}}
-    prepared = prepare(load_study(one).runs[0])
+    prepared = prepared_run(one)
     player = prepared.runner()
     player.start()
     x = player.outputs()

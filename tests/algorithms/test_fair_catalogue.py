@@ -5,14 +5,13 @@ import pytest
 import torch
 from scipy.special import expit
 from sklearn.datasets import load_breast_cancer
+from support.runs import prepared_run
 
 import fedsim
 from fedsim.data.table import Data
 from fedsim.problems.analytic import local_logistic
 from fedsim.problems.analytic.least_squares import LeastSquares
 from fedsim.problems.analytic.multinomial import Multinomial
-from fedsim.runtime.build import prepare
-from fedsim.scenario.load import load_study
 
 N = 4
 SIZE = 50
@@ -40,7 +39,7 @@ def hessian(rows, x):
 @pytest.mark.parametrize("features", [SCALED, RAW])
 def test_local_problems_of_logistic_regression_are_solved_at_any_scale(features):
     """Dual gradients and proximal points fulfil their conditions of optimality, also with raw features."""
-    problem = prepare(load_study(scenario(features, "ring", {"kind": "msda"}, 1)).runs[0]).problem
+    problem = prepared_run(scenario(features, "ring", {"kind": "msda"}, 1)).problem
     s = np.random.default_rng(0).normal(size=(N, 30)) * np.array([[1e-3], [0.1], [1], [30]])
     steps = np.array([[1e-9], [0.01], [3.0], [1e3]])
     dual = problem.dual_gradient(torch.from_numpy(s), np.arange(N)).numpy()

@@ -5,7 +5,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
-from common_problem import BEST, CENTRES, RECORDS, A, B, H, N, answers, distance, gradient, player, rounds_to
+from support.common_problem import BEST, CENTRES, RECORDS, A, B, H, N, answers, distance, gradient, player, rounds_to
+from support.runs import started_runner
 
 import fedsim
 from fedsim.algorithms.asynchronous import FedAsync
@@ -22,7 +23,6 @@ from fedsim.api.byzantine import Attack
 from fedsim.compression import Identity, RandomK, TopK
 from fedsim.data.table import Data
 from fedsim.engine.features.adversary import Adversary
-from fedsim.engine.rounds.run import Rounds
 from fedsim.engine.sampling import draw
 from fedsim.errors import InputError, RunError
 from fedsim.parallel.layout import Layout
@@ -301,10 +301,9 @@ def images(sizes=SIZES, dtype="float64", local=()):
 def network(method, problem, rounds, **engine):
     server = Topology.server(problem.n)
     x0 = problem.start(np.arange(1)).expand(problem.n, -1)
-    made = Rounds(method.resolve(RunSetting(problem, server)), problem, Layout(server), {}, x0, 5, **engine)
-    made.start()
-    made.advance(rounds)
-    return made
+    return started_runner(
+        method.resolve(RunSetting(problem, server)), problem, Layout(server), {}, x0, 5, **engine, until=rounds
+    )
 
 
 @pytest.mark.slow

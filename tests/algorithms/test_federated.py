@@ -5,10 +5,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from cases import quadratic
-from common_problem import player
-from played_clients import Recorded, play
-from threads import in_ranks
+from support.cases import quadratic
+from support.common_problem import player
+from support.played_clients import Recorded, play
+from support.threads import in_ranks
 
 import fedsim
 from fedsim.algorithms.estimators import FiniteDifferences

@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from played_clients import Recorded, play
+from support.played_clients import Recorded, play
 
 import fedsim
 from fedsim.algorithms.fzoos import FZooS

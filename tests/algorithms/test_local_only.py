@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 import torch
-from cases import check_laws
+from support.cases import check_laws
 from torch import nn
 
 import fedsim

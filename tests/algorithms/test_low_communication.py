@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
-from cases import check_laws
-from common_problem import CENTRES, RECORDS, A, B, H, N, answers, player
+from support.cases import check_laws
+from support.common_problem import CENTRES, RECORDS, A, B, H, N, answers, player
 
 import fedsim
 from fedsim.algorithms.fedavg import DiLoCo

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from support.runs import interrupted_run, started_runner
 
 import fedsim
 from fedsim import testing
@@ -14,7 +15,6 @@ from fedsim.algorithms.sgd import AllReduceSGD
 from fedsim.api.algorithm import Sampling
 from fedsim.api.step_sizes import Cosine
 from fedsim.data.table import Data
-from fedsim.engine.rounds.run import Rounds
 from fedsim.errors import InputError
 from fedsim.parallel.layout import Layout
 from fedsim.problems.models.transformer import Transformer
@@ -77,9 +77,9 @@ def test_matrices_follow_muon_and_all_others_adamw():
         local_steps=STEPS, optimiser=Muon(step=schedule, weight_decay=DECAY, decay_biases=False, warm_up_steps=WARM_UP)
     )
     x0 = problem.start(np.arange(CLIENTS))
-    run = Rounds(method.scheduled(ROUNDS, RunSetting(problem, server)), problem, Layout(server), {}, x0, 0)
-    run.start()
-    run.advance(ROUNDS)
+    run = started_runner(
+        method.scheduled(ROUNDS, RunSetting(problem, server)), problem, Layout(server), {}, x0, 0, until=ROUNDS
+    )
 
     models = [reader() for _ in range(CLIENTS)]
     x = torch.nn.Parameter(torch.nn.utils.parameters_to_vector(models[0].parameters()).detach())
@@ -117,9 +117,7 @@ def test_all_reduce_with_muon_is_one_worker_with_all_records():
     ):
         problem, server = symbols(clients=clients), Topology.server(clients)
         x0 = problem.start(np.arange(clients))
-        run = Rounds(method.resolve(RunSetting(problem, server)), problem, Layout(server), {}, x0, 0)
-        run.start()
-        run.advance(4)
+        run = started_runner(method.resolve(RunSetting(problem, server)), problem, Layout(server), {}, x0, 0, until=4)
         ends.append(run.outputs()[0])
     assert (ends[0] - x0[0]).abs().max() > 0.01
     assert torch.allclose(*ends, rtol=0, atol=1e-12)
@@ -162,13 +160,7 @@ def test_a_resumed_run_with_muon_has_the_digest_of_an_uninterrupted_one(tmp_path
         "record": {"every": 1, "metrics": ["loss"]},
         "checkpoint": {"every": 1},
     }
-
-    def stop(name, now, horizon, row):
-        if now == 2:
-            raise KeyboardInterrupt
-
-    with pytest.raises(KeyboardInterrupt):
-        fedsim.run(scenario, folder=tmp_path / "interrupted", progress=stop)
+    interrupted_run(scenario, folder=tmp_path / "interrupted", at=2)
     resumed, whole = fedsim.resume(tmp_path / "interrupted"), fedsim.run(scenario, folder=tmp_path / "whole")
     assert resumed.digest == whole.digest
 

@@ -6,14 +6,13 @@ import numpy as np
 import pytest
 import torch
 from golden.cases import CASES
-from threads import in_ranks
+from support.runs import prepared_run
+from support.threads import in_ranks
 
 import fedsim
 from fedsim.errors import Diverged, InputError
 from fedsim.parallel.layout import Layout
-from fedsim.runtime.build import prepare
 from fedsim.runtime.unused_keys import unused_graph_notes
-from fedsim.scenario.load import load_study
 
 N = 5
 RING, COMPLETE, SERVER = ({"kind": kind, "n": N} for kind in ("ring", "complete", "server"))
@@ -43,7 +42,7 @@ def scenario(algorithm, problem, topology=RING, rounds=5, **more):
 
 
 def prepared(*arguments, **more):
-    return prepare(load_study(scenario(*arguments, **more)).runs[0])
+    return prepared_run(scenario(*arguments, **more))
 
 
 def states(*arguments, **more):
@@ -230,7 +229,7 @@ def test_notes_on_unused_edges_agree_with_the_messages_of_every_method():
         case = case[0] if isinstance(case, list) else case
         if case["topology"]["kind"] == "server":
             case = {**case, "topology": COMPLETE, "privacy": None}
-        if name in ("fedasync", "fedbuff") or not (p := prepare(load_study(case).runs[0])).kind.in_rounds:
+        if name in ("fedasync", "fedbuff") or not (p := prepared_run(case)).kind.in_rounds:
             continue
         runner = p.runner()
         runner.start()

@@ -4,11 +4,12 @@ import math
 
 import networkx as nx
 import numpy as np
-import paper_loops as paper
 import pytest
 import torch
-from cases import in_turn
 from scipy.linalg import eigh, expm
+from support import paper_loops as paper
+from support.cases import in_turn
+from support.runs import started_runner
 
 from fedsim.algorithms.a2cid2 import A2CiD2, GossipSGD
 from fedsim.algorithms.adom import ADOMPlus
@@ -19,7 +20,6 @@ from fedsim.algorithms.msda import MSDA
 from fedsim.algorithms.opapc import OPAPC
 from fedsim.api.step_sizes import Inverse
 from fedsim.engine.events.run import Events
-from fedsim.engine.rounds.run import Rounds
 from fedsim.parallel.layout import Layout
 from fedsim.problems.analytic.quadratic import Quadratic
 from fedsim.runtime.setting import RunSetting
@@ -80,11 +80,15 @@ class Case:
         """Return every node's answer after so many rounds."""
         layout = Layout(self.topology)
         x0 = torch.from_numpy(np.ascontiguousarray(self.x0[layout.nodes]))
-        run = Rounds(
-            algorithm.resolve(self.setting), self.problem, layout, {"laplacian": laplacian(self.topology)}, x0, 0
+        run = started_runner(
+            algorithm.resolve(self.setting),
+            self.problem,
+            layout,
+            {"laplacian": laplacian(self.topology)},
+            x0,
+            0,
+            until=rounds,
         )
-        run.start()
-        run.advance(rounds)
         return self.by_node(run.outputs().numpy()), run.counts
 
     def by_node(self, rows):

@@ -8,8 +8,8 @@ from typing import ClassVar
 import numpy as np
 import pytest
 import torch
-from cases import without_trials
-from launching import launch, with_horizon
+from support.cases import without_trials
+from support.launching import launch, with_horizon
 from torch import nn
 from torch.nn import functional as F
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 import torch
-from private_cases import played, prepared, scenario
+from support.private_cases import played, prepared, scenario
 
 import fedsim
 from fedsim.api.privacy import Privacy

@@ -8,7 +8,7 @@ from itertools import permutations
 import numpy as np
 import pytest
 import torch
-from recent_cases import FEATURES, LOGISTIC, NUMBERS, RING, SERVER, W, vertical
+from support.recent_cases import FEATURES, LOGISTIC, NUMBERS, RING, SERVER, W, vertical
 
 import fedsim
 from fedsim import Formula

@@ -3,7 +3,7 @@
 import networkx as nx
 import numpy as np
 import pytest
-from common_problem import answers, player
+from support.common_problem import answers, player
 
 from fedsim.algorithms.admm import ADMM, DLM, LTADMM
 from fedsim.algorithms.dproxsgt import GradientTracking

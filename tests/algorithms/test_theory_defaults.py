@@ -5,9 +5,7 @@ from itertools import islice
 
 import numpy as np
 import pytest
-
-from fedsim.runtime.build import prepare
-from fedsim.scenario.load import load_study
+from support.runs import prepared_run
 
 pytestmark = pytest.mark.slow
 
@@ -30,7 +28,7 @@ def errors(kind, graph, condition, stride):
     optimum = (curvatures * centres).sum(0) / curvatures.sum(0)
     problem = {"kind": "quadratic", "curvatures": curvatures.tolist(), "centres": centres.tolist()}
     scenario = {"topology": GRAPHS[graph], "problem": problem, "algorithm": {"kind": kind}}
-    runner = prepare(load_study(scenario | {"schedule": {"horizon": 1000 * stride}}).runs[0]).runner()
+    runner = prepared_run(scenario | {"schedule": {"horizon": 1000 * stride}}).runner()
     runner.start()
     for now in range(stride, 1000 * stride, stride):
         runner.advance(now)

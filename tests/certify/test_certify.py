@@ -6,6 +6,7 @@ from fractions import Fraction
 
 import numpy as np
 import pytest
+from support.runs import prepared_run
 
 import fedsim
 from fedsim import Mix, Rows, SyncAlgorithm
@@ -17,8 +18,6 @@ from fedsim.certify.scenarios import Constants, cases, from_numbers, quadratics
 from fedsim.certify.tuning import tuned, with_gap
 from fedsim.compression import Compression, compressed
 from fedsim.errors import InputError
-from fedsim.runtime.build import prepare
-from fedsim.scenario.load import load_study
 
 
 @dataclass
@@ -71,7 +70,7 @@ def case(kind, L=10, mu=1, span=(-0.8, 0.8), changing=False, composite=False, **
     """Return the case of a method by numbers; without a span the nodes have a server."""
     name = kind if isinstance(kind, str) else f"{__file__}:{kind.__name__}"
     content = by_numbers(name, Constants(L, mu, None, span, composite), **keys)
-    return read(prepare(load_study(content).runs[0]), changing)
+    return read(prepared_run(content), changing)
 
 
 @pytest.mark.slow
@@ -142,7 +141,7 @@ def test_dadao_by_events():
         "algorithm": {"kind": "dadao"},
         "schedule": {"horizon": 1},
     }
-    p = prepare(load_study(scenario).runs[0])
+    p = prepared_run(scenario)
     speed = float(read(p).speed(digits=3))
     assert speed > 1.4 * p.algorithm.guarantee(p.setting).rate
     slowest = min(second_moments(p, curvatures) for curvatures in ([1, 1], [10, 10], [1, 10], [3, 10]))
@@ -160,7 +159,7 @@ def test_compressed_messages():
 def compression_errors(algorithm, dim):
     """Return the argument, the value and delta of each compression in a later round."""
     scenario = quadratics(algorithm, [1, 10, 10], np.full((3, 3), 1 / 3), dim)
-    run = prepare(load_study(scenario).runs[0])
+    run = prepared_run(scenario)
     _, later = extract(run.algorithm, run.problem)
     return [(o.argument.tolist(), o.value.tolist(), o.delta) for o in later.operators if o.kind == "error"]
 
@@ -298,7 +297,7 @@ def test_what_differs_between_rounds_or_nodes_is_refused(sections, why):
         **sections,
     }
     with pytest.raises(InputError, match=why):
-        read(prepare(load_study(scenario).runs[0]))
+        read(prepared_run(scenario))
 
 
 @pytest.mark.slow
@@ -326,7 +325,7 @@ def test_numbers_stand_for_a_network_only_where_it_is_a_mixing_matrix():
 @pytest.mark.slow
 def test_admm_is_as_slow_as_proved():
     """ADMM's solves are implicit gradients: a run on the flattest functions is as slow as its certificate."""
-    player = prepare(load_study(by_numbers("admm", Constants(1, 1, 0.5))).runs[0]).runner()
+    player = prepared_run(by_numbers("admm", Constants(1, 1, 0.5))).runner()
     player.start()
     player.advance(30)
     early = player.outputs().mean().clone()
@@ -428,7 +427,7 @@ def test_no_run_beats_a_certificate(method, graphs):
     for seed, graph in enumerate(graphs):
         random = {"kind": "quadratic", "dim": 3, "condition": 8}
         scenario = {"seed": seed, "topology": graph, "problem": random, "algorithm": method}
-        prepared = prepare(load_study({**scenario, "schedule": {"horizon": 600}}).runs[0])
+        prepared = prepared_run({**scenario, "schedule": {"horizon": 600}})
         proved, player, models = read(prepared), prepared.runner(), []
         player.start()
         for until in (20, 60, 600):

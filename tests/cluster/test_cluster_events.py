@@ -4,14 +4,13 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from threads import in_ranks
+from support.runs import prepared_run
+from support.threads import in_ranks
 
 from fedsim.live.node_events import ACCEPT, ANSWER, APPLY, OFFER, READ
 from fedsim.live.trace import Trace
 from fedsim.parallel.collectives import local_shard, reduce_counts
 from fedsim.parallel.layout import Layout
-from fedsim.runtime.build import prepare
-from fedsim.scenario.load import load_study
 from fedsim.study.check import check
 
 SLOW = {"gradient_seconds": 0.1, "speed": [1.0] * 3 + [0.2] + [1.0] * 8, "straggler": {"lognormal": 0.3}}
@@ -26,7 +25,7 @@ BASE = {
 
 
 def player(**changes):
-    made = prepare(load_study({**BASE, **changes}).runs[0]).runner()
+    made = prepared_run({**BASE, **changes}).runner()
     made.start()
     return made
 
@@ -76,7 +75,7 @@ def test_ranks_and_resumed_runs_have_the_bits_of_one_process(compiled):
 
     Gradients are compiled, or computed together for all nodes that are at one.
     """
-    prepared = prepare(load_study({**BASE, "cluster": CLUSTER}).runs[0])
+    prepared = prepared_run({**BASE, "cluster": CLUSTER})
 
     def played(transport=None, saved=None):
         layout = Layout(prepared.topology, transport=transport)

@@ -6,8 +6,9 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from cases import without_trials
-from threads import in_ranks
+from support.cases import without_trials
+from support.runs import prepared_run
+from support.threads import in_ranks
 from torch import nn
 
 import fedsim
@@ -20,8 +21,6 @@ from fedsim.cluster.sections import Bursts, Churn
 from fedsim.errors import InputError
 from fedsim.parallel.collectives import local_shard, reduce_counts
 from fedsim.parallel.layout import Layout
-from fedsim.runtime.build import prepare
-from fedsim.scenario.load import load_study
 from fedsim.topology.build import build
 
 SLOW = {"gradient_seconds": 0.1, "speed": [1.0] * 6 + [0.1] * 2}
@@ -44,7 +43,7 @@ GOSSIP = {"algorithm": {"kind": "a2cid2", "step": 0.05, "eta": 0.3, "alpha_t": 0
 
 
 def prepared(cluster, **changes):
-    return prepare(load_study({**BASE, **changes, "cluster": {**CLUSTER, **cluster}}).runs[0])
+    return prepared_run({**BASE, **changes, "cluster": {**CLUSTER, **cluster}})
 
 
 def played(until, cluster, **changes) -> Any:

@@ -5,14 +5,13 @@ from itertools import pairwise
 
 import numpy as np
 import pytest
-from threads import in_ranks
+from support.runs import prepared_run
+from support.threads import in_ranks
 
 from fedsim.errors import InputError
 from fedsim.parallel.collectives import local_shard
 from fedsim.parallel.layout import Layout
 from fedsim.problems.analytic.quadratic import Quadratic
-from fedsim.runtime.build import prepare
-from fedsim.scenario.load import load_study
 from fedsim.study.timeline import _spans_of_server
 
 SECONDS = 1 + np.arange(12) % 4 + np.arange(12) / 100  # of a client's five local steps
@@ -39,7 +38,7 @@ def prepared(step=0.01, **changes):
     problem = Quadratic(curvatures, np.linalg.solve(curvatures, slopes[..., None])[..., 0])
     content = {**SERVER, "problem": problem, **changes}
     content["algorithm"] = {**content["algorithm"], "optimiser": {"kind": "sgd", "step": step}}
-    return prepare(load_study(content).runs[0])
+    return prepared_run(content)
 
 
 @pytest.mark.slow
@@ -164,7 +163,7 @@ def weighted(**algorithm):
         "cluster": {"compute": {"gradient_seconds": 0.1}, "links": {"upload": 1e9}},
         "schedule": {"horizon": 1},
     }
-    return prepare(load_study(content).runs[0])
+    return prepared_run(content)
 
 
 def test_one_full_buffer_is_a_round_of_fedavg():

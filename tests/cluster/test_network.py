@@ -4,7 +4,8 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 import pytest
-from threads import in_ranks
+from support.runs import prepared_run
+from support.threads import in_ranks
 
 import fedsim
 from fedsim.cluster.activity import COMPUTE, DOWN, NOTHING, ROUND, UP, Step
@@ -12,8 +13,6 @@ from fedsim.cluster.clock import NodeClocks
 from fedsim.cluster.platform import platform_of
 from fedsim.parallel.collectives import local_shard
 from fedsim.parallel.layout import Layout
-from fedsim.runtime.build import prepare
-from fedsim.scenario.load import load_study
 from fedsim.study.check import as_text
 from fedsim.topology.build import build
 
@@ -80,7 +79,7 @@ def scenario(topology, algorithm, network, horizon=1, links=None, **cluster):
 
 
 def prepared(*arguments, **named):
-    return prepare(load_study(scenario(*arguments, **named)).runs[0])
+    return prepared_run(scenario(*arguments, **named))
 
 
 def seconds(*arguments, horizon=1, **named):

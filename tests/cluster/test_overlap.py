@@ -3,7 +3,8 @@
 import numpy as np
 import pytest
 import torch
-from threads import in_ranks
+from support.runs import prepared_run, started_runner
+from support.threads import in_ranks
 
 import fedsim
 from fedsim.algorithms.fedavg import DiLoCo
@@ -12,13 +13,10 @@ from fedsim.cluster.activity import COMPUTE, DOWN, EXCHANGE, NOTHING, UP, Step
 from fedsim.cluster.clock import ClusterClock, NodeClocks
 from fedsim.cluster.platform import platform_of
 from fedsim.compression import TopK
-from fedsim.engine.rounds.run import Rounds
 from fedsim.parallel.layout import Layout
 from fedsim.problems.analytic.quadratic import Quadratic
 from fedsim.results.result import load_run
-from fedsim.runtime.build import prepare
 from fedsim.runtime.setting import RunSetting
-from fedsim.scenario.load import load_study
 from fedsim.study.timeline import timeline
 from fedsim.topology.build import build
 
@@ -75,9 +73,7 @@ def test_ranks_agree_on_the_result_its_costs_and_its_time():
         clock = ClusterClock(platform_of(cluster, topology, 0), layout, 0)
         resolved = method.resolve(RunSetting(problem, topology, mixing=None, common_start=True))
         start = torch.zeros(layout.rows, 1000, dtype=torch.float64)
-        player = Rounds(resolved, problem, layout, {}, start, 0, features=[clock])
-        player.start()
-        player.advance(4)
+        player = started_runner(resolved, problem, layout, {}, start, 0, features=[clock], until=4)
         return player.outputs()[0], clock.seconds(), player.counts
 
     x, seconds, counts = run(None)
@@ -129,7 +125,7 @@ SCENARIO = {
 @pytest.mark.slow
 def test_a_run_with_a_delay_can_be_resumed_and_timed_on_another_cluster(tmp_path):
     """A checkpoint, the record of a finished run and its timeline know about the messages that are on their way."""
-    prepared = prepare(load_study(SCENARIO).runs[0])
+    prepared = prepared_run(SCENARIO)
     straight, first, second = (prepared.runner() for _ in range(3))
     for player in (straight, first, second):
         player.start()
@@ -166,7 +162,7 @@ def test_a_forecast_counts_messages_behind_only_while_nodes_wait():
     algorithm = {**SCENARIO["algorithm"], "compress": None}
     slow = {**SCENARIO, "algorithm": algorithm, "schedule": {"horizon": 35}}
     slow["cluster"] = {"compute": {"gradient_seconds": 0.1}, "links": {"upload": 0.1}}
-    player = prepare(load_study(slow).runs[0]).runner()
+    player = prepared_run(slow).runner()
     player.start()
     player.advance(35)
     [facts] = fedsim.check(slow)

@@ -13,9 +13,9 @@ import networkx as nx
 import numpy as np
 import pandas as pd
 import pytest
-from cases import with_each_proof_once
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from support.cases import with_each_proof_once
 
 import fedsim
 from fedsim.errors import InputError

@@ -6,7 +6,8 @@ import random
 import numpy as np
 import pytest
 import torch
-from launching import launch, needs_mpi
+from support.launching import launch, needs_mpi
+from support.runs import interrupted_run
 
 import fedsim
 from fedsim.system.generators import generator_states
@@ -147,16 +148,10 @@ def test_draws_of_ones_own_algorithm_follow_the_seed(folder):
         "schedule": {"horizon": 6},
         "checkpoint": {"every": 2},
     }
-
-    def interrupt(name, now, horizon, row):
-        if now == 3:
-            raise KeyboardInterrupt
-
     first, again = (fedsim.run(own, folder=folder / name) for name in ("one", "two"))
     assert first.digest == again.digest != fedsim.run(own, seed=1, folder=folder / "other").digest
     assert any("may depend on engine.block" in note for note in first.facts["notes"])
-    with pytest.raises(KeyboardInterrupt):
-        fedsim.run(own, folder=folder / "part", progress=interrupt)
+    interrupted_run(own, folder=folder / "part", at=3)
     assert fedsim.resume(folder / "part").digest == first.digest
 
 

@@ -13,8 +13,8 @@ import networkx as nx
 import numpy as np
 import pytest
 import torch
-from cases import quadratic
-from launching import cli
+from support.cases import quadratic
+from support.launching import cli
 
 import fedsim
 import fedsim.testing

@@ -4,8 +4,8 @@ import re
 
 import numpy as np
 import pytest
-from common_problem import N, answers, player
-from written_results import conclusion
+from support.common_problem import N, answers, player
+from support.written_results import conclusion
 
 import fedsim
 from fedsim.algorithms.cdproxsgt import BEER, CDProxSGT, ChocoSGD

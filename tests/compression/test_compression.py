@@ -10,6 +10,7 @@ import yaml
 from hypothesis import given, note, settings
 from hypothesis import strategies as st
 from scipy.sparse import csr_array
+from support.runs import prepared_run
 
 import fedsim
 from fedsim.api.requests import Mix
@@ -309,7 +310,7 @@ def test_a_resumed_run_weighs_all_its_packets(tmp_path):
     """The ratio of a run that went on from a checkpoint is that of the whole run, though messages differ in length."""
     problem, compress = {"kind": "quadratic", "dim": 400}, {"kind": "top_k", "k": 2}
     scenario = {**SCENARIO, "problem": problem, "algorithm": {**SCENARIO["algorithm"], "compress": compress}}
-    first, second, whole = (prepare(load_study(scenario).runs[0]).runner() for _ in range(3))
+    first, second, whole = (prepared_run(scenario).runner() for _ in range(3))
     for player in (first, second, whole):
         player.start()
     whole.advance(6)

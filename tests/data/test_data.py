@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 import sklearn.datasets
-from cases import records as load
+from support.cases import records as load
 
 from fedsim.data.encoding import encode_labels
 from fedsim.data.known import read_idx

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from cases import records as load
+from support.cases import records as load
 
 from fedsim.components import registry
 from fedsim.data import catalogue

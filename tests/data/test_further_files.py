@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 import pandas as pd
 import pytest
-from cases import records as load
 from scipy import sparse
 from sklearn.compose import make_column_transformer
 from sklearn.datasets import dump_svmlight_file, load_iris, load_svmlight_files
@@ -17,6 +16,7 @@ from sklearn.impute import SimpleImputer
 from sklearn.model_selection import train_test_split
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder, StandardScaler
+from support.cases import records as load
 
 import fedsim
 from fedsim.components.factory import as_data, build

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
-from cases import records as load
+from support.cases import records as load
 
 from fedsim.data.in_memory import as_data
 from fedsim.data.partition import shared_out

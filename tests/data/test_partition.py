@@ -8,9 +8,9 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cases import records as load
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.cases import records as load
 
 from fedsim.data.apportionment import apportion, log_dirichlet, with_min_row_sums
 from fedsim.data.encoding import encode

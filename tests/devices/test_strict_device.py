@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from devices.device_cases import CASES, WITHOUT_NETWORKS
 from devices.far import SETUP
-from forked import interpreter
+from support.forked import interpreter
 
 from fedsim.components.registry import kinds
 from fedsim.testing import device_cases

@@ -3,8 +3,8 @@
 import json
 
 import pytest
-from launching import launch, needs_mpi, with_horizon
-from studies import EVENTS
+from support.launching import launch, needs_mpi, with_horizon
+from support.studies import EVENTS
 
 import fedsim
 

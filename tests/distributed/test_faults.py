@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 import pytest
-from launching import STARTED, command, launch, needs_mpi, start, with_horizon
+from support.launching import STARTED, command, launch, needs_mpi, start, with_horizon
 
 import fedsim
 from fedsim.results.recorder import read_metrics

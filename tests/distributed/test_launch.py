@@ -11,8 +11,8 @@ from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
-from forked import commands, interpreter
-from launching import BIN, MPIRUN, STARTED, cli, command, needs_mpi, with_horizon
+from support.forked import commands, interpreter
+from support.launching import BIN, MPIRUN, STARTED, cli, command, needs_mpi, with_horizon
 
 import fedsim
 from fedsim.errors import RunError

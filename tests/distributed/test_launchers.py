@@ -1,12 +1,8 @@
 """The same studies in one process, under mpirun and under torchrun: one digest, equal metrics and books."""
 
-import os
-import subprocess
-from pathlib import Path
-
 import pytest
-from launching import command, needs_mpi
-from studies import STUDIES, play, play_sparse, write
+from support.launching import needs_mpi, run_helper
+from support.studies import STUDIES, play, play_sparse, write
 
 import fedsim
 from fedsim.privacy.ledger import FILE
@@ -36,9 +32,7 @@ def test_every_launcher_gives_the_results_of_one_process(alone, tmp_path, kind, 
     """Each algorithm and problem has the same digest, metrics and ledger for every distribution of the nodes."""
     write(tmp_path)
     # New interpreters differ in the hashes of their strings, as on a cluster.
-    line = command(kind, size, Path(__file__).parents[1] / "studies.py", tmp_path, fresh=kind == "torch")
-    done = subprocess.run(line, capture_output=True, text=True, env={**os.environ, "OMP_NUM_THREADS": "1"}, timeout=300)
-    assert done.returncode == 0, done.stderr[-3000:]
+    run_helper(kind, size, "studies", tmp_path, fresh=kind == "torch")
     for name in (*STUDIES, "file", "matrix"):
         here, there = fedsim.load(alone / name), fedsim.load(tmp_path / name)
         assert {r.variant: r.digest for r in there.runs} == {r.variant: r.digest for r in here.runs}

@@ -5,13 +5,13 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from launching import command
+from support.launching import command
 
 RANK = """
 import sys
 import torch
 sys.path.insert(0, sys.argv[1])
-from device_requests import REQUESTS, answers
+from support.device_requests import REQUESTS, answers
 from fedsim.parallel.torchrun import GroupLinks, TorchTransport
 transport = TorchTransport(60.0)
 group = transport._dist.new_group(backend="gloo")

@@ -7,8 +7,9 @@ import time
 
 import numpy as np
 import pytest
-from launching import cli, launch, needs_mpi
-from threads import in_ranks
+from support.launching import cli, launch, needs_mpi
+from support.runs import interrupted_run, prepared_run
+from support.threads import in_ranks
 
 import fedsim
 from fedsim.errors import InputError, RunError
@@ -20,8 +21,6 @@ from fedsim.live.trace import FOLDER
 from fedsim.parallel import sockets
 from fedsim.results.folder import write_facts
 from fedsim.results.recorder import metrics_hash
-from fedsim.runtime.build import prepare
-from fedsim.scenario.load import load_study
 from fedsim.tools.replay import replay
 
 LIVE = {
@@ -170,13 +169,7 @@ def test_messages_go_over_connections_where_memory_cannot_be_shared(tmp_path, mo
 @pytest.mark.slow
 def test_a_live_run_resumes_and_still_replays(file):
     """After a kill, the trace continues on another number of ranks, and `replay` has the same digest."""
-
-    def kill(name, now, horizon, row):
-        if now == 45:
-            raise KeyboardInterrupt
-
-    with pytest.raises(KeyboardInterrupt):
-        fedsim.run(file, folder="out", progress=kill)
+    interrupted_run(file, folder="out", at=45)
     done = launch("mpi", 3, "resume", "out", "--json", cwd=file.parent)
     assert done.returncode == 0, done.stderr[-3000:]
     result = fedsim.load(file.parent / "out")
@@ -320,7 +313,7 @@ def test_strangers_and_nonsense_are_refused(monkeypatch):
 
 def test_a_checkpoint_keeps_the_exchanges_and_the_stretch_of_the_unit(file):
     """A resumed run reports the gossip rates of the whole run. A checkpoint without these entries still loads."""
-    prepared = prepare(load_study(file).runs[0])
+    prepared = prepared_run(file)
     first, resumed = prepared.runner(), prepared.runner()
     for runner in (first, resumed):
         runner._measure_seconds_per_unit = lambda: (np.array([0.01]), np.array([0.0]))

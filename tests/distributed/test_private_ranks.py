@@ -3,9 +3,9 @@
 import json
 
 import pytest
-from launching import launch, needs_mpi
-from private_cases import LOGISTIC, scenario
-from studies import CLIPPED
+from support.launching import launch, needs_mpi
+from support.private_cases import LOGISTIC, scenario
+from support.studies import CLIPPED
 
 import fedsim
 from fedsim.privacy.ledger import FILE

@@ -3,8 +3,9 @@
 import json
 
 import pytest
-from launching import launch, needs_mpi
-from studies import ROUNDS
+from support.launching import launch, needs_mpi
+from support.runs import interrupted_run
+from support.studies import ROUNDS
 
 import fedsim
 
@@ -18,13 +19,7 @@ def test_a_run_resumes_on_another_number_of_processes(tmp_path):
     """
     one = {**ROUNDS, "variants": {"controlled clients": ROUNDS["variants"]["controlled clients"]}}
     whole = fedsim.run(one, folder=tmp_path / "whole")
-
-    def kill(name, now, horizon, row):
-        if now == 9:
-            raise KeyboardInterrupt
-
-    with pytest.raises(KeyboardInterrupt):
-        fedsim.run(one, folder=tmp_path / "out", progress=kill)
+    interrupted_run(one, folder=tmp_path / "out", at=9)
     first = tmp_path / "out"
     done = launch("mpi", 2, "resume", first, "--json", cwd=tmp_path)
     assert done.returncode == 0, done.stderr[-3000:]

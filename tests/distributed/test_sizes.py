@@ -4,7 +4,7 @@ import os
 import subprocess
 
 import pytest
-from launching import command, needs_mpi
+from support.launching import command, needs_mpi
 
 PROGRAM = """
 import numpy as np

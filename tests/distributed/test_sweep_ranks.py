@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from launching import launch, needs_mpi
+from support.launching import launch, needs_mpi
 
 import fedsim
 

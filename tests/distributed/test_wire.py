@@ -10,8 +10,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 from golden.cases import CLIENT, NORMED
-from launching import command, needs_mpi
-from rank_one import State
+from support.launching import command, needs_mpi
+from support.rank_one import State
 
 import fedsim
 from fedsim import Mean, SyncAlgorithm
@@ -114,8 +114,8 @@ def scenarios():
         "custom compressor": scenario("fedavg", compress=custom, participants=2),
         "custom models": scenario(f"{__file__}:SendsModels", compress=FOUR_BITS),
         "changed packet": scenario(f"{__file__}:ChangesItsPacket"),
-        "rank one": scenario("rank_one:RankOne", self_contained=True),
-        "rank one as rows": scenario("rank_one:RankOne", self_contained=False),
+        "rank one": scenario("support.rank_one:RankOne", self_contained=True),
+        "rank one as rows": scenario("support.rank_one:RankOne", self_contained=False),
         "several clients": scenario("fedavg", UNEQUAL, n=11, participants=7, sections={"engine": {"block": 2}}),
         "fedbuff": scenario("fedbuff", buffer=2, sections={"cluster": cluster}),
         "five workers": scenario("diloco", n=5),

@@ -2,15 +2,13 @@
 
 import json
 import re
-import subprocess
-from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
-from device_requests import REQUESTS, answers
 from devices.cuda_runs import RUNS, scenario
-from launching import command, launch, needs_mpi, with_horizon
+from support.device_requests import REQUESTS, answers
+from support.launching import launch, needs_mpi, run_helper, with_horizon
 
 import fedsim
 from fedsim.api.problem import Minibatch
@@ -166,10 +164,7 @@ def test_two_processes_agree_with_one(study, kind, tmp_path):
 
 
 def _nccl(*arguments):
-    line = command("torch", 2, Path(__file__).parents[1] / "cuda_rank.py", *arguments)
-    done = subprocess.run(line, capture_output=True, text=True, timeout=200)
-    assert done.returncode == 0, done.stderr[-3000:]
-    return done.stdout
+    return run_helper("torch", 2, "cuda_rank", *arguments)
 
 
 def test_nccl_moves_what_host_memory_does():

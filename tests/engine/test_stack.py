@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 from golden.cases import CASES, LOGISTIC, RING, SERVER
+from support.runs import prepared_run
 
 import fedsim
 from fedsim import Mix, Rows, StepSize, SyncAlgorithm
@@ -16,9 +17,7 @@ from fedsim.engine.rounds.per_cell import PerCell, is_built_in
 from fedsim.engine.rounds.stack import Siblings
 from fedsim.errors import Diverged
 from fedsim.results.frames import read_frames
-from fedsim.runtime.build import prepare
 from fedsim.runtime.play import play
-from fedsim.scenario.load import load_study
 
 BASE = {"topology": RING, "problem": LOGISTIC, "schedule": {"horizon": 12}}
 
@@ -47,7 +46,7 @@ def stacked_cells(cells, folder):
 
 
 def prepared(algorithm, **sections):
-    return prepare(load_study({**BASE, "algorithm": algorithm, **sections}).runs[0])
+    return prepared_run({**BASE, "algorithm": algorithm, **sections})
 
 
 def first(spellings):
@@ -66,7 +65,7 @@ def with_steps(cell, factors):
 @pytest.mark.parametrize("name", [name for name, case in CASES.items() if SERVER not in first(case).values()])
 def test_no_method_has_other_results_as_a_sibling(tmp_path, name):
     """Either the stack gives the same bits, counts and frames, or the cells do without it."""
-    cell = prepare(load_study(first(CASES[name])).runs[0])
+    cell = prepared_run(first(CASES[name]))
     if cell.kind.in_rounds:
         stacked_cells(with_steps(cell, [1.0, 0.7]), tmp_path)
 

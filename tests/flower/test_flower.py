@@ -7,8 +7,8 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from launching import MPIRUN, launch
-from threads import in_ranks
+from support.launching import MPIRUN, launch
+from support.threads import in_ranks
 
 import fedsim
 from fedsim.cli.describe import describe

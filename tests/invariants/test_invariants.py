@@ -10,10 +10,11 @@ import networkx as nx
 import numpy as np
 import pytest
 import torch
-from cases import Tracking, TrackingState, bits, check_laws, quadratic
 from golden.cases import NETWORK, NORMED
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.cases import Tracking, TrackingState, bits, check_laws, quadratic
+from support.runs import started_runner
 
 from fedsim import testing
 from fedsim.algorithms.estimators import FiniteDifferences
@@ -23,7 +24,6 @@ from fedsim.api.algorithm import EventAlgorithm, Sampling, SyncAlgorithm
 from fedsim.api.problem import Problem
 from fedsim.api.requests import Gather, Mean, Mix, Rows, Sum
 from fedsim.components import registry
-from fedsim.engine.rounds.run import Rounds
 from fedsim.errors import InputError
 from fedsim.parallel.layout import Layout
 from fedsim.problems.analytic.quadratic import Quadratic
@@ -233,9 +233,7 @@ def test_no_block_size_on_any_graph_changes_a_bit(n, block, dim, seed):
 
     def play(size):
         x0 = torch.from_numpy(np.random.default_rng(seed).standard_normal((n, dim)))
-        made = Rounds(Tracking(), problem, Layout(topology), matrices, x0, seed, block=size)
-        made.start()
-        made.advance(5)
+        made = started_runner(Tracking(), problem, Layout(topology), matrices, x0, seed, block=size, until=5)
         return bits(made.outputs()), made.counts
 
     assert play(min(block, n)) == play(n)

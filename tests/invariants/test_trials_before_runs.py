@@ -3,12 +3,11 @@
 from dataclasses import dataclass, replace
 
 import pytest
+from support.runs import prepared_run
 
 from fedsim import Mix, Rows, SyncAlgorithm
 from fedsim.invariants import own_classes
 from fedsim.parallel.machine import Device
-from fedsim.runtime.build import prepare
-from fedsim.scenario.load import load_study
 
 
 @dataclass
@@ -33,7 +32,7 @@ def test_trials_do_not_take_a_problem_off_its_gpu(monkeypatch, device, moves):
         "problem": {"kind": "quadratic", "dim": 3},
         "schedule": {"horizon": 2},
     }
-    prepared = prepare(load_study(sections | {"algorithm": Descent()}).runs[0])
+    prepared = prepared_run(sections | {"algorithm": Descent()})
     devices = set()
 
     def use(problem, name):

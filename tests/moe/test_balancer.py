@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from launching import command, needs_mpi
+from support.launching import command, needs_mpi
 
 import fedsim
 from fedsim.moe.model import scores_of

@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
-import written_results
+from support import written_results
 
 import fedsim
 from fedsim.report.page import write

@@ -8,9 +8,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from support.runs import interrupted_run, started_runner
 
 import fedsim
-from fedsim.engine.rounds.run import Rounds
 from fedsim.errors import InputError
 from fedsim.moe import losses, model
 from fedsim.moe.rules import Balancing, updated
@@ -37,9 +37,7 @@ def player(problem, algorithm, block="auto", n=4):
     topology = Topology.server(n)
     resolved = algorithm.resolve(RunSetting(problem, topology))
     x0 = torch.zeros(n, problem.dim, dtype=problem.dtype)
-    made = Rounds(resolved, problem, Layout(topology), {}, x0, seed=3, block=block)
-    made.start()
-    return made
+    return started_runner(resolved, problem, Layout(topology), {}, x0, seed=3, block=block)
 
 
 def made(n=4, **keys):
@@ -422,13 +420,7 @@ def test_a_run_resumes_to_the_same_bits_and_learns(tmp_path):
         "checkpoint": {"every": 20},
     }
     whole = fedsim.run(scenario, folder=tmp_path / "whole")
-
-    def kill(name, now, horizon, row):
-        if now == 30:
-            raise KeyboardInterrupt
-
-    with pytest.raises(KeyboardInterrupt):
-        fedsim.run(scenario, folder=tmp_path / "cut", progress=kill)
+    interrupted_run(scenario, folder=tmp_path / "cut", at=30)
     assert fedsim.resume(tmp_path / "cut").digest == whole.digest
     frame = whole.metrics
     assert frame["val_loss"].iloc[-1] < frame["val_loss"].iloc[0] - 1.5

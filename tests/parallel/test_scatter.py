@@ -1,7 +1,7 @@
 """A resumed job sends each process only its own rows."""
 
 import numpy as np
-from threads import in_ranks
+from support.threads import in_ranks
 
 from fedsim.parallel.collectives import scatter_state
 from fedsim.parallel.layout import Layout

@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 import torch
-from private_cases import NETWORK, problem
+from support.private_cases import NETWORK, problem
 
 from fedsim.api.per_record import ModuleRecords
 from fedsim.api.privacy import Clip

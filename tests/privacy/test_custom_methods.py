@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 import pytest
-from cases import without_trials
+from support.cases import without_trials
 
 import fedsim
 from fedsim.tools.audit.audit import audit_run

@@ -2,7 +2,8 @@
 
 import numpy as np
 import pytest
-from private_cases import scenario
+from support.private_cases import scenario
+from support.runs import interrupted_run
 
 import fedsim
 from fedsim.privacy.noise_multipliers import _calibrated
@@ -15,15 +16,9 @@ def test_rows_bound_epsilon_and_the_last_one_is_exact(tmp_path, monkeypatch):
     algorithm = {"kind": "dp_sgd", "eta": 0.1, "clip_grad": 1.0, "batch_rate": 0.05}
     sections = scenario(algorithm, privacy={"epsilon": 1, "relation": "zero_out"}, rounds=60)
     sections |= {"record": {"every": 1}, "checkpoint": {"every": 10}}
-
-    def interrupt(run, now, horizon, row):
-        if now == 45:
-            raise KeyboardInterrupt
-
     monkeypatch.setattr("fedsim.runtime.observing.gauge.MOST_EXACT_EPSILONS", 10)
     rough = fedsim.run(sections, folder=tmp_path / "rough").column("epsilon")
-    with pytest.raises(KeyboardInterrupt):
-        fedsim.run(sections, folder=tmp_path / "resumed", progress=interrupt)
+    interrupted_run(sections, folder=tmp_path / "resumed", at=45)
     np.testing.assert_array_equal(fedsim.resume(tmp_path / "resumed").column("epsilon"), rough)
     monkeypatch.undo()
     calls = epsilon_of_events.cache_info().misses

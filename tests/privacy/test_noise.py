@@ -6,7 +6,7 @@ sensitivity: the largest change of a release that one record or one client can c
 
 import numpy as np
 import pytest
-from private_cases import played, prepared
+from support.private_cases import played, prepared
 
 Z = 1e6
 RADIUS = 0.7

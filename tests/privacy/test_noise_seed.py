@@ -8,6 +8,7 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
+from support.runs import prepared_run
 from torch.utils.data import Subset, TensorDataset
 
 import fedsim
@@ -16,9 +17,7 @@ from fedsim.data.records import Data
 from fedsim.problems.analytic.least_squares import LeastSquares
 from fedsim.results.folder import RunFolder
 from fedsim.runtime import noise_seed
-from fedsim.runtime.build import prepare
 from fedsim.runtime.description import description
-from fedsim.scenario.load import load_study
 
 TABLE = "a,y\n1.5,0\n2.5,1\n0.5,0\n4,1\n"
 SOURCE = "from fedsim.data.known import Iris\n\n\nclass Own(Iris):\n    pass\n"
@@ -37,7 +36,7 @@ BY_USERS = {  # needs no gradients of single records
 
 
 def seed_of(problem, base=None, **sections):
-    return noise_seed.noise_seed(prepare(load_study({**PRIVATE, "problem": problem, **sections}, base=base).runs[0]))
+    return noise_seed.noise_seed(prepared_run({**PRIVATE, "problem": problem, **sections}, base=base))
 
 
 def on_file(path, text=TABLE, **keys):
@@ -106,7 +105,7 @@ def test_the_data_of_a_network_with_a_composite_term_count():
     seeds = set()
     for features in (X, X + 1):
         network = fedsim.Network(torch.nn.Linear(2, 2), (features, Y), composite={"kind": "l1", "weight": 0.1})
-        seeds.add(noise_seed.noise_seed(prepare(load_study(sections | {"problem": network}).runs[0])))
+        seeds.add(noise_seed.noise_seed(prepared_run(sections | {"problem": network})))
     assert len(seeds) == 2
 
 
@@ -264,7 +263,7 @@ def test_dual_gradients_leave_no_trace_in_a_subclass_of_least_squares():
 def test_a_graph_counts_by_its_edges():
     def seed_on(graph):
         scenario = {"problem": {"kind": "quadratic", "dim": 2}, "algorithm": {"kind": "extra"}, "topology": graph}
-        return noise_seed.noise_seed(prepare(load_study({**scenario, "schedule": {"horizon": 1}}).runs[0]))
+        return noise_seed.noise_seed(prepared_run({**scenario, "schedule": {"horizon": 1}}))
 
     assert seed_on(nx.path_graph(4)) == seed_on(nx.path_graph(4)) != seed_on(nx.star_graph(3))
 

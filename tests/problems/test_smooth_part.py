@@ -10,14 +10,13 @@ from typing import ClassVar
 import numpy as np
 import pytest
 import torch
+from support.runs import prepared_run
 
 import fedsim
 from fedsim.algorithms.fedzo import FedZO
 from fedsim.problems.composite import L1
 from fedsim.problems.regularised import with_composite_term
-from fedsim.runtime.build import prepare
 from fedsim.runtime.observing.gauge import observer_of
-from fedsim.scenario.load import load_study
 
 TERM = {"composite": {"kind": "l1", "weight": 0.1}}
 REGRESSION = {
@@ -99,7 +98,7 @@ def test_differences_of_values_refuse_mixed_precision():
 
 def test_a_term_adds_no_dual_gradients():
     problem = REGRESSION | TERM | {"kind": "module", "hidden": [3]}
-    assert not prepare(load_study(SCENARIO | {"problem": problem}).runs[0]).setting.has_dual
+    assert not prepared_run(SCENARIO | {"problem": problem}).setting.has_dual
 
 
 @pytest.mark.filterwarnings("ignore:.*ZeroDivisionError")
@@ -107,7 +106,7 @@ def test_a_black_box_that_fails_at_the_mean_has_no_loss_there(tmp_path):
     """A loss that is nan would mean divergence."""
     (tmp_path / "box.py").write_text("def f(x, node):\n    return 1 / float(x[0])\n")
     problem = {"kind": "function", "function": f"{tmp_path / 'box.py'}:f", "dim": 2} | TERM
-    p = prepare(load_study(ON_SERVER | {"problem": problem, "algorithm": ProximalZO()}).runs[0])
+    p = prepared_run(ON_SERVER | {"problem": problem, "algorithm": ProximalZO()})
     assert observer_of(p)(torch.zeros(4, 2, dtype=torch.float64))["loss"] is None
 
 

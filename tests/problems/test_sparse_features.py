@@ -7,11 +7,10 @@ import torch
 from scipy import sparse
 from scipy.special import expit
 from sklearn.datasets import dump_svmlight_file
+from support.runs import prepared_run
 
 import fedsim
 from fedsim.data import sparse_features
-from fedsim.runtime.build import prepare
-from fedsim.scenario.load import load_study
 
 RECORDS, DIM = 60, 41
 TOP = {"kind": "top_k", "ratio": 0.2}
@@ -42,7 +41,7 @@ def scenario(problem, features, labels, algorithm=None, n=4, topology="ring"):
 
 
 def built(*arguments, **options):
-    return prepare(load_study(scenario(*arguments, **options)).runs[0]).problem
+    return prepared_run(scenario(*arguments, **options)).problem
 
 
 @pytest.mark.parametrize("kind", ["logistic", "ridge", "multinomial"])
@@ -71,7 +70,7 @@ def test_a_libsvm_file_with_unused_features_runs_and_resumes(tmp_path):
     dump_svmlight_file(*records(), str(tmp_path / "a.svm"), zero_based=False)
     problem = {"kind": "logistic", "l2": 0.1, "data": {"kind": "libsvm", "file": str(tmp_path / "a.svm")}}
     sections = scenario(problem, None, None) | {"problem": problem, "checkpoint": {}}
-    assert sparse.issparse(prepare(load_study(sections).runs[0]).problem.features)
+    assert sparse.issparse(prepared_run(sections).problem.features)
     whole = fedsim.run(sections, folder=tmp_path / "whole")
     fedsim.run(sections, schedule={"horizon": 3}, folder=tmp_path / "part")
     assert fedsim.resume(tmp_path / "part", overrides=["schedule.horizon=6"]).digest == whole.digest

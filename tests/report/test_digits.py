@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pandas as pd
-import written_results
+from support import written_results
 
 import fedsim
 from fedsim.cli.printing import print_result

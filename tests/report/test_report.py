@@ -9,8 +9,8 @@ from functools import cache
 from html.parser import HTMLParser
 
 import pytest
-import written_results
-from launching import cli
+from support import written_results
+from support.launching import cli
 
 import fedsim
 from fedsim.errors import Diverged, InputError

@@ -1,11 +1,10 @@
 """One table says what a recorded column is; a new count or metric costs no older result anything."""
 
 import numpy as np
+from support.runs import prepared_run
 
 import fedsim
 from fedsim.columns import CONDITIONS, TABLE, column_of
-from fedsim.runtime.build import prepare
-from fedsim.scenario.load import load_study
 
 SCENARIO = {
     "topology": {"kind": "ring", "n": 4},
@@ -27,7 +26,7 @@ def test_every_recorded_column_is_known_for_what_it_is(tmp_path):
 
 def test_a_checkpoint_with_fewer_counts_is_loaded():
     """A run continues from a checkpoint of an older version that had fewer counts. New counts start at 0."""
-    player = prepare(load_study(SCENARIO).runs[0]).runner()
+    player = prepared_run(SCENARIO).runner()
     player.start()
     player.advance(2.0)
     saved, before = player.save(), player.counts.as_dict()

@@ -2,10 +2,10 @@
 
 import json
 import shutil
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from support.runs import interrupted_run
 
 import fedsim
 from fedsim.errors import InputError
@@ -39,13 +39,7 @@ def made(tmp_path_factory):
     place = tmp_path_factory.mktemp("made")
     (place / "own.py").write_text(OWN)
     (place / "s.yaml").write_text(json.dumps(SCENARIO))
-
-    def stop(name, now, horizon, row):
-        if now == 4:
-            raise KeyboardInterrupt
-
-    with suppress(KeyboardInterrupt):
-        fedsim.run(place / "s.yaml", folder=place / "out", progress=stop)
+    interrupted_run(place / "s.yaml", folder=place / "out", at=4)
     return place, fedsim.run(place / "s.yaml", folder=place / "whole").digest
 
 

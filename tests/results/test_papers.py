@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from written_results import run, study
+from support.written_results import run, study
 
 import fedsim
 from fedsim.results.comparison.latex import escaped

@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 import torch
+from support.runs import interrupted_run
 
 import fedsim
 
@@ -17,13 +18,7 @@ def test_a_resumed_run_remembers_its_best_value(tmp_path):
         "checkpoint": {"every": 1},
         "keep": {"best": "loss"},
     }
-
-    def interrupt(run, now, horizon, row):
-        if now == 3:
-            raise KeyboardInterrupt
-
-    with pytest.raises(KeyboardInterrupt):
-        fedsim.run(scenario, folder=tmp_path, progress=interrupt)
+    interrupted_run(scenario, folder=tmp_path, at=3)
     result = fedsim.resume(tmp_path)
     assert result.column("loss").argmin() == 0
     np.testing.assert_array_equal(result.model("best"), np.zeros(3))

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from support.runs import interrupted_run
 
 import fedsim
 from fedsim.algorithms.adom import ADOMPlus
@@ -48,13 +49,7 @@ PRIVATE = ROUNDS | {
 
 def interrupted(scenario, folder, at):
     """Interrupt a run at the observation of a round or time."""
-
-    def stop(name, now, horizon, row):
-        if now == at:
-            raise KeyboardInterrupt
-
-    with pytest.raises(KeyboardInterrupt):
-        fedsim.run(scenario, folder=folder, progress=stop)
+    interrupted_run(scenario, folder=folder, at=at)
 
 
 def states_on_disk(monkeypatch, root, make):

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
-from launching import MPIRUN, command
+from support.launching import MPIRUN, command
 
 import fedsim
 

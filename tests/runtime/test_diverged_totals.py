@@ -7,8 +7,8 @@ import subprocess
 from dataclasses import dataclass
 
 import pytest
-from cases import without_trials
-from launching import command, needs_mpi
+from support.cases import without_trials
+from support.launching import command, needs_mpi
 
 import fedsim
 from fedsim.runtime import shutdown

@@ -2,13 +2,12 @@
 
 from dataclasses import replace
 
-from threads import in_ranks
+from support.runs import prepared_run
+from support.threads import in_ranks
 
 from fedsim.parallel.layout import Layout
-from fedsim.runtime.build import prepare
 from fedsim.runtime.observing.drift import drift_note
 from fedsim.runtime.play import observer_of
-from fedsim.scenario.load import load_study
 
 
 def test_ranks_with_a_single_node_communicate_as_the_others():
@@ -19,7 +18,7 @@ def test_ranks_with_a_single_node_communicate_as_the_others():
         "algorithm": {"kind": "adom_plus"},
         "schedule": {"horizon": 10},
     }
-    whole = prepare(load_study(sections).runs[0])
+    whole = prepared_run(sections)
 
     def check(transport):
         prepared = replace(whole, layout=Layout(whole.topology, transport=transport))
@@ -43,7 +42,7 @@ def test_a_rank_with_one_client_computes_the_same_mean():
         "schedule": {"horizon": 2},
         "start": {"kind": "normal"},
     }
-    whole = prepare(load_study(sections).runs[0])
+    whole = prepared_run(sections)
 
     def means(transport):
         prepared = replace(whole, layout=Layout(whole.topology, transport=transport))

@@ -6,6 +6,7 @@ import sys
 import numpy as np
 import pytest
 import yaml
+from support.runs import interrupted_run
 
 import fedsim
 from fedsim.results.frames import layout_of, read_frames
@@ -49,13 +50,7 @@ def test_frames_add_up_to_the_metrics_and_survive_a_resume(tmp_path, kind):
     ).tolist()
     without = fedsim.run(scenario, overrides=["engine.frames=false"], folder=tmp_path / "without")
     assert (without.digest, read_frames(without.folder)) == (run.digest, None)
-
-    def interrupt(name, now, horizon, row):
-        if now == 3:
-            raise KeyboardInterrupt
-
-    with pytest.raises(KeyboardInterrupt):
-        fedsim.run(scenario, folder=tmp_path / "resumed", progress=interrupt)
+    interrupted_run(scenario, folder=tmp_path / "resumed", at=3)
     assert arrays(fedsim.resume(tmp_path / "resumed").folder) == arrays(run.folder)
 
 
@@ -72,13 +67,7 @@ def test_each_edge_has_its_own_traffic(tmp_path):
 @pytest.mark.slow
 def test_the_edges_of_a_live_run_add_up_to_its_bytes(tmp_path):
     """Each edge has carried whole exchanges of two models, also after a resume."""
-
-    def interrupt(name, now, horizon, row):
-        if now == 3:
-            raise KeyboardInterrupt
-
-    with pytest.raises(KeyboardInterrupt):
-        fedsim.run(BASE | LIVE, checkpoint={"every": 2}, folder=tmp_path, progress=interrupt)
+    interrupted_run(BASE | LIVE, checkpoint={"every": 2}, folder=tmp_path, at=3)
     sent, traffic = fedsim.resume(tmp_path).metrics["bytes"], read_frames(tmp_path).bytes
     assert traffic.sum(axis=1).tolist() == (sent - sent[0]).tolist()
     assert traffic[-1].any()

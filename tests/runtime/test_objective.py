@@ -5,11 +5,10 @@ import math
 import numpy as np
 import pytest
 import torch
+from support.runs import prepared_run
 
 import fedsim
-from fedsim.runtime.build import prepare
 from fedsim.runtime.observing.metrics import Observer
-from fedsim.scenario.load import load_study
 
 PROBLEM = {"kind": "logistic", "l2": 0.5, "data": {"kind": "breast_cancer", "normalise": "columns"}}
 SCENARIO = {
@@ -22,7 +21,7 @@ SCENARIO = {
 def observer_without_last_node(**keys):
     """Return an observer of a problem whose nodes have the weights 1, 2 and 9, and whose last node is Byzantine."""
     sections = {"problem": PROBLEM | {"weights": [1, 2, 9]} | keys, "adversary": {"nodes": [2], "kind": "sign_flip"}}
-    prepared = prepare(load_study(SCENARIO | sections).runs[0])
+    prepared = prepared_run(SCENARIO | sections)
     attack = prepared.scenario.components["adversary"].drawn(3, np.random.default_rng(0))
     names = ["loss", "stationarity", "suboptimality"]
     return prepared.problem, Observer(prepared.problem, prepared.layout, names, attack=attack)

@@ -7,12 +7,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from support.runs import prepared_run
 
 import fedsim
-from fedsim.runtime.build import prepare
 from fedsim.runtime.observing.gauge import observer_of
 from fedsim.runtime.observing.scores import Scores
-from fedsim.scenario.load import load_study
 
 LARGEST = sys.float_info.max
 SCENARIO = {
@@ -29,7 +28,7 @@ CLASSES = {"data": {"kind": "synthetic_classification", "dim": 3, "samples": 12}
 
 
 def prepared(problem, *metrics):
-    return prepare(load_study(SCENARIO | {"problem": problem, "record": {"metrics": [*metrics]}}).runs[0])
+    return prepared_run(SCENARIO | {"problem": problem, "record": {"metrics": [*metrics]}})
 
 
 def metric_at(coordinate, problem, name):

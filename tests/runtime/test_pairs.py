@@ -7,12 +7,12 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
+from support.runs import prepared_run
 from torch import nn
 
 import fedsim
 from fedsim.results.folder import RunFolder
 from fedsim.runtime.build import prepare
-from fedsim.scenario.load import load_study
 from fedsim.study.check import as_text
 from fedsim.study.pending import read_pending_run
 from fedsim.study.variants import notes
@@ -56,7 +56,7 @@ def write_links(graph):
 
 
 def prepared(**sections):
-    return prepare(load_study(SCENARIO | sections).runs[0])
+    return prepared_run(SCENARIO | sections)
 
 
 def network(clients):
@@ -180,7 +180,7 @@ def test_runs_of_a_study_do_not_share_the_weights_of_another_numbering():
     """The same graph gets clients with and without names."""
     shared = {}
     for problem in (SCENARIO["problem"], {"kind": "consensus", "dim": 1}):
-        p = prepare(load_study(SCENARIO | {"problem": problem}).runs[0], shared)
+        p = prepared_run(SCENARIO | {"problem": problem}, shared=shared)
         assert np.argwhere(np.triu(p.setting.mixing.at(0).W.toarray(), 1)).tolist() == p.topology.edges.tolist()
 
 

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 import numpy as np
 import pytest
 import torch
+from support.runs import interrupted_run
 
 import fedsim
 from fedsim.errors import InputError
@@ -115,13 +116,7 @@ class Sampled(Walk):
 @pytest.mark.slow
 def test_a_quantity_takes_the_next_minibatch_at_each_observation(tmp_path):
     """Neither the check of its name nor a resume changes this sequence."""
-
-    def interrupt(name, now, horizon, row):
-        if now == 3:
-            raise KeyboardInterrupt
-
-    with pytest.raises(KeyboardInterrupt):
-        fedsim.run(**SCENARIO | {"algorithm": Sampled()}, checkpoint={"every": 2}, progress=interrupt, folder=tmp_path)
+    interrupted_run(**SCENARIO | {"algorithm": Sampled()}, checkpoint={"every": 2}, folder=tmp_path, at=3)
     assert fedsim.resume(tmp_path, algorithm=Sampled()).column("batch").tolist() == [0, 1, 2, 3, 4, 5]
 
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 from sklearn import metrics
-from threads import in_ranks
+from support.threads import in_ranks
 
 import fedsim
 from fedsim.api.problem import Predictions

@@ -5,8 +5,8 @@ import pandas as pd
 import pytest
 import torch
 from sklearn import metrics
+from support.written_results import conclusion
 from torch import nn
-from written_results import conclusion
 
 import fedsim
 from fedsim.columns import column_of

@@ -6,9 +6,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 import yaml
-from cases import with_each_proof_once
 from hypothesis import given
 from hypothesis import strategies as st
+from support.cases import with_each_proof_once
 
 import fedsim
 from fedsim.components.parse import read_value, read_yaml
@@ -477,18 +477,18 @@ def test_shipped_scenarios_load_and_name_the_schema(file):
 @pytest.mark.parametrize("change", [{"problem.condition": 1}, {"algorithm.gamma": 1e300}])
 def test_checks_pass_at_the_ends_of_what_is_allowed(change):
     """What a certificate has no words for is no reason not to play."""
-    import mutations
+    from support import wrong_scenarios
 
-    assert fedsim.check(mutations.BASES[0], overrides=change)
+    assert fedsim.check(wrong_scenarios.BASES[0], overrides=change)
 
 
 @pytest.mark.slow
 def test_mutated_scenarios_pass_or_are_refused_by_name():
     """For any values in a scenario, `check` passes or reports their place, without a traceback and without waiting."""
-    import mutations
+    from support import wrong_scenarios
 
     with with_each_proof_once():
-        found = mutations.play(250, seed=26)
+        found = wrong_scenarios.play(250, seed=26)
     assert not found, found[0]
 
 

@@ -21,9 +21,9 @@ from fedsim.parallel.machine import prepare
 
 prepare()
 
-from cases import with_each_proof_once  # noqa: E402
 from search.explore import compare_processes, explore  # noqa: E402
 from search.properties import SEEN  # noqa: E402
+from support.cases import with_each_proof_once  # noqa: E402
 
 JOB = 50  # scenarios that share one job of several processes
 

@@ -6,9 +6,9 @@ import tempfile
 from pathlib import Path
 
 from hypothesis import HealthCheck, Phase, given, seed, settings
-from launching import command
 from search.properties import check_all, interrupted, is_accepted, without_expected_warnings
 from search.scenarios import ALGORITHMS, drafts
+from support.launching import command
 
 # Methods with many keys are drawn more often.
 KINDS = [*sorted(ALGORITHMS), *["fedavg", "diloco", "scaffold", "decentralized_sgd", "fedbuff"] * 2]

@@ -16,10 +16,10 @@ from unittest import mock
 import numpy as np
 import pyarrow.parquet as pq
 import yaml
-from cases import without_proofs
-from launching import cli
 from scipy.sparse import csr_array
 from search.scenarios import HORIZON, Draft, changed
+from support.cases import without_proofs
+from support.launching import cli
 
 import fedsim
 from fedsim.columns import COUNTS, column_of, recorded_as

@@ -9,11 +9,11 @@ from operator import getitem
 
 import pytest
 import yaml
-from cases import with_each_proof_once, without_proofs
-from launching import needs_mpi
 from search.explore import KINDS, compare_processes, explore
 from search.properties import check_all, refusal
 from search.scenarios import CLUSTER, CUSTOM, HORIZON, NOT_DRAWN, SCHEMA, VALUES, Draft, values
+from support.cases import with_each_proof_once, without_proofs
+from support.launching import needs_mpi
 
 import fedsim
 from fedsim.study.timeline import timeline

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 import pytest
-from launching import cli
+from support.launching import cli
 
 import fedsim.testing
 from fedsim.algorithms.sgd import DecentralizedSGD

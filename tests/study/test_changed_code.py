@@ -8,7 +8,8 @@ from concurrent.futures import Future
 from functools import cache
 
 import pytest
-from cases import without_trials
+from support.cases import without_trials
+from support.runs import interrupted_run
 
 import fedsim
 from fedsim.errors import InputError, RunError
@@ -150,13 +151,7 @@ def test_a_sweep_notices_a_graph_on_the_search_path(tmp_path):
 
 def test_a_run_resumes_without_the_hashes_that_released_versions_lack(tmp_path):
     """With the hash of the network, an edit is rejected."""
-
-    def interrupt(run, now, horizon, row):
-        if now == 2:
-            raise KeyboardInterrupt
-
-    with pytest.raises(KeyboardInterrupt):
-        fedsim.run(on_links(tmp_path, "links.csv", 1), folder="run", progress=interrupt)
+    interrupted_run(on_links(tmp_path, "links.csv", 1), folder="run", at=2)
     on_links(tmp_path, "links.csv", 2)
     with pytest.raises(InputError, match=r"links\.csv changed since the run started"):
         fedsim.resume("run")
@@ -206,13 +201,7 @@ def test_a_module_that_the_script_has_imported_is_noticed(tmp_path):
 @pytest.mark.usefixtures("without_block_trials")
 def test_an_interrupted_run_is_not_resumed_with_other_code(way, tmp_path):
     """The error names the module."""
-
-    def interrupt(run, now, horizon, row):
-        if now == 2:
-            raise KeyboardInterrupt
-
-    with pytest.raises(KeyboardInterrupt):
-        fedsim.run(write(tmp_path, way, 2), folder="study", progress=interrupt)
+    interrupted_run(write(tmp_path, way, 2), folder="study", at=2)
     write(tmp_path, way, 4)
     with pytest.raises(InputError, match=r"(rules|mine)(\.py)? changed since the run started"):
         fedsim.resume("study")

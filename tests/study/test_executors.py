@@ -14,7 +14,7 @@ from types import ModuleType
 import numpy as np
 import pytest
 import torch
-from forked import interpreter
+from support.forked import interpreter
 
 import fedsim
 from fedsim.algorithms.sgd import DecentralizedSGD

@@ -11,8 +11,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from cases import without_trials
-from forked import interpreter
+from support.cases import without_trials
+from support.forked import interpreter
 
 import fedsim
 from fedsim import Around, Mix, Rows, StepSize, SyncAlgorithm

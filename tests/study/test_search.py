@@ -9,7 +9,7 @@ import time
 from contextlib import ExitStack
 
 import pytest
-from forked import interpreter
+from support.forked import interpreter
 
 import fedsim
 from fedsim.errors import InputError

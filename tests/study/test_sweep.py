@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import yaml
 from filelock import FileLock
-from forked import interpreter
+from support.forked import interpreter
 from typer.testing import CliRunner
 
 import fedsim
@@ -124,7 +124,6 @@ def test_content_decides_what_is_the_same(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.long
 def test_a_killed_sweep_goes_on_and_ends_equal_to_an_unbroken_one(tmp_path, monkeypatch):
     """After SIGKILL in the middle, the same command (and `fedsim resume`) ends with the digest of an unbroken sweep."""
     monkeypatch.setenv("FEDSIM_CORES", "2")

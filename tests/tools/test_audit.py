@@ -8,7 +8,7 @@ import re
 import numpy as np
 import pytest
 import torch
-from private_cases import prepared, scenario
+from support.private_cases import prepared, scenario
 from typer.testing import CliRunner
 
 import fedsim

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pandas as pd
 import pytest
-from forked import interpreter
-from launching import MPIRUN, needs_mpi
-from private_cases import scenario as private_run
+from support.forked import interpreter
+from support.launching import MPIRUN, needs_mpi
+from support.private_cases import scenario as private_run
 from typer.testing import CliRunner
 
 from fedsim.cli.main import app

@@ -6,9 +6,9 @@ import networkx as nx
 import numpy as np
 import pytest
 import torch
-from common_problem import CENTRES, DIM, H, N, distance
 from scipy.sparse import csr_array
-from threads import in_ranks
+from support.common_problem import CENTRES, DIM, H, N, distance
+from support.threads import in_ranks
 
 import fedsim
 from fedsim.algorithms.dproxsgt import GradientTracking

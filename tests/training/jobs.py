@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import torch
-from forked import interpreter
+from support.forked import interpreter
 
 TESTS = Path(__file__).parents[1]
 PROGRAM = """

@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from launching import command, needs_mpi
+from support.launching import command, needs_mpi
 
 PAGE = Path(__file__).parents[2] / "docs" / "guide" / "training-loop.md"
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 import torch
-from threads import in_ranks
+from support.threads import in_ranks
 
 import fedsim
 from fedsim.api.requests import Mean, Mix

@@ -14,7 +14,7 @@ import pandas as pd
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-from cases import records as load
+from support.cases import records as load
 
 from fedsim.data.files import Arrays
 from fedsim.data.readers.csv_table import csv_columns

@@ -5,10 +5,10 @@ from __future__ import annotations
 import numpy as np
 import pytest
 import torch
-from cases import without_trials
-from event_cases import Squares, Table, events, random_squares, ring, three_variables
-from paper_loops import Dadao
 from scipy.linalg import expm
+from support.cases import without_trials
+from support.event_cases import Squares, Table, events, random_squares, ring, three_variables
+from support.paper_loops import Dadao
 
 import fedsim
 import fedsim.testing

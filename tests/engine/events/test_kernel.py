@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 import pytest
-from event_cases import events, random_squares, ring, three_variables
+from support.event_cases import events, random_squares, ring, three_variables
 
 import fedsim
 from fedsim.algorithms.a2cid2 import GossipSGD

@@ -6,7 +6,7 @@ import os
 
 import numpy as np
 import pytest
-from event_cases import events, random_squares, ring, three_variables
+from support.event_cases import events, random_squares, ring, three_variables
 
 from fedsim.api.algorithm import Sampling
 from fedsim.engine.events import plain_first

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from event_cases import SinglePrecision, events, random_squares, ring, three_variables
+from support.event_cases import SinglePrecision, events, random_squares, ring, three_variables
 
 from fedsim.api.algorithm import Sampling
 from fedsim.topology.topology import Topology

@@ -1,7 +1,7 @@
 """Bounds on counts: never passed, reached to the last event or round, the same on every layout."""
 
 import pytest
-from cases import Tracking, without_trials
+from support.cases import Tracking, without_trials
 
 import fedsim
 from fedsim.errors import InputError, Stopped

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from threads import in_ranks
+from support.threads import in_ranks
 
 from fedsim.columns import Counts
 from fedsim.engine.costs import RoundCosts

@@ -9,16 +9,16 @@ from types import ModuleType
 import numpy as np
 import pytest
 import torch
+from support.common_problem import CENTRES, DIM, RING, H, N, Quadratic
+from support.runs import started_runner
 
 from fedsim.algorithms.dproxsgt import GradientTracking
 from fedsim.api.requests import Mix
 from fedsim.engine.feature import Bound, Feature
 from fedsim.engine.features import order as features
 from fedsim.engine.features.order import Entry
-from fedsim.engine.rounds.run import Rounds
 from fedsim.parallel.layout import Layout
 from fedsim.topology.mixing import mixing_matrix
-from tests.common_problem import CENTRES, DIM, RING, H, N, Quadratic
 
 
 class Doubled(Feature):
@@ -72,10 +72,9 @@ def played(rounds, *chosen, block="auto"):
     """Return gradient tracking after some rounds."""
     layout, x0 = Layout(RING), torch.zeros(N, DIM, dtype=torch.float64)
     matrices = {"W": mixing_matrix(RING)}
-    player = Rounds(GradientTracking(eta=0.01), Quadratic(H, CENTRES), layout, matrices, x0, 0, block, features=chosen)
-    player.start()
-    player.advance(rounds)
-    return player
+    return started_runner(
+        GradientTracking(eta=0.01), Quadratic(H, CENTRES), layout, matrices, x0, 0, block, features=chosen, until=rounds
+    )
 
 
 def test_a_feature_sees_requests_and_answers():

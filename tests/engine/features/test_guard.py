@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 import torch
-from private_cases import LOGISTIC, played, prepared
+from support.private_cases import LOGISTIC, played, prepared
 
 from fedsim.api.privacy import Charge, Perturb, Privacy, Release, Spend, Subsample
 from fedsim.engine.features.guard import Guard

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import numpy as np
 import pytest
 import torch
-from cases import without_trials
+from support.cases import without_trials
 
 import fedsim
 from fedsim import Mean, PrivateAlgorithm, Shared, Sum

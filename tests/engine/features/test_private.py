@@ -7,7 +7,7 @@ import shutil
 import numpy as np
 import pytest
 import torch
-from private_cases import LOGISTIC, NETWORK, answer, played, prepared, problem, scenario
+from support.private_cases import LOGISTIC, NETWORK, answer, played, prepared, problem, scenario
 
 import fedsim
 from fedsim.api.privacy import Charge, Release, Spend

@@ -4,8 +4,8 @@ from typing import NamedTuple
 
 import pytest
 import torch
-from device_requests import REQUESTS, answers
-from threads import in_ranks
+from support.device_requests import REQUESTS, answers
+from support.threads import in_ranks
 
 from fedsim.parallel.links import ThroughHost, own_device
 from fedsim.parallel.local import LocalTransport

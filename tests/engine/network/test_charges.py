@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 import torch
-from threads import in_ranks
+from support.threads import in_ranks
 
 from fedsim.api.requests import Collect, Gather, Mean, Mix, Serve, Sum
 from fedsim.columns import Counts

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 import numpy as np
 import pytest
 import torch
-from cases import quadratic
-from threads import in_ranks
+from support.cases import quadratic
+from support.threads import in_ranks
 
 from fedsim.api.requests import Gather, Mean, Mix, Request, Route, Sum
 from fedsim.columns import Counts

@@ -5,7 +5,7 @@ import tracemalloc
 import numpy as np
 import pytest
 import torch
-from threads import in_ranks
+from support.threads import in_ranks
 
 from fedsim.api.requests import Route
 from fedsim.columns import Counts

@@ -6,7 +6,8 @@ from dataclasses import dataclass, field
 import numpy as np
 import pytest
 import torch
-from cases import Tracking, quadratic
+from support.cases import Tracking, quadratic
+from support.runs import started_runner
 
 from fedsim.api.algorithm import SyncAlgorithm
 from fedsim.api.requests import Gather, Mean, Mix, Rows, Sum
@@ -29,9 +30,7 @@ def player(algorithm, topology="torus:3,4", dim=5, block="auto", seed=0, matrice
     adjacency.setdiag(0)
     given = {"W": mixing_matrix(graph), "laplacian": lap, "adjacency": adjacency.tocsr()} if matrices else {}
     x0 = torch.zeros((graph.n, dim), dtype=torch.float64)
-    made = Rounds(algorithm, quadratic(graph.n, dim), Layout(graph), given, x0, seed, block=block, stop=stop)
-    made.start()
-    return made
+    return started_runner(algorithm, quadratic(graph.n, dim), Layout(graph), given, x0, seed, block=block, stop=stop)
 
 
 @pytest.mark.parametrize("block", [1, 2, 3, 7])

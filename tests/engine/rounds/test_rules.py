@@ -12,8 +12,8 @@ import networkx as nx
 import numpy as np
 import pytest
 import torch
-from cases import without_trials
-from threads import in_ranks
+from support.cases import without_trials
+from support.threads import in_ranks
 from torch import nn
 
 import fedsim

@@ -5,12 +5,11 @@ import pytest
 import torch
 from scipy import sparse
 from scipy.special import expit, softmax
+from support.runs import prepared_run
 
 from fedsim.api.privacy import Clip
 from fedsim.data import sparse_features
 from fedsim.privacy.clipping import clipped_sum
-from fedsim.runtime.build import prepare
-from fedsim.scenario.load import load_study
 
 GENERATOR = np.random.default_rng(3)
 FEATURES = GENERATOR.normal(size=(60, 41)) * (GENERATOR.random((60, 41)) < 0.2)
@@ -45,7 +44,7 @@ def test_sparse_records_are_clipped_like_written_down_gradients(kind, has_older_
         "algorithm": {"kind": "allreduce_sgd", "eta": 0.1},
         "schedule": {"horizon": 1},
     }
-    problem = prepare(load_study(scenario).runs[0]).problem
+    problem = prepared_run(scenario).problem
     x, older = 0.4 * np.random.default_rng(5).normal(size=(2, problem.dim))
     node, chosen = 2, np.array([7, 0, 3, 3, 11])
     weights = np.array([0.1, 0.3, 0.2, 0.2, 0.7])

@@ -8,7 +8,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from launching import cli, launch, needs_mpi
+from support.launching import cli, launch, needs_mpi
+from support.runs import interrupted_run
 
 import fedsim
 from fedsim import testing
@@ -595,15 +596,9 @@ def test_long_points_are_not_logged(tmp_path):
 @pytest.mark.slow
 def test_a_resumed_run_has_the_log_of_an_uninterrupted_one(tmp_path):
     """Stopped after a checkpoint and resumed: the same digest, the same log."""
-
-    def kill(name, now, horizon, row):
-        if now == 5:
-            raise KeyboardInterrupt
-
     (tmp_path / "s.yaml").write_text(json.dumps(RUN))
     whole = fedsim.run(tmp_path / "s.yaml", folder=tmp_path / "whole")
-    with pytest.raises(KeyboardInterrupt):
-        fedsim.run(tmp_path / "s.yaml", folder=tmp_path / "part", progress=kill)
+    interrupted_run(tmp_path / "s.yaml", folder=tmp_path / "part", at=5)
     resumed = fedsim.resume(tmp_path / "part")
     assert resumed.digest == whole.digest
     assert resumed.queries.equals(whole.queries)

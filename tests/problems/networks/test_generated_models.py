@@ -5,8 +5,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from launching import command, needs_mpi
 from problems.networks.generated import case_of, compare
+from support.launching import command, needs_mpi
 
 
 @pytest.mark.parametrize("seed", [*range(3), *(pytest.param(k, marks=pytest.mark.slow) for k in range(3, 30))])

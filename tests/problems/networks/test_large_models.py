@@ -4,7 +4,7 @@ import gc
 
 import pytest
 import torch
-from language import Tied, texts
+from support.language import Tied, texts
 
 import fedsim
 from fedsim.problems.networks.module import ModuleProblem

@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 import torch
-from language import Tied, texts
+from support.language import Tied, texts
 from torch import nn
 
 import fedsim

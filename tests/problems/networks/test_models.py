@@ -5,6 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from support.runs import prepared_run
 from torch.func import functional_call
 
 import fedsim
@@ -20,8 +21,6 @@ from fedsim.problems.models.residual_cnn import ResidualCNN
 from fedsim.problems.models.simple_cnn import SimpleCNN
 from fedsim.problems.models.transformer import Transformer
 from fedsim.problems.networks.module import ModuleProblem
-from fedsim.runtime.build import prepare
-from fedsim.scenario.load import load_study
 from fedsim.study.check import check
 
 N = 5
@@ -241,7 +240,7 @@ def test_convolutions_are_played_alone_and_the_transformer_together():
 
 def final_models(scenario, problem):
     """Return the models `[n, dim]` at the end of a scenario, by node number."""
-    prepared = prepare(load_study({**scenario, "problem": problem}).runs[0])
+    prepared = prepared_run({**scenario, "problem": problem})
     player = prepared.runner()
     player.start()
     player.advance(scenario["schedule"]["horizon"])
@@ -332,7 +331,7 @@ def test_a_network_starts_from_its_own_first_weights_on_every_node(live):
         "algorithm": {"kind": "dproxsgt", "eta": 0.1},
         "schedule": {"horizon": 1},
     }
-    prepared = prepare(load_study(scenario).runs[0])
+    prepared = prepared_run(scenario)
     assert prepared.setting.common_start
     player = prepared.runner()
     player.start()

@@ -9,6 +9,7 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
+from support.runs import prepared_run
 from torch import nn
 
 import fedsim
@@ -16,8 +17,6 @@ from fedsim.api.problem import Minibatch, Training
 from fedsim.columns import column_of
 from fedsim.errors import InputError
 from fedsim.results.models import _trained_modules
-from fedsim.runtime.build import prepare
-from fedsim.scenario.load import load_study
 
 N = 4
 
@@ -117,7 +116,7 @@ def test_statistics_and_dropout_do_not_depend_on_the_block(block, tmp_path):
 def test_a_resumed_network_is_an_uninterrupted_one():
     """Running statistics are part of a checkpoint, and so is what dropout draws next."""
     scenario = {"topology": {"kind": "ring", "n": N}, "algorithm": TRACKING, "schedule": {"horizon": 6}}
-    prepared = prepare(load_study({**scenario, "problem": fedsim.Network(network(), TRAIN)}).runs[0])
+    prepared = prepared_run({**scenario, "problem": fedsim.Network(network(), TRAIN)})
     whole, part, resumed = (prepared.runner() for _ in range(3))
     for player, until in ((whole, 6), (part, 3), (resumed, 0)):
         player.start()

@@ -4,7 +4,7 @@ import json
 
 import numpy as np
 import pytest
-import written_results
+from support import written_results
 
 import fedsim
 from fedsim.cli.presenting import compare as command

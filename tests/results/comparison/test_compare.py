@@ -12,8 +12,8 @@ import pandas as pd
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support.written_results import run, study
 from typer.testing import CliRunner
-from written_results import run, study
 
 import fedsim
 from fedsim.cli.main import app

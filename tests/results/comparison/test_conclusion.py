@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from written_results import conclusion, study
+from support.written_results import conclusion, study
 
 ACCURACY = {"metric": "test_accuracy"}
 

@@ -3,7 +3,7 @@
 import math
 
 import pytest
-from written_results import study
+from support.written_results import study
 
 from fedsim.errors import RunError
 from fedsim.results.comparison.question import Question

@@ -5,7 +5,7 @@ import math
 
 import pandas as pd
 import pytest
-from written_results import conclusion, study
+from support.written_results import conclusion, study
 
 import fedsim
 from fedsim.errors import InputError

@@ -5,7 +5,7 @@ import re
 import numpy as np
 import pytest
 from scipy.stats import ttest_rel
-from written_results import study
+from support.written_results import study
 
 import fedsim
 from fedsim.report.page import live_data

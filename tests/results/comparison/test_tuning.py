@@ -3,7 +3,7 @@
 import math
 
 import pytest
-from written_results import run
+from support.written_results import run
 
 import fedsim
 from fedsim.errors import InputError

@@ -1,7 +1,7 @@
 """The exact sentence and notes of a comparison, for written results whose answer can be seen at a glance."""
 
 import pytest
-from written_results import study
+from support.written_results import study
 
 from fedsim.results.comparison.conclusion import conclusion, judged_panels, question_notes, verdicts
 from fedsim.results.comparison.curves import variants

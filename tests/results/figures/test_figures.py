@@ -7,7 +7,7 @@ import xml.etree.ElementTree as ET
 import numpy as np
 import pytest
 from matplotlib.ticker import EngFormatter
-from written_results import study
+from support.written_results import study
 
 import fedsim
 from fedsim.errors import InputError

@@ -1,6 +1,6 @@
 """Small studies that are played alone and under launchers: rounds, events, mixtures of experts, private runs.
 
-`mpirun -n 3 python studies.py FOLDER` plays all that `write` put there: starting a job takes longer than they do.
+As a program with a folder, this module runs all that `write` put there: starting a job takes longer than they do.
 """
 
 import json
@@ -8,10 +8,10 @@ import sys
 from pathlib import Path
 
 import numpy as np
-from private_cases import LOGISTIC, NETWORK, scenario
 from scipy import sparse
 
 import fedsim
+from support.private_cases import LOGISTIC, NETWORK, scenario
 
 QUADRATIC = {"kind": "quadratic", "dim": 8}
 RIDGE = {"kind": "ridge", "l2": 0.5, "data": {"kind": "diabetes", "normalise": "columns"}}

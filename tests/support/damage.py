@@ -1,7 +1,7 @@
 """Folders of results with one file damaged: a bit, a cut, a file that is empty or gone.
 
-`python tests/damage.py 500 7` plays so many from a seed, and prints those that end in neither the numbers of an
-unbroken run nor an error that names the file.
+`PYTHONPATH=tests python -m support.damage 500 7` plays so many from a seed, and prints those that end in neither the
+numbers of an unbroken run nor an error that names the file.
 """
 
 import random

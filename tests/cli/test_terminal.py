@@ -4,8 +4,8 @@ import sys
 
 import networkx as nx
 import pytest
-import written_results
 from PIL import Image
+from support import written_results
 
 import fedsim
 from fedsim.cli.presenting import compare

@@ -166,7 +166,7 @@ def _preload() -> None:
     from importlib.util import find_spec
 
     # Another checkout may be the installed one.
-    sys.path.insert(1, os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+    sys.path.insert(1, os.path.abspath(os.path.join(__file__, "..", "..", "..")))
     warnings.filterwarnings("error", module="fedsim")  # pytest does not see these imports.
     strict = warnings.filters[0]
     from fedsim.components.factory import adapter

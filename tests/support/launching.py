@@ -15,11 +15,11 @@ from unittest import mock
 
 import pytest
 import typer
-from forked import interpreter
 
 from fedsim.cli.main import main
 from fedsim.results.folder import write_facts
 from fedsim.scenario.load import load_study
+from support.forked import interpreter
 
 BIN = Path(sys.executable).parent
 MPIRUN = next((p for p in (BIN / "mpirun", Path(shutil.which("mpirun") or "/none")) if p.exists()), None)
@@ -42,6 +42,16 @@ def command(kind, size, *arguments, fresh=False):
         "torch": [python, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", size],
     }[kind]
     return [str(a) for a in (*starter, *arguments)]
+
+
+def run_helper(kind, size, module, *arguments, fresh=False):
+    """Run a module of this package on so many processes, check that it succeeds, and return its output."""
+    path = os.pathsep.join(filter(None, [str(Path(__file__).parents[1]), os.environ.get("PYTHONPATH")]))
+    environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": path}
+    line = command(kind, size, "-m", f"support.{module}", *arguments, fresh=fresh)
+    done = subprocess.run(line, capture_output=True, text=True, env=environment, timeout=290)
+    assert done.returncode == 0, done.stderr[-3000:]
+    return done.stdout
 
 
 def launch(kind, size, *arguments, cwd, fresh=False):

@@ -30,13 +30,17 @@ class Dadao:
     """Nabli & Oyallon, JMLR 2025: eq. (3), Algorithm 2, Lemma 12 as its proof needs it."""
 
     def __init__(self, mu, L, chi1, chi2):
-        nu, c = mu / 2, max(1.0, math.sqrt(2 * chi1 * chi2))
+        nu = mu / 2
+        c = max(1.0, math.sqrt(2 * chi1 * chi2))
         self.nu = nu
         self.eta = self.eta_t = self.alpha_t = math.sqrt(nu / L) / (8 * c)
         self.alpha = self.delta = math.sqrt(nu / L) / (4 * c)
         self.theta = math.sqrt(L / nu) / (2 * c)
-        self.gamma, self.gamma_t = 1 / (4 * L), 1 / (4 * c * math.sqrt(nu * L))
-        self.beta, self.beta_t, self.delta_t = 0.5, 2 * chi1 * math.sqrt(L / nu) / c, 1.0
+        self.gamma = 1 / (4 * L)
+        self.gamma_t = 1 / (4 * c * math.sqrt(nu * L))
+        self.beta = 0.5
+        self.beta_t = 2 * chi1 * math.sqrt(L / nu) / c
+        self.delta_t = 1.0
         self.flow = np.zeros((6, 6))
         self.flow[0, :2] = -self.eta, self.eta
         self.flow[1, :2] = self.eta_t, -self.eta_t
@@ -78,21 +82,30 @@ class Dadao:
 def a2cid2(x0, grad, events, chi1, chi2, step=0.0, momentum=0.0, decay=None, accelerated=True):
     """Nabli, Belilovsky & Oyallon 2023, eq. (4), Prop. 3.6, or gossip SGD; returns x, xt at last events."""
     eta, alpha_t = (1 / (2 * math.sqrt(chi1 * chi2)), math.sqrt(chi1 / chi2) / 2) if accelerated else (0.0, 0.5)
-    x, xt, buffer = x0.copy(), x0.copy(), np.zeros_like(x0)
-    last, count = np.zeros(len(x0)), np.zeros(len(x0))
+    x = x0.copy()
+    xt = x0.copy()
+    buffer = np.zeros_like(x0)
+    last = np.zeros(len(x0))
+    count = np.zeros(len(x0))
     for t, i, j in events:
         for node in {i, j} - {None}:
-            mean, half = (x[node] + xt[node]) / 2, (x[node] - xt[node]) / 2 * math.exp(-2 * eta * (t - last[node]))
-            x[node], xt[node], last[node] = mean + half, mean - half, t
+            mean = (x[node] + xt[node]) / 2
+            half = (x[node] - xt[node]) / 2 * math.exp(-2 * eta * (t - last[node]))
+            x[node] = mean + half
+            xt[node] = mean - half
+            last[node] = t
         if j is None:
             buffer[i] = momentum * buffer[i] + grad(i, x[i])
             size = step * (1 + count[i] / decay[0]) ** -decay[1] if decay else step
-            x[i], xt[i] = x[i] - size * buffer[i], xt[i] - size * buffer[i]
+            x[i] = x[i] - size * buffer[i]
+            xt[i] = xt[i] - size * buffer[i]
             count[i] += 1
         else:
             m = x[i] - x[j]
-            x[i], x[j] = x[i] - m / 2, x[j] + m / 2
-            xt[i], xt[j] = xt[i] - alpha_t * m, xt[j] + alpha_t * m
+            x[i] = x[i] - m / 2
+            x[j] = x[j] + m / 2
+            xt[i] = xt[i] - alpha_t * m
+            xt[j] = xt[j] + alpha_t * m
     return x, xt
 
 
@@ -101,16 +114,25 @@ def continuized(n, dim, dual, events, edges, w, mu, L):
     total = sum(w)
     chi1, chi2, resistance = chis(n, edges, np.asarray(w) / total)
     eta = total * math.sqrt(1 / (chi1 * 4 * chi2)) * math.sqrt(mu / L)
-    gamma, gamma_z = mu / (4 * chi2), math.sqrt(L * mu * chi1 / (4 * chi2))
-    y, z, last = np.zeros((n, dim)), np.zeros((n, dim)), np.zeros(n)
+    gamma = mu / (4 * chi2)
+    gamma_z = math.sqrt(L * mu * chi1 / (4 * chi2))
+    y = np.zeros((n, dim))
+    z = np.zeros((n, dim))
+    last = np.zeros(n)
     of_edge = {frozenset(edge): r for edge, r in zip(edges, resistance, strict=True)}
     for t, i, j in events:
         for node in (i, j):
-            mean, half = (y[node] + z[node]) / 2, (y[node] - z[node]) / 2 * math.exp(-2 * eta * (t - last[node]))
-            y[node], z[node], last[node] = mean + half, mean - half, t
+            mean = (y[node] + z[node]) / 2
+            half = (y[node] - z[node]) / 2 * math.exp(-2 * eta * (t - last[node]))
+            y[node] = mean + half
+            z[node] = mean - half
+            last[node] = t
         G = dual(i, y[i]) - dual(j, y[j])
         step = gamma * of_edge[frozenset((i, j))] * G
-        y[i], y[j], z[i], z[j] = y[i] - step, y[j] + step, z[i] - gamma_z * G, z[j] + gamma_z * G
+        y[i] = y[i] - step
+        y[j] = y[j] + step
+        z[i] = z[i] - gamma_z * G
+        z[j] = z[j] + gamma_z * G
     return y, z
 
 
@@ -119,19 +141,23 @@ def opapc(x, gradient, edges, mu, L, rounds):
     values, vectors = np.linalg.eigh(laplacian(len(x), edges, np.ones(len(edges))))
     chi = values[-1] / values[1]
     T = math.floor(math.sqrt(chi) + 1e-6)
-    c1, c2, c3 = (chi**0.5 - 1) / (chi**0.5 + 1), (chi + 1) / (chi - 1), 2 / (values[1] + values[-1])
+    c1 = (chi**0.5 - 1) / (chi**0.5 + 1)
+    c2 = (chi + 1) / (chi - 1)
+    c3 = 2 / (values[1] + values[-1])
     polynomial = np.polynomial.Chebyshev.basis(T)
     gossip = vectors * (1 - polynomial(c2 * (1 - c3 * values)) / polynomial(c2)) @ vectors.T
     tau = min(1, math.sqrt(mu / L) / 2 * (1 + c1**T) / (1 - c1**T))
     eta = 1 / (4 * tau * L)
     theta = (1 + c1 ** (2 * T)) / (1 + c1**T) ** 2 / eta
-    x_f, y = x, np.zeros_like(x)
+    x_f = x
+    y = np.zeros_like(x)
     for _ in range(rounds):
         x_g = x_f + tau * (x - x_f)
         forward = x + eta * mu * x_g - eta * np.array([gradient(i, row) for i, row in enumerate(x_g)])
         y = y + theta * gossip @ (forward - eta * y) / (1 + eta * mu)
         move = (forward - eta * y) / (1 + eta * mu) - x
-        x, x_f = x + move, x_g + move * 2 * tau / (2 - tau)
+        x = x + move
+        x_f = x_g + move * 2 * tau / (2 - tau)
     return x
 
 
@@ -140,9 +166,11 @@ def msda(n, dim, dual, edges, mu, L, rounds):
     W = laplacian(n, edges, np.ones(len(edges))) / len(edges)
     values = np.linalg.eigvalsh(W)
     g = values[1] / values[-1]
-    c1, c3 = (1 - math.sqrt(g)) / (1 + math.sqrt(g)), 2 / ((1 + g) * values[-1])
+    c1 = (1 - math.sqrt(g)) / (1 + math.sqrt(g))
+    c3 = 2 / ((1 + g) * values[-1])
     K = math.floor(1 / math.sqrt(g) + 1e-6)
-    q, kappa = c1**K, L / mu
+    q = c1**K
+    kappa = L / mu
     eta = mu * (1 + q**2) / (1 + q) ** 2
     m = ((1 + q) * math.sqrt(kappa) - 1 + q) / ((1 + q) * math.sqrt(kappa) + 1 - q)
     # T_k(c2 (I - c3 W)) / T_k(c2), by eigenvalues instead of the recursion
@@ -153,7 +181,8 @@ def msda(n, dim, dual, edges, mu, L, rounds):
     s = v = np.zeros((n, dim))
     for _ in range(rounds):
         ahead = s - eta * gossip @ np.array([dual(i, row) for i, row in enumerate(s)])
-        s, v = (1 + m) * ahead - m * v, ahead
+        s = (1 + m) * ahead - m * v
+        v = ahead
     return np.array([dual(i, row) for i, row in enumerate(s)])
 
 
@@ -162,24 +191,42 @@ def adom_plus(x, grad, edges, mu, L, rounds, multi_consensus):
     n = len(x)
     lap = laplacian(n, edges, np.ones(len(edges)))
     values = np.linalg.eigvalsh(lap)
-    G, chi = lap / values[-1], values[-1] / values[1]
+    G = lap / values[-1]
+    chi = values[-1] / values[1]
     T = math.ceil(chi * math.log(2))
     if multi_consensus and T > 1:
-        G, chi = np.eye(n) - np.linalg.matrix_power(np.eye(n) - G, T), 2.0
-    nu, alpha, tau2 = mu / 2, mu / 2, math.sqrt(mu / L)
-    tau1, eta, beta, sigma2 = 1 / (1 / tau2 + 0.5), 1 / (L * tau2), 1 / (2 * L), tau2 / (16 * chi)
-    sigma1, theta = 1 / (1 / sigma2 + 0.5), nu / (4 * sigma2)
-    gamma, delta, zeta = nu / (14 * sigma2 * chi**2), 1 / (17 * L), 0.5
+        G = np.eye(n) - np.linalg.matrix_power(np.eye(n) - G, T)
+        chi = 2.0
+    nu = mu / 2
+    alpha = mu / 2
+    tau2 = math.sqrt(mu / L)
+    tau1 = 1 / (1 / tau2 + 0.5)
+    eta = 1 / (L * tau2)
+    beta = 1 / (2 * L)
+    sigma2 = tau2 / (16 * chi)
+    sigma1 = 1 / (1 / sigma2 + 0.5)
+    theta = nu / (4 * sigma2)
+    gamma = nu / (14 * sigma2 * chi**2)
+    delta = 1 / (17 * L)
+    zeta = 0.5
     pair = np.array([[1 + eta * alpha, -eta], [theta, 1 + theta * beta]])
     y, z, m = np.zeros((3, *x.shape))
-    xf, yf, zf = x, y, z
+    xf = x
+    yf = y
+    zf = z
     for _ in range(rounds):
-        xg, yg, zg = (tau1 * x + (1 - tau1) * xf, *(sigma1 * a + (1 - sigma1) * b for a, b in ((y, yf), (z, zf))))
+        xg = tau1 * x + (1 - tau1) * xf
+        yg = sigma1 * y + (1 - sigma1) * yf
+        zg = sigma1 * z + (1 - sigma1) * zf
         d = np.array([grad(i, row) for i, row in enumerate(xg)]) - nu * xg
         right = x + eta * alpha * xg - eta * d, y + theta * beta * d - theta / nu * (yg + zg)
         new_x, new_y = np.linalg.solve(pair, np.stack(right).reshape(2, -1)).reshape(2, *x.shape)
-        xf, yf = xg + tau2 * (new_x - x), yg + sigma2 * (new_y - y)
+        xf = xg + tau2 * (new_x - x)
+        yf = yg + sigma2 * (new_y - y)
         p = gamma / nu * (yg + zg) + m
-        z, m, zf = z + gamma * delta * (zg - z) - G @ p, p - G @ p, zg - zeta * G @ (yg + zg)
-        x, y = new_x, new_y
+        z = z + gamma * delta * (zg - z) - G @ p
+        m = p - G @ p
+        zf = zg - zeta * G @ (yg + zg)
+        x = new_x
+        y = new_y
     return x

@@ -20,7 +20,7 @@ from fedsim.parallel.torchrun import GroupLinks, TorchTransport
 
 def requests() -> None:
     """Compare the answers to all requests with those that come through host memory."""
-    from device_requests import REQUESTS, answers
+    from support.device_requests import REQUESTS, answers
 
     transport = TorchTransport(60.0)
     number = transport.rank % torch.cuda.device_count()

@@ -1,11 +1,11 @@
 """Runs that are killed, stopped or suspended at random moments must end as uninterrupted ones do.
 
-`python tests/kills.py 40 7` starts 40 jobs under mpirun and torchrun, with random numbers from seed 7. It prints what
-was done to each job, how the job ended, and what was wrong: a job that did not end, an innocent rank that was blamed,
-or other numbers than those of an uninterrupted run.
+`PYTHONPATH=tests python -m support.kills 40 7` starts 40 jobs under mpirun and torchrun, with random numbers from seed
+7. It prints what was done to each job, how the job ended, and what was wrong: a job that did not end, an innocent rank
+that was blamed, or other numbers than those of an uninterrupted run.
 
-`python tests/kills.py 60 7 alone` kills single processes instead, in every mode, until there were 60 kills. They save
-more checkpoints than observations, and are forked from this process, which saves their imports.
+`PYTHONPATH=tests python -m support.kills 60 7 alone` kills single processes instead, in every mode, until there were 60
+kills. They save more checkpoints than observations, and are forked from this process, which saves their imports.
 """
 
 import itertools
@@ -23,10 +23,9 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from launching import start
-
 import fedsim
 from fedsim.errors import FedsimError
+from support.launching import start
 
 SIZE, TIMEOUT = 3, 8
 OWN = """

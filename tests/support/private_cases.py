@@ -5,12 +5,10 @@ from pathlib import Path
 import torch
 
 from fedsim.engine.features.guard import Guard
-from fedsim.engine.rounds.run import Rounds
 from fedsim.parallel.layout import Layout
 from fedsim.privacy.noise_multipliers import multipliers
 from fedsim.problems.build import build
-from fedsim.runtime.build import prepare
-from fedsim.scenario.load import load_study
+from support.runs import prepared_run, started_runner
 
 NETWORK = {
     "kind": "module", "hidden": [10], "activation": "softplus", "initial": "uniform",
@@ -40,7 +38,7 @@ def scenario(algorithm, section=None, privacy=None, n=5, rounds=12, **more):
 def prepared(*arguments, live=None, **options):
     """Return what `scenario` describes, prepared; `live` is a problem given as an object."""
     content = scenario(*arguments, **options)
-    return prepare(load_study(content if live is None else {**content, "problem": live}).runs[0])
+    return prepared_run(content if live is None else {**content, "problem": live})
 
 
 def played(p, rounds, block="auto", seed=0, taps=(), guard=None):
@@ -52,10 +50,7 @@ def played(p, rounds, block="auto", seed=0, taps=(), guard=None):
     guard.audit_callbacks += taps
     own = p.problem.start(layout.nodes)
     x0 = torch.zeros(layout.rows, p.problem.dim, dtype=torch.float64) if own is None else own
-    made = Rounds(p.algorithm, p.problem, layout, {}, x0, seed, block, features=[guard])
-    made.start()
-    made.advance(rounds)
-    return made
+    return started_runner(p.algorithm, p.problem, layout, {}, x0, seed, block, features=[guard], until=rounds)
 
 
 def answer(player):

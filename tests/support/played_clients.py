@@ -5,11 +5,11 @@ from pathlib import Path
 import numpy as np
 
 from fedsim.components.registry import find
-from fedsim.engine.rounds.run import Rounds
 from fedsim.parallel.layout import Layout
 from fedsim.problems.black_boxes.base import BlackBox
 from fedsim.runtime.setting import RunSetting
 from fedsim.topology.build import build as topology
+from support.runs import started_runner
 
 
 def play(kind, p, rounds=3, x0=None, seed=0, block="auto", transport=None, **parameters):
@@ -18,10 +18,7 @@ def play(kind, p, rounds=3, x0=None, seed=0, block="auto", transport=None, **par
     server = topology({"kind": "server", "n": p.n}, Path())
     made = made.resolve(RunSetting(p, server))
     x0 = p.start(np.arange(p.n)) if x0 is None else x0
-    player = Rounds(made, p, Layout(server, transport=transport), {}, x0, seed, block=block)
-    player.start()
-    player.advance(rounds)
-    return player
+    return started_runner(made, p, Layout(server, transport=transport), {}, x0, seed, block=block, until=rounds)
 
 
 class Recorded(BlackBox):

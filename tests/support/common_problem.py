@@ -16,6 +16,7 @@ from fedsim.runtime.setting import RunSetting
 from fedsim.topology.mixing import build_mixing
 from fedsim.topology.spectral import laplacian
 from fedsim.topology.topology import Topology
+from support.runs import started_runner
 
 N, DIM, RECORDS = 12, 5, 10
 A = (np.sqrt(2.0) * np.sin(np.arange(1, N * RECORDS * DIM + 1, dtype=float) ** 2)).reshape(N, RECORDS, DIM)
@@ -51,7 +52,7 @@ def player(
     x0, layout = np.zeros((problem.n, problem.dim)) if start is None else start, Layout(topology)
     matrices = {} if mixing is None else {"W": mixing, "laplacian": laplacian(topology)}
     features = [] if adversary is None else [Adversary(adversary)]
-    made = Rounds(
+    return started_runner(
         algorithm.resolve(where),
         problem,
         layout,
@@ -60,8 +61,6 @@ def player(
         0,
         features=features,
     )
-    made.start()
-    return made
 
 
 def answers(made: Rounds) -> np.ndarray:

@@ -1,7 +1,7 @@
 """Scenarios with one thing wrong, or nothing: any value anywhere, keys that are gone, new, or somewhere else.
 
-`python tests/mutations.py 20000 7` plays so many from a seed, and prints those that end in neither a passed check nor a
-refusal that names what was changed.
+`PYTHONPATH=tests python -m support.wrong_scenarios 20000 7` plays so many from a seed, and prints those that end in
+neither a passed check nor a refusal that names what was changed.
 """
 
 import copy

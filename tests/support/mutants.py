@@ -19,7 +19,7 @@ from typing import NamedTuple
 import coverage
 import pytest
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 STORED_NUMBERS = "tests/test_golden.py"
 # The source files of each area, and the tests that must notice their faults, in addition to the stored numbers.
 AREAS = {
@@ -162,7 +162,7 @@ def main():
     with tempfile.TemporaryDirectory() as folder:
         copy = Path(folder, "copy")
         shutil.copytree(ROOT, copy, ignore=shutil.ignore_patterns(".*", "runs", "site"))
-        if in_copy(copy, "tests/mutants.py", *sys.argv[1:], f"--seed={options.seed}", "--trace"):
+        if in_copy(copy, "tests/support/mutants.py", *sys.argv[1:], f"--seed={options.seed}", "--trace"):
             return "The tests fail without any change."
         noticed = 0
         reaching = json.loads((copy / "reaching.json").read_text())
