@@ -15,6 +15,6 @@ baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
   # the command.
   tuned:
-    fzoos_gossip: {algorithm.optimiser.step: 0.0367}
-    fedzo_gossip: {algorithm.optimiser.step: 0.0566}
+    fzoos_gossip: {algorithm.optimiser.step: 0.0351}
+    fedzo_gossip: {algorithm.optimiser.step: 0.0617}
   unsettled: []
