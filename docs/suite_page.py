@@ -19,7 +19,7 @@ same effort, at most 64 cells, and has stored the selected values. This command 
 [your method](../guide/own-method.md), and ranks it among the others:
 
 ```text
-fedsim run suite/sparse algorithm.kind=mine.py:Mine
+fedsim run suite/quadratic algorithm.kind=mine.py:Mine
 ```
 
 Your class gets the task's `batch`, `participants`, `local_steps` and `compress` if it has these keys. The stored values
