@@ -71,9 +71,10 @@ def schema() -> dict[str, Any]:
 def _keys_of_study() -> dict[str, Any]:
     """Return the schemas of the keys that name a study, choose its seeds, or turn one run into several."""
     methods = {"type": "array", "items": {"enum": known_baselines()}}
-    all_except = {"type": "object", "properties": {"except": methods}, "required": ["except"], "maxProperties": 1}
+    section = {"type": "object", "additionalProperties": False}
+    all_except = {**section, "properties": {"except": methods}, "required": ["except"]}
     cells = {"type": "object", "additionalProperties": {"type": "object"}}
-    stored = {"type": "object", "properties": {"tuned": cells, "unsettled": methods}, "required": ["tuned"]}
+    stored = {**section, "properties": {"tuned": cells, "unsettled": methods, "except": methods}, "required": ["tuned"]}
     any_section = "|".join(key for key in TOP_LEVEL_KEYS if key not in STUDY_ONLY_KEYS)
     overrides = {"type": "object", "propertyNames": {"pattern": rf"^({any_section})(\..+)?$"}}
 
