@@ -32,7 +32,6 @@ from fedsim.results.ownership import (
     refuse_unsafe_folder,
 )
 from fedsim.results.result import STUDY, Result, StudyResult, load
-from fedsim.results.versions import notes_on_versions
 from fedsim.runtime.play import Progress
 from fedsim.scenario.load import Study, load_study
 from fedsim.scenario.overrides import as_plain_data, parse_overrides
@@ -297,19 +296,11 @@ def _resume(
         if saved.is_single_run and saved.results.status == "finished":
             return Result(root)
         arguments_to_load_sweep = saved.sweep_source()  # None if the folder is no sweep
-        # A sweep reuses no run of another version, so it would replace its results.
-        if arguments_to_load_sweep and _was_completed_by_other_version(saved.results):
-            return StudyResult(root)
         pending_runs = [] if arguments_to_load_sweep else saved.pending()
     # Everything has been read from `readable`, so the simulation does not need the temporary copy.
     if arguments_to_load_sweep:
         return continue_sweep(arguments_to_load_sweep, root, progress)
     return _continue_runs(pending_runs, root, progress, saved.is_single_run)
-
-
-def _was_completed_by_other_version(results: Result | StudyResult) -> bool:
-    is_complete = all(run.status == "finished" or run.outcome == "diverged" for run in results.runs)
-    return is_complete and bool(notes_on_versions(results.runs))
 
 
 def _load_saved_runs(

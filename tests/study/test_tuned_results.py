@@ -1,4 +1,4 @@
-"""A tuned study gives the same answer wherever, and by whichever version, it is read."""
+"""A tuned study gives the same answer wherever it is read."""
 
 import pytest
 
@@ -33,14 +33,6 @@ def test_compare_says_if_tuning_runs_lack_the_curve_of_its_target(tmp_path):
     assert "upper bounds" in str(fedsim.compare(lean, to="distance=1"))
     assert "upper bounds" not in str(fedsim.compare(lean, to="loss=0.6"))
     assert "upper bounds" not in str(fedsim.compare(full, to="distance=1"))
-
-
-def test_a_later_version_does_not_replace_a_finished_study_when_it_resumes(tmp_path, monkeypatch):
-    """Its search may select other values."""
-    folders = [run.folder for run in fedsim.run(SERVER, folder=tmp_path).runs]
-    for module in ("scenario.scenario", "results.versions"):
-        monkeypatch.setattr(f"fedsim.{module}.__version__", "99.0")
-    assert [run.folder for run in fedsim.resume(tmp_path).runs] == folders
 
 
 def test_stored_baselines_can_be_left_out():
