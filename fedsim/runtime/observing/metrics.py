@@ -2,7 +2,8 @@
 
 A name such as `server.own_test_f1.worst` has up to three parts: one of the algorithm's models, the metric, and a node's
 number or a summary over nodes. The metric is built in (`formulas.py`), a score of predictions (`scores.py`), or a
-function of the problem, the algorithm or the scenario (`model_metrics.py`).
+function of the problem, the algorithm or the scenario (`model_metrics.py`). One table has all metrics of a run, and
+`Observer._resolve` finds a name in it. `Scores` gets the names that are not in the table.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -46,6 +47,9 @@ METRICS_NEEDING_OPTIMUM = ("distance", "relative_error", "suboptimality")
 SMALL_PROBLEM_SIZE = 1 << 22  # records times dim up to which frames always show the distance to the optimum
 MAX_LOSS_FOR_PERPLEXITY = 700  # the exponential of a larger loss has no float64
 USUAL_MODEL = ""  # the name of the model that each node trains, as opposed to the algorithm's further models
+EACH_NODE = ".*"  # In the table, `NAME.*` stands for NAME with the number of a node, or with a summary over the nodes.
+
+Source = Literal["built in", "mean", "nodes", "clients", "training", "models"]
 
 
 class Evaluation(NamedTuple):
@@ -76,6 +80,49 @@ class _Models(NamedTuple):
     predictions: Cache
 
 
+class _Metric(NamedTuple):
+    """An entry of the table of metrics.
+
+    Attributes:
+        source: where the metric is defined.
+        evaluate: the method of the observer that computes it.
+        function: the function of the problem, the algorithm or the scenario, which `evaluate` calls.
+    """
+
+    source: Source
+    evaluate: Callable[[_Name, _Models], float | None]
+    function: Any = None
+
+
+class _Name(NamedTuple):
+    """The meaning of a name such as `server.own_loss.worst`.
+
+    Attributes:
+        model: "server" in the example. By default, it is `USUAL_MODEL`.
+        metric: the name without the model.
+        suffix: the number of a node or a summary, if the table has the metric for each node.
+        entry: its entry in the table, if it has one.
+    """
+
+    model: str
+    metric: str
+    suffix: str
+    entry: _Metric | None
+
+    @property
+    def source(self) -> Source | None:
+        return self.entry.source if self.entry else None
+
+    @property
+    def function(self) -> Any:
+        return self.entry.function if self.entry else None
+
+    @property
+    def is_left_to_scores(self) -> bool:
+        """Whether `Scores` gets the name. It computes the problem's test scores together with all other scores."""
+        return self.entry is None or isinstance(self.function, TestScore)
+
+
 class Observer(Formulas):
     """Computes the chosen metrics of `x [rows, dim + buffers]` in position order.
 
@@ -90,7 +137,6 @@ class Observer(Formulas):
 
     Attributes:
         names: the recorded metrics.
-        client_metrics: the problem's functions `(x, nodes)` that test each node's model on its own records.
         model_by_name: function that returns the rows of one of the algorithm's further models. The run sets it.
 
     Raises:
@@ -116,35 +162,18 @@ class Observer(Formulas):
         self._scores = evaluation.scores or Scores(problem, layout, custom={}, base=Path())
         super().__init__(problem, layout, attack, _optimum_if_needed(problem, names, evaluation.tuned_on))
 
-        # `_of_mean` has functions of the mean model, and `_of_nodes` those with a value for each node's model.
         self._has_algorithm_metrics = own is not None
-        self._of_mean = problem.metrics() if own is None else own
-        self._of_nodes = dict(problem.local_metrics()) if own is None else {}
-        self.client_metrics = problem.own_metrics() if own is None else {}
-        self._notes += filter(None, map(direction_note, {**self._of_mean, **self._of_nodes}))
-        # `Scores` computes these together with all other scores of the same predictions.
-        functions = {**self._of_mean, **self._of_nodes, **self.client_metrics}
-        self._test_scores = {name for name, function in functions.items() if isinstance(function, TestScore)}
-        for name, function in self.client_metrics.items():
-            self._of_nodes[name] = lambda x, function=function: function(x, layout.nodes)
+        of_mean = problem.metrics() if own is None else own
+        self._has_perplexity = {"test_loss", "test_accuracy"} <= of_mean.keys()  # Only classes have an accuracy.
+        self._table = self._table_of_metrics(of_mean)
+        self._resolved: dict[str, _Name] = {}
 
-        self._of_models = self._scores.of_models
-        if taken := sorted(self._of_models.keys() & functions.keys()):
-            raise InputError(
-                f"record.scores.{taken[0]}: this run already has a metric of this name. Choose another one"
-            )
-        # These are `own_loss` and `own_accuracy`, unless the user has metrics of these names.
-        available = _training_metrics(problem) if own is None else ()
-        self._of_training = [name for name in available if name not in (*functions, *self._of_models)]
-        self._with_value_per_node = [*self._of_nodes, *self._of_training]
-        self._known_names = dict.fromkeys((*BUILT_IN, *self._of_mean, *self._with_value_per_node, *self._of_models))
-
-        chosen = self._default_names() if names is None else self._expanded(names)
+        chosen = self._default_names(of_mean) if names is None else self._expanded(names)
         if names is None and evaluation.is_personal and problem.has_gradient and goal_of(problem) == "minimum":
-            chosen += self._of_training
-        if self._split(evaluation.tuned_on)[1].partition(".")[0] in self._of_training:
+            chosen += self._with_value_per_node("training")
+        if self._resolve(evaluation.tuned_on).source == "training":
             chosen.append(evaluation.tuned_on)
-        chosen += self._of_models
+        chosen += self._scores.of_models
         for_tuning = self._scores_for_tuning(evaluation.tuned_on, with_worst=names is None)
         self.names = tuple(dict.fromkeys((*chosen, *for_tuning)))
         recorded_scores = {parts["score"] for parts in map(score_in, self.names) if parts}
@@ -158,9 +187,9 @@ class Observer(Formulas):
         self._notes += [
             f"{name}.worst takes the highest values for the worst. Declare the direction in record.scores, as"
             f" {{{name}: {{best: lowest}}}} or {{best: highest}}"
-            for name in self._of_nodes
+            for name in self._with_value_per_node("nodes", "clients")
             if f"{name}.worst" in self.names and not column_of(name).higher_is_better
-            if name not in (*MAIN, *self._test_scores, *self._scores.declared_columns)
+            if name not in (*MAIN, *self._scores.declared_columns) and not self._resolve(name).is_left_to_scores
         ]
         # A run replaces this to apply `record.intervals`.
         self.times = MetricTimes(self.names, intervals={}, every=1.0)
@@ -180,11 +209,17 @@ class Observer(Formulas):
 
     def leave_to_algorithm(self, quantities: Collection[str]) -> None:
         """Do not record `own_loss` and `own_accuracy` if the algorithm has quantities of these names."""
-        self.names = tuple(name for name in self.names if name not in quantities or name not in self._of_training)
+        replaced = [name for name in self._with_value_per_node("training") if name in quantities]
+        self.names = tuple(name for name in self.names if name not in replaced)
 
     def server_or_mean_model(self, x: Models) -> torch.Tensor:
         """Return the server's model if the algorithm names one, and otherwise the mean of x, `[1, dim + buffers]`."""
         return self.mean_of(self._rows_of("server") if "server" in self._model_names else x)
+
+    @property
+    def client_metrics(self) -> list[str]:
+        """The problem's metrics that test each node's model on its own records."""
+        return self._with_value_per_node("clients")
 
     @property
     def notes(self) -> list[str]:
@@ -209,7 +244,7 @@ class Observer(Formulas):
             return False
         # The user's code may read anything, whereas a compiled problem has no side effects. With private variables,
         # there is no single mean model at which to evaluate.
-        has_custom_code = not self._is_builtin or self._scores.custom_names or self._of_models
+        has_custom_code = not self._is_builtin or self._scores.custom_names or self._scores.of_models
         return not has_custom_code and not self._private_dim and self._problem.is_compiled
 
     def metrics_of_observations(
@@ -248,15 +283,16 @@ class Observer(Formulas):
         predictions = self._new_predictions()
         columns = {}
         with self._fixed_random_seed():
-            for name, function in self.client_metrics.items():
-                if name in self._test_scores:
+            for name in self.client_metrics:
+                function = self._table[name + EACH_NODE].function
+                if isinstance(function, TestScore):
                     columns[name] = self._scores.of_nodes(name, x, predictions)
                 else:
                     columns[name] = function(as_tensor(x), self._layout.nodes)
 
         cache: dict[str, _Models] = {}
         for name in self.names:
-            model, metric = self._split(name)
+            model, metric, _, _ = self._resolve(name)
             score = metric.partition(".")[0]
             column = f"{model}.{score}" if model else score
             parts = score_in(score)
@@ -277,60 +313,65 @@ class Observer(Formulas):
             return {name: self.times.timed(name, self._evaluate, name, cache) for name in names}
 
     def _evaluate(self, full_name: str, cache: dict[str, _Models]) -> float | None:
-        model, name = self._split(full_name)
-        x, common, predictions = self._models(model, cache)
-        if name in self._of_models:
-            return self._of_models[name](x, self.now)
-        if name == "test_perplexity":
-            if "test_loss" in self._test_scores:
-                loss = self._scores("test_loss", x, common, self._is_uncounted, predictions)
-            else:
-                loss = self._of_mean["test_loss"](common)
-            if loss is None:
-                return None
-            return math.exp(loss) if loss < MAX_LOSS_FOR_PERPLEXITY else math.inf
-        if self._is_left_to_scores(name):
-            return self._scores(name, x, common, self._is_uncounted, predictions)
+        name = self._resolve(full_name)
+        evaluate = name.entry.evaluate if name.entry else self._by_scores
+        return evaluate(name, self._models(name.model, cache))
 
-        if formula := column_of(name).of:
-            # The consensus compares the nodes with their mean, even if the common model is that of a server.
-            mean = self.mean_of(x) if name == "consensus" and self._model_names else common
-            value = formula(self, x, self._with_private_variables(mean, x))
-            # A black box may fail to evaluate the mean.
-            return None if math.isnan(value) and isinstance(smooth_part(self._problem), BlackBox) else value
+    def _by_scores(self, name: _Name, models: _Models) -> float | None:
+        return self._scores(name.metric, models.rows, models.common, self._is_uncounted, models.predictions)
 
-        base_name, _, suffix = name.partition(".")
-        if base_name in self._of_training and name not in self._of_mean:
-            return self._on_training_records(name, x, predictions)
-        if base_name not in self._of_nodes:
-            function = self._of_mean[name]
-            if isinstance(function, TrainingScore) and self._is_uncounted.any():
-                return function(common, np.flatnonzero(~self._is_uncounted))
-            value = function(common)
-            return None if value is None else float(value)
-        values = self._of_nodes[base_name](as_tensor(x)).double()
-        if suffix in OVER_NODES:
-            return self._scores.summary(name, suffix, values, ~self._is_uncounted)
-        if not suffix:
+    def _by_formula(self, name: _Name, models: _Models) -> float | None:
+        x = models.rows
+        # The consensus compares the nodes with their mean, even if the common model is that of a server.
+        mean = self.mean_of(x) if name.metric == "consensus" and self._model_names else models.common
+        value = name.function(self, x, self._with_private_variables(mean, x))
+        # A black box may fail to evaluate the mean.
+        return None if math.isnan(value) and isinstance(smooth_part(self._problem), BlackBox) else value
+
+    def _perplexity(self, name: _Name, models: _Models) -> float | None:
+        of_loss = self._entry_of("mean", name.function)
+        loss = of_loss.evaluate(_Name(name.model, "test_loss", "", of_loss), models)
+        if loss is None:
+            return None
+        return math.exp(loss) if loss < MAX_LOSS_FOR_PERPLEXITY else math.inf
+
+    def _of_all_models(self, name: _Name, models: _Models) -> float | None:
+        return name.function(models.rows, self.now)
+
+    def _of_common_model(self, name: _Name, models: _Models) -> float | None:
+        if isinstance(name.function, TrainingScore) and self._is_uncounted.any():
+            return name.function(models.common, np.flatnonzero(~self._is_uncounted))
+        value = name.function(models.common)
+        return None if value is None else float(value)
+
+    def _of_each_model(self, name: _Name, models: _Models) -> float | None:
+        nodes = self._layout.nodes
+        x = as_tensor(models.rows)
+        values = (name.function(x, nodes) if name.source == "clients" else name.function(x)).double()
+        if name.suffix in OVER_NODES:
+            return self._scores.summary(name.metric, name.suffix, values, ~self._is_uncounted)
+        if not name.suffix:
             return self._mean_number(values)
         # All other values become 0, so the sum over all ranks is the value of this node.
-        of_node = torch.where(torch.from_numpy(self._layout.nodes) == int(suffix), values, 0.0)
+        of_node = torch.where(torch.from_numpy(nodes) == int(name.suffix), values, 0.0)
         return float(total(of_node[:, None], self._layout)[0])
 
-    def _on_training_records(self, name: str, x: Models, cache: Cache) -> float | None:
-        """Return `own_loss` or `own_accuracy`, which a summary or the number of a node may follow."""
-        metric, _, suffix = name.partition(".")
-        if metric == "own_accuracy":
-            values = self._scores.training_accuracies(x, cache)
-        else:
-            if (metric,) not in cache:
-                cache[metric,] = self._node_objectives(x)
-            losses, terms = cache[metric,]
-            if not suffix:
-                return self._own_objective(losses, terms)
-            values = (losses + terms).nan_to_num(math.inf, math.inf)  # Summaries must not omit a diverged model.
-        counted = np.arange(self._layout.n) == int(suffix) if suffix.isdigit() else ~self._is_uncounted
-        return self._scores.summary(name, suffix, values, counted)
+    def _own_loss(self, name: _Name, models: _Models) -> float | None:
+        if ("own_loss",) not in models.predictions:
+            models.predictions["own_loss",] = self._node_objectives(models.rows)
+        losses, terms = models.predictions["own_loss",]
+        if not name.suffix:
+            return self._own_objective(losses, terms)
+        # Summaries must not omit a diverged model.
+        return self._summary(name, (losses + terms).nan_to_num(math.inf, math.inf))
+
+    def _own_accuracy(self, name: _Name, models: _Models) -> float | None:
+        return self._summary(name, self._scores.training_accuracies(models.rows, models.predictions))
+
+    def _summary(self, name: _Name, values: torch.Tensor) -> float | None:
+        """Return what the suffix of the name selects from the values `[rows]` of this rank's nodes."""
+        counted = np.arange(self._layout.n) == int(name.suffix) if name.suffix.isdigit() else ~self._is_uncounted
+        return self._scores.summary(name.metric, name.suffix, values, counted)
 
     def _models(self, name: str, cache: dict[str, _Models]) -> _Models:
         """Return each node's version of a named model, and their common one. `cache` starts with the usual model."""
@@ -365,33 +406,77 @@ class Observer(Formulas):
 
     # The meaning of a name
 
-    def _split(self, name: str) -> tuple[str, str]:
-        """Split a name such as `server.test_loss` into the model and the metric. Other names have `USUAL_MODEL`."""
+    def _table_of_metrics(self, of_mean: Mapping[str, Any]) -> dict[str, _Metric]:
+        """Return all metrics that do not only come from `Scores`, given the functions of the mean model.
+
+        If a name is defined twice, the first of these counts: a function of `record.scores`, a built-in metric, the
+        problem's function for clients, for nodes and for the mean, and a metric on the training records.
+        """
+        problem = self._problem
+        of_nodes = {} if self._has_algorithm_metrics else problem.local_metrics()
+        of_clients = {} if self._has_algorithm_metrics else problem.own_metrics()
+        self._notes += filter(None, map(direction_note, {**of_mean, **of_nodes}))
+        per_node = {name: self._entry_of("nodes", function) for name, function in of_nodes.items()}
+        per_node |= {name: self._entry_of("clients", function) for name, function in of_clients.items()}
+        of_models = self._scores.of_models
+        if taken := sorted(of_models.keys() & {*of_mean, *per_node}):
+            raise InputError(
+                f"record.scores.{taken[0]}: this run already has a metric of this name. Choose another one"
+            )
+
+        built_in = {name: _Metric("built in", self._by_formula, column_of(name).of) for name in BUILT_IN}
+        built_in["test_perplexity"] = _Metric("built in", self._perplexity, of_mean.get("test_loss"))
+        table = dict(built_in)  # Messages list the names in the order of the table.
+        for name, function in of_mean.items():
+            if name.partition(".")[0] not in per_node:
+                table[name] = self._entry_of("mean", function)
+        for name in () if self._has_algorithm_metrics else _training_metrics(problem):
+            if name not in (*of_mean, *per_node, *of_models):
+                per_node[name] = _Metric("training", self._own_loss if name == "own_loss" else self._own_accuracy)
+        table |= per_node | built_in
+        table |= {name + EACH_NODE: entry for name, entry in per_node.items()}
+        table |= {name: _Metric("models", self._of_all_models, function) for name, function in of_models.items()}
+        return table
+
+    def _entry_of(self, source: Source, function: Any) -> _Metric:
+        """Return the entry for a function of the problem or the algorithm."""
+        if isinstance(function, TestScore):
+            return _Metric(source, self._by_scores, function)
+        return _Metric(source, self._of_common_model if source == "mean" else self._of_each_model, function)
+
+    def _resolve(self, name: str) -> _Name:
+        """Return the model, the metric and the suffix of a name, and its entry in the table."""
+        if name in self._resolved:
+            return self._resolved[name]
         model, _, metric = name.partition(".")
         # A problem or an algorithm may have a metric that is called, say, `server.loss`. It is not split.
-        if metric and model in ("server", *self._model_names) and name not in self._of_mean:
-            return model, metric
-        return USUAL_MODEL, name
+        if not metric or model not in ("server", *self._model_names) or name in self._table:
+            model, metric = USUAL_MODEL, name
+        base, _, suffix = metric.partition(".")
+        if metric in self._table and not metric.endswith(EACH_NODE):
+            resolved = _Name(model, metric, "", self._table[metric])
+        elif suffix in OVER_NODES or (suffix.isdigit() and int(suffix) < self._layout.n):
+            resolved = _Name(model, metric, suffix, self._table.get(base + EACH_NODE))
+        else:
+            resolved = _Name(model, metric, "", None)
+        self._resolved[name] = resolved
+        return resolved
 
-    def _is_left_to_scores(self, name: str) -> bool:
-        """Return whether `Scores` gets a metric. It gets every name without a function here, even an invalid one."""
-        if name.partition(".")[0] in self._test_scores:
-            return True
-        return not (name in self._known_names or self._is_of_some_nodes(name))
-
-    def _is_of_some_nodes(self, name: str) -> bool:
-        """Return whether a name is a metric of the nodes' models, followed by a node's number or by a summary."""
-        metric, _, suffix = name.partition(".")
-        is_node = suffix.isdigit() and int(suffix) < self._layout.n
-        return metric in self._with_value_per_node and (suffix in OVER_NODES or is_node)
+    def _with_value_per_node(self, *sources: Source) -> list[str]:
+        """Return the metrics of these sources that have a value for each node."""
+        return [
+            name.removesuffix(EACH_NODE)
+            for name, entry in self._table.items()
+            if entry.source in sources and name.endswith(EACH_NODE)
+        ]
 
     # Choosing and checking the metrics
 
-    def _default_names(self) -> list[str]:
+    def _default_names(self, of_mean: Collection[str]) -> list[str]:
         """Return the metrics to record if the scenario lists none."""
         problem = self._problem
         # Groups such as `load.0`, `load.1`, ... are only recorded on request.
-        of_mean = [name for name in self._of_mean if "." not in name]
+        of_mean = [name for name in of_mean if "." not in name]
         if self._has_algorithm_metrics:
             return of_mean
         names = ["consensus"] if self.optimum is None else ["distance", "consensus"]
@@ -402,7 +487,7 @@ class Observer(Formulas):
         names += of_mean
 
         # The problem's own metrics already cover accuracy and loss on the test records.
-        standard = ["accuracy", "loss"] if {"accuracy", "test_accuracy"} & self._of_mean.keys() else ["loss"]
+        standard = ["accuracy", "loss"] if {"accuracy", "test_accuracy"} & set(of_mean) else ["loss"]
         custom = self._scores.custom_names
         for split, scores in (("test", custom), ("validation", [*standard, *custom])):
             for scope in ("own_", ""):
@@ -419,10 +504,10 @@ class Observer(Formulas):
         for name in names:
             matches = []
             if name.endswith(".*"):
-                per_node = (
-                    f"{metric}.{node}" for metric in self._with_value_per_node for node in range(self._layout.n)
-                )
-                matches = [metric for metric in (*self._of_mean, *per_node) if metric.startswith(name[:-1])]
+                groups = [metric for metric, entry in self._table.items() if entry.source == "mean"]
+                matches = [metric for metric in groups if metric.startswith(name[:-1])]
+                if name in self._table:
+                    matches += [f"{name[:-1]}{node}" for node in range(self._layout.n)]
             expanded += matches or [name]
         return expanded
 
@@ -433,7 +518,7 @@ class Observer(Formulas):
         """
         parts = score_in(tuned_on)
         # Some names look like a score, but belong to a built-in metric or to one of the problem or the algorithm.
-        is_other = self._split(tuned_on)[1] in (*BUILT_IN, *self._of_mean, *self._of_models)
+        is_other = self._resolve(tuned_on).source in ("built in", "mean", "models")
         if not parts or is_other or not self._problem.answer_kinds():
             return []
         if not self._problem.has_records("test", own=parts["scope"] in ("own_", "pooled_")):
@@ -446,7 +531,7 @@ class Observer(Formulas):
     def _check_names_and_set_step(self, step: float | None) -> None:
         """Raise an InputError for a metric that is unknown, has no meaning, or lacks the optimum or its step size."""
         problem = self._problem
-        has_stationarity = any(self._split(name)[1] == "stationarity" for name in self.names)
+        has_stationarity = any(self._resolve(name).metric == "stationarity" for name in self.names)
         if step is not None and not has_stationarity:
             raise InputError(
                 "record.step: only the metric stationarity uses it. Add stationarity to record.metrics, "
@@ -461,14 +546,14 @@ class Observer(Formulas):
 
         for name in self.names:
             with self.quantities.may_provide(name):
-                self._check_name(self._split(name)[1])
+                self._check_name(self._resolve(name))
         self.names = tuple(name for name in self.names if name not in self.quantities)
         for name in self._scores.declared_columns:
             with self.quantities.may_provide(name):
                 if name not in self.names:
                     raise InputError(f"record.scores.{name}: no recorded metric has this name. Give its function")
 
-        metrics = [self._split(name)[1] for name in self.names]
+        metrics = [self._resolve(name).metric for name in self.names]
         for name in METRICS_NEEDING_OPTIMUM:
             if name in metrics and self.optimum is None:
                 raise InputError(
@@ -485,10 +570,11 @@ class Observer(Formulas):
                 )
             refuse_step(problem, step, "record.step")
 
-    def _check_name(self, name: str) -> None:
+    def _check_name(self, resolved: _Name) -> None:
         """Register a score with `Scores`, or else raise an InputError unless the problem has this metric."""
         problem = self._problem
-        if self._is_left_to_scores(name):
+        name = resolved.metric
+        if resolved.is_left_to_scores:
             if self._scores.register_if_score(name):
                 return
             model, _, rest = name.partition(".")
@@ -503,15 +589,13 @@ class Observer(Formulas):
             meaningless += ["loss", "suboptimality", "stationarity"]
         if not problem.has_gradient:
             meaningless += ["stationarity"]
-        # Perplexity needs a test loss of classes, and only problems with classes have an accuracy.
-        has_perplexity = {"test_loss", "test_accuracy"} <= self._of_mean.keys()
-        lacking = meaningless if has_perplexity else [*meaningless, "test_perplexity"]
-        allowed = [metric for metric in self._known_names if metric not in lacking]
+        lacking = meaningless if self._has_perplexity else [*meaningless, "test_perplexity"]
+        allowed = [metric for metric in self._table if metric not in lacking and not metric.endswith(EACH_NODE)]
         if name in meaningless:
             raise InputError(
                 f"record.metrics: {name!r} has no meaning for problem {problem.kind!r}. Use one of {few(allowed)}"
             )
-        if name not in allowed and not self._is_of_some_nodes(name):
+        if resolved.entry is None or name in lacking:
             if ":" in name:
                 raise InputError(
                     "record.metrics: got a function, but this list only has names. Define the metric as record.scores:"
