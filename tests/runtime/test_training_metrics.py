@@ -56,6 +56,22 @@ def test_summaries_of_training_metrics(tmp_path):
     assert result.last("server.own_loss") == pytest.approx(result.last("loss"), rel=1e-12)
 
 
+def test_a_star_stands_for_all_nodes_after_any_model_and_score(tmp_path):
+    """`own_test_f1.*` and `server.own_loss.*` record the same columns as the list of all nodes."""
+    problem = {"kind": "logistic", "l2": 0.1, "data": (INPUTS.numpy(), 2 * LABELS.numpy() - 1)}
+    problem["partition"] = {"kind": "iid", "held_out": 0.4}
+    bases = ["own_test_f1", "server.own_loss", "server.own_test_accuracy", "node_test_f1"]
+    listed = [f"{base}.{node}" for base in bases for node in range(3)]
+    starred, plain = (
+        fedsim.run(
+            **USUAL, problem=problem, algorithm={"kind": "fedavg", **STEPS}, record={"metrics": names}, folder=folder
+        ).metrics.drop(columns="wall_seconds")
+        for names, folder in (([f"{base}.*" for base in bases], tmp_path / "starred"), (listed, tmp_path / "plain"))
+    )
+    assert list(starred)[1 : len(listed) + 1] == listed
+    assert starred.equals(plain)
+
+
 @dataclass(frozen=True)
 class Reporting(DecentralizedSGD):
     def state_metrics(self, s, f):

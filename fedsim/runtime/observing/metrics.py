@@ -503,13 +503,26 @@ class Observer(Formulas):
         expanded: list[str] = []
         for name in names:
             matches = []
-            if name.endswith(".*"):
-                groups = [metric for metric, entry in self._table.items() if entry.source == "mean"]
-                matches = [metric for metric in groups if metric.startswith(name[:-1])]
-                if name in self._table:
-                    matches += [f"{name[:-1]}{node}" for node in range(self._layout.n)]
+            if name.endswith(EACH_NODE):
+                matches = self._matches(name.removesuffix("*"))
             expanded += matches or [name]
         return expanded
+
+    def _matches(self, prefix: str) -> list[str]:
+        """Return the metrics that begin with a prefix such as `server.own_loss.`: a group, or one for each node."""
+        of_first_node = self._resolve(f"{prefix}0")
+        if of_first_node.entry:
+            has_value_per_node = of_first_node.source != "mean"
+        else:  # If the run lacks the records of such a score, `Scores` says so.
+            score = score_in(of_first_node.metric)
+            has_value_per_node = score is not None and score["scope"] in ("own_", "node_")
+        if has_value_per_node:
+            return [f"{prefix}{node}" for node in range(self._layout.n)]
+        group = [name for name, entry in self._table.items() if entry.source == "mean"]
+        if matches := [name for name in group if name.startswith(prefix)]:
+            return matches
+        of_model = [f"{of_first_node.model}.{name}" for name in group] if of_first_node.model else []
+        return [name for name in of_model if name.startswith(prefix) and prefix != f"{of_first_node.model}."]
 
     def _scores_for_tuning(self, tuned_on: str, with_worst: bool) -> list[str]:
         """Return the scores that a study needs to select its best run by `tuned_on`, and to report it.
