@@ -25,15 +25,12 @@ from fedsim.scenario.grid import value_as_text
 from fedsim.scenario.load import Study
 from fedsim.study.loading import Source, study_of
 from fedsim.study.plan import announce, fitted_to_problem
-from fedsim.study.variants import map_variants, notes
+from fedsim.study.variants import map_variants, notes_at_start
 from fedsim.system.debuggers import unseen
 from fedsim.topology.weights import WeightSequence
 
 if TYPE_CHECKING:
     from fedsim.runtime.prepared import Prepared
-
-
-ENDLESS_ROUNDS = 1e12  # rounds that take days even at a microsecond each
 
 
 def check(
@@ -64,7 +61,9 @@ def check(
     study = scenario if isinstance(scenario, Study) else study_of(scenario, sections, overrides, short)
     study = fitted_to_problem(study)
     if study.uses_builtin_search:
-        announce(study, prints_plan=True)
+        # The warnings of single runs are among the notes of their variants.
+        of_runs = {warning for run in study.runs for warning in run.warnings}
+        announce(study, prints_plan=True, omitted=of_runs)
     refuse_mixtures((run.variant or run.folder, run.privacy) for run in (*study.tuning, *study.runs))
     baselines = study.baselines.get("kinds", {})
     return map_variants(
@@ -155,12 +154,8 @@ def _expected_costs(p: Prepared, time: float) -> dict[str, float]:
 
 
 def _warnings(p: Prepared) -> list[str]:
-    """Return the notes of a run, and those that only `check` shows."""
-    warnings = notes(p)
-    horizon = p.scenario.schedule["horizon"]
-    if horizon > ENDLESS_ROUNDS and not p.scenario.stop:
-        warnings.append(f"schedule.horizon: a run of {horizon:g} does not end in days. Set a lower horizon, or stop")
-
+    """Return the notes that a run prints at its start, and remarks on the figures of `check`."""
+    warnings = notes_at_start(p)
     if p.scenario.tuned_on and p.scenario.cell:
         warnings.append("the values above belong to the first cell of the tuning, which may select another one")
     if p.setting.mu == 0:
@@ -178,8 +173,6 @@ def _warnings(p: Prepared) -> list[str]:
     elif p.setting.L is None:
         warnings.append("L is unknown, so fedsim cannot check the step sizes")
 
-    if p.scenario.start.get("kind", "zeros") == "zeros" and p.problem.kind == "module":
-        warnings.append("start: hidden layers cannot be trained from zeros. Use start: {kind: problem}")
     if p.rates is not None and not p.setting.chi.exact:
         warnings.append("chi1, chi2 are certified upper bounds at this size, not exact values")
     return warnings

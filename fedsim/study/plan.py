@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -194,20 +194,25 @@ def study_notes(study: Study) -> list[str]:
     return notes
 
 
-def announce(study: Study, prints_plan: bool, notes: Sequence[str] = ()) -> None:
-    """Print the warnings of a study before its first run. With `prints_plan`, also print the plan and the `notes`."""
+def announce(study: Study, prints_plan: bool, notes: Sequence[str] = (), omitted: Collection[str] = ()) -> None:
+    """Print the `notes` and the warnings of a study before its first run, except those that are `omitted`."""
     if prints_plan:
         for label, line in plan_lines(study):
             say(label, line)
-    warnings = study_notes(study)
+    warnings = [warning for warning in study_notes(study) if warning not in omitted]
     ANNOUNCED.clear()
-    ANNOUNCED.update(warnings, notes if prints_plan else ())
-    if prints_plan:
-        for note in dict.fromkeys(notes):
-            if note not in warnings:
-                say("note", note)
+    ANNOUNCED.update(warnings)
+    announce_notes(notes)
     for warning in warnings:
         say("warning", warning)
+
+
+def announce_notes(notes: Sequence[str]) -> None:
+    """Print the notes that have not been printed yet."""
+    for note in notes:
+        if note not in ANNOUNCED:
+            ANNOUNCED.add(note)
+            say("note", note)
 
 
 def plan_lines(study: Study) -> Iterator[tuple[str, str]]:

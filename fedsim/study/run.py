@@ -41,7 +41,7 @@ from fedsim.study.extend import extend_run, finish_swaps, longer_scenario, menti
 from fedsim.study.folder import attach_folder_to_errors, readable_everywhere, refuse_unwritable, usable_folder
 from fedsim.study.loading import study_of
 from fedsim.study.pending import has_ended, read_pending_run
-from fedsim.study.plan import announce
+from fedsim.study.plan import ANNOUNCED, announce, announce_notes
 from fedsim.study.rank_agreement import on_root, refuse_disagreement
 from fedsim.study.retime import try_retime
 from fedsim.study.single_run import run_one
@@ -119,7 +119,7 @@ def run(
         # If the earlier run differs only in its cluster, only the new times are computed.
         if single_run.folder in earlier and (result := try_retime(single_run, earlier[single_run.folder], root)):
             return result
-        return run_one(single_run, root, progress=progress)
+        return run_one(single_run, root, progress=progress, announce=announce_notes)
 
 
 @user_code.pinning()
@@ -335,7 +335,8 @@ def _continue_runs(
     with attach_folder_to_errors(root, removes_if_rejected=False), using_threads(_n_usable_threads()):
         if is_single_run:
             scenario, folder = waiting[0]
-            return run_one(scenario, folder, progress=progress, again=True)
+            ANNOUNCED.clear()
+            return run_one(scenario, folder, progress=progress, again=True, announce=announce_notes)
         errors = simulate(waiting, ended=final_row_reporter(progress), progress=progress)
         return end_study(root, errors)
 

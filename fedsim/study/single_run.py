@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -13,7 +14,7 @@ from fedsim.runtime.build import prepare
 from fedsim.runtime.parameters import Started, as_started
 from fedsim.runtime.play import Progress, play
 from fedsim.scenario.validate import is_too_large
-from fedsim.study.variants import notes
+from fedsim.study.variants import notes, notes_at_start
 
 if TYPE_CHECKING:
     from fedsim.engine.rounds.stack import Siblings
@@ -39,6 +40,7 @@ def run_one(
     again: bool = False,
     until: tuple[str, float] | None = None,
     siblings: Siblings | None = None,
+    announce: Callable[[Sequence[str]], None] | None = None,
 ) -> Result:
     """Simulate one run.
 
@@ -50,6 +52,7 @@ def run_one(
         again: continue from the last checkpoint in the folder, if there is one.
         until: a cost and its amount, at which the run pauses.
         siblings: the cells of a sweep with which the run may share its rounds.
+        announce: gets the notes on the run before it starts.
 
     Raises:
         RunError: the run needs more memory than this machine has, or fails otherwise.
@@ -60,6 +63,8 @@ def run_one(
         # A resumed run keeps the parameters of its first start, even if fedsim's defaults have changed since.
         prepared, first_start = as_started(prepared, folder)
     try:
+        if announce:
+            announce([*notes_at_start(prepared), *first_start.notes])
         all_notes = [*notes(prepared), *first_start.notes]
         return play(prepared, folder, all_notes, progress, again=again, started_with=first_start.version, until=until)
     except RunError:

@@ -16,6 +16,7 @@ from fedsim.results.comparison.question import Question
 from fedsim.runtime.build import prepare
 from fedsim.runtime.pairs import notes_on_pairs
 from fedsim.runtime.play import observer_of
+from fedsim.runtime.previews.sizes import notes_on_size
 from fedsim.runtime.unused_keys import unused_keys
 from fedsim.scenario.selection import overlap_note
 from fedsim.scenario.validate import ValidationErrors
@@ -105,7 +106,7 @@ def _try_until_valid(study: Study, cells: list[Scenario], object_cache: dict[str
             prepared = prepare(scenario, object_cache)
             check_question_is_recorded(study, prepared)
             prepared.runner()  # Building the runner checks its settings.
-            return notes(prepared) if with_notes else []
+            return notes_at_start(prepared) if with_notes else []
         except InputError as error:
             refusals.append(error)
     first_refusal = refusals[0]
@@ -185,6 +186,14 @@ def notes(prepared: Prepared) -> list[str]:
     if note_on_processes:
         lines.append(note_on_processes)
     return lines
+
+
+def notes_at_start(prepared: Prepared) -> list[str]:
+    """Return the notes of a run, each once, and the warnings that only matter before it and that its folder omits."""
+    lines = [*notes(prepared), *notes_on_size(prepared)]
+    if prepared.scenario.start.get("kind", "zeros") == "zeros" and prepared.problem.kind == "module":
+        lines.append("start: hidden layers cannot be trained from zeros. Use start: {kind: problem}")
+    return list(dict.fromkeys(lines))
 
 
 def _tuning_on_test_records(prepared: Prepared) -> list[str]:

@@ -1,0 +1,31 @@
+"""Says before a run whether it is too long for its folder, or too large for the memory."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING
+
+from fedsim.columns import CLOCKS
+
+if TYPE_CHECKING:
+    from fedsim.runtime.prepared import Prepared
+
+ENDLESS_ROUNDS = 1e12  # rounds that take days even at a microsecond each
+MANY_ROWS = 10**7  # rows of metrics that take more than a GB
+
+
+def notes_on_size(p: Prepared) -> list[str]:
+    """Return notes if the run would not end in days, or would record very many rows."""
+    stop = p.scenario.stop or {}
+    horizon = min(float(p.scenario.schedule["horizon"]), *(stop.get(clock, math.inf) for clock in CLOCKS))
+    notes = []
+    if horizon >= ENDLESS_ROUNDS and not stop:
+        notes.append(f"schedule.horizon: a run of {horizon:g} does not end in days. Set a lower horizon, or stop")
+    rows = horizon / float(p.scenario.record.get("every", 1.0))
+    if rows > MANY_ROWS:
+        condition = ", unless stop ends it earlier" if stop.keys() - set(CLOCKS) else ""
+        notes.append(
+            f"record.every: the run records {rows:.2g} rows of more than 100 bytes each{condition}. Set"
+            f" record.every={horizon / 1000:g} for a thousand rows, or a lower schedule.horizon"
+        )
+    return notes
