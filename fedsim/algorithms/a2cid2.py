@@ -11,6 +11,7 @@ from fedsim.algorithms.gossip import AcceleratedGossip, RandomisedGossip
 from fedsim.api.algorithm import Constant, DynamicsAlgorithm, Sampling, Setting
 from fedsim.api.dynamics import Dynamics
 from fedsim.api.ranges import Fraction
+from fedsim.api.speeds import SpeedRule
 from fedsim.api.step_sizes import StepSize
 from fedsim.api.traits import Traits
 
@@ -34,6 +35,8 @@ class A2CiD2(AcceleratedGossip):
             the gradients of each node separately.
         momentum: heavy-ball factor in [0, 1). With 0, the nodes need no momentum buffer.
         batch: sampling of records for stochastic gradients, such as `{size: 8}`. By default, gradients use all records.
+        equalise_speeds: whether each node multiplies its steps by its time per gradient over that of the slowest node.
+            By default, fast nodes take more steps, so the method minimises `sum_i r_i f_i` with the speeds `r_i`.
 
     Reference: Nabli, Belilovsky & Oyallon, *A2CiD2: Accelerating Asynchronous Communication in Decentralized Deep
     Learning*, NeurIPS 2023, eq. (4) and Prop. 3.6.
@@ -50,6 +53,11 @@ class A2CiD2(AcceleratedGossip):
     step: StepSize = field(kw_only=True)
     momentum: Fraction = 0.0
     batch: Sampling | None = None
+    equalise_speeds: bool = field(default=False, kw_only=True)
+
+    @property
+    def _speed_rule(self) -> SpeedRule:
+        return SpeedRule(self.equalise_speeds, has_flow=False)
 
     def dynamics(self, setting: Setting) -> Dynamics:
         """Return the dynamics of accelerated gossip, with added gradient events and an optional momentum buffer."""
@@ -79,6 +87,8 @@ class GossipSGD(DynamicsAlgorithm):
         step: learning rate. A schedule counts the gradients of each node separately.
         momentum: heavy-ball factor in [0, 1). With 0, the nodes need no momentum buffer.
         batch: sampling of records for stochastic gradients, such as `{size: 8}`. By default, gradients use all records.
+        equalise_speeds: whether each node multiplies its steps by its time per gradient over that of the slowest node.
+            By default, fast nodes take more steps, so the method minimises `sum_i r_i f_i` with the speeds `r_i`.
 
     Reference: Lian, Zhang, Zhang & Liu, *Asynchronous Decentralized Parallel Stochastic Gradient Descent*, ICML 2018,
     in the continuous-time form of Nabli, Belilovsky & Oyallon, NeurIPS 2023 (their baseline).
@@ -92,6 +102,11 @@ class GossipSGD(DynamicsAlgorithm):
     step: StepSize
     momentum: Fraction = 0.0
     batch: Sampling | None = None
+    equalise_speeds: bool = field(default=False, kw_only=True)
+
+    @property
+    def _speed_rule(self) -> SpeedRule:
+        return SpeedRule(self.equalise_speeds, has_flow=False)
 
     def dynamics(self, setting: Setting) -> Dynamics:
         """Return the dynamics of randomised gossip, with added gradient events and an optional momentum buffer."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import ClassVar, Literal
 
 import numpy as np
@@ -12,6 +12,7 @@ from fedsim.api.algorithm import Auto, Constant, DynamicsAlgorithm, Guarantee, S
 from fedsim.api.dynamics import Dynamics
 from fedsim.api.frozen import field_values
 from fedsim.api.ranges import Positive
+from fedsim.api.speeds import SpeedRule
 from fedsim.api.traits import Traits
 from fedsim.errors import InputError
 
@@ -50,12 +51,19 @@ class DADAO(DynamicsAlgorithm):
     nu. If you set nu, the method also runs on problems that are convex but not strongly convex (mu = 0), without a
     guarantee.
 
+    The theorem assumes equally fast nodes, and one slow node can make the method diverge. So a node with the mean time
+    `m_i` of a gradient multiplies its three updates by `m_i / max(unit, max_j m_j)`. The default unit of time is also
+    at least a quarter of the slowest node's `E[T^2] / E[T]`, where T is the time of a gradient. This rule is an
+    addition of fedsim. The limit is still the minimiser of the unweighted sum.
+
     Attributes:
         init: starting values. `theorem4` is `xt = x`, `y = yt = grad f_i(x0) - nu x0` and `z = zt = -(y - mean y)`,
             which needs a common start and one global mean. `local` is `xt = x`, and 0 for the others. `authors_code`
             sets everything except x to 0, including `xt`. By default (`auto`), it is `theorem4` if all nodes start from
             the same point, and `local` otherwise.
         batch: sampling of records for stochastic gradients, such as `{size: 8}`. By default, gradients use all records.
+        equalise_speeds: whether to apply the rule for unequal speeds. By default (`auto`), it applies if the speeds of
+            the nodes differ, or if stragglers make `E[T^2]` larger than `4 E[T]^2`.
         nu, eta, eta_t, alpha, alpha_t, theta, gamma, gamma_t, delta, delta_t, beta, beta_t: constant of the method. By
             default (`auto`), it follows from the formulas above.
 
@@ -91,6 +99,11 @@ class DADAO(DynamicsAlgorithm):
     delta_t: Given = "auto"
     beta: Given = "auto"
     beta_t: Given = "auto"
+    equalise_speeds: bool | Auto = field(default="auto", kw_only=True)
+
+    @property
+    def _speed_rule(self) -> SpeedRule:
+        return SpeedRule(self.equalise_speeds, has_flow=True)
 
     def resolve(self, setting: Setting) -> DADAO:
         """Return a copy in which `init` and all constants that are `auto` have their values.

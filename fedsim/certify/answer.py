@@ -137,6 +137,8 @@ def try_quick_proof(p: Prepared) -> Answer | None:
         - An answer with `speed=None`, if there is none, and a full search has no other kind of proof to try.
         - None if the question stays open: the method is not supported, or the search would take too long.
     """
+    if p.scenario.schedule["kind"] == "live":  # The rates of real clocks are unknown before the run.
+        return None
     try:
         case = read(p)
     except InputError:  # certificates do not support this method or problem

@@ -21,6 +21,7 @@ from fedsim.certify.recursion import Recursion, extract
 from fedsim.certify.rounds import Assumptions, RoundInequalities
 from fedsim.components.factory import build
 from fedsim.errors import InputError, Unsupported
+from fedsim.runtime.pacing import pacing_warnings, slowdown
 from fedsim.runtime.prepared import Prepared
 from fedsim.scenario.overrides import override
 from fedsim.topology.spectral import laplacian
@@ -295,13 +296,15 @@ class EventCase(Case):
         L, mu = _exact_L_and_mu(p)
         try:
             coefficients = p.algorithm.dynamics(p.setting)
+            coefficients = replace(coefficients, flow=coefficients.flow / slowdown(p))
             # A proof needs two tables of coefficients: for the mean of the nodes, and for their deviations from it.
             mean, disagreement = events.split(coefficients, p.setting.common_start)
+            gradient_rate = _gradient_rate(p)
         except Unsupported as error:
             raise Unsupported(f"{where}: {error}") from None
         except OverflowError:
             raise Unsupported(f"{where}: its coefficients are too large to compute with") from None
-        return cls(p, events.EventInequalities(_event_network(p, L, mu), mean, disagreement))
+        return cls(p, events.EventInequalities(_event_network(p, L, mu, gradient_rate), mean, disagreement))
 
     @property
     def problems(self) -> str:
@@ -318,9 +321,12 @@ class EventCase(Case):
         # A Laplacian's eigenvalues are at most twice the largest total rate of a node. `eigenvalue_bound` is that
         # limit, so half of it is the rate of the busiest node.
         busiest_rate = float(network.eigenvalue_bound) / 2
+        clocks = ""
+        if network.gradient_rate != 1 or self.prepared.scenario.schedule["kind"] != "poisson":
+            clocks = f", on Poisson clocks with gradients at the rate {float(network.gradient_rate):.6g}"
         return (
             f"network of {n_nodes} nodes with chi1 <= {float(network.chi1):.6g}, chi2 <= {float(network.chi2):.6g}"
-            f" and at most {busiest_rate:.6g} exchanges of a node per unit of time"
+            f" and at most {busiest_rate:.6g} exchanges of a node per unit of time{clocks}"
         )
 
     def contraction(self, speed: float) -> str:
@@ -389,19 +395,38 @@ def _has_compressor(recursion: Recursion | ExactRecursion) -> bool:
     return any(operator.kind == "error" for operator in recursion.operators)
 
 
-def _event_network(p: Prepared, L: Fraction, mu: Fraction) -> events.Network:
+def _gradient_rate(p: Prepared) -> Fraction:
+    """Return the gradients of a node per unit of time for which a proof covers the run; see `api/speeds.py`.
+
+    Raises:
+        Unsupported: the nodes have no common rate, even with their weights.
+    """
+    if p.pacing is None:  # The clocks are real, so the proof states its assumption.
+        return Fraction(1)
+    if p.pacing.common_rate is None:
+        raise Unsupported("its nodes have unequal speeds, which certificates only cover with equalise_speeds")
+    if p.platform and p.platform.churn:
+        raise Unsupported("absent nodes have no constant rates, which certificates need. Remove cluster.churn")
+    if p.platform and (warnings := pacing_warnings(p)):
+        raise Unsupported(warnings[0])
+    return intended_fraction(p.pacing.common_rate / slowdown(p))
+
+
+def _event_network(p: Prepared, L: Fraction, mu: Fraction, gradient_rate: Fraction) -> events.Network:
     """Return the constants of an asynchronous run as fractions, with those of the rates rounded up."""
+    slower = slowdown(p)
     # Twice the largest exchange rate of a node bounds the eigenvalues of the rates' Laplacian.
-    largest_eigenvalue_bound = 2 * float(laplacian(p.topology, p.setting.rates).diagonal().max())
+    largest_eigenvalue_bound = 2 * float(laplacian(p.topology, p.setting.rates).diagonal().max()) / slower
     share_of_one_node = Fraction(1, p.topology.n)
     return events.Network(
         L=L,
         # The inequalities divide by L - mu. With a smaller mu, they also hold for the original functions.
         mu=min(mu, L * Fraction(999, 1000)),
         one_over_n=share_of_one_node,
-        chi1=_rounded_up(p.setting.chi1),  # 1 over the Laplacian's smallest positive eigenvalue
-        chi2=_rounded_up(p.setting.chi2),  # half the largest effective resistance of an edge
+        chi1=_rounded_up(p.setting.chi1 * slower),  # 1 over the Laplacian's smallest positive eigenvalue
+        chi2=_rounded_up(p.setting.chi2 * slower),  # half the largest effective resistance of an edge
         eigenvalue_bound=_rounded_up(largest_eigenvalue_bound),
+        gradient_rate=gradient_rate,
     )
 
 

@@ -6,7 +6,7 @@ tangents at the minimiser. The function
 
     V = v' (J x P1 + (I - J) x P2 + Lam^+ x P3) v + a F(point)
 
-changes by the flow between events, by a jump at each gradient event of a node (rate 1), and by another jump at each
+changes by the flow between events, by a jump at each gradient event of a node (rate r), and by another jump at each
 exchange (at the rate of the edge). The constants of the network bound the quadratic form of `Lam^+` at a jump: by
 `chi1` for a gradient event, and by `2 chi2` for an exchange. In a direction of disagreement, `Lam` is a number between
 its extreme eigenvalues. `Lam^+ v` and `Lam m`, with the message m, are separate variables that satisfy this bound.
@@ -182,6 +182,7 @@ class Network:
         chi1: `chi1` of the Laplacian of the rates.
         chi2: `chi2` of the Laplacian of the rates.
         eigenvalue_bound: upper bound of the eigenvalues of the Laplacian.
+        gradient_rate: gradients of a node per unit of time.
     """
 
     L: Any
@@ -190,6 +191,7 @@ class Network:
     chi1: Any
     chi2: Any
     eigenvalue_bound: Any
+    gradient_rate: Any = Fraction(1)
 
     def in_floats(self) -> Network:
         """Return the same constants in floating point."""
@@ -245,11 +247,12 @@ class EventInequalities:
         """Yield the unknowns of a proof that the Lyapunov function V decreases as `exp(-speed t)`."""
         # The two scalar inequalities have no variables.
         sizes = self.sizes
+        rate = self.network.gradient_rate
         variables = (
-            _Variables.of(self.mean, sizes[_MEAN_DECREASE]),
-            _Variables.of(self.disagreement, sizes[_DISAGREEMENT_DECREASE]),
-            _Variables.of(self.mean, sizes[_MEAN_BOUND]),
-            _Variables.of(self.disagreement, sizes[_DISAGREEMENT_BOUND]),
+            _Variables.of(self.mean, rate, sizes[_MEAN_DECREASE]),
+            _Variables.of(self.disagreement, rate, sizes[_DISAGREEMENT_DECREASE]),
+            _Variables.of(self.mean, rate, sizes[_MEAN_BOUND]),
+            _Variables.of(self.disagreement, rate, sizes[_DISAGREEMENT_BOUND]),
         )
         mean, disagreement, _, disagreement_bound = variables
         yield from self._matrices_of_v(speed, *variables)
@@ -324,14 +327,14 @@ class EventInequalities:
 
     def _bounds_of_jumps(self, mean: _Variables, disagreement: _Variables) -> Iterator[Multiplier]:
         """Yield the unknown numbers `s > jump' P3 jump` that bound the second-order change of `T = v' P3 Lam^+ v`."""
-        # Gradient events add `jump * e` to a state, and their squares raise T at a rate of at most `chi1 s |e|^2`.
+        # Gradient events add `jump * e` to a state, and their squares raise T at a rate of at most `r chi1 s |e|^2`.
         # `|e|^2` sums over the nodes, so it has one part from their mean and one from their disagreement.
-        chi1 = self.network.chi1
+        r_chi1 = self.network.gradient_rate * self.network.chi1
         e_mean = mean.gradient_plus_residual
         e_disagreement = disagreement.gradient_plus_residual
         forms = {
-            _MEAN_DECREASE: lambda s: -chi1 * s * np.outer(e_mean, e_mean),
-            _DISAGREEMENT_DECREASE: lambda s: -chi1 * s * np.outer(e_disagreement, e_disagreement),
+            _MEAN_DECREASE: lambda s: -r_chi1 * s * np.outer(e_mean, e_mean),
+            _DISAGREEMENT_DECREASE: lambda s: -r_chi1 * s * np.outer(e_disagreement, e_disagreement),
             _GRADIENT_JUMP: lambda s: s,
         }
         yield Multiplier(basis=SCALAR_BASIS, cone="positive", forms=forms)
@@ -409,6 +412,7 @@ class _Variables:
 
     Attributes:
         table: the table.
+        gradient_rate: gradients of a node per unit of time.
         state: `[p, d]`, the state v.
         gradient: `[d]`, the gradient u.
         laplacian_times_message: `[d]`, Lam times the message.
@@ -416,13 +420,14 @@ class _Variables:
     """
 
     table: Table
+    gradient_rate: Any
     state: Array
     gradient: Array
     laplacian_times_message: Array
     state_over_laplacian: Array
 
     @classmethod
-    def of(cls, table: Table, n_variables: int) -> _Variables:
+    def of(cls, table: Table, gradient_rate: Any, n_variables: int) -> _Variables:
         """Return the variables of an inequality as unit rows: variable k has a 1 in column k.
 
         The variables are the p entries of the state v, the gradient, the p entries of `Lam^+ v`, and `Lam m`. An
@@ -432,6 +437,7 @@ class _Variables:
         rows = identity(p + 1 + p + 1)[:, :n_variables].astype(table.flow.dtype)
         return cls(
             table,
+            gradient_rate,
             state=rows[:p],
             gradient=rows[p],
             state_over_laplacian=rows[p + 1 : -1],
@@ -455,14 +461,14 @@ class _Variables:
         cases, T is a symmetric form in v, so `dT/dt = 2 left' P dv/dt`.
         """
         v, e = self.state, self.gradient_plus_residual
-        # Gradient events have the rate 1, and each one adds `gradient_jump * e`.
-        dv_dt = self.table.flow @ v + np.outer(self.table.gradient_jump, e)
+        # Each gradient event adds `gradient_jump * e`.
+        dv_dt = self.table.flow @ v + self.gradient_rate * np.outer(self.table.gradient_jump, e)
         return _bilinear_form(left, P, speed * v + 2 * dv_dt)
 
     def squared_gradient_jumps(self, P: Array, jump: Array) -> Array:
-        """Return the matrix of the quadratic form `d' P d`, for the change `d = jump * e` at a gradient event."""
+        """Return the matrix of the quadratic form `r d' P d`, for the change `d = jump * e` at a gradient event."""
         e = self.gradient_plus_residual
-        return _squared_jump(P, jump) * _inner_product(e, e)
+        return self.gradient_rate * _squared_jump(P, jump) * _inner_product(e, e)
 
     def convexity(self, below: Array, above: Array, factors: ConvexityFactors) -> Array:
         """Return the quadratic form of the two convexity inequalities between the current point and the optimum.
@@ -485,8 +491,8 @@ class _Variables:
         # The flow is continuous, so it only has the first term. A gradient event moves the point by `step * e`.
         velocity = table.point @ table.flow @ self.state
         step = table.point @ table.gradient_jump
-        first_order = _inner_product(self.gradient, velocity + step * e)
-        second_order = L / 2 * step**2 * np.outer(e, e)
+        first_order = _inner_product(self.gradient, velocity + self.gradient_rate * step * e)
+        second_order = self.gradient_rate * L / 2 * step**2 * np.outer(e, e)
 
         # An exchange moves the point of node i by `d = gossip_step (m_i - m_j)`, and that of node j by -d. Their values
         # rise by at most `<d, gradient_i - gradient_j> + L |d|^2`, which is `<d, w_i - w_j>`. The sum over the edges,

@@ -377,7 +377,7 @@ class GossipTime:
     Attributes:
         platform: speeds and links.
         records: int64 `[n]`, records of each node's gradient.
-        given: seconds of one unit of time. None: the time in which nodes compute one gradient, on average.
+        unit: seconds of one unit of time.
         size: bytes of a message.
         rates: float64 `[m]`, planned exchanges of each edge per unit of time.
         seed: seed of all clocks.
@@ -386,15 +386,10 @@ class GossipTime:
     platform: Platform
     layout: Layout
     records: Ints
-    given: float | None
+    unit: float
     size: int
     rates: Reals
     seed: int
-
-    @cached_property
-    def unit(self) -> float:
-        """Seconds of one unit of time."""
-        return self.given or self.platform.unit(self.records)
 
     def gossip(self, gradients: bool = True) -> Gossip:
         """Return a new simulation of the protocol, at its start. Without `gradients`, nodes only exchange messages."""

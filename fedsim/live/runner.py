@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -11,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedsim.api.speeds import LONGEST_GAP, SpeedRule, Speeds
 from fedsim.engine.events import kernel
 from fedsim.engine.events.clocks import Clocks
 from fedsim.engine.events.run import Events
@@ -39,6 +41,10 @@ _MAX_STRETCH_AT_ONCE = 4.0
 _UNIT_SECONDS_WITHOUT_GRADIENTS = 1e-3
 # Number of times that an exchange is timed. The fastest time counts, which excludes compilation.
 _N_EXCHANGE_TIMINGS = 6
+# The trial that measures the speeds lasts at least these seconds, and this number of gradients of every node.
+TRIAL_SECONDS, TRIAL_GRADIENTS = 0.3, 2
+# Gradients of every node after which the speeds are compared with the weights again.
+COMPARED_GRADIENTS = 20
 # Largest number of edges that the result lists, which keeps it small.
 _MAX_LISTED_EDGES = 1000
 
@@ -53,18 +59,35 @@ class LiveEvents(Events):
         unit: seconds of one unit of time. None: the average time that this job's ranks need for one gradient of each of
             their nodes, or longer if the measured transport could not sustain the gossip rates.
         pace: minimal seconds of a gradient, and the slowness of this rank.
+        ratio: factor of the gradients in a unit of time.
+        rule: the method's rule for unequal speeds, which gets the times that are measured at the start.
     """
 
-    def __init__(self, *arguments: Any, unit: float | None, pace: Pace, **named: Any) -> None:
+    def __init__(
+        self,
+        *arguments: Any,
+        unit: float | None,
+        pace: Pace,
+        ratio: float = 1.0,
+        rule: SpeedRule | None = None,
+        **named: Any,
+    ) -> None:
         super().__init__(*arguments, **named)
         if self._table is None or self._uses_dual_gradients:
             raise Unsupported(
                 "schedule.kind: live supports only algorithms with a table of coefficients "
                 "(DynamicsAlgorithm) and primal gradients"
             )
-        self._unit = unit or 0.0  # real seconds per unit of the run's time; measured at the start if not given
+        self._unit = ratio * (
+            unit or 0.0
+        )  # real seconds per unit of the run's time; measured at the start if not given
         self._is_unit_given = unit is not None
         self._pace = pace
+        self._ratio = ratio
+        self._rule = rule
+        self._node_weights: NDArray[np.float64] | None = None
+        self._warning_on_speeds = ""
+        self._compared_at = 0.0, 0  # the time of the last comparison of speeds, and this rank's gradients until then
         self.total_stretch = 1.0  # the factor by which the unit was lengthened, so that gossip can keep up
         self._lock = threading.Lock()
         self._log = Log()
@@ -104,6 +127,9 @@ class LiveEvents(Events):
             lock=self._lock,
         )
         self._choose_unit()
+        # The nodes of one rank take turns, so their speeds are equal.
+        if self._rule and (self._rule.is_on is True or (self._rule.is_on and layout.size > 1)):
+            self._equalise_speeds(self._rule)
 
     def _own_edges(self) -> NDArray[np.int64]:
         """Return the edges whose exchanges a node of this rank starts."""
@@ -131,6 +157,27 @@ class LiveEvents(Events):
         """
         if until <= self._now:
             return
+        begin = self._now
+        self._compute_and_gossip(until)
+
+        exchanges_by_edge = self._take_exchanges()
+        self._charge(exchanges_by_edge)
+        n_exchanges, n_finite_ranks = self._total(np.array([exchanges_by_edge.sum(), self._gossip.is_finite]))
+        if n_finite_ranks < self._layout.size:
+            raise Diverged(f"at time {until:g}, a value is not finite")
+        if not self._is_unit_given:
+            self._stretch_unit_if_behind(n_exchanges, n_planned=self._rates.sum() * (until - begin))
+        if self._rule and not self._warning_on_speeds:
+            self._compare_speeds(self._rule)
+
+    def _take_exchanges(self) -> NDArray[np.int64]:
+        """Return the exchanges of each edge since the last call."""
+        exchanges_by_edge = self._gossip.n_exchanges_by_edge
+        self._gossip.n_exchanges_by_edge = np.zeros_like(exchanges_by_edge)
+        return exchanges_by_edge
+
+    def _compute_and_gossip(self, until: float) -> float:
+        """Run both threads up to the time `until`. Return the seconds until the end of this rank's last gradient."""
         ticks = self._clocks.until(until)  # the times at which this rank starts exchanges
         begin = self._now
         transport = self._layout.transport
@@ -145,6 +192,7 @@ class LiveEvents(Events):
             gossip_future = executor.submit(self._gossip.serve, ticks, run_time, until, self._unit)
             try:
                 self._compute_gradients(run_time, until, gossip_future)
+                computing_seconds = time.perf_counter() - real_begin
                 # The job's watchdog reads this flag to detect deadlocks.
                 transport.waiting = True
                 gossip_future.result()
@@ -155,14 +203,7 @@ class LiveEvents(Events):
                 raise
 
         self._now = until
-        exchanges_by_edge = self._gossip.n_exchanges_by_edge
-        self._gossip.n_exchanges_by_edge = np.zeros_like(exchanges_by_edge)
-        self._charge(exchanges_by_edge)
-        n_exchanges, n_finite_ranks = self._total(np.array([exchanges_by_edge.sum(), self._gossip.is_finite]))
-        if n_finite_ranks < self._layout.size:
-            raise Diverged(f"at time {until:g}, a value is not finite")
-        if not self._is_unit_given:
-            self._stretch_unit_if_behind(n_exchanges, n_planned=self._rates.sum() * (until - begin))
+        return computing_seconds
 
     def _compute_gradients(self, now: Callable[[], float], until: float, gossip_thread: Future[None]) -> None:
         """Compute gradients of this rank's nodes until the time is up, or until the gossip thread has ended."""
@@ -221,7 +262,7 @@ class LiveEvents(Events):
         need for this, or longer if gossip needs more. If the scenario gives the unit, only `total_stretch` is set.
         """
         computing_by_rank, gossiping_by_rank = self._measure_seconds_per_unit()
-        needed_for_gradients = float(computing_by_rank.mean()) or _UNIT_SECONDS_WITHOUT_GRADIENTS
+        needed_for_gradients = self._ratio * float(computing_by_rank.mean()) or _UNIT_SECONDS_WITHOUT_GRADIENTS
         # Gossip may only take a share of the unit, even on the busiest rank.
         needed_for_gossip = float(gossiping_by_rank.max()) / MAX_GOSSIP_SHARE
         if not self._is_unit_given:
@@ -290,6 +331,57 @@ class LiveEvents(Events):
             transfer_seconds.append(time.perf_counter() - begun)
         return min(update_seconds) + (min(transfer_seconds) if transport.size > 1 else 0.0)
 
+    # Unequal speeds
+
+    def set_weights(self, node_weights: NDArray[np.float64] | None) -> None:
+        """Set the factors of the nodes' gradients, `[n]`. None stands for 1."""
+        self._node_weights = node_weights
+        # The compiled events read this array.
+        self._row_weights[:] = 1.0 if node_weights is None else node_weights[self._layout.nodes]
+
+    def _equalise_speeds(self, rule: SpeedRule) -> None:
+        """Measure the speeds in a trial that is then undone, and set the weights and the unit. All ranks call this.
+
+        Single gradients would give wrong weights, because gossip takes a large share of a fast rank's time.
+        """
+        rows = self._layout.rows
+        at_start = self.save()
+        self.set_weights(np.zeros(self._layout.n))  # The trial must not diverge.
+        seconds = 0.0
+        while True:
+            seconds += self._compute_and_gossip(self._now + TRIAL_SECONDS / self._unit)
+            if self._for_each_node(self.state.gradients.min()).min() >= TRIAL_GRADIENTS:
+                break
+        speeds = Speeds(self._for_each_node(seconds * rows / self.state.gradients.sum()), is_measured=True)
+        self._log.take()
+        self._take_exchanges()
+        self.load(at_start)
+
+        if not self._is_unit_given:
+            self._unit = max(self._unit, self._ratio * rule.unit(speeds, usual=0.0))
+        self.set_weights(rule.weights(speeds, self._unit))
+
+    def _compare_speeds(self, rule: SpeedRule) -> None:
+        """Warn if the gradients since the last comparison do not suit the weights. All ranks call this."""
+        begin, gradients_before = self._compared_at
+        gradients_now = int(self.state.gradients.sum())
+        gradients = self._for_each_node((gradients_now - gradients_before) / self._layout.rows)
+        elapsed = self._now - begin
+        # A few gradients say little about a speed, unless a node has had much time for them.
+        if gradients.min() < COMPARED_GRADIENTS and elapsed < COMPARED_GRADIENTS * LONGEST_GAP:
+            return
+        self._compared_at = self._now, gradients_now
+        speeds = Speeds(elapsed / np.maximum(gradients, 1), is_measured=True)
+        self._warning_on_speeds = rule.warning_on_real_speeds(self._algorithm.called, speeds, self._node_weights)
+        if self._warning_on_speeds and self._layout.rank == 0:
+            print(f"fedsim: {self._warning_on_speeds}", file=sys.stderr)
+
+    def _for_each_node(self, of_rank: float) -> NDArray[np.float64]:
+        """Return for each node the number that its rank has passed, `[n]`. All ranks call this."""
+        layout = self._layout
+        by_rank = np.concatenate(layout.transport.gather(np.array([float(of_rank)])))
+        return by_rank[layout.owner(layout.topology.position)]
+
     # Results and checkpoints
 
     def write_trace(self, folder: Path) -> None:
@@ -324,25 +416,35 @@ class LiveEvents(Events):
                 for edge in edges[:_MAX_LISTED_EDGES]
             ],
         }
-        return {"player": "live", "live": live}
+        weights = {} if self._node_weights is None else {"gradient_weights": self._node_weights.tolist()}
+        return {"player": "live", "live": live, **weights}
+
+    def notes(self) -> list[str]:
+        return [self._warning_on_speeds] if self._warning_on_speeds else []
 
     def save(self) -> dict[str, np.ndarray]:
-        """Return the arrays of a checkpoint. All ranks call this. A live run adds three entries:
+        """Return the arrays of a checkpoint. All ranks call this. A live run adds these entries:
 
         - trace_parts: the number of trace files that have been written.
         - exchanges_by_edge: the completed exchanges, added up over the ranks.
         - stretch: the unit of time, divided by the time that the gradients alone would need.
+        - gradient_weights: the factors of all nodes' gradients. It is empty if the run has none.
         """
         return {
             **super().save(),
             "trace_parts": np.array(self._n_trace_parts),
             "exchanges_by_edge": self._total(self._exchanges_by_edge),
             "stretch": np.array(self.total_stretch),
+            "gradient_weights": np.zeros(0) if self._node_weights is None else self._node_weights,
         }
 
     def load(self, saved: dict[str, np.ndarray]) -> None:
         """Restore the state that `save` returned."""
         super().load(saved)
+        # A replay applies the same weights to the whole trace, so a resumed run keeps them.
+        weights = saved.get("gradient_weights", np.zeros(0))
+        self.set_weights(np.array(weights) if len(weights) else None)
+        self._compared_at = self._now, int(self.state.gradients.sum())
         # Trace files are numbered by this counter, so files from after the checkpoint will be overwritten.
         self._n_trace_parts = int(saved["trace_parts"])
         if "exchanges_by_edge" not in saved:  # Older checkpoints lack both of the following entries.

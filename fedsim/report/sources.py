@@ -13,6 +13,7 @@ from fedsim.errors import few
 from fedsim.privacy.statement import MEANING as RELATIONS
 from fedsim.report.parts import Table, setting_text, text_of
 from fedsim.report.runs import first_run_by_variant
+from fedsim.results.result import guarantee_in
 
 if TYPE_CHECKING:
     from fedsim.results.result import Result, StudyResult
@@ -72,7 +73,7 @@ def _source(kind: str, run_by_variant: dict[str, Result]) -> Source:
         text=text,
         notes=_merged_lines({name: run.facts.get("notes", []) for name, run in run_by_variant.items()}),
         guarantees=_merged_lines(
-            {name: _guarantee_lines(run.facts.get("guarantee")) for name, run in run_by_variant.items()}
+            {name: _guarantee_lines(guarantee_in(run.facts)) for name, run in run_by_variant.items()}
         ),
     )
 

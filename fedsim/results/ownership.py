@@ -172,7 +172,7 @@ def saved_scenario(run: Result) -> Scenario:
     refuse_unsafe_folder(run.folder, plays=True)
     # `guarded` blocks any code that this check has missed.
     with guarded(run.folder):
-        return load_study(run.folder / SCENARIO, base=run.base).runs[0].with_pairs_of(run.facts)
+        return load_study(run.folder / SCENARIO, base=run.base).runs[0].with_rules_of(run.facts)
 
 
 def refuse_objects(folder: Path, facts: Mapping[str, Any]) -> None:

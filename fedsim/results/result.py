@@ -5,7 +5,7 @@ from __future__ import annotations
 import glob
 import os
 import platform
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -510,3 +510,9 @@ def load_run(folder: Folder) -> Result:
             f"{results.folder}: this is a study of {len(results.runs)} runs. Give the folder of one of them{example}"
         )
     return results.runs[0]
+
+
+def guarantee_in(facts: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return the convergence bound in the facts of a run. Swept values of L and mu may be false, and give none."""
+    has_swept_constants = not {"problem.L", "problem.mu"}.isdisjoint(facts.get("cell", ()))
+    return None if has_swept_constants else facts.get("guarantee")

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from fedsim.cluster.platform import Platform
     from fedsim.engine.rounds.stack import Siblings
     from fedsim.engine.runner import Runner
+    from fedsim.runtime.pacing import Pacing
     from fedsim.scenario.scenario import Scenario
     from fedsim.topology.rates.build import Rates
     from fedsim.topology.topology import Topology
@@ -70,6 +71,7 @@ class Prepared:
     device: Device
     platform: Platform | None = None
     gossip: GossipTime | None = None
+    pacing: Pacing | None = None  # of gossip on simulated clocks
     siblings: Siblings | None = None
     noise_seed: int | None = None  # of a private run that is resumed
 

@@ -21,6 +21,7 @@ from fedsim.api.algorithm import (
 from fedsim.api.rows import separate
 from fedsim.engine import sampling
 from fedsim.parallel.layout import Layout
+from fedsim.runtime.pacing import node_rates_in, ratio_of, rule_of, slowdown
 from fedsim.runtime.prepared import RunKind
 from fedsim.runtime.run_features import clock_of, features_of, slowdown_of
 
@@ -182,6 +183,8 @@ def _gossip_runner(runner_class: Callable[..., Runner], p: Prepared, x0: torch.T
     """
     rates = p.setting.rates if p.gossip is None else p.gossip.rates  # `p.gossip` only exists on a cluster.
     options |= {"sampling": p.algorithm.declared_batch, "output": p.scenario.record.get("output", "flowed")}
+    if p.pacing is not None:
+        options |= {"gradient_weights": p.pacing.weights, "slowdown": slowdown(p)}
     return runner_class(p.algorithm, p.setting, p.problem, p.layout, rates, x0, p.scenario.seed, **options)
 
 
@@ -190,7 +193,8 @@ def _live_gossip(p: Prepared, x0: torch.Tensor) -> Runner:
     from fedsim.live.runner import LiveEvents
 
     pace = slowdown_of(p.scenario, p.layout) or Pace()
-    return _gossip_runner(LiveEvents, p, x0, unit=p.scenario.schedule.get("unit"), pace=pace)
+    timing = {"unit": p.scenario.schedule.get("unit"), "ratio": ratio_of(p.scenario), "pace": pace}
+    return _gossip_runner(LiveEvents, p, x0, rule=rule_of(p.algorithm, p.scenario), **timing)
 
 
 def _cluster_gossip(p: Prepared, x0: torch.Tensor) -> Runner:
@@ -209,12 +213,9 @@ def _poisson_gossip(p: Prepared, x0: torch.Tensor) -> Runner:
 
 def node_rates_of(p: Prepared) -> NDArray[np.float64] | None:
     """Return the gradients per unit of time of each node `[n]`, or None for the default rate of 1 at all nodes."""
-    from fedsim.cluster.platform import per_node
-
-    rates = p.scenario.schedule.get("node_rates")
-    if rates is None:
+    if p.scenario.schedule.keys().isdisjoint({"node_rates", "ratio"}):
         return None
-    return per_node("schedule.node_rates", rates, p.topology, p.scenario.data_seed)
+    return ratio_of(p.scenario) * node_rates_in(p.scenario, p.topology)
 
 
 KINDS = (

@@ -155,9 +155,10 @@ def _unused_timing_keys(p: Prepared) -> Iterator[tuple[str, str]]:
         yield "cluster.loss", f"{algorithm.called} {why_no_mixing}"
     if p.platform and p.platform.buffered and not p.kind.in_rounds:
         yield "cluster.links.buffered", f"the nodes of {algorithm.called} never wait for a receiver"
-    has_node_rates = p.scenario.schedule.get("node_rates") is not None
-    if has_node_rates and isinstance(algorithm, DynamicsAlgorithm) and not algorithm.dynamics(p.setting).node_clocks:
-        yield "schedule.node_rates", f"the nodes of {algorithm.called} only act in exchanges"
+    for key in ("node_rates", "ratio"):
+        is_rate = key in p.scenario.schedule and p.scenario.schedule["kind"] == "poisson"
+        if is_rate and isinstance(algorithm, DynamicsAlgorithm) and not algorithm.dynamics(p.setting).node_clocks:
+            yield f"schedule.{key}", f"the nodes of {algorithm.called} only act in exchanges"
 
 
 def _unused_diloco_keys(algorithm: DiLoCo) -> Iterator[tuple[str, str]]:

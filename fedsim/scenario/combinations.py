@@ -12,7 +12,15 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.algorithms.private import PrivateAlgorithm
 from fedsim.algorithms.private_gossip import PrivateOnGraph
-from fedsim.api.algorithm import Algorithm, ServerAlgorithm, Setting, SyncAlgorithm, refuse_other_goal
+from fedsim.api.algorithm import (
+    Algorithm,
+    DynamicsAlgorithm,
+    EventAlgorithm,
+    ServerAlgorithm,
+    Setting,
+    SyncAlgorithm,
+    refuse_other_goal,
+)
 from fedsim.cluster.sections import no_all_reduce
 from fedsim.components import registry
 from fedsim.engine.features import order
@@ -70,6 +78,8 @@ def complete_and_check_schedule(
         errors.add(("schedule", "node_rates"), text)
     if schedule.get("unit") is not None and kind not in ("live", "cluster"):
         errors.add(("schedule", "unit"), "only the kinds live and cluster have a unit in seconds. Remove this key")
+    if schedule.get("ratio") is not None and not issubclass(cls, DynamicsAlgorithm | EventAlgorithm):
+        errors.add(("schedule", "ratio"), f"{method} has no separate clocks for gradients and gossip. Remove this key")
     for key in ("gradient_seconds", "slow"):
         if kind == "poisson" and sections["engine"].get(key) is not None:
             why = "this key needs real time, but poisson time is simulated"

@@ -73,6 +73,7 @@ class Scenario:
         reported_as: if the study has a reported axis, the method and the title of its value.
         original_digest: the digest with which an earlier version started this run. Later versions may add defaults.
         pairs_by_name: False for a run that a version before 0.5.0 started, which paired clients and nodes by position.
+        equalises_speeds: False for a run that a version before 0.7.0 started, which had no rule for unequal speeds.
     """
 
     name: str
@@ -100,6 +101,7 @@ class Scenario:
     score_functions: Mapping[str, Any] = field(default_factory=dict)
     original_digest: str | None = None
     pairs_by_name: bool = True
+    equalises_speeds: bool = True
 
     def __getattr__(self, name: str) -> Any:
         if name in SECTIONS:
@@ -111,10 +113,15 @@ class Scenario:
         """The sections that were given as objects."""
         return self.provided.names
 
-    def with_pairs_of(self, facts: Mapping[str, Any]) -> Scenario:
-        """Return the scenario with the rule by which the run with these facts has paired its clients and nodes."""
-        has_started = "topology" in facts
-        return replace(self, pairs_by_name=not has_started or facts["topology"].get("pairs_by_name", False))
+    def with_rules_of(self, facts: Mapping[str, Any]) -> Scenario:
+        """Return the scenario with the rules of the version that has started the run with these facts."""
+        if "topology" not in facts:  # The run has not started.
+            return self
+        return replace(
+            self,
+            pairs_by_name=facts["topology"].get("pairs_by_name", False),
+            equalises_speeds=facts.get("equalises_speeds", False),
+        )
 
     def higher_is_better(self, column: str) -> bool:
         """Return the direction of a column, which `record.scores` may declare."""

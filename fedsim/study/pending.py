@@ -312,7 +312,7 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
         # The default weights of the nodes depend on all variants. They are usually saved in the section `problem`, but
         # a Python object may have replaced that section.
         weights=facts.get("weights", study.runs[0].weights),
-    ).with_pairs_of(facts)
+    ).with_rules_of(facts)
     if changed := user_code.changed(facts.get("loaded", {}), scenario.base):
         raise _error_on_change(folder, ", ".join(changed))
     if all(facts.get(name) == value for name, value in _fingerprints_as_stored(scenario).items()):

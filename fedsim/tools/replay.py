@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+
 from fedsim.errors import InputError
 
 if TYPE_CHECKING:
@@ -40,6 +42,8 @@ def replay(folder: Path) -> dict[str, Any]:
     runner = prepared.runner()
     assert isinstance(runner, LiveEvents)
     runner.start()
+    weights = recorded.facts.get("gradient_weights")
+    runner.set_weights(None if weights is None else np.array(weights))
     summary = recorded.summary()
     n_trace_parts = int(live_facts["parts"])
     runner.replay(load_trace(recorded.folder, n_trace_parts), now=summary["last"]["time"])

@@ -6,6 +6,8 @@ which is the mean duration of a step, and learn whether all ranks want to meet. 
 
 A meeting is a call that all ranks make together, such as `optimizer.eval()`. The gossip continues until the last rank
 has arrived, and starts again with the next step.
+
+The first steps of all ranks also give the weights for unequal speeds (`api/speeds.py`), which then stay fixed.
 """
 
 from __future__ import annotations
@@ -25,6 +27,7 @@ from numpy.typing import NDArray
 
 from fedsim.api.algorithm import DynamicsAlgorithm
 from fedsim.api.frozen import field_values
+from fedsim.api.speeds import SpeedRule, Speeds
 from fedsim.columns import Counts
 from fedsim.engine.events import kernel
 from fedsim.engine.features.pace import Pace
@@ -47,6 +50,7 @@ WINDOW_SECONDS = 0.2
 WINDOW_UNITS = 2.0  # A window has at least this length, so that exchanges of large models fit into it.
 IDLE_SECONDS = 0.01  # between two comparisons while the clock stands still
 TIMED_STEPS = 15  # number of last steps whose median is the duration of a rank's step
+WEIGHED_STEPS = 5  # number of timed steps of every rank after which the weights stay fixed
 # With fewer planned exchanges, half of them may be missing by chance, so there is no warning.
 FEWEST_PLANNED_EXCHANGES = 30
 # After one rank has left its loop, the ranks may take this mean number of steps without a warning.
@@ -81,6 +85,7 @@ class GossipDriver:
         # In the initial state, column 0 weights x0, and the other columns weight gradients.
         self._starts_with_gradient = bool(dynamics.start[:, 1:].any())
         self._table_by_lr: dict[float, kernel.Table] = {}
+        self._rule = algorithm._speed_rule
         self.wire_bytes = 0
 
         # The user's thread writes these, and the gossip thread reads them.
@@ -92,11 +97,15 @@ class GossipDriver:
         self._progress_at_meeting: list[_Progress] = []
         self._steps_at_first_arrival: int | None = None  # of all ranks, when the first one began to wait
         self._error: BaseException | None = None
+        self._steps_per_unit = 1.0  # the mean steps of a rank in a unit of time, which a slow rank may increase
+        self._is_measuring = bool(self._rule and self._rule.is_on)
+        self._warning_on_speeds = ""
 
         self._thread: threading.Thread | None = None
         self._last_step_time: float | None = None
         self._has_warned_of_few_exchanges = False
         self._has_warned_of_late_steps = False
+        self._has_warned_of_speeds = False
         self._begin_at(model.parameters().cpu())
         job.pause_gossip = self._gossip_until_all_arrive
 
@@ -125,6 +134,9 @@ class GossipDriver:
 
         self._raise_error_of_gossip()
         self._ensure_gossip_runs()
+        if self._warning_on_speeds and not self._has_warned_of_speeds:
+            self._has_warned_of_speeds = True
+            warnings.warn(self._warning_on_speeds, stacklevel=4)
         if not runner.apply(values, self._table_for_current_lr(runner)):
             raise Diverged(f"a value is no longer finite after step {self.round}: the run diverges")
         now = time.perf_counter()
@@ -163,6 +175,7 @@ class GossipDriver:
         saved = {"statistics": self._model.statistics().cpu().numpy()}
         if self._runner is None:
             return saved | {"start": self._x0.numpy()}
+        saved["pacing"] = np.array([self._runner.weight, self._steps_per_unit, self._is_measuring], np.float64)
         return saved | self._runner.own_state() | count_arrays(self.counts)
 
     def load(self, saved: dict[str, NDArray]) -> None:
@@ -174,6 +187,9 @@ class GossipDriver:
         # The saved state replaces that of the start, so any gradient will do.
         runner = self._runner or self._start(Gradient(torch.zeros_like(self._x0), running_statistics, missing=[]))
         runner.continue_from(saved)
+        # The states of versions before 0.7.0 continue without weights.
+        runner.weight, self._steps_per_unit, is_measuring = saved.get("pacing", np.array([1.0, 1.0, 0.0])).tolist()
+        self._is_measuring = bool(is_measuring)
         runner.counts.restore(saved_counts(saved))
         self.request = GradientRequest(runner.point(), running_statistics, batch=None)
 
@@ -241,7 +257,7 @@ class GossipDriver:
         # Steps never wait for the gossip, so it can fall behind. Rates are in exchanges per step of a node.
         ranks = self._progress_at_meeting
         exchanges = sum(rank.messages for rank in ranks) // 2
-        planned = self._method.setting.rates.sum() * statistics.mean(rank.steps for rank in ranks)
+        planned = self._method.setting.rates.sum() * self._time_of_steps(ranks)
         if planned >= FEWEST_PLANNED_EXCHANGES and exchanges < planned / 2 and not self._has_warned_of_few_exchanges:
             self._has_warned_of_few_exchanges = True
             warnings.warn(
@@ -283,6 +299,9 @@ class GossipDriver:
                     refuse_different_places(meetings)
                     self._progress_at_meeting = ranks
                     return
+                if self._rule and not self._follow_speeds(self._rule, runner, ranks):
+                    time.sleep(IDLE_SECONDS)
+                    continue
                 self._gossip_for_one_window(runner, ranks)
         except BaseException as error:
             self._error = error
@@ -296,6 +315,8 @@ class GossipDriver:
             steps=self.round,
             messages=runner.counts.messages,
             step_seconds=statistics.median(durations) if durations and awaited_meeting is None else None,
+            timed_steps=len(durations),
+            weight=runner.weight,
             epochs=self._finished_epochs,
             awaited_meeting=awaited_meeting,
             is_finite=runner.is_finite,
@@ -311,19 +332,48 @@ class GossipDriver:
             self._steps_at_first_arrival = sum(rank.steps for rank in ranks)
         return ranks
 
+    def _follow_speeds(self, rule: SpeedRule, runner: _LoopEvents, ranks: list[_Progress]) -> bool:
+        """Set the weights from the first steps, and later compare the speeds. Return whether time may pass."""
+        seconds = [rank.step_seconds for rank in ranks if rank.step_seconds]
+        if len(seconds) < len(ranks):
+            # Without the speed of a rank that trains, the flow could outrun its gradients.
+            is_unknown = any(rank.awaited_meeting is None and not rank.step_seconds for rank in ranks)
+            return not (self._is_measuring and rule.has_flow and is_unknown)
+        speeds = Speeds(np.array(seconds), is_measured=True)
+        mean_step = statistics.harmonic_mean(seconds)
+        timed_steps = min(rank.timed_steps for rank in ranks)
+        if self._is_measuring:
+            unit = rule.unit(speeds, usual=mean_step)
+            weights = rule.weights(speeds, unit)
+            runner.weight = 1.0 if weights is None else float(weights[self._job.transport.rank])
+            self._steps_per_unit = unit / mean_step
+            self._is_measuring = timed_steps < WEIGHED_STEPS
+        elif timed_steps >= TIMED_STEPS and not self._warning_on_speeds:
+            weights = np.array([rank.weight for rank in ranks])
+            in_units = speeds.in_units(mean_step * self._steps_per_unit)
+            self._warning_on_speeds = rule.warning_on_real_speeds(
+                self._algorithm.called, in_units, None if (weights == 1).all() else weights
+            )
+        return True
+
+    def _time_of_steps(self, ranks: list[_Progress]) -> float:
+        """Return the virtual time that suits the steps of the ranks."""
+        return statistics.mean(rank.steps for rank in ranks) / self._steps_per_unit
+
     def _gossip_for_one_window(self, runner: _LoopEvents, ranks: list[_Progress]) -> None:
         """Exchange messages for a span of virtual time, or sleep briefly if the ranks' loops make no progress.
 
-        Virtual time is measured in steps: at the time 100, the ranks should have taken 100 steps on average.
+        Virtual time is measured in steps: at the time 100, the ranks should have taken 100 steps on average, or
+        more if a slow rank has lengthened the unit.
         """
         steps_per_second = sum(1 / rank.step_seconds for rank in ranks if rank.step_seconds)
         if not steps_per_second:
             time.sleep(IDLE_SECONDS)
             return
-        seconds_per_unit = len(ranks) / steps_per_second
+        seconds_per_unit = self._steps_per_unit * len(ranks) / steps_per_second
         window_length = max(WINDOW_SECONDS / seconds_per_unit, WINDOW_UNITS)
         # The gossip may be at most one window ahead of the loops, so it pauses while scripts evaluate or load data.
-        window_end = min(runner.now, statistics.mean(rank.steps for rank in ranks)) + window_length
+        window_end = min(runner.now, self._time_of_steps(ranks)) + window_length
         if window_end > runner.now:
             runner.gossip(window_end, seconds_per_unit)
             self.wire_bytes = runner.counts.bytes
@@ -338,6 +388,8 @@ class _Progress(NamedTuple):
         steps: its number of gradients.
         messages: its number of messages. An exchange has two.
         step_seconds: the duration of its steps, or None if it is not known yet, or if it computes no more.
+        timed_steps: the number of steps from which this duration comes.
+        weight: the factor of its gradients.
         epochs: number of epochs in which it has finished its own loader.
         awaited_meeting: the meeting for which it waits, or None.
         is_finite: whether its state is finite.
@@ -346,6 +398,8 @@ class _Progress(NamedTuple):
     steps: int
     messages: int
     step_seconds: float | None
+    timed_steps: int
+    weight: float
     epochs: int
     awaited_meeting: str | None
     is_finite: bool
@@ -369,6 +423,16 @@ class _LoopEvents(LiveEvents):
 
     def _run_clock(self, until: float, seconds_per_unit: float = 1.0) -> None:
         self._window = _Window(self._now, until, time.perf_counter(), seconds_per_unit)
+
+    @property
+    def weight(self) -> float:
+        """The factor of this node's gradients."""
+        return float(self._row_weights[0])
+
+    @weight.setter
+    def weight(self, value: float) -> None:
+        with self._lock:
+            self._row_weights[0] = value
 
     def clock(self) -> float:
         """Return the current virtual time. It stands still between windows."""
@@ -431,4 +495,4 @@ class _LoopEvents(LiveEvents):
         for name, value in field_values(dynamics).items():
             if name not in ("gradient_jump", "gradient_map") and not np.array_equal(value, running_values[name]):
                 raise InputError(f"lr: Dynamics.{name} of {algorithm.called} depends on it. Remove the scheduler")
-        return kernel.table(dynamics, self._flow, self._n_sent_coordinates)
+        return kernel.table(dynamics, self._flow, self._n_sent_coordinates, self._row_weights)

@@ -79,7 +79,8 @@ class Table(NamedTuple):
 
     `gradient_jump [counts * k]` and `gradient_map [counts * k * k]` (row by row) hold one part for each number of
     gradients that a node has taken before; `gradient_map` and `edge_scale` are empty if the algorithm has none.
-    Coordinates from `n_sent_coordinates` on stay with their node.
+    `gradient_weights [rows]` multiplies the `gradient_jump` of each row. Coordinates from `n_sent_coordinates` on stay
+    with their node.
     """
 
     is_still: bool
@@ -90,6 +91,7 @@ class Table(NamedTuple):
     residual: Reals
     gradient_jump: Reals
     gradient_map: Reals
+    gradient_weights: Reals
     message: Reals
     gossip_jump: Reals
     edge_jump: Reals
@@ -178,7 +180,7 @@ def scratch(v: NDArray) -> Scratch:
     )
 
 
-def table(dynamics: Dynamics, flow: Flow, n_sent_coordinates: int) -> Table:
+def table(dynamics: Dynamics, flow: Flow, n_sent_coordinates: int, gradient_weights: Reals) -> Table:
     """Convert an algorithm's coefficients to a `Table` of flat arrays, which compiled code can read.
 
     Compiled code needs arrays of fixed types, so an optional coefficient that is None gets a placeholder array. `flow`
@@ -195,6 +197,7 @@ def table(dynamics: Dynamics, flow: Flow, n_sent_coordinates: int) -> Table:
         residual=dynamics.residual,  # combines the k variables into a term that is added to the gradient
         gradient_jump=dynamics.gradient_jump.ravel(),
         gradient_map=absent if dynamics.gradient_map is None else dynamics.gradient_map.ravel(),
+        gradient_weights=gradient_weights,
         message=dynamics.message,
         gossip_jump=dynamics.gossip_jump,
         # `edge_jump` is only read if `edge_scale` is not empty, so its zeros are mere placeholders.
@@ -812,7 +815,7 @@ def apply(state, table, buffers, i):  # pragma: no cover - compiled
 
         1. g += sum_a residual[a] v[a]        (in place)
         2. v = gradient_map[s] @ v            (if the algorithm has such matrices)
-        3. v[a] += gradient_jump[s, a] g
+        3. v[a] += gradient_jump[s, a] gradient_weights[i] g
 
     `table` holds `gradient_map [sets, k, k]` and `gradient_jump [sets, k]` as flat arrays. A node's first gradient uses
     the set s = 0, its second one s = 1, and so on. The last set applies to all later gradients.
@@ -846,9 +849,9 @@ def apply(state, table, buffers, i):  # pragma: no cover - compiled
                 buffers.running_sum,  # working memory
                 size,
             )
-        # 3. v[a] += gradient_jump[s, a] g
+        # 3. v[a] += gradient_jump[s, a] gradient_weights[i] g
         for a in range(k):
-            factor = table.gradient_jump[s * k + a]
+            factor = table.gradient_jump[s * k + a] * table.gradient_weights[i]
             if factor != 0.0:
                 add_scaled(v, offset_in_v + a * dim, factor, g, tile_start, size)
         is_finite &= _all_finite(g, tile_start, size)

@@ -44,7 +44,7 @@ class Rules(Protocol):
         """Return the point at which the gradient is computed, `[dim]`."""
         ...
 
-    def apply_gradient(self, v: Reals, g: Reals, n_earlier_gradients: int) -> Reals:
+    def apply_gradient(self, v: Reals, g: Reals, row: int, n_earlier_gradients: int) -> Reals:
         """Apply the gradient g. Return an array that the caller tests for finite values, to detect divergence."""
         ...
 
@@ -200,7 +200,7 @@ def _run_gradient_event(rules: Rules, gradients: RowGradients, state: State, i: 
     # `primal` computes the gradients of several rows. Here, its arguments and its result have a single row.
     x = torch.from_numpy(node_rules.point(variables)[None])
     g = gradients.primal(np.array([i]), x, gradient_counts[i : i + 1])[0].numpy()
-    values_to_check = node_rules.apply_gradient(variables, g, int(gradient_counts[i]))
+    values_to_check = node_rules.apply_gradient(variables, g, i, int(gradient_counts[i]))
     gradient_counts[i] += 1
     return bool(np.isfinite(values_to_check).all())
 
@@ -226,13 +226,16 @@ def _run_exchange(rules: Rules, state: State, i: int, j: int, edge: int, t: floa
 class TableRules:
     """The rules of a table of coefficients. Every result is rounded to the type of the state when it is stored."""
 
-    def __init__(self, table: Dynamics, flow: Flow, gradients: RowGradients, n_sent_coordinates: int) -> None:
+    def __init__(
+        self, table: Dynamics, flow: Flow, gradients: RowGradients, n_sent_coordinates: int, gradient_weights: Reals
+    ) -> None:
         """Store an algorithm's coefficients, and the `flow` that evolves a node's variables between events.
 
         `gradients` is only used for the messages of dual methods. Nodes exchange the first `n_sent_coordinates` of
-        a model.
+        a model. `gradient_weights [rows]` multiplies the `gradient_jump` of each row.
         """
         self._coefficients = table
+        self._gradient_weights = gradient_weights
         self._flow = flow
         self._gradients = gradients
         self._n_sent_coordinates = n_sent_coordinates
@@ -256,7 +259,7 @@ class TableRules:
         """Return the point of the next gradient: the sum of the variables `v [k, dim]` with the weights `point [k]`."""
         return _weighted_sum(self._coefficients.point, v)
 
-    def apply_gradient(self, v: Reals, g: Reals, n_earlier_gradients: int) -> Reals:
+    def apply_gradient(self, v: Reals, g: Reals, row: int, n_earlier_gradients: int) -> Reals:
         """Apply the gradient g to a node's variables `v [k, dim]` in place, and return the corrected gradient.
 
         The algorithm's coefficients are `residual [k]`, an optional `matrix [k, k]`, and `factors [k]`:
@@ -272,7 +275,7 @@ class TableRules:
         if self._gradient_matrices is not None:
             matrix = self._gradient_matrices[coefficient_set]
             v[:] = _ordered_product(matrix, used=np.ones((len(v), len(v)), bool), v=v)  # No entry is skipped.
-        factors = self._gradient_factors[coefficient_set]
+        factors = self._gradient_factors[coefficient_set] * self._gradient_weights[row]
         _add_multiples(v, factors, corrected)
         return corrected
 
@@ -361,7 +364,7 @@ class FunctionRules:
     def point(self, v: Reals) -> Reals:
         return self._algorithm.point(self._variables_by_name(v))[0].numpy()
 
-    def apply_gradient(self, v: Reals, g: Reals, n_earlier_gradients: int) -> Reals:
+    def apply_gradient(self, v: Reals, g: Reals, row: int, n_earlier_gradients: int) -> Reals:
         """Apply the algorithm's rule for a gradient `g [dim]` to a node's variables `v [k, dim]`, in place.
 
         Return `v`, which the caller checks for finite values.

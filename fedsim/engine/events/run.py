@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
@@ -76,6 +77,8 @@ class Events(Runner):
             papers).
         stop: upper bounds of counts.
         node_rates: float64 `[n]`, gradients of each node per unit of time; default 1.
+        gradient_weights: float64 `[n]`, the factor of each node's `gradient_jump`; default 1.
+        slowdown: the factor by which the flow of a table and the `rates` are slower than stated.
 
     Attributes:
         reached_limit: the count whose bound ended the run. No further events are run.
@@ -98,6 +101,8 @@ class Events(Runner):
         player: PlayerName = "auto",
         stop: Mapping[str, float] | None = None,
         node_rates: Reals | None = None,
+        gradient_weights: Reals | None = None,
+        slowdown: float = 1.0,
     ) -> None:
         self.counts = Counts()
         self.limits = Limits(stop or {}, layout)
@@ -109,7 +114,8 @@ class Events(Runner):
         self._sampling = sampling
         self._output = output
         self._node_rates = node_rates
-        self._rates = np.asarray(rates, dtype=np.float64)
+        self._rates = np.asarray(rates, dtype=np.float64) / slowdown
+        self._row_weights = np.ones(layout.rows) if gradient_weights is None else gradient_weights[layout.nodes]
         self._ends = setting.edges  # the two nodes of each edge
         self._traffic = np.zeros(len(self._ends))  # the bytes sent over each edge
         self._n_sent_coordinates = problem.dim - problem.local_dim  # all but the personal layers
@@ -118,7 +124,8 @@ class Events(Runner):
 
         self._table: Dynamics | None = None  # None for an algorithm that consists of functions
         if isinstance(algorithm, DynamicsAlgorithm):
-            self._table = algorithm.table(setting)
+            table = algorithm.table(setting)
+            self._table = replace(table, flow=table.flow / slowdown)
             self._variables = self._table.variables
             scales = self._table.edge_scale
             if scales is not None and len(scales) != len(rates):
@@ -264,7 +271,9 @@ class Events(Runner):
             assert isinstance(self._algorithm, EventAlgorithm)
             rules = plain.FunctionRules(self._algorithm, self._n_sent_coordinates)
         else:
-            rules = plain.TableRules(self._table, self._flow, self._gradients, self._n_sent_coordinates)
+            rules = plain.TableRules(
+                self._table, self._flow, self._gradients, self._n_sent_coordinates, self._row_weights
+            )
         return rules, self._gradients, self.state
 
     def _waves(self) -> Waves:
@@ -281,7 +290,7 @@ class Events(Runner):
     def _kernel_arguments(self) -> kernel.Nodes:
         """Return what compiled code needs: a flat view of the state, the coefficients, and new working memory."""
         assert self._table is not None
-        coefficients = kernel.table(self._table, self._flow, self._n_sent_coordinates)
+        coefficients = kernel.table(self._table, self._flow, self._n_sent_coordinates, self._row_weights)
         return kernel.Nodes(self.state._replace(v=self.state.v.reshape(-1)), coefficients, kernel.scratch(self.state.v))
 
     def _compiled_gradient(self) -> Compiled:

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from fedsim.columns import CLOCKS, COUNTS, column_of
 from fedsim.results.comparison.curves import band, broke_off, has_log_axis, initial_size, observed, rounding_level
 from fedsim.results.figures.figure import Look, as_label
+from fedsim.results.result import guarantee_in
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -247,7 +248,7 @@ def guarantee_line(runs: Sequence[Result], metric: str, cost: str, colour: str) 
     If its assumptions are violated, the line is dotted and has no prefactor, so that it only shows the slope. The
     result is None if some run has no bound on this metric.
     """
-    guarantees = [run.facts.get("guarantee") for run in runs]
+    guarantees = [guarantee_in(run.facts) for run in runs]
     bounds = [guarantee for guarantee in guarantees if guarantee and guarantee["metric"] == metric]
     some_run_lacks_bound = len(bounds) < len(runs)
     if some_run_lacks_bound:
@@ -261,6 +262,8 @@ def guarantee_line(runs: Sequence[Result], metric: str, cost: str, colour: str) 
     rate = min(bound["rate"] for bound in bounds)
     costs = runs[0].column(cost)
     decay = np.exp(-rate * time)
+    assumed = runs[0].facts.get("assumed")
+    caveat = f" for the given {' and '.join(assumed)}" if assumed else ""
     if violates_assumptions:
-        return Reference("theoretical rate", ":", colour, costs, initial_value * decay)
-    return Reference("guarantee", "--", colour, costs, prefactor * initial_value * decay)
+        return Reference(f"theoretical rate{caveat}", ":", colour, costs, initial_value * decay)
+    return Reference(f"guarantee{caveat}", "--", colour, costs, prefactor * initial_value * decay)

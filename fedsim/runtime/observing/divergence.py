@@ -21,6 +21,7 @@ from fedsim.engine.row_blocks import Models, in_blocks
 from fedsim.errors import Diverged, InputError
 from fedsim.parallel.transport import as_bytes
 from fedsim.results.recorder import read_metrics
+from fedsim.runtime.pacing import pacing_warnings, rule_of
 from fedsim.scenario.combinations import reason_for_no_mixing
 
 if TYPE_CHECKING:
@@ -120,8 +121,11 @@ class DivergenceTracker:
             sentences.append(self._growth_sentence)
 
         advice = _step_size_advice(p)
-        if of_matrix := lazy_advice(p):
-            advice = f"{of_matrix}. If the run still diverges, t{advice.removeprefix('T')}"
+        rule = rule_of(p.algorithm, p.scenario)
+        # Without a flow, unequal speeds only change the limit.
+        of_speeds = pacing_warnings(p) if rule and rule.has_flow else []
+        if causes := lazy_advice(p) or ". ".join(of_speeds):
+            advice = f"{causes}. If the run still diverges, t{advice.removeprefix('T')}"
         if not comes_with_fedsim(p.algorithm):
             advice += (
                 f". Or {p.algorithm.called} has an error, such as a wrong sign. To see its state after every round,"

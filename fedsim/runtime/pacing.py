@@ -1,0 +1,164 @@
+"""Applies the rule for unequal speeds (`api/speeds.py`) to simulated clocks, and warns of what it cannot cure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from fedsim.api.algorithm import Algorithm, DynamicsAlgorithm
+from fedsim.api.speeds import LONGEST_GAP, Reals, SpeedRule, Speeds
+
+if TYPE_CHECKING:
+    from fedsim.cluster.platform import Ints, Platform
+    from fedsim.runtime.prepared import Prepared
+    from fedsim.scenario.scenario import Scenario
+    from fedsim.topology.topology import Topology
+
+NO_RULE = SpeedRule(is_on=False, has_flow=False)
+
+
+@dataclass(frozen=True, eq=False)
+class Pacing:
+    """The gradients of a simulated run of asynchronous gossip.
+
+    Attributes:
+        speeds: their times, in the method's units of time.
+        weights: `[n]`, the factor of each node's gradients, or None without the rule.
+        unit: the length of the method's unit: in seconds on a cluster, and in the run's time on Poisson clocks. There,
+            the flow and the gossip are slower by this factor, and the horizon keeps its meaning.
+    """
+
+    speeds: Speeds
+    weights: Reals | None
+    unit: float
+
+    @property
+    def common_rate(self) -> float | None:
+        """The weighted gradients of each node per unit of time, or None if the nodes differ in that."""
+        if self.weights is None and self.speeds.differ:
+            return None
+        weight = 1.0 if self.weights is None else self.weights.max()
+        return float(f"{weight / self.speeds.mean.max():.12g}")
+
+
+def rule_of(algorithm: Algorithm, scenario: Scenario) -> SpeedRule | None:
+    """Return the method's rule for unequal speeds, if it has one."""
+    rule = algorithm._speed_rule if isinstance(algorithm, DynamicsAlgorithm) else None
+    return rule if rule is None or scenario.equalises_speeds else replace(rule, is_on=False)
+
+
+def ratio_of(scenario: Scenario) -> float:
+    """Return the factor by which the scenario multiplies the gradients per exchange."""
+    return scenario.schedule.get("ratio", 1.0)
+
+
+def node_rates_in(scenario: Scenario, topology: Topology) -> Reals:
+    """Return `schedule.node_rates` for each node, `[n]`."""
+    from fedsim.cluster.platform import per_node
+
+    return per_node("schedule.node_rates", scenario.schedule.get("node_rates", 1.0), topology, scenario.data_seed)
+
+
+def poisson_pacing(scenario: Scenario, topology: Topology, algorithm: Algorithm) -> Pacing:
+    rule = rule_of(algorithm, scenario) or NO_RULE
+    has_rates = "node_rates" in scenario.schedule
+    speeds = Speeds(1 / node_rates_in(scenario, topology) if has_rates else np.ones(topology.n))
+    unit = rule.unit(speeds, usual=1.0)
+    speeds = speeds.in_units(unit * ratio_of(scenario))
+    return Pacing(speeds, rule.weights(speeds, unit=1.0), unit)
+
+
+def cluster_pacing(scenario: Scenario, platform: Platform, records: Ints, algorithm: Algorithm) -> Pacing:
+    """Return the pacing on a cluster whose nodes have this number of `records` in a gradient."""
+    rule = rule_of(algorithm, scenario) or NO_RULE
+    speeds = platform.speeds(records)
+    unit = ratio_of(scenario) * (scenario.schedule.get("unit") or rule.unit(speeds, platform.unit(records)))
+    return Pacing(speeds.in_units(unit), rule.weights(speeds, unit), unit)
+
+
+def slowdown(p: Prepared) -> float:
+    """Return the factor by which the flow and the gossip are slower than the time of the run."""
+    return p.pacing.unit if p.pacing and p.platform is None else 1.0
+
+
+def has_usual_rate(p: Prepared) -> bool:
+    """Return False if a method with a rule lacks the one weighted gradient per unit of time that theorems assume."""
+    if p.pacing is None or rule_of(p.algorithm, p.scenario) is None:
+        return True
+    return p.pacing.common_rate == slowdown(p) == 1 and not pacing_warnings(p)
+
+
+def pacing_facts(p: Prepared) -> dict[str, Any]:
+    """Return the entries of `run.json` for a method with a rule. The weights of the gradients are by node number."""
+    if rule_of(p.algorithm, p.scenario) is None:
+        return {}
+    facts: dict[str, Any] = {"equalises_speeds": p.scenario.equalises_speeds}
+    if p.pacing is not None and p.pacing.weights is not None:
+        facts["gradient_weights"] = p.pacing.weights.tolist()
+    return facts
+
+
+def pacing_warnings(p: Prepared) -> list[str]:
+    """Return the reasons why the speeds or the absences of a run's nodes can spoil its result."""
+    rule = rule_of(p.algorithm, p.scenario)
+    if p.pacing is None or rule is None:
+        return []
+    method = p.algorithm.called
+    speeds = p.pacing.speeds
+    is_weighted = p.pacing.weights is not None
+    warnings = []
+    if speeds.differ and not is_weighted:
+        key = "schedule.node_rates" if p.platform is None else "cluster.compute"
+        slowest = p.topology.label(int(speeds.mean.argmax()))
+        harm = (
+            "may diverge" if rule.has_flow else "weights the nodes' functions by their speeds, and favours fast nodes"
+        )
+        warnings.append(
+            f"{key}: node {slowest} is {speeds.imbalance:.3g} times slower than the fastest, so {method} {harm}. Set"
+            " algorithm.equalise_speeds: true, which gives faster nodes smaller steps"
+        )
+    if rule.has_short_unit(speeds, unit=1.0):
+        warnings.append(_warning_on_short_unit(p, p.pacing))
+    if rule.has_flow and _absences_can_cut(p):
+        warnings.append(
+            f"cluster.churn: absent nodes can cut the graph, and {method} may then diverge with any unit of time. Use"
+            " a graph with more paths between its nodes, or another method"
+        )
+    return warnings
+
+
+def _warning_on_short_unit(p: Prepared, pacing: Pacing) -> str:
+    schedule = p.scenario.schedule
+    gap = pacing.speeds.longest_gap
+    factor = gap / LONGEST_GAP
+    if "unit" in schedule:
+        key, advice = "unit", f"Use at least {schedule['unit'] * factor:.4g}"
+    elif ratio_of(p.scenario) < 1:
+        key, advice = "ratio", f"Use at least {schedule['ratio'] * factor:.4g}"
+    else:
+        key = "node_rates" if p.platform is None else "unit"
+        advice = "Set algorithm.equalise_speeds: true, which lengthens the unit"
+    stragglers = ", with its stragglers," if pacing.speeds.spread > 1 else ""
+    return (
+        f"schedule.{key}: the unit of time is too short. A gradient of the slowest node{stragglers} lasts {gap:.3g}"
+        f" units, and {p.algorithm.called} may diverge above {LONGEST_GAP:g}. {advice}"
+    )
+
+
+def _absences_can_cut(p: Prepared) -> bool:
+    """Return whether the absence of some nodes that may leave disconnects the others."""
+    if p.platform is None or p.platform.churn is None or p.rates is None:
+        return False
+    import networkx as nx
+
+    from fedsim.cluster.churn import availability
+
+    n = p.topology.n
+    graph = nx.empty_graph(n)
+    graph.add_edges_from(p.topology.edges[p.rates.rates > 0].tolist())
+    permanent = np.flatnonzero(availability(p.platform.churn, n) >= 1).tolist()
+    if not permanent:  # Any two nodes may be the only ones that are present.
+        return graph.number_of_edges() < n * (n - 1) // 2
+    return not (nx.is_connected(graph.subgraph(permanent)) and nx.is_dominating_set(graph, permanent))
