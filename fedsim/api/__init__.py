@@ -26,6 +26,9 @@ simulates. Non-linear algorithms, for example with clipping, Adam or compressed 
 define flow, gradient, message and gossip as functions of rows. A simpler and slower loop simulates them with the same
 clocks, counts and records.
 
+**Mailboxes.** In a `MailboxAlgorithm`, a node wakes on its own clock, reads the messages that have arrived, computes,
+and sends one-way messages. Its functions see one node, and its schedules follow the time.
+
 **Problems** implement `gradient(x, nodes, batch)` on rows in torch, and optionally a compiled gradient for asynchronous
 algorithms. These always use the compiled gradient if it exists, so the choice never depends on machine, device or
 block. Data of different length per node is stored flat with offsets, or padded to the maximum over all nodes, never to
