@@ -15,6 +15,7 @@ from fedsim.errors import InputError, few
 from fedsim.parallel.machine import prepare as prepare_machine
 from fedsim.privacy.joint_spending import refuse_mixtures
 from fedsim.problems.held_out import records_of
+from fedsim.runtime.pacing import slowdown
 from fedsim.runtime.pairs import pairs
 from fedsim.runtime.previews.cluster_forecast import cluster_lines, forecast_on_cluster
 from fedsim.runtime.previews.rank_costs import costs_by_rank, rank_cost_lines
@@ -126,6 +127,9 @@ def _description(p: Prepared) -> dict[str, Any]:
         }
         horizon = float(p.scenario.schedule["horizon"])
         facts["schedule"] = {"horizon": horizon, **_expected_costs(p, horizon)}
+        if p.pacing is not None and p.pacing.weights is not None:
+            weights = p.pacing.weights
+            facts["speeds"] = {"weights": [float(weights.min()), float(weights.max())], "slowdown": slowdown(p)}
     elif setting.mixing is not None:
         sequence = setting.mixing if isinstance(setting.mixing, WeightSequence) else None  # time-varying matrices
         facts["mixing"] = {
@@ -141,7 +145,7 @@ def _description(p: Prepared) -> dict[str, Any]:
 def _expected_costs(p: Prepared, time: float) -> dict[str, float]:
     """Return the expected costs of an asynchronous algorithm in this time, from the rates of nodes and edges."""
     dynamics = p.algorithm.dynamics(p.setting) if isinstance(p.algorithm, DynamicsAlgorithm) else None
-    exchanges = time * float(p.setting.rates.sum())
+    exchanges = time * float(p.setting.rates.sum()) / slowdown(p)
     if dynamics is not None and dynamics.dual:
         # In each exchange, both ends of the edge compute a dual gradient.
         return {"dual_gradients": 2 * exchanges, "communications": exchanges}
@@ -219,6 +223,10 @@ def as_text(facts: dict[str, Any]) -> str:
         lines.append(f"  data       {_table_text(facts['data'])}")
     if "rates" in facts:
         lines += _rate_lines(facts["rates"], facts["schedule"])
+    if speeds := facts.get("speeds"):
+        low, high = speeds["weights"]
+        slower = f"; flow and gossip are {speeds['slowdown']:.3g} times slower" if speeds["slowdown"] != 1 else ""
+        lines.append(f"  speeds     equalised: gradients have weights from {low:.3g} to {high:.3g}{slower}")
     if "mixing" in facts:
         lines.append(f"  mixing     {_mixing_text(facts['mixing'])}")
 

@@ -98,6 +98,7 @@ def _with_fields_of_study(new: Scenario, old: Scenario) -> Scenario:
         weights=old.weights,
         tuned_on=old.tuned_on,
         pairs_by_name=old.pairs_by_name,
+        equalises_speeds=old.equalises_speeds,
     )
 
 

@@ -14,6 +14,7 @@ from fedsim.errors import InputError, few
 from fedsim.invariants.own_classes import block_dependence_warning
 from fedsim.results.comparison.question import Question
 from fedsim.runtime.build import prepare
+from fedsim.runtime.pacing import pacing_warnings
 from fedsim.runtime.pairs import notes_on_pairs
 from fedsim.runtime.play import observer_of
 from fedsim.runtime.previews.sizes import notes_on_size
@@ -174,6 +175,7 @@ def notes(prepared: Prepared) -> list[str]:
         *_tuning_on_test_records(prepared),
         *notes_on_pairs(prepared),
         *prepared.algorithm.notes(prepared.setting),
+        *pacing_warnings(prepared),
         *_warning_on_restart_phase(prepared),
         *_warning_on_changing_graph(prepared),
         *_warnings_on_private_scaling(prepared),

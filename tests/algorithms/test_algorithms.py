@@ -31,7 +31,7 @@ from fedsim.problems.analytic.least_squares import LeastSquares
 from fedsim.problems.analytic.quadratic import Quadratic
 from fedsim.runtime.setting import RunSetting
 from fedsim.topology.mixing import mixing_matrix
-from fedsim.topology.rates.build import gossip_rates
+from fedsim.topology.rates.build import rates_of_kind
 from fedsim.topology.spectral import laplacian
 from fedsim.topology.topology import Topology
 
@@ -40,7 +40,7 @@ def setting(graph, curvatures=None, scale=1.0, problem=None, common=True):
     """Return a setting with uniform rates of `scale` times what the theory asks for."""
     topology = Topology.from_networkx(graph, "test")
     a = np.linspace(1, 4, topology.n) if curvatures is None else np.asarray(curvatures, float)
-    rates = gossip_rates(topology, "uniform").theory().scaled(scale)
+    rates = rates_of_kind(topology, "uniform").theory().scaled(scale)
     problem = problem or Quadratic(a[:, None], np.zeros((topology.n, 1)))
     return RunSetting(problem, topology, rates.rates, rates.chi, mixing_matrix(topology), common)
 
@@ -259,7 +259,7 @@ def test_dadaos_guarantee_says_which_hypothesis_is_broken():
 def test_a2cid2_has_the_published_constants():
     """Cycle of 8, one exchange per worker and unit of time: chi1, chi2, eta, alpha_t of the authors' code."""
     topology = Topology.from_networkx(nx.cycle_graph(8), "cycle8")
-    rates = gossip_rates(topology, "uniform").scaled(4.0)
+    rates = rates_of_kind(topology, "uniform").scaled(4.0)
     where = RunSetting(quadratic(8, 1), topology, rates.rates, rates.chi)
     p = A2CiD2(step=0.1).resolve(where)
     assert (where.chi1, where.chi2) == (pytest.approx(3.414214, rel=1e-6), pytest.approx(0.875))
@@ -277,7 +277,7 @@ def test_a2cid2_has_the_published_constants():
 def test_gossip_contracts_at_its_exact_rate(graph, accelerated, plain):
     """Consensus falls at the exactly known mean-square rates, accelerated and plain, never slower than guaranteed."""
     topology = Topology.from_networkx(graph, "test")
-    rates = gossip_rates(topology, "uniform").scaled(topology.n / 2)
+    rates = rates_of_kind(topology, "uniform").scaled(topology.n / 2)
     where = RunSetting(quadratic(topology.n, 1), topology, rates.rates, rates.chi)
     fast, slow = AcceleratedGossip().resolve(where), RandomisedGossip()
     rate = -abscissa(fast.dynamics(where), where, [], (np.array([1.0, 0]), np.array([0, 1.0])))

@@ -8,7 +8,7 @@ import pytest
 from fedsim.errors import InputError
 from fedsim.topology.build import build
 from fedsim.topology.rates.affordable_sets import rate_set
-from fedsim.topology.rates.build import build_rates, gossip_rates
+from fedsim.topology.rates.build import build_rates, rates_of_kind
 from fedsim.topology.rates.files import read_rates, write_rates
 from fedsim.topology.rates.table import rates_table
 from fedsim.topology.topology import Topology
@@ -36,7 +36,7 @@ LOCAL = {  # communications per unit time: uniform, metropolis, degree (specific
 def test_local_rules_need_the_known_communications(text: str):
     """Uniform, Metropolis and degree rates need the tabulated communications per unit time."""
     topology = build(text)
-    found = [gossip_rates(topology, kind).communications for kind in ("uniform", "metropolis", "degree")]
+    found = [rates_of_kind(topology, kind).communications for kind in ("uniform", "metropolis", "degree")]
     assert found == pytest.approx(LOCAL[text], rel=1e-5)
 
 
@@ -48,7 +48,7 @@ def test_local_rules_fill_their_set(set, kind):
     costs = np.linspace(1, 3, base.m)
     topology = Topology.from_edges("costly", base.n, base.edges, costs=costs)
     caps = 2.0 if set == "total" else np.linspace(0.5, 2, base.n)
-    rates = gossip_rates(topology, kind, set, caps)
+    rates = rates_of_kind(topology, kind, set, caps)
     assert rate_set(topology, set, caps).largest_relative_load(rates.rates) == pytest.approx(1)
     if set == "total":
         assert costs @ rates.rates == pytest.approx(2)
@@ -61,7 +61,7 @@ def test_local_rules_fill_their_set(set, kind):
 def test_degree_rates_are_one_exchange_per_node():
     """With `degree` every node can start exchanges at the same rate, so the node-rate set is filled evenly."""
     topology = build("grid:3,4")
-    rates = gossip_rates(topology, "degree", "node_rate")
+    rates = rates_of_kind(topology, "degree", "node_rate")
     assert rates.rates.sum() == pytest.approx(topology.n)
 
 
@@ -84,7 +84,7 @@ def test_support_function_is_the_maximum_over_the_set(set):
 
 def test_theory_scaling_makes_the_product_one():
     """`theory` scales rates to 2 chi1 chi2 = 1, and their sum is the communications per unit time."""
-    rates = gossip_rates(build("grid:4,5"), "metropolis")
+    rates = rates_of_kind(build("grid:4,5"), "metropolis")
     scaled = rates.theory()
     assert 2 * scaled.chi1 * scaled.chi2 == pytest.approx(1)
     assert scaled.rates.sum() == pytest.approx(rates.communications)
@@ -94,7 +94,7 @@ def test_theory_scaling_makes_the_product_one():
 def test_rates_survive_their_file_bit_for_bit(tmp_path):
     """A table written by `write_rates` is read back with the same bits, node names and all."""
     topology = build("florentine-families")
-    rates = gossip_rates(topology, "sdp").rates
+    rates = rates_of_kind(topology, "sdp").rates
     write_rates(tmp_path / "mine.csv", topology, rates)
     assert (read_rates("mine.csv", topology, tmp_path) == rates).all()
     assert (build_rates({"file": "mine.csv"}, topology, tmp_path).rates == rates).all()
@@ -162,9 +162,9 @@ def test_refusals_name_the_key(spec, words):
 def test_a_server_has_no_rates_and_large_graphs_no_sdp():
     """Rates for a server are rejected, and so is an SDP that is too large for dense matrices, with an alternative."""
     with pytest.raises(InputError, match="server"):
-        gossip_rates(build("server:4"), "uniform")
+        rates_of_kind(build("server:4"), "uniform")
     with pytest.raises(InputError, match="metropolis"):
-        gossip_rates(build("ring:5000"), "sdp")
+        rates_of_kind(build("ring:5000"), "sdp")
 
 
 def test_given_constants_are_used_and_not_called_exact():
@@ -180,21 +180,21 @@ def test_the_same_question_is_solved_once(monkeypatch):
     from fedsim.topology.rates import build as module
 
     topology = build("barbell:4")
-    first = gossip_rates(topology)
+    first = rates_of_kind(topology)
     calls = []
     solve = module.optimise
     monkeypatch.setattr(module, "optimise", lambda *a: calls.append(a) or solve(*a))
-    again = gossip_rates(topology)
+    again = rates_of_kind(topology)
     assert (again.rates == first.rates).all()
     assert (first.cached, again.cached, calls) == (False, True, [])
-    gossip_rates(topology, set="node_rate")
-    gossip_rates(topology, solver="interior_point")
-    gossip_rates(Topology.from_edges("b", topology.n, topology.edges, costs=np.linspace(1, 2, topology.m)))
+    rates_of_kind(topology, set="node_rate")
+    rates_of_kind(topology, solver="interior_point")
+    rates_of_kind(Topology.from_edges("b", topology.n, topology.edges, costs=np.linspace(1, 2, topology.m)))
     assert len(calls) == 3
     for broken in (lambda whole: b"broken", lambda whole: whole[: len(whole) // 2], lambda whole: b""):
         for file in cache_folder().rglob("*.npz"):
             file.write_bytes(broken(file.read_bytes()))
-        assert not gossip_rates(topology).cached
+        assert not rates_of_kind(topology).cached
 
 
 @pytest.mark.slow
@@ -270,7 +270,7 @@ def test_a_search_that_is_stopped_gives_the_best_rates_so_far(monkeypatch, tmp_p
 
     monkeypatch.setenv("FEDSIM_CACHE", str(tmp_path))
     step, graph = interior_point._Point.step, build("grid:5,6")
-    whole = gossip_rates(graph, "sdp", solver="interior_point")
+    whole = rates_of_kind(graph, "sdp", solver="interior_point")
 
     def interrupted(self, count=[0]):  # noqa: B006
         count[0] += 1
@@ -280,7 +280,7 @@ def test_a_search_that_is_stopped_gives_the_best_rates_so_far(monkeypatch, tmp_p
 
     monkeypatch.setenv("FEDSIM_CACHE", str(tmp_path / "other"))
     monkeypatch.setattr(interior_point._Point, "step", interrupted)
-    found = gossip_rates(graph, "sdp", solver="interior_point")
+    found = rates_of_kind(graph, "sdp", solver="interior_point")
     assert "stopped before its end" in found.solver
     assert found.rates.sum() == pytest.approx(1)
     assert 0 < found.bound <= whole.chi.communications <= found.chi.communications * (1 + 1e-9)
@@ -297,7 +297,7 @@ def test_no_cache_keeps_rates_whose_second_solver_was_stopped(monkeypatch, tmp_p
     monkeypatch.setenv("FEDSIM_CACHE", str(tmp_path))
     monkeypatch.setattr(optimise, "ACCEPTED_GAP", -1.0)
     monkeypatch.setattr(interior_point._Point, "step", interrupted)
-    assert "then interior_point, stopped before its end" in gossip_rates(build("path:4"), "sdp").solver
+    assert "then interior_point, stopped before its end" in rates_of_kind(build("path:4"), "sdp").solver
     assert not list(tmp_path.glob("rates/*"))
 
 
@@ -320,7 +320,7 @@ def test_pruning_ends_when_a_solver_is_stopped(monkeypatch, tmp_path, stopped_so
     monkeypatch.setenv("FEDSIM_CACHE", str(tmp_path))
     monkeypatch.setattr(optimise, "_solve_with", counted)
     monkeypatch.setattr(interior_point._Point, "step", interrupted)
-    rates = gossip_rates(build("barbell:12"), "sdp", solver="interior_point", prune=True)
+    rates = rates_of_kind(build("barbell:12"), "sdp", solver="interior_point", prune=True)
     assert "stopped before its end" in rates.solver
     assert len(solves) == stopped_solve
     assert not list(tmp_path.glob("rates/*"))
@@ -334,7 +334,7 @@ def test_a_national_backbone_gets_certified_rates():
     edges = {(node, (node + 1) % 100) for node in range(100)} | {(int(rng.integers(0, v)), v) for v in range(100, 754)}
     loops = {tuple(sorted(map(int, rng.choice(754, 2, replace=False)))) for _ in range(40)}
     simple = {(min(edge), max(edge)) for edge in edges | loops}
-    found = gossip_rates(Topology.from_edges("backbone", 754, sorted(simple)), "sdp")
+    found = rates_of_kind(Topology.from_edges("backbone", 754, sorted(simple)), "sdp")
     assert found.gap is not None
     assert found.gap < 2e-3
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from fedsim.topology.build import build
 from fedsim.topology.rates.affordable_sets import rate_set
-from fedsim.topology.rates.build import gossip_rates
+from fedsim.topology.rates.build import rates_of_kind
 from fedsim.topology.rates.interior_point import required_communication
 from fedsim.topology.rates.optimise import optimise
 from fedsim.topology.spectral import chi
@@ -69,7 +69,7 @@ def with_slow(texts, *slow):
 @pytest.mark.parametrize("text", with_slow(PUBLISHED, "path:20", "grid:4,4", "grid:4,5", "barbell:10", "barbell:20"))
 def test_values_of_known_graphs(text: str):
     """On every graph with a known optimum the rates reach it to 1e-4, certified to 1e-3."""
-    rates = gossip_rates(graph(text))
+    rates = rates_of_kind(graph(text))
     assert rates.communications == pytest.approx(PUBLISHED[text], rel=1e-4)
     assert rates.gap is not None
     assert rates.gap < 1e-3
@@ -78,7 +78,7 @@ def test_values_of_known_graphs(text: str):
 @pytest.mark.parametrize("solver", SOLVERS)
 def test_dense_graphs_need_the_corrected_bound_on_u(solver):
     """K6 minus an edge has the optimum 11 sqrt(2)/4 with chi1 = chi2 = 2.75, which the printed `u >= 1` misses."""
-    rates = gossip_rates(graph("K6 minus an edge"), solver=solver)
+    rates = rates_of_kind(graph("K6 minus an edge"), solver=solver)
     assert rates.communications == pytest.approx(11 * np.sqrt(2) / 4, rel=2e-4)
     assert (rates.chi1, rates.chi2) == pytest.approx((2.75, 2.75), rel=5e-3)
 
@@ -94,7 +94,7 @@ def lemma_8(n: int) -> tuple[float, float, float]:
 def test_barbell_rates_are_those_of_lemma_8(n: int):
     """On two cliques joined by an edge the three kinds of edges get the rates of the closed form."""
     topology = build(f"barbell:{n}")
-    rates = gossip_rates(topology, solver="interior_point").rates
+    rates = rates_of_kind(topology, solver="interior_point").rates
     ends = np.isin(topology.edges, (n - 1, n)).sum(axis=1)
     for touching, wanted in enumerate(lemma_8(n)):
         assert rates[ends == touching] == pytest.approx(np.full((ends == touching).sum(), wanted), rel=2e-2)
@@ -119,7 +119,7 @@ NODE_SETS = [
 )
 def test_per_node_sets(text, set, value, solver):
     """sqrt(2 chi1 chi2) under per-node rates and bandwidths on figure 7's graphs, to 5 digits (the surrogate to 3)."""
-    rates = gossip_rates(build(text), set=set, solver=solver)
+    rates = rates_of_kind(build(text), set=set, solver=solver)
     assert rates.chi.communications == pytest.approx(value, rel=1e-3 if solver == "surrogate" else 2e-5)
     assert rate_set(build(text), set).largest_relative_load(rates.rates) <= 1 + 1e-9
 
@@ -156,7 +156,7 @@ def test_solvers_agree_and_certificates_hold(question):
 def test_rates_are_inside_the_set_and_constants_are_their_own():
     """The returned rates fill the budget, and chi1, chi2 are recomputed from them."""
     topology = build("grid:4,5")
-    rates = gossip_rates(topology)
+    rates = rates_of_kind(topology)
     assert rates.rates.sum() == pytest.approx(1)
     assert (rates.rates > 0).all()
     assert rates.chi == chi(topology, rates.rates)
@@ -178,7 +178,7 @@ PRUNED = {
 def test_prune_and_resolve(text):
     """Pruning reaches the known values on fewer edges, and leaves symmetric graphs as they are."""
     topology, (value, edges) = graph(text), PRUNED[text]
-    whole, pruned = gossip_rates(topology), gossip_rates(topology, prune=True)
+    whole, pruned = rates_of_kind(topology), rates_of_kind(topology, prune=True)
     assert pruned.communications == pytest.approx(value or whole.communications, rel=1e-4)
     assert edges is None or pruned.edges == edges
     assert pruned.communications <= whole.communications * (1 + 1e-9)
@@ -191,7 +191,7 @@ def test_costs_and_caps_of_six_decades_still_get_an_answer(seed, set):
     rng = np.random.default_rng(seed)
     base = build("random_geometric:12,0.45,2")
     topology = Topology.from_edges("steep", base.n, base.edges, costs=10.0 ** rng.uniform(-3, 3, base.m))
-    rates = gossip_rates(topology, set=set, caps=10.0 ** rng.uniform(-3, 3, base.n))
+    rates = rates_of_kind(topology, set=set, caps=10.0 ** rng.uniform(-3, 3, base.n))
     assert rates.gap is not None
     assert rates.gap < 0.02
     assert rates.bound <= rates.chi.communications * (1 + 1e-9)
@@ -201,7 +201,7 @@ def test_costs_and_caps_of_six_decades_still_get_an_answer(seed, set):
 def test_quickstart_graph_saves_more_than_half():
     """On the quickstart's geometric graph of 50 nodes SDP rates need 55 to 70 % fewer communications."""
     topology = build("geometric-50")
-    uniform, sdp = gossip_rates(topology, "uniform"), gossip_rates(topology)
+    uniform, sdp = rates_of_kind(topology, "uniform"), rates_of_kind(topology)
     assert 0.55 < 1 - sdp.communications / uniform.communications < 0.70
     assert sdp.solver == "interior_point"
 
@@ -211,7 +211,7 @@ def test_large_dense_graphs_get_a_value_and_an_honest_gap():
     """With more edges than the interior point's matrices can hold the answer still carries a certificate."""
     topology = build("random_geometric:130,0.6,1")
     assert topology.m > 4000
-    rates = gossip_rates(topology)
+    rates = rates_of_kind(topology)
     assert rates.solver == "surrogate"
     assert rates.gap is not None
     assert rates.gap < 0.02
@@ -220,6 +220,6 @@ def test_large_dense_graphs_get_a_value_and_an_honest_gap():
 @pytest.mark.slow
 def test_a_dense_graph_is_certified():
     """100 nodes and 2,400 edges: below 1 %."""
-    rates = gossip_rates(build("random_geometric:100,0.5,3"))
+    rates = rates_of_kind(build("random_geometric:100,0.5,3"))
     assert rates.gap is not None
     assert rates.gap < 0.01

@@ -17,7 +17,7 @@ from fedsim.topology import sections
 from fedsim.topology.rates import cache
 from fedsim.topology.rates.affordable_sets import RateSet, SetKind, rate_set
 from fedsim.topology.rates.certificate import Answer
-from fedsim.topology.rates.files import read_rates
+from fedsim.topology.rates.files import rates_of_list, read_rates
 from fedsim.topology.rates.optimise import Solver, check_solver, optimise
 from fedsim.topology.rates.schemes import SCHEMES
 from fedsim.topology.spectral import Chi, chi
@@ -32,8 +32,8 @@ class Rates:
     """Communication rates of the edges, normalised to the budget of a constraint set, and their properties.
 
     Attributes:
-        kind: `uniform`, `metropolis`, `degree`, `sdp`, `sdp_pruned` or `file`.
-        set: the constraint set to which the rates are normalised (`none` for rates from a file).
+        kind: `uniform`, `metropolis`, `degree`, `sdp`, `sdp_pruned`, `file` or `listed`.
+        set: the constraint set to which the rates are normalised (`none` for given rates).
         rates: float64 `[m]`, exchanges per unit of time on each edge. 0 for removed edges.
         chi: `chi1` and `chi2` of the Laplacian of the rates.
         costs: float64 `[m]`, the cost of one exchange on each edge.
@@ -135,22 +135,24 @@ def build_rates(spec: Mapping[str, Any] | sections.Rates, topology: Topology, ba
     given_chi = None
     if section.chi1 is not None and section.chi2 is not None:
         given_chi = Chi(section.chi1, section.chi2, exact=False)
-    if section.file is not None:
-        return _rates_of_file(section.file, topology, base, given_chi)
+    if section.file is not None or section.edges is not None:
+        return _given_rates(section, topology, base, given_chi)
     caps = np.array(section.caps, dtype=np.float64) if isinstance(section.caps, list) else section.caps
     kind = section.kind or "uniform"
-    return gossip_rates(
+    return rates_of_kind(
         topology, kind, section.set, caps, solver=section.solver, prune=section.prune, chi_given=given_chi
     )
 
 
-def _rates_of_file(file: str, topology: Topology, base: Path | None, given_chi: Chi | None) -> Rates:
-    """Return the rates in a file. They are not normalised to any constraint set."""
+def _given_rates(section: sections.Rates, topology: Topology, base: Path | None, given_chi: Chi | None) -> Rates:
+    """Return the rates in a file or a list. They are not normalised to any constraint set."""
     _refuse_directed(topology)
-    rates = read_rates(file, topology, base)
+    file = section.file
+    rates = rates_of_list(section.edges or [], topology) if file is None else read_rates(file, topology, base)
     costs = np.ones(topology.m) if topology.costs is None else topology.costs
     constants = _given_or_computed_chi(topology, rates, given_chi)
-    return Rates(kind="file", set="none", rates=rates, chi=constants, costs=costs, solver=file)
+    kind = "listed" if file is None else "file"
+    return Rates(kind, set="none", rates=rates, chi=constants, costs=costs, solver=file or kind)
 
 
 def _refuse_directed(topology: Topology) -> None:
@@ -161,7 +163,7 @@ def _refuse_directed(topology: Topology) -> None:
         )
 
 
-def gossip_rates(
+def rates_of_kind(
     topology: Topology,
     kind: str = "sdp",
     set: SetKind = "total",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -30,31 +30,38 @@ def read_rates(file: str, topology: Topology, base: Path | None = None) -> Vecto
         raise InputError(f"rates: no file {file!r}")
     if path.suffix in (".yaml", ".yml"):
         return _listed_rates(path, topology)
-    rates = _rates_of_table(path, topology)
-    missing = np.flatnonzero(np.isnan(rates))
-    if len(missing):
-        u, v = (topology.label(int(i)) for i in topology.edges[missing[0]])
-        raise InputError(f"{path.name}: the rate of edge ({u}, {v}) is missing, and {len(missing) - 1} others")
-    check_rates(topology, rates)
-    return rates
+    rows = [(f"{path.name}:{line}", u, v, _checked_rate(path, line, text)) for line, u, v, text in _rows_of_rates(path)]
+    return _rates_by_names(rows, topology, path.name)
 
 
-def _rates_of_table(path: Path, topology: Topology) -> Vector:
-    """Return the rates `[m]` in a table `node,node,rate`, with NaN for the edges that it does not list."""
+def rates_of_list(edges: Sequence[tuple[str | int, str | int, float]], topology: Topology) -> Vector:
+    """Return the rates `[m]` from entries `(node, node, rate)`. The errors are those of `read_rates`."""
+    return _rates_by_names([("rates.edges", str(u), str(v), rate) for u, v, rate in edges], topology, "rates.edges")
+
+
+def _rates_by_names(rows: Sequence[tuple[str, str, str, float]], topology: Topology, source: str) -> Vector:
+    """Return the rates `[m]` from rows with their place for messages, two node names and a rate."""
     # `write_rates` escapes names that a spreadsheet would take for a formula. Both spellings are accepted here.
     node_numbers = {no_formula(name): i for i, name in enumerate(topology.names)}
     node_numbers |= {name: i for i, name in enumerate(topology.names)}
+    node_numbers |= {str(topology.label(i)): i for i in range(topology.n)}
     edge_numbers = {(int(u), int(v)): edge_number for edge_number, (u, v) in enumerate(topology.edges)}
     rates = np.full(topology.m, np.nan)
-    for line, first, second, rate_text in _rows_of_rates(path):
+    for where, first, second, rate in rows:
         # An unknown name becomes -1, which matches no edge.
         u, v = sorted((node_numbers.get(first, -1), node_numbers.get(second, -1)))
         edge_number = edge_numbers.get((u, v))
         if edge_number is None:
-            raise InputError(f"{path.name}:{line}: {topology.name!r} has no edge ({first}, {second})")
+            raise InputError(f"{where}: {topology.name!r} has no edge ({first}, {second})")
         if not np.isnan(rates[edge_number]):
-            raise InputError(f"{path.name}:{line}: edge ({first}, {second}) is given twice")
-        rates[edge_number] = _checked_rate(path, line, rate_text)
+            raise InputError(f"{where}: edge ({first}, {second}) is given twice")
+        rates[edge_number] = rate
+
+    missing = np.flatnonzero(np.isnan(rates))
+    if len(missing):
+        u, v = (topology.label(int(i)) for i in topology.edges[missing[0]])
+        raise InputError(f"{source}: the rate of edge ({u}, {v}) is missing, and {len(missing) - 1} others")
+    check_rates(topology, rates)
     return rates
 
 

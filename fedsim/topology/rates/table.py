@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from fedsim.topology.rates.affordable_sets import SetKind
-from fedsim.topology.rates.build import Rates, gossip_rates
+from fedsim.topology.rates.build import Rates, rates_of_kind
 from fedsim.topology.rates.optimise import CVXPY_NODES, NODES, Solver
 from fedsim.topology.rates.schemes import SCHEMES
 from fedsim.topology.topology import Topology
@@ -167,10 +167,10 @@ def rates_table(
         InputError: the set or solver is unknown, the topology is a server, or the graph is too large for the requested
             solver or for `prune`.
     """
-    schemes = {name: gossip_rates(topology, name, set, caps) for name in SCHEMES}
+    schemes = {name: rates_of_kind(topology, name, set, caps) for name in SCHEMES}
     # A graph that is too large omits the SDP, unless an option asks for it. Then the SDP raises its error.
     if topology.n <= NODES or prune or solver != "auto":
-        schemes["sdp"] = gossip_rates(topology, "sdp", set, caps, solver)
+        schemes["sdp"] = rates_of_kind(topology, "sdp", set, caps, solver)
     if prune:
-        schemes["sdp_pruned"] = gossip_rates(topology, "sdp", set, caps, solver, prune=True)
+        schemes["sdp_pruned"] = rates_of_kind(topology, "sdp", set, caps, solver, prune=True)
     return RatesTable(topology, set, schemes, solver)

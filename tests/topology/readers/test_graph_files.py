@@ -171,10 +171,10 @@ def test_directions_are_kept_on_request(tmp_path):
         build("cycle.txt:directed=true", tmp_path)
     topology = build("cycle.txt:directed=true,component=largest", tmp_path)
     assert topology.arcs.tolist() == [[0, 1], [1, 2], [2, 0]]
-    from fedsim.topology.rates.build import gossip_rates
+    from fedsim.topology.rates.build import rates_of_kind
 
     with pytest.raises(InputError, match="some edges are directed"):
-        gossip_rates(topology, "uniform")
+        rates_of_kind(topology, "uniform")
 
 
 @pytest.mark.slow

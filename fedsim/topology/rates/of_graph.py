@@ -1,0 +1,97 @@
+"""The communication rates of a networkx graph, for Python programs."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from fedsim.errors import InputError
+
+if TYPE_CHECKING:
+    import networkx as nx
+
+Edge = tuple[Hashable, Hashable]
+
+
+@dataclass(frozen=True)
+class GossipRates:
+    """The result of `gossip_rates`. Pass it to `fedsim.run` as `rates=`, together with its graph.
+
+    Attributes:
+        rates: the exchanges per unit of time on each edge, by the pairs in `graph.edges`. Pruned edges have 0. If you
+            change this dictionary, a run uses your values without scaling them.
+        chi1: `1 / lambda_2` of the Laplacian of these rates.
+        chi2: half their largest effective resistance over an edge.
+        gap: the largest share of the communication that other rates could save, which the SDP certifies. It is None
+            for other kinds.
+    """
+
+    rates: dict[Edge, float]
+    chi1: float
+    chi2: float
+    gap: float | None
+    _computed: dict[Edge, float] = field(repr=False)
+    _section: dict[str, Any] = field(repr=False)
+
+    def as_section(self) -> dict[str, Any]:
+        """Return the section `rates` of a scenario with these rates."""
+        # A run that scales the unscaled values itself has the same digest as one that computes them.
+        if self.rates == self._computed:
+            return self._section
+        return {"edges": _listed(self.rates), "scale": "none"}
+
+
+def gossip_rates(graph: nx.Graph, **keys: Any) -> GossipRates:
+    """Return the rates at which the edges of a graph should communicate in asynchronous gossip.
+
+    By default, a semidefinite program (SDP) finds the rates with which DADAO needs the fewest communications.
+
+    Args:
+        graph: a connected, undirected networkx graph. The edge attribute `cost` is the cost of an exchange.
+        keys: the keys of the section `rates`, such as `kind="degree"`, `prune=True` or `scale="none"`. A list of `caps`
+            has the order of `graph.nodes`.
+
+    Raises:
+        InputError: a key is invalid, or the graph is directed, disconnected or too large for the SDP.
+
+    Example:
+        >>> import fedsim, networkx as nx
+        >>> graph = nx.barbell_graph(4, 0)
+        >>> optimal = fedsim.gossip_rates(graph)
+        >>> max(optimal.rates, key=optimal.rates.get)  # the bridge
+        (3, 4)
+        >>> round(2 * optimal.chi1 * optimal.chi2, 6)
+        1.0
+
+        `fedsim.run(topology=graph, rates=optimal, ...)` then uses these rates.
+    """
+    from fedsim.components.factory import make
+    from fedsim.topology import sections
+    from fedsim.topology.rates.build import build_rates
+    from fedsim.topology.topology import Topology
+
+    if not hasattr(graph, "is_directed"):
+        raise InputError(f"gossip_rates: got {type(graph).__name__}. Give a networkx graph")
+    topology = Topology.from_networkx(graph)
+    if keys.keys().isdisjoint({"kind", "file", "edges"}):
+        keys["kind"] = "sdp"
+    plain = {key: value.tolist() if hasattr(value, "tolist") else value for key, value in keys.items()}
+    section = make(sections.Rates, plain, at=("rates",))
+    unscaled = build_rates(section, topology)
+    scaled = unscaled if section.scale == "none" else unscaled.theory()
+
+    number_of = {node: number for number, node in enumerate(graph.nodes)}
+    place_of = {frozenset(edge): place for place, edge in enumerate(topology.edges.tolist())}
+    # A run ignores self-loops.
+    places = {(u, v): place_of[frozenset((number_of[u], number_of[v]))] for u, v in graph.edges() if u != v}
+    rates = {edge: float(scaled.rates[place]) for edge, place in places.items()}
+
+    listed = _listed({edge: unscaled.rates[place] for edge, place in places.items()})
+    given_chi = {} if section.chi1 is None else {"chi1": section.chi1, "chi2": section.chi2}
+    as_section = {"edges": listed, "scale": section.scale, **given_chi}
+    return GossipRates(rates, float(scaled.chi1), float(scaled.chi2), scaled.gap, dict(rates), as_section)
+
+
+def _listed(rates: dict[Edge, Any]) -> list[list[Any]]:
+    return [[str(u), str(v), float(rate)] for (u, v), rate in rates.items()]
