@@ -24,6 +24,7 @@ from fedsim.engine.bounds import time_at
 from fedsim.engine.events import kernel
 from fedsim.engine.events.clocks import NO_PEER, REMOTE, Batch
 from fedsim.engine.events.run import Events
+from fedsim.engine.runner import Unchecked
 from fedsim.errors import Unsupported
 from fedsim.live.gossip import starts
 from fedsim.live.node_events import ACCEPT, ANSWER, APPLY, OFFER
@@ -162,11 +163,16 @@ class ClusterEvents(Events):
             played, first_diverged = events, self._play_in_order(events)
         else:
             played, first_diverged = self._play_in_passes(events)
-        if first_diverged >= 0:
-            events = events.part(slice(first_diverged + 1))
-            longest_chain = self._longest_chain_of_messages(events, before.depth, *message_depths)
-            counted = self._with_costs(events).counted_here()
-            raise self._divergence(float(events.time[-1]), int(events.node[-1]), before, counted, longest_chain)
+
+        def refuse_divergence() -> None:
+            of_ranks = [index for index in self._layout.transport.gather_objects(first_diverged) if index >= 0]
+            if of_ranks:
+                first = events.part(slice(min(of_ranks) + 1))
+                longest_chain = self._longest_chain_of_messages(first, before.depth, *message_depths)
+                counted = self._with_costs(first).counted_here()
+                raise self._divergence(float(first.time[-1]), int(first.node[-1]), before, counted, longest_chain)
+
+        self._check(Unchecked(first_diverged >= 0, refuse_divergence))
 
         # A gradient counts when it is applied, and an exchange when its offer is accepted.
         exchange_edges = played.edge[played.kind == ACCEPT]
@@ -232,7 +238,7 @@ class ClusterEvents(Events):
         """Simulate this rank's share of all nodes' events, and exchange messages with other ranks after each pass.
 
         Returns:
-            This rank's events in the order of simulation, and the first of all `events` with a non-finite value, or -1.
+            This rank's events in the order of simulation, and the first with a non-finite value in `events`, or -1.
         """
         # An event that needs a message from another rank waits for a later pass than the one that sends it.
         scratch = np.zeros(self._layout.n, np.int64), np.zeros(len(self._starter_of_edge), np.int64)
@@ -262,8 +268,7 @@ class ClusterEvents(Events):
             if diverged >= 0:
                 diverged_events.append(order[begin + diverged])
             self._exchange_between_ranks(messages.part(pass_of_message == number))
-        of_all_ranks = np.concatenate(self._layout.transport.gather(np.array(diverged_events, np.int64)))
-        return played, int(min(of_all_ranks, default=-1))
+        return played, int(min(diverged_events, default=-1))
 
     def _exchange_between_ranks(self, messages: _Messages) -> None:
         """Send and receive this rank's part of some messages. Every rank knows all of them from the schedule."""

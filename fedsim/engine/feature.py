@@ -19,8 +19,6 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol
 
 import numpy as np
 
-from fedsim.parallel.transport import as_bytes
-
 if TYPE_CHECKING:
     import torch
     from numpy.typing import NDArray
@@ -97,9 +95,7 @@ class Run:
         """
         if self.layout.size == 1:
             return numbers
-        parts = self.layout.transport.all_gather(as_bytes(np.ascontiguousarray(numbers)))
-        numbers_by_rank = [part.view(numbers.dtype).reshape(numbers.shape) for part in parts]
-        return np.sum(numbers_by_rank, axis=0, dtype=numbers.dtype)
+        return self.layout.transport.gather_alike(numbers).sum(axis=0, dtype=numbers.dtype)
 
 
 class Feature:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from fedsim.errors import Unsupported
 
@@ -17,6 +17,19 @@ if TYPE_CHECKING:
     from fedsim.engine.client_rows import Kept
     from fedsim.engine.limits import Limits
     from fedsim.engine.row_blocks import Models, RowBlocks
+
+
+class Unchecked(NamedTuple):
+    """Rounds or events of one rank, after which it has not asked whether the other ranks have diverged.
+
+    Attributes:
+        has_diverged: whether this rank has found a value that is not finite.
+        refuse_divergence: raises `Diverged` if any rank has, and resets the counts to the first such round or event.
+            All ranks call it together, even if they have continued since.
+    """
+
+    has_diverged: bool
+    refuse_divergence: Callable[[], None]
 
 
 class Runner(Protocol):
@@ -73,6 +86,22 @@ class Runner(Protocol):
     @abstractmethod
     def advance(self, until: float) -> None:
         """Run every round with a number below `until`, or every event up to this time."""
+
+    def advance_unchecked(self, until: float) -> Unchecked | None:
+        """Run as `advance` does in a job, but leave it to the caller to let the ranks agree on a divergence.
+
+        All ranks make the same calls. The result is None if there is nothing to check, as by default.
+        """
+        self.advance(until)
+        return None
+
+    @property
+    def checksum(self) -> int:
+        """A checksum of values that should have been equal on all ranks since the last `compare_ranks`."""
+        return 0
+
+    def compare_ranks(self) -> None:
+        """Find out why the checksums of the ranks differ, and report it. All ranks call this."""
 
     @abstractmethod
     def outputs(self) -> torch.Tensor:

@@ -15,7 +15,7 @@ what it receives, and ends the job with a message that names the rank:
 - Signs of life arrive, but the progress stays the same and the rank does not wait for others: it is stuck.
 - All ranks wait for each other, or two of them wait in different requests: an algorithm made them disagree.
 
-The other ranks watch their connection to rank 0 in the same way.
+The other ranks watch their connection to rank 0 in the same way. The connections also carry the polls of `meetings.py`.
 """
 
 from __future__ import annotations
@@ -30,20 +30,24 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from fedsim.parallel.machine import COMPILATION
+from fedsim.parallel.meetings import Meetings
 from fedsim.parallel.sockets import is_within_host, meet, receive_exactly
 from fedsim.parallel.transport import print_last_message
 
 if TYPE_CHECKING:
     from fedsim.parallel.transport import Transport
 
-HEADER = struct.Struct("<cq?i")  # kind, progress, whether it waits for others, length of the text that follows
+# The kind, the progress, whether it waits for others, the quiet pieces of `Meetings`, and the length of the text.
+HEADER = struct.Struct("<cq?qi")
 ALIVE = b"a"
 FAILED = b"f"
 DIVERGED = b"d"  # a failure because the run has diverged
 BYE = b"b"
+POLL = b"p"
 MAX_TEXT_BYTES = 4096  # largest length of the text of a message
 _SECONDS_TO_BE_ENDED = 5.0  # how long a rank waits for rank 0 to end the job, after it has reported a failure
 
@@ -61,6 +65,7 @@ class Watch:
         checks_progress: whether missing progress counts as a failure. This is not the case while fedsim compiles or
             solves, which may take long.
         host_suffix: host of this rank for messages, ` (NAME)`. It is empty on the host of rank 0.
+        meetings: lets the ranks agree on where they meet. None if some rank cannot reach rank 0.
     """
 
     def __init__(self, transport: Transport, timeout: float) -> None:
@@ -82,6 +87,8 @@ class Watch:
         self._last_activity = time.monotonic()  # the last time at which any rank computed or made progress
 
         self._peers = self._connect()
+        reaches_all = transport.broadcast_object(len(self._peers) == transport.size - 1)
+        self.meetings = Meetings(transport, partial(self._send_to_peers, POLL)) if reaches_all else None
         # The only peer of another rank is rank 0, if it could be reached.
         is_remote = transport.rank != 0 and any(peer.host != self._host_name for peer in self._peers.values())
         self.host_suffix = f" ({self._host_name})" if is_remote else ""
@@ -138,7 +145,11 @@ class Watch:
         reached = meet(self._transport, wanted_ranks)
         missing = ", ".join(str(rank) for rank in wanted_ranks if rank not in reached)
         if missing and is_leader:
-            print(f"fedsim: rank {missing} cannot reach rank 0 by TCP, so fedsim cannot watch it", file=sys.stderr)
+            print(
+                f"fedsim: rank {missing} cannot reach rank 0 by TCP, so fedsim cannot watch it, and all ranks wait for"
+                " each other about twice a second",
+                file=sys.stderr,
+            )
         return {
             rank: _Peer(rank, connection, process_id, host_name)
             for rank, (connection, process_id, host_name) in reached.items()
@@ -156,6 +167,8 @@ class Watch:
         while self._peers and not self._is_finished:
             if time.monotonic() >= next_heartbeat_at:
                 next_heartbeat_at = time.monotonic() + self._heartbeat_seconds
+                if self.meetings and self._transport.rank == 0:
+                    self.meetings.see_ranks(peer.n_quiet for peer in self._peers.values())
                 self._send_to_peers(ALIVE, _request_as_bytes(self._transport.request))
 
             for key, _ in selector.select(self._heartbeat_seconds / 2):
@@ -207,9 +220,14 @@ class Watch:
             self._last_activity = now
         peer.progress = heartbeat.progress
         peer.last_heartbeat_at = now
+        peer.n_quiet = heartbeat.n_quiet
 
         is_leader = self._transport.rank == 0
-        if heartbeat.kind == ALIVE:
+        if self.meetings and not is_leader:
+            self.meetings.n_quiet_on_all = heartbeat.n_quiet
+        if self.meetings and heartbeat.kind == POLL:
+            self.meetings.receive(heartbeat.text)
+        elif heartbeat.kind == ALIVE:
             peer.request = heartbeat.text
             if is_leader and heartbeat.is_waiting:
                 self._end_job_if_requests_differ(peer)
@@ -301,9 +319,13 @@ class Watch:
             if COMPILATION.active:
                 self._n_heartbeats_while_compiling += 1
             progress = self._transport.calls + self._n_heartbeats_while_compiling + self._run_progress()
+            n_quiet = 0
+            if self.meetings:
+                n_quiet = self.meetings.n_quiet if self._transport.rank else self.meetings.n_quiet_on_all
+            message = HEADER.pack(kind, progress, self._transport.waiting, n_quiet, len(text)) + text
             for peer in list(self._peers.values()):
                 with contextlib.suppress(OSError):
-                    peer.connection.sendall(HEADER.pack(kind, progress, self._transport.waiting, len(text)) + text)
+                    peer.connection.sendall(message)
 
 
 class _Peer:
@@ -318,24 +340,26 @@ class _Peer:
         self.name = f"rank {rank}" + (f" ({host})" if host != socket.gethostname() else "")
         self.request = ""  # the number and the description of its algorithm's last request
         self.progress = -1  # its last reported counter; the first report always differs from this value
+        self.n_quiet = 0  # see `Meetings`
         self.last_heartbeat_at = time.monotonic()
         self.last_progress_at = time.monotonic()  # the last time at which it made progress or waited for others
 
 
 class _Heartbeat(NamedTuple):
-    """A message between the watches of two ranks. Its text is the sender's current request, or a failure."""
+    """A message between the watches of two ranks. Its text is the sender's request, a failure or a poll."""
 
     kind: bytes
     progress: int
     is_waiting: bool
+    n_quiet: int
     text: str
 
 
 def _receive_heartbeat(connection: socket.socket) -> _Heartbeat:
     """Return the next heartbeat on a connection. Raise OSError if the connection has closed."""
-    kind, progress, is_waiting, length = HEADER.unpack(receive_exactly(connection, HEADER.size))
+    kind, progress, is_waiting, n_quiet, length = HEADER.unpack(receive_exactly(connection, HEADER.size))
     text = receive_exactly(connection, length).decode(errors="replace") if 0 < length <= MAX_TEXT_BYTES else ""
-    return _Heartbeat(kind, progress, is_waiting, text)
+    return _Heartbeat(kind, progress, is_waiting, n_quiet, text)
 
 
 def _request_as_bytes(request: tuple[int, str]) -> bytes:

@@ -10,10 +10,11 @@ from itertools import accumulate, pairwise
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from fedsim.errors import InputError
 from fedsim.parallel.launchers import mpi_advice
-from fedsim.parallel.transport import Bytes, Transport, comes_true, print_last_message
+from fedsim.parallel.transport import Bytes, Transport, as_bytes, comes_true, print_last_message
 
 # Seconds between polls. Busy waiting would take CPU time from the peer process.
 POLL_PAUSE_SECONDS = 20e-6
@@ -85,6 +86,15 @@ class MpiTransport(Transport):
         else:
             self._gather_in_one_call(mine, everything, lengths=lengths.tolist(), starts=offsets[:-1].tolist())
         return buffers
+
+    def gather_alike(self, mine: NDArray) -> NDArray:
+        if mine.nbytes * self.size > PIECE:
+            return super().gather_alike(mine)
+        by_rank = np.empty((self.size, *mine.shape), mine.dtype)
+        own_bytes = as_bytes(mine)
+        self._wait([self._comm.Iallgather(own_bytes, as_bytes(by_rank))])
+        self.bytes_sent += own_bytes.nbytes * (self.size - 1)
+        return by_rank
 
     def _gather_in_one_call(self, mine: Bytes, everything: Bytes, lengths: list[int], starts: list[int]) -> None:
         """Write the `lengths[r]` bytes of each rank r to `everything`, at the position `starts[r]`."""

@@ -12,8 +12,9 @@ from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
-from fedsim.parallel.transport import Bytes, Links, Tensors, Transport, comes_true, print_last_message
+from fedsim.parallel.transport import Bytes, Links, Tensors, Transport, as_bytes, comes_true, print_last_message
 
 # After a lost connection, the watch has this number of seconds to name the failed process. Then gloo's error is shown.
 PATIENCE = 5.0
@@ -104,6 +105,14 @@ class TorchTransport(Transport):
             self._dist.all_gather(parts, padded, group=self._group)
         self.bytes_sent += longest * (self.size - 1)
         return [part[: int(length)].numpy() for part, length in zip(parts, lengths, strict=True)]
+
+    def gather_alike(self, mine: NDArray) -> NDArray:
+        by_rank = np.empty((self.size, *mine.shape), mine.dtype)
+        parts = [torch.from_numpy(part) for part in as_bytes(by_rank).reshape(self.size, mine.nbytes)]
+        with self._waiting_for_others():
+            self._dist.all_gather(parts, _to_send(as_bytes(mine)), group=self._group)
+        self.bytes_sent += mine.nbytes * (self.size - 1)
+        return by_rank
 
     def all_to_all(self, sends: Bytes, lengths: list[int], expected: list[int]) -> Bytes:
         """Send the next `lengths[r]` bytes to each rank r. Return the `expected[r]` bytes from each, in rank order."""

@@ -99,6 +99,23 @@ class Transport(Protocol):
         """Return every process's array, in rank order. The arrays may differ in the length of their first axis."""
         return [part.view(mine.dtype).reshape(-1, *mine.shape[1:]) for part in self.all_gather(as_bytes(mine))]
 
+    def gather_alike(self, mine: NDArray) -> NDArray:
+        """Return the arrays of all processes `[size, ...]`, which have the same shape. No lengths need to be sent."""
+        return np.concatenate(self.all_gather(as_bytes(mine))).view(mine.dtype).reshape(self.size, *mine.shape)
+
+    def gather_on_root(self, mine: object) -> list[Any] | None:
+        """Return every process's object on rank 0, in rank order. The others receive nothing, and return None."""
+        if self.rank > 0:
+            message = pickled(mine)
+            self.exchange({0: as_bytes(np.array([message.nbytes], np.int64))}, {})
+            self.exchange({0: message}, {})
+            return None
+        lengths = {rank: np.empty(8, np.uint8) for rank in range(1, self.size)}
+        self.exchange({}, lengths)
+        messages = {rank: np.empty(length.view(np.int64)[0], np.uint8) for rank, length in lengths.items()}
+        self.exchange({}, messages)
+        return [mine, *(pickle.loads(message.data) for message in messages.values())]
+
     def gather_objects(self, mine: object) -> list[Any]:
         """Return every process's object, in rank order."""
         if self.size > 1:
@@ -114,7 +131,7 @@ class Transport(Protocol):
 
     def barrier(self) -> None:
         """Wait until all processes call this."""
-        self.all_gather(np.zeros(1, np.uint8))
+        self.gather_alike(np.zeros(1, np.uint8))
 
     def links(self, device: str, alone: bool) -> Links | None:
         """Return links that transfer rows between accelerators without host memory, or None if there are none.

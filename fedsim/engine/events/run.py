@@ -24,7 +24,7 @@ from fedsim.engine.events.plain_first import plain_first
 from fedsim.engine.events.waves import PASS_WITH_GRADIENT, Compiled, Waves
 from fedsim.engine.features.buffers import BUFFERS_FIELD
 from fedsim.engine.limits import BUDGET_NAMES, Limits
-from fedsim.engine.runner import Runner
+from fedsim.engine.runner import Runner, Unchecked
 from fedsim.engine.sampling import check as check_sampling
 from fedsim.engine.states import refuse_missing_model
 from fedsim.engine.sums import total
@@ -50,6 +50,7 @@ class Tally(NamedTuple):
     """The counts of a rank between two batches, and each row's number of gradients and longest chain of exchanges."""
 
     counts: dict[str, int]
+    n_events: int
     gradients: Ints
     depth: Ints
 
@@ -141,6 +142,7 @@ class Events(Runner):
         self._compiled = problem.compiled(layout.nodes) if can_compile else None
         self._gradients = RowGradients(problem, layout.nodes, sampling, seed, self.counts, self._compiled)
 
+        self._unchecked_batches: list[Unchecked] | None = None
         self._may_start_uncompiled = player == "auto"
         self.player = self._supported_player(player)
 
@@ -320,6 +322,26 @@ class Events(Runner):
             self._play(batch)
             self._now = end
 
+    def advance_unchecked(self, until: float) -> Unchecked:
+        batches = self._unchecked_batches = []
+        try:
+            self.advance(until)
+        finally:
+            self._unchecked_batches = None
+
+        def refuse_divergence() -> None:
+            for batch in batches:
+                batch.refuse_divergence()
+
+        return Unchecked(any(batch.has_diverged for batch in batches), refuse_divergence)
+
+    def _check(self, batch: Unchecked) -> None:
+        """Let the ranks agree whether a batch has diverged: now, or when the caller of `advance_unchecked` asks."""
+        if self._unchecked_batches is None:
+            batch.refuse_divergence()
+        else:
+            self._unchecked_batches.append(batch)
+
     def play(self, kind: Ints, a: Ints, b: Ints, time: Reals) -> None:
         """Run a recorded trace, with one entry per event, ordered by time. The clocks continue after it.
 
@@ -366,12 +388,16 @@ class Events(Runner):
         """
         before = self._tally()
         first_non_finite = self._player(batch)
+
+        def refuse_divergence() -> None:
+            time, node = self._earliest_of_all_ranks(batch, first_non_finite)
+            if time < math.inf:
+                counted = batch.part(0, int(np.searchsorted(batch.time, time, side="right"))).counted_here()
+                raise self._divergence(time, node, before, counted, self._longest_chain(before.depth, counted))
+
+        self._check(Unchecked(first_non_finite >= 0, refuse_divergence))
         # Two ranks may share an exchange. To count it once, a rank only counts events whose first node it holds.
         is_counted = batch.first_row != REMOTE
-        time, node = self._earliest_of_all_ranks(batch, first_non_finite)
-        if time < math.inf:
-            counted = batch.part(0, int(np.searchsorted(batch.time, time, side="right"))).counted_here()
-            raise self._divergence(time, node, before, counted, self._longest_chain(before.depth, counted))
         self._count_exchanges(batch.edge[is_counted & (batch.second_row != NO_PEER)])
         self._n_events += int(np.count_nonzero(is_counted))
 
@@ -394,7 +420,7 @@ class Events(Runner):
     # computed again from the schedule, which does not depend on them.
 
     def _tally(self) -> Tally:
-        return Tally(self.counts.as_dict(), self.state.gradients.copy(), self.state.depth.copy())
+        return Tally(self.counts.as_dict(), self._n_events, self.state.gradients.copy(), self.state.depth.copy())
 
     def _earliest_of_all_ranks(self, batch: Batch, event: int) -> tuple[float, int]:
         """Return the time and a node of the earliest of the ranks' events. -1 is no event, whose time is infinite."""
@@ -433,7 +459,7 @@ class Events(Runner):
         self.counts.charge(**{name: int(cost.sum()) for name, cost in costs.items()})
         self.counts.exchanges = longest_chain
 
-        number = sum(self._layout.transport.gather_objects(self._n_events + len(counted.time))) - 1
+        number = sum(self._layout.transport.gather_objects(before.n_events + len(counted.time))) - 1
         label = self._layout.topology.label(node)
         error = Diverged(f"event {number} at time {time:g}, node {label!r}: a value is not finite")
         error.on_all_ranks = True

@@ -35,7 +35,15 @@ SAME_FLOW = "Control flow may depend on the round and on shared values, but not 
 
 
 class Player:
-    """Runs the start or a round on all blocks. `rules.py` has a subclass that checks custom algorithms."""
+    """Runs the start or a round on all blocks. `rules.py` has a subclass that checks custom algorithms.
+
+    Attributes:
+        postpones_comparison: whether the caller compares the `checksum` of all ranks, so that rounds need not.
+        checksum: of the shared fields of all rounds that have not been compared.
+    """
+
+    postpones_comparison = False
+    checksum = 0
 
     def __init__(self, run: Run, streams: Streams) -> None:
         self._run = run
@@ -94,6 +102,9 @@ class Player:
 
     def refuse_ignored_options(self) -> None:
         """Check at the end of a run that its rounds have applied all options. All ranks call this."""
+
+    def compare_ranks(self, state: Any) -> None:
+        """Report shared fields that differ between the ranks, whose checksums differ. All ranks call this."""
 
     def share_findings(self) -> None:
         """Combine the findings of all ranks, which all call this."""

@@ -23,7 +23,6 @@ from fedsim.engine.rounds.downloads import Downloads
 from fedsim.engine.states import parts_of, state_fields
 from fedsim.engine.streams import START, RoundDraws, Streams
 from fedsim.errors import BrokenRule, InputError, RunError
-from fedsim.parallel.transport import as_bytes
 from fedsim.system.tensor_bytes import tensor_bytes
 
 if TYPE_CHECKING:
@@ -106,7 +105,10 @@ class CheckedPlayer(Player):
         self._check_fields(states, oracles[0])
         if self._downloads:
             self._check_downloads(self._downloads, states[0])
-        if self._run.layout.size > 1:
+        if self.postpones_comparison and not self._has_server:
+            checksums = np.array([*map(_checksum, _shared_fields(states[0]).values())], np.int64)
+            self.checksum = zlib.crc32(checksums.tobytes(), self.checksum)
+        elif self._run.layout.size > 1:
             self._compare_shared_fields(states[0])
         self._has_played_round = step != START
         self.watch_replaced(states)
@@ -327,17 +329,29 @@ class CheckedPlayer(Player):
             return f"{advice}: with problem.local, a mean has the personal layers of each node"
         return advice
 
-    def _compare_shared_fields(self, state: Any) -> None:
+    def compare_ranks(self, state: Any) -> None:
+        self.checksum = 0
+        if self._compare_shared_fields(state):
+            self._note_once(
+                "shared fields",
+                f"a shared field of {type(state).__name__} has differed between processes before round {self._step},"
+                " perhaps only by rounding. Set record.every=1 to find it",
+            )
+
+    def _compare_shared_fields(self, state: Any) -> bool:
         """Raise BrokenRule on all ranks if a shared field differs between them by more than rounding.
 
         The ranks exchange checksums first, and only send the fields whose checksums differ.
+
+        Returns:
+            Whether all shared fields are equal bit for bit.
         """
-        shared = {name: _without_repeated_rows(value) for name, value, per_node in parts_of(state) if not per_node}
+        shared = _shared_fields(state)
         if not shared:
-            return
+            return True
         transport = self._run.layout.transport
         own_checksums = np.array([_checksum(value) for value in shared.values()], np.int64)
-        by_rank = np.array([part.view(np.int64) for part in transport.all_gather(as_bytes(own_checksums))])
+        by_rank = transport.gather_alike(own_checksums)
         for (name, value), checksums in zip(shared.items(), by_rank.T, strict=True):
             if (checksums == checksums[0]).all():
                 continue
@@ -349,6 +363,7 @@ class CheckedPlayer(Player):
                 )
                 error.on_all_ranks = True
                 raise error
+        return bool((by_rank == by_rank[0]).all())
 
     # Findings
 
@@ -411,6 +426,10 @@ def _are_close(first: torch.Tensor, other: torch.Tensor) -> bool:
     largest = float(first.nan_to_num(nan=0.0, posinf=0.0, neginf=0.0).abs().max())
     tolerance = 16 * torch.finfo(first.dtype).eps * largest
     return torch.allclose(first, other.to(first), rtol=0, atol=tolerance, equal_nan=True)
+
+
+def _shared_fields(state: Any) -> dict[str, Any]:
+    return {name: _without_repeated_rows(value) for name, value, per_node in parts_of(state) if not per_node}
 
 
 def _without_repeated_rows(value: Any) -> Any:

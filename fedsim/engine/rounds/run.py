@@ -42,7 +42,7 @@ from fedsim.engine.rounds.rules import CheckedPlayer
 from fedsim.engine.rounds.stack import Siblings, StackedCell, is_stackable
 from fedsim.engine.rounds.state_blocks import fields_in_blocks
 from fedsim.engine.row_blocks import Models, RowBlocks, as_tensor
-from fedsim.engine.runner import Runner
+from fedsim.engine.runner import Runner, Unchecked
 from fedsim.engine.sampling import check
 from fedsim.engine.streams import START, Streams
 from fedsim.errors import Diverged
@@ -141,6 +141,7 @@ class Rounds(Runner):
         self._states: list[Any] = []  # one for each block
         self._round = 0
         self._is_checked = False  # whether the states are known to be finite
+        self._divergence = ""  # in a job, the message of this rank's first round that is not finite
         self._own_metrics: dict[int, dict[str, float | None]] = {}  # the algorithm's, by the latest observed round
         self._open_contexts: ExitStack | None = None  # the features' contexts, between `open` and `close`
 
@@ -176,9 +177,6 @@ class Rounds(Runner):
         Raises:
             Diverged: a row is no longer finite. The counts are those of the first round with such a row.
         """
-        if self._open_contexts and self._layout.size > 1:
-            self._advance_in_job(until)
-            return
         with _NO_CONTEXT if self._open_contexts else self._features.advancing():
             while self._round + 1 <= until and not self.reached_limit:
                 self._next_round()
@@ -186,8 +184,8 @@ class Rounds(Runner):
         if not self._is_checked:
             self._check_states()
 
-    def _advance_in_job(self, until: float) -> None:
-        """Run rounds as `advance` does. The ranks only agree on a divergence at the end, to avoid waiting for all."""
+    def advance_unchecked(self, until: float) -> Unchecked:
+        self.player.postpones_comparison = True
         counts_by_round = {}
         divergence = None
         while self._round + 1 <= until and not self.reached_limit:
@@ -195,20 +193,32 @@ class Rounds(Runner):
                 self._next_round()
             except Exception:
                 # A method may fail on values that are not finite. This rank then cannot wait for the others.
-                if divergence:
-                    raise Diverged(divergence[1]) from None
+                if self._divergence:
+                    raise Diverged(self._divergence) from None
                 raise
             counts_by_round.setdefault(self._round, self.counts.as_dict())
             try:
                 self._check_states()
             except Diverged as error:
                 divergence = divergence or (self._round, str(error))
-        if self._run.total(np.array([int(divergence is not None)]))[0]:
-            k, message = min(filter(None, self._layout.transport.gather_objects(divergence)), key=itemgetter(0))
+                self._divergence = self._divergence or str(error)
+        return Unchecked(divergence is not None, partial(self._refuse_divergence, divergence, counts_by_round))
+
+    def _refuse_divergence(self, own: tuple[int, str] | None, counts_by_round: dict[int, dict[str, int]]) -> None:
+        """Raise the earliest divergence of all ranks. Each passes its round and message, if it has one."""
+        if divergences := [*filter(None, self._layout.transport.gather_objects(own))]:
+            k, message = min(divergences, key=itemgetter(0))
             self.counts.restore(counts_by_round[k])
             error = Diverged(message)
             error.on_all_ranks = True
             raise error
+
+    @property
+    def checksum(self) -> int:
+        return self.player.checksum
+
+    def compare_ranks(self) -> None:
+        self.player.compare_ranks(self._states[0])
 
     def _next_round(self) -> None:
         """Try the next round, and count it as completed unless it exceeds a limit of the run.

@@ -84,8 +84,13 @@ class Gauge:
         for k in range(n_skipped, n_intervals + 1):
             yield min(k * self._every, self.horizon)
 
-    def observe(self, target: float, seconds: float, postponed: Sequence[str] = ()) -> Observation:
-        """Observe the runner, which has taken `seconds` so far. The `postponed` metrics are left for the caller."""
+    def observe(
+        self, target: float, seconds: float, postponed: Sequence[str] = (), totals: Mapping[str, int] | None = None
+    ) -> Observation:
+        """Observe the runner, which has taken `seconds` so far. The `postponed` metrics are left for the caller.
+
+        `totals` are the counts of all ranks, if the caller has them already.
+        """
         runner = self._runner
         observer = self.observer
         now = observer.now = min(target, runner.now)
@@ -97,7 +102,7 @@ class Gauge:
         row = {self._time_column: self._as_recorded(now), **observer(models, (*skipped, *postponed))}
         if quantities := runner.state_metrics():
             row |= self._as_columns(quantities)
-        row |= reduce_counts(vars(runner.counts), self._layout)
+        row |= totals or reduce_counts(vars(runner.counts), self._layout)
         row["wall_seconds"] = seconds
 
         ending = self._ending_at(row) if self._conditions or runner.reason or runner.reached_limit else None

@@ -1,0 +1,159 @@
+"""Advances a run on several ranks, which only meet where it is observed or saved, or if one calls the others."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable
+from time import perf_counter
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from fedsim.parallel.collectives import meetings_of, totals_of_ranks
+from fedsim.parallel.machine import COMPILATION
+from fedsim.runtime import shutdown
+from fedsim.runtime.shutdown import CHECKPOINT, LIVE_PIECE_SECONDS, MOST_GROWTH, SIGNAL, Pacer
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from fedsim.engine.runner import Runner, Unchecked
+    from fedsim.runtime.prepared import Prepared
+
+FIRST_PIECE_SHARE = 1 / 1024  # share of the simulated time to the first stop that the first pieces of events have
+_NEVER = np.iinfo(np.int64).max
+_NANOSECONDS = 1e9
+
+
+class JobPacer(Pacer):
+    """Advances the runners of all ranks by the same pieces: single rounds, or events of about `PIECE_SECONDS`.
+
+    A rank that gets a signal or diverges calls a meeting, and so does rank 0 for its clocks. `parallel/meetings.py`
+    finds the first piece after which all can meet. Without its connections, and in live runs, the ranks meet after
+    every piece. A meeting is a single collective, from which all ranks draw the same conclusion.
+    """
+
+    def __init__(
+        self, p: Prepared, runner: Runner, folder: Path, seconds: float, is_checkpoint_due: Callable[[], bool]
+    ) -> None:
+        super().__init__(p, runner, folder, seconds, is_checkpoint_due)
+        self._layout = p.layout
+        self._meetings = None if runner.seconds_per_unit else meetings_of(p.layout.transport)
+        if runner.seconds_per_unit:
+            self._length = LIVE_PIECE_SECONDS / runner.seconds_per_unit
+        self._has_fixed_length = bool(runner.seconds_per_unit or (self._in_rounds and self._meetings))
+
+        self._n_pieces = 0
+        self._unchecked: deque[tuple[int, Unchecked]] = deque()  # the pieces in which some rank may have diverged
+        self._first_diverged = _NEVER  # the number of the piece in which this rank has diverged
+        self._first_time = runner.now
+        self._seconds_in_pieces = 0.0
+
+        # The clocks of the ranks are compared by the time since their last meeting.
+        p.layout.transport.barrier()
+        self._met_at = self._resumed_at = perf_counter()
+        self._compiled_before = COMPILATION.seconds
+
+    def advance(self, until: float) -> str | None:
+        runner = self._runner
+        self._resumed_at = perf_counter()
+        self._compiled_before = COMPILATION.seconds
+        self._length = self._length or (until - runner.now) * FIRST_PIECE_SHARE
+        while True:
+            before = runner.now
+            is_meeting_due = self._run_piece(min(until, before + self._length))
+            # A runner that stands still has used up a budget.
+            has_arrived = not before < runner.now < until
+            if is_meeting_due or has_arrived:
+                pause = self._meet()
+                if pause or has_arrived or self.seconds >= self._seconds_limit:
+                    break
+        if runner.seconds_per_unit:
+            runner.write_trace(self._folder)
+        return pause
+
+    def _run_piece(self, end: float) -> bool:
+        """Simulate up to `end`, and return whether the ranks meet there."""
+        meetings = self._meetings
+        number = meetings.piece if meetings else self._n_pieces
+        started = perf_counter() - COMPILATION.seconds
+        unchecked = self._runner.advance_unchecked(end)
+        self._seconds_in_pieces += perf_counter() - COMPILATION.seconds - started
+        self._n_pieces += 1
+        if unchecked:
+            self._unchecked.append((number, unchecked))
+            if unchecked.has_diverged:
+                self._first_diverged = min(self._first_diverged, number)
+        if meetings is None:
+            return True
+
+        while self._unchecked and self._unchecked[0][0] < meetings.n_quiet_on_all:
+            self._unchecked.popleft()
+        meetings.pace = self._pace(self._seconds_in_pieces)
+        agreement = meetings.finish_piece(self._needs_meeting())
+        # The mean speed changes more and more slowly, so it is compared after 1, 2, 4, 8, ... pieces.
+        if not self._has_fixed_length and self._layout.rank == 0 and self._n_pieces.bit_count() == 1:
+            meetings.compare_paces()
+        if agreement:
+            self._fit_length(agreement.pace)
+        return agreement is not None and agreement.meets
+
+    def _needs_meeting(self) -> bool:
+        if self._signal or self._first_diverged != _NEVER:
+            return True
+        if self._layout.rank:
+            return False
+        running_seconds = perf_counter() - self._resumed_at - (COMPILATION.seconds - self._compiled_before)
+        return self.seconds + running_seconds >= self._seconds_limit or self._is_checkpoint_due()
+
+    def _meet(self) -> str | None:
+        """Exchange the clocks, flags and counts of all ranks. Return the reason to save a checkpoint, if there is one.
+
+        Raises:
+            Diverged: a value of some rank is no longer finite.
+        """
+        runner = self._runner
+        is_leader = self._layout.rank == 0
+        counts = vars(runner.counts)
+        times = (
+            perf_counter() - self._met_at,
+            self._resumed_at - self._met_at if is_leader else 0.0,
+            COMPILATION.seconds - self._compiled_before,
+            self._seconds_in_pieces,
+        )
+        flags = self._signal, is_leader and self._is_checkpoint_due(), -self._first_diverged
+        checksums = runner.checksum, -runner.checksum
+        to_compare = [*(round(seconds * _NANOSECONDS) for seconds in times), *flags, *checksums]
+        by_rank = self._layout.transport.gather_alike(np.array([*to_compare, *counts.values()], np.int64))
+        self._met_at = self._resumed_at = perf_counter()
+        self._compiled_before = COMPILATION.seconds
+
+        largest = by_rank[:, : len(to_compare)].max(axis=0).tolist()
+        arrival, idle, compiling, in_pieces = (nanoseconds / _NANOSECONDS for nanoseconds in largest[: len(times)])
+        signal, is_checkpoint_due, negated_first_diverged, checksum, negated_checksum = largest[len(times) :]
+        if -negated_first_diverged != _NEVER:
+            dict(self._unchecked)[-negated_first_diverged].refuse_divergence()
+        self._unchecked.clear()
+        if checksum != -negated_checksum:
+            runner.compare_ranks()
+
+        # The run has taken the time from the start of rank 0 to the last arrival. All wait for the longest compilation.
+        self.seconds += max(arrival - idle - compiling, 0.0)
+        self.totals = totals_of_ranks(counts, by_rank[:, len(to_compare) :])
+        self._fit_length(self._pace(in_pieces))
+        if signal:
+            return SIGNAL
+        return CHECKPOINT if is_checkpoint_due and self.seconds < self._seconds_limit else None
+
+    def _pace(self, seconds: float) -> float:
+        """Return the seconds for a round or a unit of time, if all pieces so far have taken `seconds`."""
+        simulated = self._runner.now - self._first_time
+        return seconds / simulated if simulated else 0.0
+
+    def _fit_length(self, pace: float) -> None:
+        """Set the length of the next pieces from a pace on which all ranks agree."""
+        if self._has_fixed_length or pace <= 0:
+            return
+        length = min(shutdown.PIECE_SECONDS / pace, self._length * MOST_GROWTH)
+        self._length = max(1, math.floor(length)) if self._in_rounds else length
