@@ -82,6 +82,9 @@ def plot(
         str | None,
         typer.Option(metavar="KEY", help="One panel for each value of KEY (such as topology.n), or for each 'folder'."),
     ] = None,
+    across: Annotated[
+        str | None, typer.Option(metavar="KEY", help="Plot each variant's answer against this numeric key of report.")
+    ] = None,
     ylim: Annotated[
         list[str] | None, typer.Option(metavar="LOW,HIGH", help="Limits of the metric: 1e-12,1 or 1e-12, alone.")
     ] = None,
@@ -98,7 +101,7 @@ def plot(
 
     results = [load(folder) for folder in folders]
     if graph:
-        has_curve_options = metric or against or certified or panels or ylim or notes or not theory
+        has_curve_options = metric or against or certified or panels or across or ylim or notes or not theory
         if has_curve_options:
             raise InputError("--graph: this figure has no curves. Use only --at, --variant, --out and --width with it")
         print(*fedsim.plot_graph(results, at=at, variants=variant, out=out, width=width), sep="\n")  # type: ignore[arg-type]
@@ -116,6 +119,7 @@ def plot(
         "theory": theory,
         "width": width,
         "panels": panels,
+        "across": across,
         "ylim": ylim or None,  # either end may be left out: "1e-12," only sets the lower limit
         "notes": notes,
     }

@@ -87,7 +87,7 @@ def _rendered_answer(study_answer: Answer, count: int, width: int) -> Group:
         # The question is then a title, so the sentences need not begin with it.
         conclusion.append(Text(str(study_answer.question)))
         sentences = [sentence.replace(f"{study_answer.question}: ", "", 1) for sentence in sentences]
-    conclusion += [Text(printable(sentence), "bold") for sentence in sentences]
+    conclusion += [Text(printable(sentence), "bold") for sentence in (*sentences, *study_answer.changes)]
     tables, n_shown = _tables_of_answer(study_answer, count, width)
     notes = [Text(printable(note), "dim") for note in _notes_below_table(study_answer, n_shown)]
     return Group(*conclusion, Text(), *tables, *notes, Text())  # An empty text is a blank line.

@@ -132,7 +132,9 @@ def live_data(study_answer: Answer, details: str) -> dict[str, Any]:
         heads, rows = study_answer.overview()
         cells = [[variant, *map(spread_text, spreads)] for variant, spreads in rows]
         table = Table(_with_unicode_signs(str(study_answer.question)), heads, cells)
-        overview = macros.overview(table, map(_with_unicode_signs, study_answer.sentences))
+        sentences = map(_with_unicode_signs, (*study_answer.sentences, *study_answer.changes))
+        figures = pictures.across_figures(result, table.caption) if has_ended else []
+        overview = macros.overview(table, figures, sentences)
 
     stopped_runs = [run for run in result.runs if run.status not in ("waiting", "running")]
     sections = {

@@ -6,6 +6,7 @@ import base64
 import re
 import tempfile
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ import numpy as np
 
 from fedsim.errors import FedsimError
 from fedsim.report.parts import Picture, number
+from fedsim.results.comparison.across import numeric_series
 from fedsim.results.comparison.curves import PER_EXPERT_METRICS
 from fedsim.results.figures.draw import MAX_NODES_WITH_BARS, draw_rates
 from fedsim.results.figures.figure import CLASS_COLOURS
@@ -32,6 +34,26 @@ def embedded(draw: Callable[[Path], object], alt: str, caption: str, wide: bool 
         draw(file)
         text = METADATA.sub("", file.read_text(encoding="utf-8"), count=1)
     return Picture(f"data:image/svg+xml;base64,{base64.b64encode(text.encode()).decode()}", alt, caption, wide)
+
+
+def across_figures(result: Result | StudyResult, question: str) -> list[Picture]:
+    """Return a figure of the variants' answers against each numeric key that the study reports."""
+    series_by_key = numeric_series(result)
+    if not series_by_key:
+        return []
+    from fedsim.results.plots import best_of
+
+    shown = best_of(result)
+    figures = []
+    for key, series in series_by_key.items():
+        caption = f"{question}, against {key}"
+        draw = partial(_draw_across, shown, key)
+        figures.append(embedded(draw, f"{caption}. The table above has the numbers.", caption, wide=len(series) > 1))
+    return figures
+
+
+def _draw_across(result: Result | StudyResult, key: str, file: Path) -> None:
+    result.plot(across=key, out=file)
 
 
 def expert_figures(result: Result | StudyResult) -> list[Picture]:

@@ -9,7 +9,7 @@ import math
 from typing import Any
 
 import numpy as np
-from matplotlib.ticker import EngFormatter, Formatter, LogLocator, MaxNLocator, NullFormatter
+from matplotlib.ticker import EngFormatter, FixedLocator, Formatter, LogLocator, MaxNLocator, NullFormatter
 
 TO_SUPERSCRIPT = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
 
@@ -69,7 +69,7 @@ def set_log_ticks(figure: Any) -> None:
     """Choose the ticks and labels of all logarithmic axes of a figure."""
     every_axis = [axis for axes in figure.axes for axis in (axes.xaxis, axes.yaxis)]
     for axis in every_axis:
-        if axis.get_scale() != "log":
+        if axis.get_scale() != "log" or isinstance(axis.get_major_locator(), FixedLocator):
             continue
         # An axis of large costs keeps its labels, such as 1k or 1M.
         if not isinstance(axis.get_major_formatter(), EngFormatter):

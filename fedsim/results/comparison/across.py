@@ -1,0 +1,81 @@
+"""Orders the panels of a study by a numeric key of `report`, and says where the winner changes along it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise
+from typing import TYPE_CHECKING, NamedTuple
+
+from fedsim.results.comparison.grouping import exact_text, grouped, reported_axis, settings_under
+from fedsim.scenario.grid import distinguishing_titles
+
+if TYPE_CHECKING:
+    from fedsim.results.result import Result, StudyResult
+
+
+class Point(NamedTuple):
+    """A value of the key, and the title of its panel."""
+
+    value: float
+    title: str
+
+
+Series = dict[str, list[Point]]
+"""Points in ascending order, by a title for the values of the study's other reported keys."""
+
+
+def numeric_series(result: Result | StudyResult) -> dict[str, Series]:
+    """Return the series along each key of `report` that has at least two values, all of which are numbers."""
+    reported = reported_axis([result])
+    if not reported or not result.runs:
+        return {}
+    keys = reported.split(",")
+    panels = grouped("answer", [result], by=reported)
+    first_runs = {title: next(iter(panel.values()))[0] for title, panel in panels.items()}
+    by_key = {}
+    for key in keys:
+        values = [_number_of(run, key) for run in first_runs.values()]
+        numbers = [value for value in values if value is not None]
+        if len(numbers) < len(values) or len(set(numbers)) < 2:
+            continue
+        other_keys = ",".join(other for other in keys if other != key)
+        others = [settings_under(run, other_keys) if other_keys else {} for run in first_runs.values()]
+        others = [{name: value for name, value in settings.items() if name != key} for settings in others]
+        series: Series = {}
+        for other, number, title in zip(distinguishing_titles(others, exact_text), numbers, panels, strict=True):
+            series.setdefault(other, []).append(Point(number, title))
+        # Python objects have no settings that could tell their panels apart.
+        if all(len({point.value for point in points}) == len(points) for points in series.values()):
+            by_key[key] = {other: sorted(points) for other, points in series.items()}
+    return by_key
+
+
+def _number_of(run: Result, key: str) -> float | None:
+    # Versions before 0.7.0 only have the value in the scenario.
+    value = run.facts.get("reported_as", {}).get("numbers", {}).get(key, settings_under(run, key).get(key))
+    return value if type(value) in (int, float) else None
+
+
+def changes_of_winner(series_by_key: Mapping[str, Series], winners: Mapping[str, str | None]) -> Iterator[str]:
+    """Yield a sentence for each series that has a winner. `winners` has the clear winner of each panel, or None."""
+    for key, series in series_by_key.items():
+        for others, points in series.items():
+            decided = [(point.value, winner) for point in points if (winner := winners.get(point.title))]
+            if decided:
+                finding = _finding(key, decided, len(points))
+                yield f"With {others}, {finding}." if others else f"{finding[0].upper()}{finding[1:]}."
+
+
+def _finding(key: str, decided: Sequence[tuple[float, str]], n_values: int) -> str:
+    changes = [
+        f"from {before} to {after} between {exact_text(low)} and {exact_text(high)}"
+        for (low, before), (high, after) in pairwise(decided)
+        if before != after
+    ]
+    if changes:
+        return f"along {key}, the winner changes {', and '.join(changes)}"
+    _, winner = decided[0]
+    if len(decided) == n_values:
+        return f"along {key}, {winner} wins at every value"
+    values = ", ".join(exact_text(value) for value, _ in decided)
+    return f"along {key}, {winner} wins at {values}, and the other values have no clear winner"

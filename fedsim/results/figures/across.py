@@ -1,0 +1,157 @@
+"""The answer of each variant against a numeric key of `report`, such as seconds against the spread of stragglers."""
+
+from __future__ import annotations
+
+import math
+import textwrap
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from fedsim.columns import column_of
+from fedsim.errors import InputError, did_you_mean
+from fedsim.results.comparison.across import changes_of_winner, numeric_series
+from fedsim.results.comparison.caveats import edge_notes, without_edge_mark
+from fedsim.results.comparison.choices import question_of
+from fedsim.results.comparison.conclusion import judged_panels, question_notes, verdicts
+from fedsim.results.comparison.curves import Quartiles, Spread, has_log_axis, observed
+from fedsim.results.comparison.grouping import exact_text
+from fedsim.results.figures.figure import FORMATS, Drawing, Look, Width, as_label, inches_of, legend_shape, panels, save
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+
+    from fedsim.results.result import Result, StudyResult
+
+MISSED_BAND = 0.12  # share of a panel's height for the variants without an answer
+LOG_SPAN = 10.0  # ratio of the largest value to the smallest from which an axis is logarithmic
+MOST_COLUMNS = 3
+_DODGE_POINTS = 7  # distance between the marks of variants without an answer
+_CAPTION_LETTERS_PER_INCH = 17
+_CAPTION_LINE_INCHES = 0.14
+
+
+def draw_across(
+    result: Result | StudyResult, key: str, out: Path | None, width: Width | None, shows_notes: bool
+) -> Drawing:
+    """Write the figure, with a panel for each value of the study's other reported keys.
+
+    Raises:
+        InputError: the study does not report two or more numbers for this key.
+    """
+    series_by_key = numeric_series(result)
+    if key not in series_by_key:
+        keys = list(series_by_key)
+        advice = f"Use {' or '.join(keys)}" if keys else f"Run it with report: {{{key}: [...]}}"
+        raise InputError(
+            f"plot: across: {result.folder} does not report several numbers for {key!r}{did_you_mean(key, keys)}."
+            f" {advice}"
+        )
+    series = series_by_key[key]
+    question = question_of(result)
+    standings = judged_panels(result, question)
+    spreads = {
+        title: {without_edge_mark(name): each.spread for name, each in panel.variants.items()}
+        for title, panel in standings.items()
+    }
+    names = dict.fromkeys(name for of_view in spreads.values() for name in of_view)
+    looks = {name: Look(index) for index, name in enumerate(names)}
+    all_spreads = [spread for of_view in spreads.values() for spread in of_view.values()]
+    answers = [value for spread in all_spreads if isinstance(spread, Quartiles) for value in spread]
+    has_misses = any(isinstance(spread, str) for spread in all_spreads)
+    missed = "missed the target" if question.compares_costs else "no value"
+
+    winners = {title: verdict.winner for title, verdict in verdicts(result, standings).items()}
+    caption = [*changes_of_winner({key: series}, winners)]
+    if any(panel.has_several_seeds for panel in standings.values()):
+        caption.append("lines: medians over runs; bands: quartiles")
+    if has_misses:
+        caption.append(f"marks in the grey band: {missed} on at least one seed")
+    caption += [*question_notes(question, list(standings.values())), *edge_notes(result)]
+
+    is_for_paper = width is not None
+    n_columns = min(len(series), MOST_COLUMNS)
+    n_rows = math.ceil(len(series) / n_columns)
+    inches = {1: 4.6, 2: 7.4}.get(n_columns, 8.2) if width is None else inches_of("plot", width)
+    labels = list(map(as_label, names))
+    legend_columns, legend_height = legend_shape(labels, inches, is_for_paper)
+    letters = max(30, int(inches * _CAPTION_LETTERS_PER_INCH))
+    lines = [line for note in caption for line in textwrap.wrap(note, letters)] if shows_notes else []
+    height = n_rows * max(1.8, min(3.1, 0.72 * inches / n_columns)) + legend_height + _CAPTION_LINE_INCHES * len(lines)
+
+    with panels(n_rows, n_columns, (inches, height), is_for_paper, sharey=True) as (figure, axes):
+        for axis, (title, points) in zip(axes.flat, series.items(), strict=False):
+            values = [point.value for point in points]
+            _draw_panel(axis, values, [spreads[point.title] for point in points], looks)
+            axis.set(title=as_label(title), xlabel=as_label(key))
+            if has_misses:
+                axis.axhspan(1 - MISSED_BAND, 1, transform=axis.transAxes, color="0.93", zorder=0)
+                axis.text(0.5, 1.0, missed, transform=axis.transAxes, ha="center", va="bottom", color="0.35")
+                axis.set_title(as_label(title), pad=14)
+        for axis in axes.flat[len(series) :]:
+            axis.axis("off")
+
+        is_error = question.compares_costs or has_log_axis(observed(result.runs), question.metric)
+        _scale_answers(axes[0, 0], answers, is_error, has_misses)
+        label = column_of(question.column).label
+        if question.compares_costs:
+            label += f" to {question.metric} {question.target:g}"
+        elif question.budget is not None:
+            label += f" at {question.cost} = {question.budget:g}"
+        for axis in axes[:, 0]:
+            axis.set_ylabel(textwrap.fill(as_label(label), 34))
+        figure.legend(axes[0, 0].lines[: len(labels)], labels, loc="outside upper center", ncols=legend_columns)
+        if lines:
+            figure.supxlabel("\n".join(map(as_label, lines)), fontsize=7.5)
+        return save(figure, out or result.folder / "plots" / f"across-{key}", FORMATS, caption)
+
+
+def _draw_panel(
+    axis: Axes, values: Sequence[float], spreads: Sequence[Mapping[str, Spread]], looks: Mapping[str, Look]
+) -> None:
+    """Draw each variant's medians as the first lines of the axes, then the quartiles and the missing answers."""
+    from matplotlib.transforms import offset_copy
+
+    no_answer = Quartiles(math.nan, math.nan, math.nan)
+    for name, look in looks.items():
+        answers = [spread if isinstance(spread := of_value.get(name), Quartiles) else no_answer for of_value in spreads]
+        lower, median, upper = np.transpose(answers)
+        axis.plot(values, median, **look.line)
+        axis.vlines(values, lower, upper, color=look.colour)
+        axis.fill_between(values, lower, upper, color=look.colour, alpha=0.15, linewidth=0)
+
+    for value, of_value in zip(values, spreads, strict=True):
+        missing = [name for name, spread in of_value.items() if isinstance(spread, str)]
+        for place, name in enumerate(missing):
+            shift = _DODGE_POINTS * (place - (len(missing) - 1) / 2)
+            in_band = offset_copy(axis.get_xaxis_transform(), axis.get_figure(), x=shift, units="points")  # pyright: ignore[reportArgumentType]
+            style = looks[name].line | {"linestyle": "none"}
+            axis.plot([value], [1 - MISSED_BAND / 2], transform=in_band, clip_on=False, **style)
+
+    if values[0] > 0 and values[-1] >= LOG_SPAN * values[0]:
+        axis.set_xscale("log")
+    axis.update_datalim([(values[0], 1.0), (values[-1], 1.0)], updatey=False)
+    axis.autoscale_view()
+    axis.set_xticks(values, list(map(exact_text, values)))
+    axis.set_xticks([], minor=True)
+
+
+def _scale_answers(axis: Axes, answers: Sequence[float], is_error: bool, has_misses: bool) -> None:
+    """Set the scale and the limits of the vertical axis, which leave room for the band of missing answers."""
+    finite = [answer for answer in answers if math.isfinite(answer)]
+    if not finite:
+        axis.set_yticks([])
+        return
+    is_logarithmic = is_error and min(finite) > 0 and max(finite) >= LOG_SPAN * min(finite)
+    low, high = (math.log(end) if is_logarithmic else end for end in (min(finite), max(finite)))
+    margin = 0.06 * ((high - low) or abs(high) or 1.0)
+    low -= margin
+    high += margin
+    if has_misses:
+        high = low + (high - low) / (1 - MISSED_BAND)
+    if is_logarithmic:
+        axis.set_yscale("log")
+        low, high = math.exp(low), math.exp(high)
+    axis.set_ylim(low, high)
