@@ -74,6 +74,17 @@ dz &= \alpha (\tilde z - z)\,dt, & d\tilde z &= \tilde\alpha (z - \tilde z)\,dt
 \quad \tilde x_i \leftarrow \tilde x_i - \tilde\alpha m
 \end{aligned}""",
     ],
+    "asy_sonata": [
+        r"""\begin{aligned}
+v_i &= x_i - \eta z_i, \quad x_i^+ = R_{ii} v_i + \sum_{j \ne i} R_{ij} v_j \\
+z &= z_i + \sum_{j \ne i} C_{ij} (\rho_j - \tilde\rho_{ij}) + \nabla f_i(x_i^+) - \nabla f_i(x_i) \\
+z_i^+ &= C_{ii} z, \quad \rho_i^+ = \rho_i + z, \quad \tilde\rho_{ij}^+ = \rho_j
+\end{aligned}""",
+    ],
+    "swift": [
+        r"""x_i^+ = W_{ii} x_i + \sum_{j \ne i} W_{ij} x_j - \eta \nabla f_i(x_i), \quad
+x_j = \text{the latest model from } j""",
+    ],
     "gossip_sgd": [
         r"""\begin{aligned}
 \text{gradient on } i:\quad & b \leftarrow \mu b + \nabla f_i(x_i), \quad x_i \leftarrow x_i - \gamma b \\

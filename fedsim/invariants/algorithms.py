@@ -17,6 +17,7 @@ from fedsim.api.frozen import field_values
 from fedsim.api.problem import Problem
 from fedsim.api.requests import Gathered, Request, Routed
 from fedsim.certify.answer import try_quick_proof
+from fedsim.cluster.mailboxes import Mailboxes
 from fedsim.engine.events.run import start_gradient_names
 from fedsim.engine.rounds.run import Rounds
 from fedsim.engine.runner import Runner
@@ -250,6 +251,8 @@ class _Trials:
                 seeding.is_active = False
             if self._is_strict:
                 _ChangeWatch(runner.player)
+        if isinstance(runner, Mailboxes):
+            runner.calls.seeds_global_generators = False
         x0: Any = vars(runner)["_x0"]
         if self.start_kind == "normal":
             nodes = self.prepared.layout.nodes

@@ -41,6 +41,7 @@ class RunKind:
         time_column: the column of the metrics that measures its progress.
         has_models: whether fedsim knows the models and calls the training. Otherwise, the user's code does both.
         gossips: whether neighbours exchange messages at random times, so that the run needs gossip rates.
+        has_mailboxes: whether nodes send one-way messages with fixed weights. Every process then simulates all nodes.
     """
 
     name: str
@@ -49,6 +50,7 @@ class RunKind:
     time_column: Literal["round", "time"]
     has_models: bool = True
     gossips: bool = False
+    has_mailboxes: bool = False
 
     @property
     def in_rounds(self) -> bool:

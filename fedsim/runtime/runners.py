@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from fedsim.api.algorithm import (
     Algorithm,
+    MailboxAlgorithm,
     ServerAlgorithm,
     SyncAlgorithm,
 )
@@ -24,6 +25,7 @@ from fedsim.parallel.layout import Layout
 from fedsim.runtime.pacing import node_rates_in, ratio_of, rule_of, slowdown
 from fedsim.runtime.prepared import RunKind
 from fedsim.runtime.run_features import clock_of, features_of, slowdown_of
+from fedsim.runtime.start import start_rows
 
 if TYPE_CHECKING:
     import torch
@@ -176,6 +178,29 @@ def _server_runner(p: Prepared, x0: torch.Tensor) -> Runner:
     )
 
 
+def _mailbox_runner(p: Prepared, x0: torch.Tensor) -> Runner:
+    """Return the runner of nodes with mailboxes. It simulates all nodes, whereas `x0` only has those of this rank."""
+    from fedsim.cluster.mailboxes import Mailboxes
+
+    assert isinstance(p.algorithm, MailboxAlgorithm)
+    assert p.setting.weights is not None
+    sampling.check(p.algorithm.declared_batch, p.problem)
+    if p.layout.size > 1:
+        x0 = start_rows(p.scenario, p.problem, Layout(p.topology))
+    return Mailboxes(
+        p.algorithm,
+        p.problem,
+        p.layout,
+        p.setting.weights.at(0),
+        x0[p.topology.position.tolist()],
+        p.scenario.seed,
+        platform=p.platform,
+        unit=p.scenario.schedule.get("unit"),
+        node_rates=node_rates_of(p),
+        stop=p.scenario.stop,
+    )
+
+
 def _gossip_runner(runner_class: Callable[..., Runner], p: Prepared, x0: torch.Tensor, **options: Any) -> Runner:
     """Return a runner of asynchronous gossip on live, cluster or Poisson clocks, whichever `runner_class` implements.
 
@@ -223,6 +248,7 @@ KINDS = (
     RunKind("pooled records", lambda a, _: a.pools_records, _pooled_runner, "round"),
     RunKind("rounds", lambda a, _: isinstance(a, SyncAlgorithm), _rounds_runner, "round"),
     RunKind("asynchronous server", lambda a, _: isinstance(a, ServerAlgorithm), _server_runner, "time"),
+    RunKind("mailboxes", lambda a, _: isinstance(a, MailboxAlgorithm), _mailbox_runner, "time", has_mailboxes=True),
     RunKind("live gossip", lambda _, s: s.schedule.get("kind") == "live", _live_gossip, "time", gossips=True),
     RunKind("gossip on a cluster", lambda _, s: "cluster" in s.components, _cluster_gossip, "time", gossips=True),
     RunKind("gossip on Poisson clocks", lambda *_: True, _poisson_gossip, "time", gossips=True),

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
 NETWORK_NOTE_PREFIX = "cluster.network"
 NO_SERVER = "has no effect, because the run has used no server and no sum of all nodes"
+ALL_SIMULATE_ALL = "every process simulates all nodes, so several processes save neither time nor memory"
 SERVER_KEYS = (("links", "server"), ("network", "server"), ("network", "sum"))
 
 # The keys of `problem.kind: module` that only describe built-in models, and these models.
@@ -44,6 +45,7 @@ def unused_keys(p: Prepared) -> list[str]:
     """Return the notes that are known before the run."""
     notes = [f"{key} has no effect, because {reason}" for key, reason in _unused_keys_with_reasons(p)]
     notes += unused_graph_notes(p)
+    notes += _notes_on_asynchronous_class(p)
     return [*notes, *_note_on_single_participant(p), *_note_on_equal_weights(p), *cluster_notes(p.topology, p.platform)]
 
 
@@ -65,6 +67,24 @@ def unused_graph_notes(p: Prepared, totals: Mapping[str, int] | None = None) -> 
     if form := FORMS_FOR_GRAPHS.get(algorithm.called):
         note += f". To send to neighbours, use {form}"
     return [note]
+
+
+def _notes_on_asynchronous_class(p: Prepared) -> Iterator[str]:
+    """Yield notes on the members of an asynchronous class, and on the processes, that its kind of run does not use."""
+    name = p.algorithm.called
+    if p.kind.has_mailboxes:
+        if p.layout.size > 1:
+            yield f"{name}: {ALL_SIMULATE_ALL}"
+        if hasattr(p.algorithm, "final_model"):
+            yield f"algorithm: fedsim does not call final_model of {name}. Define local_model instead"
+    elif not p.kind.in_rounds:
+        if hasattr(p.algorithm, "state_metrics"):
+            yield f"algorithm: state_metrics of {name} is not recorded. To record it, write a MailboxAlgorithm"
+        if p.problem.has_composite:
+            yield (
+                f"problem.composite: {name} declares proximal, but its class gets no prox from fedsim. The"
+                " run ignores the term, unless your functions apply it themselves. A MailboxAlgorithm gets f.prox"
+            )
 
 
 def _note_on_single_participant(p: Prepared) -> list[str]:
@@ -153,6 +173,8 @@ def _unused_timing_keys(p: Prepared) -> Iterator[tuple[str, str]]:
     why_no_mixing = isinstance(algorithm, SyncAlgorithm) and reason_for_no_mixing(type(algorithm), vars(algorithm))
     if cluster and cluster.loss and why_no_mixing:
         yield "cluster.loss", f"{algorithm.called} {why_no_mixing}"
+    if p.kind.has_mailboxes and p.scenario.engine.get("player", "auto") != "auto":
+        yield "engine.player", f"the nodes of {algorithm.called} always compute one after another"
     if p.platform and p.platform.buffered and not p.kind.in_rounds:
         yield "cluster.links.buffered", f"the nodes of {algorithm.called} never wait for a receiver"
     for key in ("node_rates", "ratio"):

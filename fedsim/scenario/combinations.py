@@ -16,6 +16,7 @@ from fedsim.api.algorithm import (
     Algorithm,
     DynamicsAlgorithm,
     EventAlgorithm,
+    MailboxAlgorithm,
     ServerAlgorithm,
     Setting,
     SyncAlgorithm,
@@ -24,7 +25,7 @@ from fedsim.api.algorithm import (
 from fedsim.cluster.sections import no_all_reduce
 from fedsim.components import registry
 from fedsim.engine.features import order
-from fedsim.errors import InputError
+from fedsim.errors import InputError, Unsupported
 from fedsim.system.authors import is_of_fedsim
 
 if TYPE_CHECKING:
@@ -52,6 +53,7 @@ def complete_and_check_schedule(
     method = getattr(cls, "kind", cls.__name__)
     has_rounds = issubclass(cls, SyncAlgorithm) or cls._is_app
     is_asynchronous_server = issubclass(cls, ServerAlgorithm)
+    has_mailboxes = issubclass(cls, MailboxAlgorithm)
 
     has_cluster = bool(sections.get("cluster"))
     if not has_cluster and is_asynchronous_server:
@@ -66,6 +68,8 @@ def complete_and_check_schedule(
         possible, timing = ("rounds",), "synchronous"
     elif has_cluster:
         possible, timing = ("cluster",), "asynchronous on a cluster"
+    elif has_mailboxes:
+        possible, timing = ("poisson",), "a MailboxAlgorithm, which needs simulated clocks"
     else:
         possible, timing = ("poisson", "live"), "asynchronous"
     kind = schedule.setdefault("kind", possible[0])
@@ -92,7 +96,7 @@ def complete_and_check_schedule(
                 errors.add((section, key), f"got {count:g}. Use a whole number of rounds")
 
     # Others belong to other ways of communicating.
-    if has_rounds or is_asynchronous_server:
+    if has_rounds or is_asynchronous_server or has_mailboxes:
         if sections["record"].get("output") == "lazy":
             text = f"lazy needs asynchronous gossip, which {method} does not use. Remove this key"
             errors.add(("record", "output"), text)
@@ -100,8 +104,9 @@ def complete_and_check_schedule(
             errors.add(("rates",), f"{method} has no gossip rates. Remove this section")
     options = vars(provided.algorithm) if provided.algorithm else sections["algorithm"]
     why_no_mixing = reason_for_no_mixing(cls, options) if has_rounds else "is asynchronous and has no mixing matrix"
-    if why_no_mixing and "mixing" in sections:
-        errors.add(("mixing",), f"{method} {why_no_mixing}. Remove this section")
+    if why_no_mixing and "mixing" in sections and not has_mailboxes:
+        alternative = ", or write a MailboxAlgorithm" if issubclass(cls, EventAlgorithm) else ""
+        errors.add(("mixing",), f"{method} {why_no_mixing}. Remove this section{alternative}")
 
 
 def _algorithm_class(sections: dict[str, Any], base: Path, provided: ProvidedObjects) -> type[Algorithm] | None:
@@ -142,6 +147,10 @@ def refuse_combinations(scenario: Scenario, topology: Topology, problem: Problem
             _refuse_unsuitable_for_app(scenario, topology, problem)
     if isinstance(algorithm, ServerAlgorithm) and not topology.is_server:
         raise InputError(f"topology: {algorithm.called} needs a server. Use {{kind: server, n: ...}}")
+    if isinstance(algorithm, MailboxAlgorithm) and topology.is_server:
+        raise InputError(f"topology: {algorithm.called} sends along edges. Use a graph, such as {{kind: star, n: ...}}")
+    if isinstance(algorithm, EventAlgorithm):
+        _refuse_beyond_events(scenario, topology, algorithm)
     if topology.is_server and scenario.mixing is not None:
         with errors_point_to("mixing"):
             raise InputError("mixing: nodes with a server have no neighbours. Remove the section")
@@ -161,6 +170,20 @@ def refuse_combinations(scenario: Scenario, topology: Topology, problem: Problem
                 registry.find("adversary", sections["adversary"].kind, scenario.base)
     with errors_point_to("algorithm"):
         _refuse_unsuitable_algorithm(scenario, problem, algorithm)
+
+
+def _refuse_beyond_events(scenario: Scenario, topology: Topology, algorithm: EventAlgorithm) -> None:
+    """Reject the graphs and clocks that an `EventAlgorithm` does not support, but a `MailboxAlgorithm` does."""
+    if topology.one_way:
+        raise InputError(
+            f"topology: {algorithm.called} is an EventAlgorithm, whose exchanges use an edge in both directions. Use an"
+            " undirected graph, or write a MailboxAlgorithm"
+        )
+    if "cluster" in scenario.components:
+        raise Unsupported(
+            f"cluster: {algorithm.called} is an EventAlgorithm, which only runs on Poisson clocks. Remove the section,"
+            " or write a MailboxAlgorithm, or a table of coefficients (Dynamics)"
+        )
 
 
 def _kinds_with(has_property: Callable[[Any], bool], base: Path) -> str:
@@ -225,6 +248,11 @@ def _refuse_faults(cluster: Cluster, topology: Topology, algorithm: Algorithm, h
             " for time-varying graphs (`fedsim list algorithm`). Custom methods declare this by `traits: ClassVar = "
             "Traits(..., changing=True)`"
         )
+    if isinstance(algorithm, SyncAlgorithm) and algorithm.routes_anywhere and not algorithm.plays_in_cohorts:
+        raise InputError(
+            f"cluster: {algorithm.called} sets routes_anywhere, but the messages of Route cannot fail. Remove loss,"
+            " offline and churn, or write a MailboxAlgorithm, whose messages may get lost"
+        )
 
 
 def _refuse_network(cluster: Cluster, algorithm: Algorithm) -> None:
@@ -246,15 +274,19 @@ def _refuse_unsuitable_algorithm(scenario: Scenario, problem: Problem, algorithm
     """Raise an error if the algorithm cannot solve the problem, or cannot use a section of the scenario."""
     is_private = scenario.components.get("privacy") is not None
     is_asynchronous = not isinstance(algorithm, SyncAlgorithm)
-    # Asynchronous events are timed by Poisson clocks or a trace, and not by a cluster or by real clocks.
-    in_virtual_time = scenario.schedule.get("kind") not in ("live", "cluster")
+    # Asynchronous gossip is timed by Poisson clocks or a trace, and not by a cluster or by real clocks.
+    has_mailboxes = isinstance(algorithm, MailboxAlgorithm)
+    in_virtual_time = scenario.schedule.get("kind") not in ("live", "cluster") and not has_mailboxes
 
     refuse_other_goal(problem, algorithm)
     if problem.has_composite and not algorithm.proximal:
+        if isinstance(algorithm, SyncAlgorithm | MailboxAlgorithm):
+            advice = "Custom methods call f.prox, and declare this by `proximal: ClassVar[bool] = True`"
+        else:
+            advice = "A custom asynchronous method only gets f.prox if it is a MailboxAlgorithm"
         raise InputError(
             f"problem.composite: {algorithm.called} has no proximal step and would ignore the term. "
-            f"Use one of {_kinds_with(lambda cls: cls.proximal, scenario.base)}. "
-            "Custom methods declare this by `proximal: ClassVar[bool] = True`"
+            f"Use one of {_kinds_with(lambda cls: cls.proximal, scenario.base)}. {advice}"
         )
     if problem.unseen_clients and (is_private or not _selects_clients(algorithm) or algorithm.pools_records):
         who = "a private run" if is_private else algorithm.called
@@ -298,7 +330,7 @@ def refuse_local_layers(problem: Problem, algorithm: Algorithm, virtual: bool, i
         raise InputError(
             f"problem.local: {algorithm.called} always sends whole models. Local layers work with federated "
             "averaging (fedavg, scaffold, ...), synchronous decentralised methods "
-            "(decentralized_sgd, gradient_tracking, ...), and asynchronous methods on Poisson clocks"
+            "(decentralized_sgd, gradient_tracking, ...), and asynchronous gossip (gossip_sgd, ...) on Poisson clocks"
         )
 
 

@@ -49,7 +49,8 @@ def events(folder: str | Path, until: float | None = None) -> pd.DataFrame:
     engine = {**scenario.engine, "transport": "local"}
     prepared = prepare(replace(scenario, sections={**scenario.sections, "engine": engine}))
     runner = prepared.runner()
-    assert isinstance(runner, Events)
+    if not isinstance(runner, Events):
+        raise InputError(f"{run.folder}: the events of a MailboxAlgorithm depend on its values. Use fedsim.steps")
     end = run.last("time") if until is None else until
     return _table(runner, end, prepared.layout.nodes)
 

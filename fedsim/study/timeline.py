@@ -9,6 +9,7 @@ from typing import NamedTuple
 import numpy as np
 
 from fedsim.cluster.clock import Watch
+from fedsim.cluster.mailboxes import Mailboxes
 from fedsim.cluster.server import ServerEvents
 from fedsim.errors import InputError
 from fedsim.live.node_events import ANSWER, APPLY, OFFER, READ
@@ -67,7 +68,7 @@ def timeline(
         spans, plot_end = _spans_of_rounds(run, scenario, end)
     else:
         prepared = prepare(scenario)
-        spans_of_events = _spans_of_server if prepared.gossip is None else _spans_of_gossip
+        spans_of_events = _spans_of_runner if prepared.gossip is None else _spans_of_gossip
         spans, plot_end = spans_of_events(prepared, end)
     if not begin < plot_end:
         raise InputError(
@@ -114,13 +115,16 @@ def _spans_of_rounds(run: Result, scenario: Scenario, end: float | None) -> tupl
     return spans, elapsed_seconds if end is None else end
 
 
-def _spans_of_server(prepared: Prepared, end: float | None) -> tuple[list[Span], float]:
-    """Simulate an asynchronous run with a server again. Return its activities, and the end of the plot in seconds.
+def _spans_of_runner(prepared: Prepared, end: float | None) -> tuple[list[Span], float]:
+    """Simulate a run with a server or mailboxes again. Return its activities, and the end of the plot in seconds.
 
     By default, the plot covers `DEFAULT_UNITS` units of the method's own time.
     """
-    runner = replace(prepared, problem=without_gradients(prepared.problem)).runner()
-    assert isinstance(runner, ServerEvents)
+    # With mailboxes, the values may decide who computes and sends, so the gradients must be the real ones.
+    if prepared.topology.is_server:
+        prepared = replace(prepared, problem=without_gradients(prepared.problem))
+    runner = prepared.runner()
+    assert isinstance(runner, ServerEvents | Mailboxes)
     spans, append_to_spans = _span_recorder()
     runner.watch = append_to_spans
     end_seconds = DEFAULT_UNITS * runner.unit if end is None else end

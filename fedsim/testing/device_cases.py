@@ -317,6 +317,8 @@ CASES: dict[str, Case] = {
     "clipped_gossip": case({"kind": "clipped_gossip", "eta": 0.1, "radius": 0.1}, RING, adversary={"nodes": [1]}),
     "gossip_sgd": case({"kind": "gossip_sgd", "step": 0.1}, RING),
     "gossip_sgd-fedbn": case({"kind": "gossip_sgd", "step": 0.1}, RING, network(normed, local=["BatchNorm1d"])),
+    "asy_sonata": case({"kind": "asy_sonata", "eta": 0.05}, ONE_WAY),
+    "swift": case({"kind": "swift", "eta": 0.1, "batch": B}, RING),
     "a2cid2": case({"kind": "a2cid2", "step": 0.1}, RING),
     **{
         e: case({"kind": "gradient_tracking", "eta": 0.1, "estimator": {"kind": e}}, RING)

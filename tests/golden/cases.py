@@ -47,6 +47,12 @@ ONE_WAY = {"kind": "exponential", "n": 7, "directed": True}
 SERVER = {"kind": "server", "n": 5}
 
 CLUSTER = {"compute": {"gradient_seconds": 0.1, "speed": [1.0, 1.0, 0.7, 0.5, 0.3]}, "links": {"upload": 1e9}}
+LOSSY = {
+    "compute": {"gradient_seconds": 0.1, "speed": {"lognormal": 0.4}},
+    "links": {"upload": 0.02, "latency": 0.05},
+    "loss": 0.3,
+    "churn": {"up": 0.5, "down": 0.1},
+}
 CLIENT = f"{Path(__file__).with_name('client.py')}:client"
 
 FEW = {"size": 3}
@@ -69,6 +75,9 @@ CASES: dict[str, Section | list[Section]] = {
     "dadao, optimal rates": _case(GEOMETRIC, LOGISTIC, {"kind": "dadao"}, rates={"kind": "sdp"}),
     "a2cid2": _case(RING, LOGISTIC, {"kind": "a2cid2", "step": 0.05, "momentum": 0.5, "batch": EPOCH}),
     "gossip_sgd": _case(GEOMETRIC, NETWORK, {"kind": "gossip_sgd", "step": 0.05, "batch": FEW}),
+    "asy_sonata": _case(ONE_WAY, RIDGE, {"kind": "asy_sonata", "eta": 0.03}),
+    "asy_sonata, lossy cluster": _case(ONE_WAY, LOGISTIC, {"kind": "asy_sonata", "eta": 0.05}, cluster=LOSSY),
+    "swift": _case(GEOMETRIC, NETWORK, {"kind": "swift", "eta": 0.05, "period": 2, "batch": FEW}),
     "randomised_gossip": _case(STAR, AVERAGE, {"kind": "randomised_gossip"}),
     "accelerated_gossip": _case(RING, AVERAGE, {"kind": "accelerated_gossip"}),
     "continuized": _case(GRID, RIDGE, {"kind": "continuized"}),

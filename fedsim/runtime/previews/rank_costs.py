@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedsim.parallel.layout import Layout
+from fedsim.runtime.unused_keys import ALL_SIMULATE_ALL
 
 if TYPE_CHECKING:
     from fedsim.runtime.prepared import Prepared
@@ -49,7 +50,13 @@ def costs_by_rank(p: Prepared, ranks: int) -> dict[str, Any]:
     models_sent, n_receivers = _models_sent_and_receivers(edge_nodes[is_cut], edge_ranks[is_cut], ranks)
     nodes_per_rank = np.diff(layout.ranges)
 
-    if p.rates is None:  # Only asynchronous gossip has rates.
+    if p.kind.has_mailboxes:
+        period = "unit of time"
+        nodes_per_rank = np.full(ranks, p.topology.n)
+        traffic = n_receivers = np.zeros(ranks, np.int64)
+        share = 0.0
+        verdict = ALL_SIMULATE_ALL
+    elif p.rates is None:  # Only asynchronous gossip has rates.
         period = "mixing"
         traffic = models_sent
         share = _largest_share(traffic, work=nodes_per_rank)

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 MOST_NODES = 2_000
 MOST_NUMBERS = 10**8
 MOST_ROUNDS = 10  # rounds that are tried while no node participates
+TRIED_TIME = 2.0  # units of time in which most nodes with mailboxes wake
 _LEAST_RECORDS_PER_NODE = 100  # The estimate of a round's work counts at least so many, even without any records.
 
 
@@ -52,7 +53,7 @@ def rehearse(p: Prepared) -> list[str]:
         return warnings
     trial = replace(p, problem=_aborting_if_black_box(p.problem))
     with suppress(Diverged, _BlackBoxQueried):
-        if not p.kind.in_rounds:
+        if not p.kind.in_rounds and not p.kind.has_mailboxes:
             _try_first_gradient(trial)
             return warnings
         runner = trial.runner()
@@ -60,7 +61,11 @@ def rehearse(p: Prepared) -> list[str]:
         if observer:
             Gauge(p, runner, observer).confirm_quantities()
             warnings = []
-        _try_until_first_active_round(runner, p)
+        if p.kind.has_mailboxes:
+            runner.outputs()
+            runner.advance(min(TRIED_TIME, p.scenario.schedule["horizon"]))
+        else:
+            _try_until_first_active_round(runner, p)
     return warnings
 
 
