@@ -2,13 +2,18 @@
 
 Such a router returns its logits, the gates and the selected experts. If it has its own bias, a balancer only counts
 its selection and updates that bias. Otherwise, the balancer selects again, and computes the gates as the router does.
+
+With adapters of PEFT, the changes of the biases are a part of the adapter. Each balancer therefore keeps the bias of
+the base model, which routes whenever the adapters are switched off, as for the reference model of DPO.
 """
 
 from __future__ import annotations
 
 import inspect
+import re
+import sys
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,7 +21,7 @@ from typing import Any
 import torch
 
 from fedsim.components.factory import make
-from fedsim.errors import InputError
+from fedsim.errors import InputError, few
 from fedsim.moe.balancer import LoadBalancer, keeping_precision
 from fedsim.moe.rules import Balancing
 
@@ -31,6 +36,17 @@ DECODER_BY_ROUTER = {
 ROUTER_BIAS = "e_score_correction_bias"
 FILE = "balancers.pt"
 _STATE = ("bias", "velocity", "steps")
+_MARK_OF_KNOWN_ADAPTER = "_has_base_biases"
+# Wrappers of torch appear in the names of buffers, but not in the keys of a `state_dict`.
+_WRAPPERS = re.compile(r"(_checkpoint_wrapped_module|_fsdp_wrapped_module|_orig_mod)\.")
+_MOVING_REFERENCE = (
+    "so a reference model, as of DPO or GRPO, moves with the biases. Use a separate model as the reference, or compute"
+    " its outputs before the training"
+)
+_WITHOUT_VALUES = (
+    "balance: the biases are on the meta device, and have no values. Load the weights first, and offload single layers"
+    " with device_map"
+)
 _OTHER_VERSION = (
     "balance: the routers of this version of transformers work in another way. Use version 5.27, or put a"
     " fedsim.LoadBalancer into the layer"
@@ -44,7 +60,8 @@ def balance(model: torch.nn.Module, **rule: Any) -> Balancers:
         balancers.update()                             # in a loop, after every step of the optimiser
         trainer.add_callback(balancers.callback())     # or once, with a Trainer
 
-    The model's outputs do not change before the first update. Tokens outside the `attention_mask` are no load.
+    The model's outputs do not change before the first update. Tokens outside the `attention_mask` are no load. While
+    its adapters are switched off, the model routes with the biases that it had before them, and counts no load.
 
     Args:
         model: DeepseekV3, GLM4-MoE, Qwen3-MoE, Mixtral or OLMoE, with any head, and possibly with adapters.
@@ -54,7 +71,7 @@ def balance(model: torch.nn.Module, **rule: Any) -> Balancers:
         InputError: the model has other routers or is already balanced, or the rule is wrong. Nothing has changed.
     """
     checked_rule: Balancing = make(Balancing, rule, at=("balance",))
-    decoders = [layer for layer in model.modules() if _library_names(layer) & {*DECODER_BY_ROUTER.values()}]
+    decoders = _decoders(model)
     routers: list[Any] = [layer for decoder in decoders for layer in decoder.modules() if _is_supported_router(layer)]
     _refuse_other_routers(model, routers)
     if len(Balancers(model)):
@@ -74,7 +91,7 @@ def balance(model: torch.nn.Module, **rule: Any) -> Balancers:
         decoder.register_forward_pre_hook(_begin_pass, with_kwargs=True)
         decoder.register_forward_hook(_end_pass, always_call=True)
     balancers = Balancers(model)
-    balancers._save_with(model)
+    balancers._attach_to(model)
     return balancers
 
 
@@ -83,13 +100,15 @@ class Balancers:
 
     def __init__(self, model: torch.nn.Module) -> None:
         self._model = model
+        self._has_warned_of_adapters = False
 
-    def __iter__(self) -> Iterator[LoadBalancer]:
+    def __iter__(self) -> Iterator[_RouterBalancer]:
         # They are looked up every time, because adapters may replace a router by a copy.
-        return (layer for layer in self._model.modules() if isinstance(layer, _RouterBalancer))
+        for decoder in _decoders(self._model):
+            yield from _ready_balancers(decoder, _adapter_layers(decoder))
 
     def __len__(self) -> int:
-        return sum(1 for _ in self)
+        return sum(isinstance(layer, _RouterBalancer) for layer in self._model.modules())
 
     def update(self, across_processes: bool = True) -> None:
         """Update all biases, as `LoadBalancer.update` does. Call it after every step of the optimiser."""
@@ -98,6 +117,9 @@ class Balancers:
             balancer.update(across_processes)
         if not any(balancer.training or balancer.loads.any() for balancer in balancers):
             warnings.warn("balance: the model is in evaluation mode, and counts no load. Call train()", stacklevel=2)
+        if not self._has_warned_of_adapters and len(names := _adapter_names(self._model)) > 1:
+            self._has_warned_of_adapters = True
+            warnings.warn(f"balance: the adapters {few(names)} share their biases, {_MOVING_REFERENCE}", stacklevel=2)
 
     def average(self) -> None:
         """Average the biases of all processes, as `LoadBalancer.average` does."""
@@ -121,11 +143,30 @@ class Balancers:
 
     def save(self, folder: str | Path) -> None:
         """Write the biases and the state of their rule to `balancers.pt` in a folder. `save_pretrained` calls this."""
+        self._save(folder, state_dict=None)
+
+    def _save(self, folder: str | Path, state_dict: Mapping[str, Any] | None) -> None:
+        """Write the file, with the values of the model's `state_dict` instead of the present ones."""
+        balancers = list(self)
+        given = {_WRAPPERS.sub("", key): value for key, value in (state_dict or {}).items()}
+        key_by_buffer = {id(buffer): _WRAPPERS.sub("", key) for key, buffer in self._model.named_buffers()}
+        if state_dict is not None and any(key_by_buffer[id(balancer.bias)] not in given for balancer in balancers):
+            warnings.warn(
+                f"balance: state_dict lacks the biases, so {FILE} gets the present ones. To save an earlier state, pass"
+                " a copy of the whole model.state_dict()",
+                stacklevel=3,
+            )
+
+        def saved(buffer: torch.Tensor) -> torch.Tensor:
+            value = given.get(key_by_buffer[id(buffer)], buffer)
+            return (buffer if value.is_meta else value).cpu()  # An offloaded tensor stands for its present value.
+
+        states = []
+        for balancer in balancers:
+            state = {name: saved(getattr(balancer, name)) for name in _STATE}
+            base_bias = state["bias"] if balancer.base_bias is None else balancer.base_bias.cpu()
+            states.append(state | {"base_bias": base_bias, "rule": balancer.rule.bias_rule})
         Path(folder).mkdir(parents=True, exist_ok=True)
-        states = [
-            {name: getattr(balancer, name).cpu() for name in _STATE} | {"rule": balancer.rule.bias_rule}
-            for balancer in self
-        ]
         torch.save(states, Path(folder, FILE))
 
     def load(self, folder: str | Path) -> None:
@@ -144,7 +185,11 @@ class Balancers:
             raise InputError(
                 f"balance: {path} has routers of {saved_sizes} experts, not {sizes}. Load it into its model"
             )
+        # Files of version 0.6.0 lack the biases of the base model. Those next to an adapter say nothing about them.
+        is_of_adapter = Path(folder, "adapter_config.json").exists()
         for balancer, state in zip(self, states, strict=True):
+            if balancer.bias.is_meta:
+                raise InputError(_WITHOUT_VALUES)
             if (state["rule"] == "mult") != (balancer.rule.bias_rule == "mult"):
                 raise InputError(
                     f"balance: the biases in {path} would select other experts under bias_rule"
@@ -153,20 +198,41 @@ class Balancers:
             balancer.counts.zero_()
             for name in _STATE:
                 getattr(balancer, name).copy_(state[name])
+            if balancer.base_bias is not None:
+                default = balancer.base_bias if is_of_adapter else state["bias"]
+                balancer.base_bias = state.get("base_bias", default).clone()
 
-    def _save_with(self, model: torch.nn.Module) -> None:
-        """Let `save_pretrained` also save the balancers, which the files of adapters would lack."""
+    def _attach_to(self, model: torch.nn.Module) -> None:
+        """Let `save_pretrained` also save the balancers, which the files of adapters would lack.
+
+        PEFT's `unload` returns the base model, so it also restores the biases of that model.
+        """
         for layer in model.modules():
-            if hasattr(type(layer), "save_pretrained") and len(Balancers(layer)):
-                save = layer.save_pretrained
-                if getattr(save, "func", None) is not _save_pretrained:
-                    vars(layer)["save_pretrained"] = partial(_save_pretrained, layer, save)
+            for name, extended in (("save_pretrained", _save_pretrained), ("unload", _unload)):
+                if hasattr(type(layer), name) and len(Balancers(layer)):
+                    method = getattr(layer, name)
+                    if getattr(method, "func", None) is not extended:
+                        vars(layer)[name] = partial(extended, layer, method)
+        has_no_base_biases = not any(map(_adapter_layers, _decoders(model)))
+        if has_no_base_biases and _adapter_names(model):
+            warnings.warn(
+                f"balance: the decoder has no adapter layer that shows when the adapter is off, {_MOVING_REFERENCE}",
+                stacklevel=3,
+            )
 
 
 def _save_pretrained(model: Any, save: Any, /, save_directory: str | Path, *args: Any, **kwargs: Any) -> Any:
-    if kwargs.get("is_main_process", True):
-        Balancers(model).save(save_directory)
+    arguments = dict(zip([*inspect.signature(save).parameters][1:], args, strict=False)) | kwargs
+    if arguments.get("is_main_process", True):
+        Balancers(model)._save(save_directory, arguments.get("state_dict"))
     return save(save_directory, *args, **kwargs)
+
+
+def _unload(model: Any, unload: Any, /, *args: Any, **kwargs: Any) -> Any:
+    for balancer in Balancers(model):
+        if balancer.base_bias is not None:
+            balancer.bias.copy_(balancer.base_bias)
+    return unload(*args, **kwargs)
 
 
 class _RouterBalancer(LoadBalancer):
@@ -175,6 +241,7 @@ class _RouterBalancer(LoadBalancer):
     Attributes:
         is_counting: whether the decoder is in its forward pass. Activation checkpointing repeats layers outside of it.
         attention_mask: that of this pass, `[sequences, tokens]`, or None.
+        base_bias: the bias of the model without its adapters, or None if it has none.
     """
 
     def __init__(self, router: Any, rule: dict[str, Any]) -> None:
@@ -189,7 +256,10 @@ class _RouterBalancer(LoadBalancer):
         self.is_counting = False
         self.attention_mask: torch.Tensor | None = None
         self._is_checked = False
-        self.to(router.weight.device).train(router.training)
+        self.base_bias: torch.Tensor | None = None
+        self._trained_bias: torch.Tensor | None = None  # It waits here during a pass of the base model.
+        offloading = _offloading_hook(router)
+        self.to(offloading.execution_device if offloading else router.weight.device).train(router.training)
         # The library's class knows no further buffers, so `state_dict` only has those that the rule needs.
         self.register_buffer("velocity", self.velocity, persistent=self.rule.bias_rule == "tanh")
         schedule = self.rule.bias_schedule, self.rule.bias_update_interval, self.rule.bias_freeze_step
@@ -197,6 +267,7 @@ class _RouterBalancer(LoadBalancer):
         if has_bias:
             del self.bias
             vars(self)["_router"] = router  # A plain assignment would make it a submodule.
+            _keep_buffers_loaded(router)
             self._restore_precision()
 
     def __getattr__(self, name: str) -> Any:
@@ -204,8 +275,21 @@ class _RouterBalancer(LoadBalancer):
             return getattr(vars(self)["_router"], ROUTER_BIAS)
         return super().__getattr__(name)
 
+    def use_bias(self, of_base_model: bool) -> None:
+        """Make `bias` that of the base model or the trained one. Either is then on the device that computes."""
+        owner, name = (vars(self)["_router"], ROUTER_BIAS) if "_router" in vars(self) else (self, "bias")
+        _keep_buffers_loaded(owner)
+        _keep_buffers_loaded(self)
+        if self._trained_bias is not None:
+            owner._buffers[name], self._trained_bias = self._trained_bias, None
+        if of_base_model and self.base_bias is not None:
+            vars(self)["_trained_bias"] = self.bias  # A plain assignment would make it a buffer.
+            owner._buffers[name] = self.base_bias.to(self.bias)
+
     def routed(self, logits: torch.Tensor, gates: torch.Tensor, experts: torch.Tensor) -> tuple[torch.Tensor, ...]:
         """Return the router's results under the bias, and count the loads."""
+        if self.bias.is_meta and not logits.is_meta:
+            raise InputError(_WITHOUT_VALUES)
         if self.score_func == "softmax":
             scores = logits.softmax(dim=-1, dtype=torch.float32)
             if not self._is_checked and not torch.compiler.is_compiling():
@@ -252,18 +336,68 @@ def _begin_pass(decoder: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> 
         if decoder.training:
             warnings.warn("balance: attention_mask is not [sequences, tokens], so padding counts as load", stacklevel=1)
         mask = None
-    _set_pass(decoder, True, mask)
+    adapters = _adapter_layers(decoder)
+    is_base_model = bool(adapters) and all(layer.disable_adapters or not layer.active_adapters for layer in adapters)
+    for balancer in _ready_balancers(decoder, adapters):
+        balancer.is_counting = not is_base_model
+        balancer.attention_mask = mask
+        if is_base_model:
+            balancer.use_bias(of_base_model=True)
 
 
 def _end_pass(decoder: Any, _inputs: Any, _output: Any) -> None:
-    _set_pass(decoder, False, None)
-
-
-def _set_pass(decoder: torch.nn.Module, is_counting: bool, mask: torch.Tensor | None) -> None:
     for layer in decoder.modules():
         if isinstance(layer, _RouterBalancer):
-            layer.is_counting = is_counting
-            layer.attention_mask = mask
+            layer.is_counting = False
+            layer.attention_mask = None
+            layer.use_bias(of_base_model=False)
+
+
+def _ready_balancers(decoder: torch.nn.Module, adapters: list[Any]) -> list[_RouterBalancer]:
+    """Return a decoder's balancers with their trained biases. If the `adapters` are new, these are also their base."""
+    balancers = [layer for layer in decoder.modules() if isinstance(layer, _RouterBalancer)]
+    for balancer in balancers:
+        balancer.use_bias(of_base_model=False)
+    if not any(_MARK_OF_KNOWN_ADAPTER in vars(layer) for layer in adapters):
+        for balancer in balancers:
+            balancer.base_bias = balancer.bias.clone() if adapters and not balancer.bias.is_meta else None
+        if all(balancer.base_bias is not None for balancer in balancers):
+            for layer in adapters:
+                setattr(layer, _MARK_OF_KNOWN_ADAPTER, True)
+    return balancers
+
+
+def _adapter_layers(decoder: torch.nn.Module) -> list[Any]:
+    """Return the layers that PEFT has replaced by adapters, such as those of LoRA."""
+    tuners = sys.modules.get("peft.tuners.tuners_utils")
+    return [layer for layer in decoder.modules() if isinstance(layer, tuners.BaseTunerLayer)] if tuners else []
+
+
+def _adapter_names(model: torch.nn.Module) -> list[str]:
+    configs = [vars(layer).get("peft_config") or vars(layer).get("_peft_config") or () for layer in model.modules()]
+    return sorted(set().union(*configs))
+
+
+def _offloading_hook(layer: torch.nn.Module) -> Any:
+    """Return the hook with which Accelerate loads the weights of a layer for each pass, or None."""
+    hook = vars(layer).get("_hf_hook")
+    if hook is None:
+        return None
+    return next((part for part in getattr(hook, "hooks", [hook]) if getattr(part, "offload", False)), None)
+
+
+def _keep_buffers_loaded(layer: torch.nn.Module) -> None:
+    """Exempt the buffers of a layer from offloading, which would discard every change of their values."""
+    if hook := _offloading_hook(layer):
+        hook.offload_buffers = False
+        for name, buffer in layer.named_buffers(recurse=False):
+            hook.original_devices.pop(name, None)  # Otherwise, removing the hook would restore the old value.
+            if buffer.is_meta:
+                layer._buffers[name] = hook.weights_map[name].to(hook.execution_device, copy=True)
+
+
+def _decoders(model: torch.nn.Module) -> list[torch.nn.Module]:
+    return [layer for layer in model.modules() if _library_names(layer) & {*DECODER_BY_ROUTER.values()}]
 
 
 def _library_names(layer: torch.nn.Module) -> set[str]:

@@ -26,7 +26,7 @@ class BalancerCallback(TrainerCallback):
         model = kwargs["model"]
         if not set(self._balancers) <= set(model.modules()):
             raise InputError("balance: the Trainer trains another model. Call balance on trainer.model")
-        self._balancers._save_with(model)
+        self._balancers._attach_to(model)
         # Otherwise, the Trainer saves and loads the whole `state_dict`, which has the biases.
         self._has_files = hasattr(model, "save_pretrained")
 

@@ -130,6 +130,122 @@ def test_factors_are_not_loaded_as_summands(tmp_path):
         balancers.load(tmp_path / "mult")
 
 
+def train(model, balancers, steps=3):
+    optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=0.1)
+    for _ in range(steps):
+        optimizer.zero_grad()
+        model.train()(TOKENS, MASK, labels=TOKENS).loss.backward()
+        optimizer.step()
+        balancers.update()
+
+
+def with_lora(model):
+    peft = pytest.importorskip("peft")
+    return peft.get_peft_model(model, peft.LoraConfig(r=2, target_modules=["o_proj"]))
+
+
+def reference_logits(model):
+    with model.disable_adapter():
+        return logits_of(model)
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning:accelerate", "ignore::UserWarning:transformers")
+@pytest.mark.parametrize("offloads_buffers", [False, True])
+@pytest.mark.parametrize("family", ["DeepseekV3", "Mixtral"])
+def test_offloaded_layers_keep_their_biases(family, offloads_buffers, tmp_path):
+    """Whether `balance` comes before or after the offloading, the model routes, updates and saves as in memory."""
+    accelerate = pytest.importorskip("accelerate")
+    model = tiny(family)
+    balancers = fedsim.moe.balance(model, **RULE)
+    train(model, balancers)
+    model.save_pretrained(tmp_path / "trained")
+    places = dict.fromkeys(["model.embed_tokens", "model.norm", "model.rotary_emb", "lm_head", "model.layers.0"], "cpu")
+    options = {"offload_folder": tmp_path / "disk", "offload_buffers": offloads_buffers}
+    loaded = type(model).from_pretrained(
+        tmp_path / "trained", device_map=places | {"model.layers.1": "disk"}, **options
+    )
+    of_loaded = fedsim.moe.balance(loaded, **RULE)
+    of_loaded.load(tmp_path / "trained")
+    later = accelerate.cpu_offload(copy.deepcopy(model), "cpu", offload_buffers=offloads_buffers)
+    pairs = (model, balancers), (loaded, of_loaded), (later, type(balancers)(later))
+    for _ in range(2):
+        assert all(torch.equal(logits_of(other), logits_of(model)) for other in (loaded, later))
+        for each, of_each in pairs:
+            each.train()(TOKENS, MASK)
+            of_each.update()
+    of_loaded.save(tmp_path / "saved")
+    assert torch.equal(torch.load(tmp_path / "saved/balancers.pt")[1]["bias"], biases(balancers)[1])
+
+
+def test_biases_without_values_are_refused(tmp_path):
+    """Loading into the meta device would have no effect."""
+    fedsim.moe.balance(tiny("Olmoe")).save(tmp_path)
+    with pytest.raises(fedsim.InputError, match="meta device"):
+        fedsim.moe.balance(tiny("Olmoe").to("meta")).load(tmp_path)
+
+
+@pytest.mark.parametrize("family", ["DeepseekV3", "Mixtral"])
+def test_an_earlier_state_is_saved_with_its_biases(family, tmp_path):
+    """This also holds for the state of the rule, and with adapters. A state without biases gets a warning."""
+    for wrap in (lambda model: model), with_lora:
+        model = wrap(tiny(family))
+        balancers = fedsim.moe.balance(model, **RULE)
+        train(model, balancers, steps=2)
+        best, expected = copy.deepcopy(model.state_dict()), biases(balancers)
+        train(model, balancers)
+        if wrap is with_lora:
+            model.save_pretrained(tmp_path, state_dict=best)
+        else:
+            model.save_pretrained(tmp_path, True, best)
+        balancers.load(tmp_path)
+        assert torch.equal(biases(balancers), expected)
+        assert [int(balancer.steps) for balancer in balancers] == [2, 2]
+    with pytest.warns(UserWarning, match="state_dict lacks the biases"):
+        model.save_pretrained(tmp_path, state_dict={key: value for key, value in best.items() if "lora" in key})
+
+
+@pytest.mark.parametrize("family", ["DeepseekV3", "Qwen3Moe"])
+def test_a_model_without_its_adapter_is_the_base_model(family, tmp_path):
+    """The base may have trained biases, also of a merged adapter. Its passes are no load, and its biases are saved."""
+    base = tiny(family)
+    balancers = fedsim.moe.balance(base, **RULE)
+    train(base, balancers)
+    for _ in range(2):
+        expected, twin = logits_of(base), copy.deepcopy(base)
+        model = with_lora(base)
+        train(model, balancers)
+        trained_logits = logits_of(model)
+        with model.disable_adapter():
+            model.train()(TOKENS, MASK)
+        assert not any(balancer.counts.any() for balancer in balancers)
+        assert torch.equal(reference_logits(model), expected)
+        assert torch.equal(logits_of(model), trained_logits)
+        balancers.save(tmp_path)
+        base = model.merge_and_unload()
+        torch.testing.assert_close(logits_of(copy.deepcopy(base)), trained_logits)
+
+    fresh = tiny(family)
+    fresh.load_state_dict(dict(twin.named_parameters()), strict=False)
+    model = with_lora(fresh)
+    fedsim.moe.balance(model, **RULE).load(tmp_path)
+    assert not torch.equal(logits_of(model), expected)
+    assert torch.equal(reference_logits(model), expected)
+    assert torch.equal(logits_of(model.unload()), expected)
+
+
+def test_references_that_move_get_a_warning():
+    """These are a frozen adapter, and the base of an adapter that has no layers in the decoder."""
+    peft = pytest.importorskip("peft")
+    model = with_lora(tiny("Olmoe"))
+    balancers = fedsim.moe.balance(model)
+    model.add_adapter("reference", peft.LoraConfig(r=2, target_modules=["o_proj"]))
+    with pytest.warns(UserWarning, match="default, reference share their biases"):
+        train(model, balancers, steps=1)
+    model = peft.get_peft_model(tiny("Olmoe"), peft.PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=2))
+    with pytest.warns(UserWarning, match="no adapter layer"):
+        fedsim.moe.balance(model)
+
+
 def test_from_pretrained_keeps_or_resets_a_custom_balancer(tmp_path, monkeypatch):
     """In bfloat16, a saved bias comes back exactly, and one that the checkpoint lacks is 0."""
     transformers = pytest.importorskip("transformers")
