@@ -8,6 +8,7 @@ from dataclasses import MISSING, fields, is_dataclass
 from functools import lru_cache
 from typing import Any, get_args, get_type_hints
 
+from fedsim.api.algorithm import DynamicsAlgorithm, EventAlgorithm
 from fedsim.api.search import Around, Scales, Space
 from fedsim.api.step_sizes import StepSize
 from fedsim.errors import InputError
@@ -35,6 +36,8 @@ WORK = {
     **dict.fromkeys(("fzoos", "fedzo", "fedprox_zo", "scaffold_zo", "fd_sgd"), "queries"),
     **dict.fromkeys(("fzoos_gossip", "fedzo_gossip", "cbo", "zo_rank_sgd", "decomfl"), "queries"),
 }
+WITHOUT_NODE_CLOCKS = ("continuized", "randomised_gossip", "accelerated_gossip")
+RATIO = "schedule.ratio"
 PERSONALISED = ("fedavg_ft", "ditto", "pfedme", "fedper", "fedbn", "fedrep", "fedproto", "ifca", "local_only")
 ROBUST = ("clipped_gossip", "fltrust", "median_sgd")
 
@@ -59,6 +62,7 @@ def _tuned_options_by_kind(scales: Scales) -> dict[str, Space]:
     proximal_strength = Around(scales.L / 100, neutral=0.0)
     # Accelerated methods derive all steps from L and mu. Near the optimum, these bounds are often far too cautious.
     curvatures = {"problem.L": Around(scales.L, low=min(scales.mu, scales.L)), "problem.mu": Around(scales.mu)}
+    of_asynchronous_sgd = {"momentum": momentum, "equalise_speeds": [True, False]}
     probe_distance = Around(0.01)
     # Adam moves every coordinate by about its step size, whatever the scale of the problem.
     of_zeroth_order_methods = {"optimiser.step": Around(0.01)}
@@ -68,12 +72,13 @@ def _tuned_options_by_kind(scales: Scales) -> dict[str, Space]:
         "nids": {"lazy": [True, False]},
         "gradient_tracking": {"order": orders},
         "dproxsgt": {"order": orders},
-        "led": {"local_steps": small_count},
+        # Without lazy weights, LED diverges on some graphs with every step size, so they come first.
+        "led": {"local_steps": small_count, "mixing.lazy": [True, False]},
         "k_gt": {"local_steps": small_count},
         "decentlam": {"momentum": momentum},
         "qg_dsgdm": {"momentum": momentum},
-        "gossip_sgd": {"momentum": momentum},
-        "a2cid2": {"momentum": momentum},
+        "gossip_sgd": of_asynchronous_sgd,
+        "a2cid2": of_asynchronous_sgd,
         "sign_sgd": {"momentum": momentum},
         "admm": {"penalty": penalty},
         "dlm": {"penalty": penalty},
@@ -94,7 +99,8 @@ def _tuned_options_by_kind(scales: Scales) -> dict[str, Space]:
         "clipped_gossip": {"radius": around_one},
         "dual_diffusion": {"dual": around_sqrt_L_mu},
         "adom_plus": curvatures | {"multi_consensus": [False, True]},
-        "dadao": curvatures | {"init": ["local", "auto"]},
+        # The weights keep equal nodes stable, too, if the search gives them more gradients per exchange.
+        "dadao": curvatures | {"init": ["local", "auto"], "equalise_speeds": [True]},
         **dict.fromkeys(("msda", "continuized", "opapc"), curvatures),
         "fedavgm": {"server.step": around_one, "server.momentum": Around(0.5, high=0.99, neutral=0.0, momentum=True)},
         # Nesterov's momentum cannot be 0.
@@ -143,7 +149,8 @@ def space_of(cls: Any, scales: Scales, name: str = "") -> Space:
 
     - all step sizes, which start at 1/L;
     - the options that are listed for this built-in method, or for the one that the class inherits from;
-    - all other real-valued options without a default.
+    - all other real-valued options without a default;
+    - for asynchronous gossip with gradients, their ratio to the exchanges.
 
     Args:
         cls: the class of the method.
@@ -172,6 +179,8 @@ def _default_space(cls: type, scales: Scales, kind: str) -> Space:
             space[key] = usual_step
         elif key not in space:
             space[key] = Around(0.5)  # nothing is known about its scale
+    if issubclass(cls, DynamicsAlgorithm | EventAlgorithm) and kind not in WITHOUT_NODE_CLOCKS:
+        space[RATIO] = Around(1.0, low=1 / 16, high=16.0)
     return space
 
 
