@@ -205,8 +205,7 @@ def _finding_in_late_rounds(prepared: Prepared) -> str | None:
         or not _is_divided(prepared)
     ):
         return None
-    horizon = math.ceil(prepared.scenario.schedule["horizon"])
-    trial_lengths = sorted({min(horizon, length) for length in LATE_ROUNDS})
+    trial_lengths = sorted({math.ceil(min(prepared.scenario.horizon, length)) for length in LATE_ROUNDS})
     seconds_per_round = 0.0  # as measured in the previous trial
     for rounds in trial_lengths:
         predicted_seconds = rounds * seconds_per_round

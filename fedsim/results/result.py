@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import glob
+import math
 import os
 import platform
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -446,7 +447,7 @@ Folder = str | os.PathLike[str]
 
 def horizon_of(run: Result) -> float:
     """Return the `schedule.horizon` of a run whose folder contains its scenario."""
-    return run.settings["schedule"]["horizon"]
+    return run.settings["schedule"].get("horizon", math.inf)
 
 
 def unfinished_extension(folder: Path) -> Result | None:

@@ -14,6 +14,7 @@ from typing import Any
 from fedsim.columns import column_of
 from fedsim.errors import printable, quoted
 from fedsim.scenario.apps import complete_flower_app
+from fedsim.scenario.budget import check_spacing_and_horizon
 from fedsim.scenario.defaults import weighs_samples, with_weights
 from fedsim.scenario.provided_objects import (
     Provided,
@@ -99,6 +100,7 @@ def resolve(
     sections = {key: section.values for key, section in checked.items()}
     if "schedule" in sections:
         sections["schedule"] = dict(sections["schedule"])  # Other runs share the checked one.
+    check_spacing_and_horizon(sections, errors)
     complete_and_check_schedule(sections, base, provided, errors)
 
     return Scenario(

@@ -10,6 +10,7 @@ from typing import Any
 
 from fedsim.columns import CLOCKS, CONDITIONS, column_of, count_of, on_test_records, score_in
 from fedsim.scenario.baselines import warnings_on_untuned
+from fedsim.scenario.budget import with_budget
 from fedsim.scenario.grid import Cell, cells_of, probe_cells
 from fedsim.scenario.learning_rate import resolve_lr_key
 from fedsim.scenario.replaced import warnings_on_dropped_keys, warnings_on_swept_overrides
@@ -22,6 +23,7 @@ from fedsim.scenario.variant_plan import VariantPlan
 from fedsim.scenario.variants import Variant
 
 DEFAULT_METRICS = ("distance", "consensus", "loss")
+_NEVER = 1e18  # an interval that no run outlasts
 
 
 @dataclass(frozen=True)
@@ -85,16 +87,35 @@ class RunBuilder:
         changed = variant.with_overrides(changes, ("sweep",), self.errors, self.base)
 
         errors = replace(self.errors, origin=changed.origin)
-        run = resolve(changed.sections, self.name, plan.seeds[0], self.weights, self.shared, errors, self.base)
+        run = self._resolved(changed.sections, plan, errors)
 
         # With a section `report`, results show the method ("fedavg, lr=0.1") and the value ("n = 8") separately.
-        reported_as = {}
+        reported_as: dict[str, Any] = {}
         if variant.reported_title:
             method = _joined(variant.name_in_file, cell_title) or self.name
             reported_as = {"method": method, "value": variant.reported_title}
+            # The sections may lack these, as for `lr`, or for a key of a Python object.
+            if numbers := {key: value for key, value in variant.reported.items() if type(value) in (int, float)}:
+                reported_as["numbers"] = numbers
         warnings = tuple(self._warnings(plan, changed, cell, run))
         run = replace(run, parent_variant=plan.name, cell=cell, reported_as=reported_as, warnings=warnings)
         return run, changed.sections
+
+    def _resolved(self, sections: dict[str, Any], plan: VariantPlan, errors: ValidationErrors) -> Scenario:
+        """Return the run of these sections with the first seed, and with the plan's budget."""
+
+        def resolved(merged: dict[str, Any]) -> Scenario:
+            return resolve(merged, self.name, plan.seeds[0], self.weights, self.shared, errors, self.base)
+
+        if plan.budget is None:
+            return resolved(sections)
+        cost, amount = plan.budget
+        total = count_of(cost)
+        run = resolved(with_budget(sections, total or cost, amount))
+        # A budget per node needs the size of the graph, which only a resolved run has.
+        if total and (n_nodes := self._count_nodes(run, errors)) < math.inf:
+            return resolved(with_budget(sections, total, amount * n_nodes))
+        return run
 
     def _warnings(self, plan: VariantPlan, changed: Variant, cell: Cell, run: Scenario) -> Iterator[str]:
         """Yield the warnings about a variant, and about one of its cells, whose values `changed` has."""
@@ -192,7 +213,7 @@ def _with_lean_record(run: Scenario, select: Select) -> Scenario:
     stop = run.stop or {}
     ends_at_budget = select.at == "end" or all((count_of(cost) or cost) in stop for cost in select.at)
     reads_curve_of_score = select.goal and score_in(select.goal.metric) and select.goal.metric not in stop
-    horizon: Any = (run.schedule or {}).get("horizon")
+    horizon: Any = (run.schedule or {}).get("horizon", _NEVER)
     is_valid = run.record and isinstance(horizon, int | float) and 1 < horizon < math.inf
     if not is_valid or not ends_at_budget or reads_curve_of_score or select.halving or "app" in (run.problem or {}):
         return run

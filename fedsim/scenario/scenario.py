@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import hashlib
 import json
+import math
 import os
 import re
 from collections.abc import Iterator, Mapping
@@ -70,7 +71,7 @@ class Scenario:
         origin: position of each key in the scenario.
         weights: default weights of the nodes in the objective.
         warnings: sentences about settings that the run has lost, or that other variants have changed.
-        reported_as: if the study has a reported axis, the method and the title of its value.
+        reported_as: if the study has a reported axis, the method, the title of its value, and its numbers by key.
         original_digest: the digest with which an earlier version started this run. Later versions may add defaults.
         pairs_by_name: False for a run that a version before 0.5.0 started, which paired clients and nodes by position.
         equalises_speeds: False for a run that a version before 0.7.0 started, which had no rule for unequal speeds.
@@ -96,7 +97,7 @@ class Scenario:
     origin: Origin = field(default_factory=Origin)
     weights: str = "uniform"
     warnings: tuple[str, ...] = ()
-    reported_as: Mapping[str, str] = field(default_factory=dict)
+    reported_as: Mapping[str, Any] = field(default_factory=dict)
     tuned_on: str = ""
     score_functions: Mapping[str, Any] = field(default_factory=dict)
     original_digest: str | None = None
@@ -112,6 +113,11 @@ class Scenario:
     def objects(self) -> tuple[str, ...]:
         """The sections that were given as objects."""
         return self.provided.names
+
+    @property
+    def horizon(self) -> float:
+        """The rounds or units of time of the schedule, or infinity if only a budget ends the run."""
+        return self.schedule.get("horizon", math.inf)
 
     def with_rules_of(self, facts: Mapping[str, Any]) -> Scenario:
         """Return the scenario with the rules of the version that has started the run with these facts."""

@@ -12,7 +12,7 @@ from pydantic import Field
 
 from fedsim.api.frozen import field_values
 from fedsim.api.ranges import Count, NonNegativeInt, Positive
-from fedsim.columns import CLOCKS, CONDITIONS, COUNTS, MAIN, OVER_NODES, column_of, score_in
+from fedsim.columns import CLOCKS, CONDITIONS, COUNTS, MAIN, OVER_NODES, column_of, count_of, score_in
 from fedsim.errors import InputError, did_you_mean, refusal
 from fedsim.scenario.grid import Axes, count_cells
 
@@ -21,6 +21,7 @@ MOST_RUNS = 100_000
 _TOTALS = tuple(dict.fromkeys((*CLOCKS, *(name for name, c in CONDITIONS.items() if c.kind != "metric"))))
 COSTS_OF_SELECTION = (*_TOTALS, *(f"{count}_per_node" for count in COUNTS))
 KNOWN_COSTS = f"{', '.join(_TOTALS)}, or a count per node, such as communications_per_node"
+SPACED_COSTS = tuple(cost for cost in _TOTALS if cost not in ("seconds", "epsilon"))  # valid for a `budget`
 DEFAULT_TRIALS = 64  # cells of each variant in an open search, by default
 SEARCH_ONLY_KEYS = ("trials", "generation", "sampler", "halving", "search_seed")
 OF_COLUMN = "column "  # prefix of a direction that belongs to one metric, and not to a score of predictions
@@ -43,6 +44,8 @@ class Select:
         to: a precision, such as `distance=1e-10`, instead of `metric`. The cell with the lowest `cost` to reach it is
             selected.
         cost: the cost for `to`, such as `communications`, `gradients_per_node` or `round`.
+        budget: with `to`, the amount of `cost` that every run may spend. A run is then observed after each 500th of it
+            (`record.spacing`), and `schedule.horizon` is optional.
         best: `lowest` or `highest`. The default is `highest` for accuracies and success rates, and else `lowest`.
         at: `end`, or a budget such as `{bytes: 1.0e8}`. Tuning runs then end at this cost, and their metric at this
             point counts.
@@ -71,6 +74,7 @@ class Select:
     sampler: Literal["tpe", "sobol"] = "tpe"
     halving: dict[str, list[Positive]] | None = None
     search_seed: Annotated[int, Field(ge=0, lt=2**32)] = 0
+    budget: Positive | None = None
 
     # The directions of custom scores, which `with_scores` sets. `ClassVar` keeps them from being a key of this section.
     _directions: ClassVar[Mapping[str, str | None]] = {}
@@ -78,6 +82,7 @@ class Select:
     def __post_init__(self) -> None:
         """Raise an error for keys that are invalid or cannot be combined."""
         self._check_criterion()
+        self._check_at()
         self._check_budget()
         self._check_search()
 
@@ -93,6 +98,19 @@ class Select:
             raise refusal([(("metric",), text)])
 
     def _check_budget(self) -> None:
+        """Raise an error unless a `budget` belongs to a target, and `stop` can limit its cost exactly."""
+        if self.budget is None:
+            return
+        if self.to is None:
+            raise _error_in("budget", "is for a target, which is missing. Add to and cost, or compare values with at")
+        cost = str(self.cost)
+        if (count_of(cost) or cost) not in SPACED_COSTS:
+            text = f"{cost} cannot have one. Use one of {', '.join(SPACED_COSTS)}, or set schedule.horizon instead"
+            raise _error_in("budget", text)
+        if cost == "round" and self.budget % 1 != 0:
+            raise _error_in("budget", f"got {self.budget:g}. Use a whole number of rounds")
+
+    def _check_at(self) -> None:
         """Raise an error unless `at` is "end", or one known cost with its amount, such as {"round": 100}."""
         if self.at == "end":
             return
@@ -158,7 +176,8 @@ class Select:
         if self.goal is None:
             return facts
         metric, target_value = self.goal
-        return facts | {"to": f"{metric}={target_value:.12g}", "cost": self.cost}
+        facts |= {"to": f"{metric}={target_value:.12g}", "cost": self.cost}
+        return facts if self.budget is None else facts | {"budget": self.budget}
 
     def n_cells_tried(self, axes: Axes) -> int:
         """Return the number of cells that are tried on these axes. A search tries no cell twice."""

@@ -37,6 +37,7 @@ class VariantPlan:
         seeds: seeds of the reported runs.
         tuning_seeds: seeds of the runs that cells are selected by.
         skipped_lr_keys: the axes of the step size, if the method has none.
+        budget: the cost and the amount of `select.budget`. It also applies if there is nothing to select.
     """
 
     variant: Variant
@@ -45,6 +46,7 @@ class VariantPlan:
     seeds: Sequence[int]
     tuning_seeds: Sequence[int]
     skipped_lr_keys: Sequence[str]
+    budget: tuple[str, float] | None
 
     @property
     def name(self) -> str | None:
@@ -92,7 +94,8 @@ def plan_of(variant: Variant, uses_builtin_search: bool, errors: ValidationError
     if select:
         with errors.at("select", "seeds"):
             seeds_for_tuning = tuning_seeds(select, seeds)
-    return VariantPlan(variant, axes, select, seeds, seeds_for_tuning, skipped_lr_keys)
+    budget = (str(select.cost), select.budget) if select and select.budget else None
+    return VariantPlan(variant, axes, select, seeds, seeds_for_tuning, skipped_lr_keys, budget)
 
 
 def read_axes(sections: Mapping[str, Any], errors: ValidationErrors) -> Axes:

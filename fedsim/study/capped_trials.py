@@ -48,8 +48,11 @@ def capped(question: Question, run: Scenario, cap: float) -> Scenario:
     return replace(run, sections={**run.sections, "stop": {**stop, key: cap}})
 
 
-def score_of_capped(question: Question, run: Result, cap: float, horizon: float) -> list[float]:
-    """Return `score_of` a run, or if `cap` has ended it, the score that the trend of its second half would give."""
+def score_of_capped(question: Question, run: Result, cap: float, horizon: float, budget: float) -> list[float]:
+    """Return `score_of` a run, or if `cap` has ended it, the score that the trend of its second half would give.
+
+    A whole run ends at its `horizon`, or at the `budget` of the question's cost. Both may be infinite.
+    """
     score = score_of(question, [run])
     if broke_off(run) or (run.ending.key, run.ending.bound) != (_limited_cost(question), cap) or not score[0]:
         return score
@@ -68,6 +71,8 @@ def score_of_capped(question: Question, run: Result, cap: float, horizon: float)
         return score
     speed = (gaps[middle] - gaps[-1]) / (times[-1] - times[middle])
     arrival = times[-1] + gaps[-1] / speed
+    if spent := run.last(question.cost):
+        horizon = min(horizon, times[-1] * budget / spent)
     if arrival > horizon:
         gap = float(speed * (arrival - horizon))
         return [1, math.inf, _rounded(question.target * math.exp(gap) if is_error else gap - question.target)]

@@ -125,8 +125,8 @@ def _description(p: Prepared) -> dict[str, Any]:
             "exact": setting.chi.exact,
             "gap": p.rates.gap,
         }
-        horizon = float(p.scenario.schedule["horizon"])
-        facts["schedule"] = {"horizon": horizon, **_expected_costs(p, horizon)}
+        if (horizon := float(p.scenario.horizon)) < math.inf:
+            facts["schedule"] = {"horizon": horizon, **_expected_costs(p, horizon)}
         if p.pacing is not None and p.pacing.weights is not None:
             weights = p.pacing.weights
             facts["speeds"] = {"weights": [float(weights.min()), float(weights.max())], "slowdown": slowdown(p)}
@@ -222,7 +222,7 @@ def as_text(facts: dict[str, Any]) -> str:
     if "data" in facts:
         lines.append(f"  data       {_table_text(facts['data'])}")
     if "rates" in facts:
-        lines += _rate_lines(facts["rates"], facts["schedule"])
+        lines += _rate_lines(facts["rates"], facts.get("schedule"))
     if speeds := facts.get("speeds"):
         low, high = speeds["weights"]
         slower = f"; flow and gossip are {speeds['slowdown']:.3g} times slower" if speeds["slowdown"] != 1 else ""
@@ -269,16 +269,18 @@ def _table_text(table: dict[str, Any]) -> str:
     return "; ".join(parts)
 
 
-def _rate_lines(rates: dict[str, Any], schedule: dict[str, float]) -> list[str]:
+def _rate_lines(rates: dict[str, Any], schedule: dict[str, float] | None) -> list[str]:
     """Return the lines about the gossip rates, and about the costs that they cause up to the horizon."""
     gap_suffix = "" if rates["gap"] is None else f", certified gap {rates['gap']:.1e}"
     bounds_suffix = "" if rates["exact"] else " (upper bounds)"
-    expected_costs = {name: amount for name, amount in schedule.items() if name != "horizon"}
-    return [
+    lines = [
         f"  rates      {rates['kind']}: {rates['communications']:.6g} communications per unit of time,"
         f" chi1 = {rates['chi1']:.6g}, chi2 = {rates['chi2']:.6g}{bounds_suffix}{gap_suffix}",
-        f"  schedule   {schedule['horizon']:g} units of time: {_costs_as_text(expected_costs)} expected",
     ]
+    if schedule:
+        expected_costs = {name: amount for name, amount in schedule.items() if name != "horizon"}
+        lines.append(f"  schedule   {schedule['horizon']:g} units of time: {_costs_as_text(expected_costs)} expected")
+    return lines
 
 
 def _mixing_text(mixing: dict[str, Any]) -> str:

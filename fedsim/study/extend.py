@@ -74,6 +74,10 @@ def longer_scenario(run: Result, objects: Mapping[str, Any], overrides: Mapping[
     old = read_pending_run(run.folder, objects)
     study = load_study(run.folder / SCENARIO, overrides={**objects, **overrides}, base=run.base)
     new = _with_fields_of_study(study.runs[0], old)
+    if "spacing" in old.record:
+        raise InputError(
+            f"{run.folder}: a run with select.budget or record.spacing cannot be extended. {NEW_RUN_ADVICE}"
+        )
     old_horizon = old.schedule["horizon"]
     new_horizon = new.schedule["horizon"]
     if new_horizon == old_horizon:

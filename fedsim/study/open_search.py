@@ -117,7 +117,7 @@ def open_search(
         for variant, cell in cells.items():
             search = searches[variant]
             runs = [run for run in new_runs if run.parent_variant == variant]
-            score, search.cap = on_root(partial(_score_and_cap, question, folder, runs, search.cap))
+            score, search.cap = on_root(partial(_score_and_cap, select, folder, runs, search.cap))
             search.history.append((cell, score))
 
     # One run of the selected cell shows whether its result depends on the seed. If so, all finalists get all seeds.
@@ -158,15 +158,16 @@ def _tuning_runs(study: Study, cells: Mapping[str | None, Cell]) -> Iterator[Sce
             yield from _tuning_runs(study, {variant: cell})
 
 
-def _score_and_cap(question: Question, folder: Path, runs: Sequence[Scenario], cap: float) -> tuple[list[float], float]:
+def _score_and_cap(select: Select, folder: Path, runs: Sequence[Scenario], cap: float) -> tuple[list[float], float]:
     """Return the score of a cell's finished runs, of which lower is better, and the cost at which later trials end."""
     if not runs:  # The method has rejected the proposed values.
         return INVALID_SCORE, cap
+    question = Question.of(select)
     results = [Result(folder / run.folder) for run in runs]
     # With several seeds, one slow run does not decide the median.
     if len(runs) > 1 or not question.compares_costs:
         return score_of(question, results), cap
-    score = score_of_capped(question, results[0], cap, horizon=runs[0].schedule["horizon"])
+    score = score_of_capped(question, results[0], cap, runs[0].horizon, select.budget or math.inf)
     return score, min(cap, cost_to_beat(question, results[0]))
 
 

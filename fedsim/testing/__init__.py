@@ -228,7 +228,7 @@ def _check_variants(
 
     reports = []
     for index in first_index_by_variant.values():
-        default_length = min(math.ceil(runs[index].schedule["horizon"]), LONGEST)
+        default_length = math.ceil(min(runs[index].horizon, LONGEST))
         reports.append(check_algorithm(partial(load_run, index), length or default_length, starts))
     first_report = reports[0]
     first_report.others = reports[1:]
@@ -240,7 +240,7 @@ def _overrides_for_repetition(run: Scenario) -> dict[str, Any]:
     overrides: dict[str, Any] = {}
     if run.schedule.get("kind") == "live":
         # Without its `kind`, the schedule uses simulated time.
-        overrides["schedule"] = {"horizon": run.schedule["horizon"]}
+        overrides["schedule"] = {"horizon": run.schedule.get("horizon")}
     if run.privacy:
         overrides["privacy.secure_noise"] = False
     return overrides

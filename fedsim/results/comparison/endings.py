@@ -10,6 +10,8 @@ from fedsim.results.comparison.curves import broke_off, last_trained_row
 from fedsim.results.ending import HORIZON_KEY
 from fedsim.results.result import Result, horizon_of, unfinished_extension
 
+BUDGET_KEY = "select.budget"
+
 
 def usable_row_at(run: Result, cost: str, budget: float, has_broken_off: bool) -> int | None:
     """Return the index of a run's last observation within a budget.
@@ -40,6 +42,18 @@ def ends_before(run: Result, cost: str, budget: float) -> bool:
     if not ending.would_exceed or ending.key != total_cost or ending.bound is None:
         return True
     return ending.bound < total_budget and not math.isclose(ending.bound, total_budget)
+
+
+def has_budget(run: Result) -> bool:
+    """Return whether a run's observations are spaced by a cost, as `select.budget` arranges."""
+    return "spacing" in run.facts.get("record", ())
+
+
+def limiting_key(run: Result) -> str:
+    """Return the key that would let the run continue, which is `select.budget` for the limit that this has set."""
+    ending = run.ending
+    is_at_budget = ending.cause == "limit" and has_budget(run) and ending.key in run.facts["record"]["spacing"]
+    return BUDGET_KEY if is_at_budget else ending.scenario_key
 
 
 def has_diverged_extension(run: Result) -> bool:

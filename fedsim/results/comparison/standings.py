@@ -24,6 +24,7 @@ from fedsim.results.comparison.curves import (
 from fedsim.results.comparison.endings import (
     ends_before,
     has_diverged_extension,
+    limiting_key,
     may_have_drifted_late,
     runs_short_of_extension,
 )
@@ -260,7 +261,7 @@ class _Field:
 
         limits = {}
         for name, readings in self.readings.items():
-            keys = [reading.run.ending.scenario_key for reading in readings if is_early(reading)]
+            keys = [limiting_key(reading.run) for reading in readings if is_early(reading)]
             limits[name] = tuple(dict.fromkeys(filter(None, keys)))
         return limits
 

@@ -239,10 +239,9 @@ def _smaller_automatic_step(p: Prepared, as_given: Algorithm, key: str) -> float
     has_replaced_auto = defaults.get(key) == "auto" and vars(as_given)[key] != "auto"
     if not has_replaced_auto:
         return None
-    horizon = math.ceil(p.scenario.schedule["horizon"])
     with suppress(InputError):  # Theory may need a constant that is unknown for this problem.
         with_auto = as_given.derived(**{key: "auto"})
-        resolved = with_auto.scheduled(horizon, p.setting)
+        resolved = with_auto.scheduled(p.algorithm._rounds_planned, p.setting)
         automatic_step = vars(resolved)[key]
         if isinstance(automatic_step, float) and automatic_step < vars(p.algorithm)[key]:
             return automatic_step

@@ -63,7 +63,7 @@ def _planned_observations(p: Prepared, every: float) -> float:
         return 0
     if p.scenario.stop:  # The run may end early, so the number is unknown.
         return 0
-    return float(p.scenario.schedule["horizon"]) // every
+    return float(p.scenario.horizon) // every
 
 
 # The round or time of a frame, the logarithms of the nodes' errors, and the traffic of the edges.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,6 +19,7 @@ from fedsim.runtime.observing.metrics import Evaluation, Observer
 from fedsim.runtime.observing.observation import Observation
 from fedsim.runtime.observing.quantities import Quantities
 from fedsim.runtime.observing.scores import Scores
+from fedsim.runtime.observing.spacing import Spacing
 
 if TYPE_CHECKING:
     from fedsim.engine.features.guard import Guard
@@ -33,15 +35,17 @@ class Gauge:
     """Makes the observations of a runner. All ranks call it together.
 
     Attributes:
-        horizon: the round or time at which the run ends at the latest.
+        horizon: the round or time at which the run ends at the latest. It is infinite if only a budget ends the run.
+        spacing: decides which of the `times` get an observation, or None if all do.
     """
 
     def __init__(self, p: Prepared, runner: Runner, observer: Observer) -> None:
         stop = p.scenario.stop or {}
         self.observer = observer
         observer.model_by_name = runner.models
-        self.horizon = min(float(p.scenario.schedule["horizon"]), *(stop.get(clock, math.inf) for clock in CLOCKS))
+        self.horizon = min(float(p.scenario.horizon), *(stop.get(clock, math.inf) for clock in CLOCKS))
         self._every = float(p.scenario.record.get("every", 1.0))
+        self.spacing = Spacing(p, runner) if "spacing" in p.scenario.record else None
         self._scenario = p.scenario
         self._runner = runner
         self._layout = p.layout
@@ -78,11 +82,20 @@ class Gauge:
             self._guard.upper_bound_until = self.horizon
 
     def times(self, n_skipped: int = 0) -> Iterator[float]:
-        """Yield 0, every, 2 every, ... up to and including the horizon, without the first `n_skipped`."""
+        """Yield 0, every, 2 every, ... up to and including the horizon, after the first `n_skipped` observations."""
         # Without the tolerance, a quotient that is rounded to just above a whole number would add an observation.
-        n_intervals = math.ceil(self.horizon / self._every - TIME_TOLERANCE)
-        for k in range(n_skipped, n_intervals + 1):
-            yield min(k * self._every, self.horizon)
+        n_intervals = self.horizon / self._every - TIME_TOLERANCE
+        first = math.ceil(self._runner.now / self._every - TIME_TOLERANCE) if self.spacing else n_skipped
+        for k in itertools.count(first):
+            if k >= n_intervals + 1:
+                return
+            target = min(k * self._every, self.horizon)
+            if not self.spacing or target > self.spacing.last_observed:
+                yield target
+
+    def skips(self, target: float) -> bool:
+        """Return whether one of the `times`, to which the runner has advanced, gets no observation."""
+        return self.spacing is not None and not self.spacing.is_due(target, target >= self.horizon)
 
     def observe(
         self, target: float, seconds: float, postponed: Sequence[str] = (), totals: Mapping[str, int] | None = None
@@ -96,7 +109,11 @@ class Gauge:
         now = observer.now = min(target, runner.now)
         is_at_horizon = now >= self.horizon
         # A metric with a longer interval (`record.intervals`) stays empty if it is not due.
-        skipped = observer.times.skipped_at(now) if observer.times.has_intervals and not is_at_horizon else ()
+        previous = now - self._every
+        if self.spacing:
+            previous = self.spacing.last_observed if now else previous
+            self.spacing.last_observed = now
+        skipped = observer.times.skipped_at(now, previous) if observer.times.has_intervals and not is_at_horizon else ()
 
         models = runner.models()
         row = {self._time_column: self._as_recorded(now), **observer(models, (*skipped, *postponed))}
@@ -157,6 +174,8 @@ def observations(p: Prepared, runner: Runner) -> Iterator[dict[str, Any]]:
         started = time.perf_counter()
         runner.advance(target)
         seconds += time.perf_counter() - started
+        if gauge.skips(target):
+            continue
         observation = gauge.observe(target, seconds)
         refuse_diverged_row(observation.row, p.problem)
         # If a budget allowed no further step, only the wall time differs from the previous row.

@@ -68,13 +68,12 @@ class MetricTimes:
         self._is_first_observation = True
         self.seconds = dict.fromkeys(names, 0.0)  # the real time that each metric has taken so far
 
-    def skipped_at(self, now: float) -> list[str]:
+    def skipped_at(self, now: float, previous: float) -> list[str]:
         """Return the metrics that the observation at round or time `now` leaves out.
 
-        A metric is left out if the previous observation was in the same period of its interval. With the interval 10
+        A metric is left out if the `previous` observation was in the same period of its interval. With the interval 10
         and an observation every 4 rounds, it is left out in rounds 4, 8 and 16, and computed in rounds 0, 12 and 20.
         """
-        previous = now - self._every
         return [
             name
             for name, interval in self._intervals.items()

@@ -17,12 +17,12 @@ MANY_ROWS = 10**7  # rows of metrics that take more than a GB
 def notes_on_size(p: Prepared) -> list[str]:
     """Return notes if the run would not end in days, or would record very many rows."""
     stop = p.scenario.stop or {}
-    horizon = min(float(p.scenario.schedule["horizon"]), *(stop.get(clock, math.inf) for clock in CLOCKS))
+    horizon = min(float(p.scenario.horizon), *(stop.get(clock, math.inf) for clock in CLOCKS))
     notes = []
     if horizon >= ENDLESS_ROUNDS and not stop:
         notes.append(f"schedule.horizon: a run of {horizon:g} does not end in days. Set a lower horizon, or stop")
     rows = horizon / float(p.scenario.record.get("every", 1.0))
-    if rows > MANY_ROWS:
+    if rows > MANY_ROWS and "spacing" not in p.scenario.record:
         condition = ", unless stop ends it earlier" if stop.keys() - set(CLOCKS) else ""
         notes.append(
             f"record.every: the run records {rows:.2g} rows of more than 100 bytes each{condition}. Set"

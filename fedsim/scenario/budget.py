@@ -1,0 +1,40 @@
+"""Turns `select.budget` into keys of a run: a limit in `stop`, and observations that are spaced by this cost."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from fedsim.columns import CLOCKS
+from fedsim.errors import quoted
+from fedsim.scenario.selection import SPACED_COSTS
+from fedsim.scenario.validate import ValidationErrors
+
+OBSERVATIONS = 500  # of a run that spends its whole budget
+
+
+def with_budget(sections: dict[str, Any], cost: str, amount: float) -> dict[str, Any]:
+    """Return the sections of a run that may spend this amount of a cost. A lower limit and a given spacing stay."""
+    stop, record, schedule = (sections.get(name) or {} for name in ("stop", "record", "schedule"))
+    if not all(isinstance(section, Mapping) for section in (stop, record, schedule)):  # Validation reports this.
+        return sections
+    limit = stop.get(cost, amount)
+    if isinstance(limit, int | float):
+        stop = {**stop, cost: min(limit, amount)}
+    if record.get("spacing") is None:
+        record = {**record, "spacing": {cost: amount / OBSERVATIONS}}
+    if cost in CLOCKS and schedule.get("horizon") is None:
+        schedule = {**schedule, "horizon": amount}
+    return {**sections, "stop": stop, "record": record, "schedule": schedule}
+
+
+def check_spacing_and_horizon(sections: Mapping[str, Any], errors: ValidationErrors) -> None:
+    """Add an error for an invalid `record.spacing`, and if the horizon is missing although no budget ends the run."""
+    spacing = sections["record"].get("spacing")
+    costs = list(spacing) if isinstance(spacing, Mapping) else []
+    if isinstance(spacing, Mapping) and (len(costs) != 1 or costs[0] not in SPACED_COSTS):
+        text = f"got {quoted(spacing)}. Give one cost with a number: {', '.join(SPACED_COSTS)}"
+        errors.add(("record", "spacing"), text)
+    has_budget = any(cost in sections.get("stop", ()) for cost in costs)
+    if "schedule" in sections and sections["schedule"].get("horizon") is None and not has_budget:
+        errors.add(("schedule", "horizon"), "missing. Set the number of rounds or units of time, or select.budget")
