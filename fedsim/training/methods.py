@@ -105,7 +105,7 @@ def method_of(options: Options, model: LoopModel, records: int | None, job: Job)
 
     # A synchronous method needs a mixing matrix, and an asynchronous one needs gossip rates.
     rounds = options.rounds or ENDLESS
-    setting = RunSetting(problem, topology, rounds=rounds, base=scenario.base)
+    setting = RunSetting(problem, topology, given_rounds=rounds, base=scenario.base)
     if isinstance(algorithm, SyncAlgorithm):
         setting = _with_mixing(scenario, setting)
     else:

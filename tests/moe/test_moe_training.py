@@ -253,7 +253,7 @@ def test_the_sequence_loss_counts_over_all_experts():
 def test_the_step_rises_stays_or_falls_by_a_cosine():
     """Warm-up for 10 steps, then from 1e-2 to 1e-3 at the last of 110; without an end it stays."""
     problem = made()
-    setting = RunSetting(problem, Topology.server(4), rounds=110)
+    setting = RunSetting(problem, Topology.server(4), given_rounds=110)
     keys = {"learning_rate": 1e-2, "warmup": 10}
     falls = MoETraining(learning_rate_end=1e-3, **keys).resolve(setting)
     rates = [falls.rate_of_learning(k) for k in range(110)]

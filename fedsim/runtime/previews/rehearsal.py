@@ -63,7 +63,7 @@ def rehearse(p: Prepared) -> list[str]:
             warnings = []
         if p.kind.has_mailboxes:
             runner.outputs()
-            runner.advance(min(TRIED_TIME, p.scenario.schedule["horizon"]))
+            runner.advance(min(TRIED_TIME, p.scenario.horizon))
         else:
             _try_until_first_active_round(runner, p)
     return warnings
@@ -82,7 +82,7 @@ def _try_until_first_active_round(runner: Runner, p: Prepared) -> None:
     The first rounds may have no participants, and then test nothing.
     """
     at_start = work_count(runner, p.layout)
-    for k in range(min(MOST_ROUNDS, p.setting.rounds)):
+    for k in range(int(min(MOST_ROUNDS, p.scenario.horizon))):
         runner.advance(k + 1)
         if work_count(runner, p.layout) > at_start:
             return
