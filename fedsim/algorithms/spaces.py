@@ -67,13 +67,17 @@ def _tuned_options_by_kind(scales: Scales) -> dict[str, Space]:
     # Adam moves every coordinate by about its step size, whatever the scale of the problem.
     of_zeroth_order_methods = {"optimiser.step": Around(0.01)}
     clipping_radii = {"clip_grad": around_one, "clip_diff": Around(scales.L)}
+    # A method may diverge with every step size unless its weights are lazy, so these come first.
+    lazy_weights = {"mixing.lazy": [True, False]}
+    # The complex eigenvalues of a directed graph can make the corrections of these exact methods unstable.
+    if_directed = lazy_weights if scales.directed else {}
     return {
-        "exact_diffusion": {"lazy": [True, False]},
-        "nids": {"lazy": [True, False]},
+        "extra": if_directed,
+        "exact_diffusion": {"lazy": [True, False]} | if_directed,
+        "nids": {"lazy": [True, False]} | if_directed,
         "gradient_tracking": {"order": orders},
         "dproxsgt": {"order": orders},
-        # Without lazy weights, LED diverges on some graphs with every step size, so they come first.
-        "led": {"local_steps": small_count, "mixing.lazy": [True, False]},
+        "led": {"local_steps": small_count} | lazy_weights,
         "k_gt": {"local_steps": small_count},
         "decentlam": {"momentum": momentum},
         "qg_dsgdm": {"momentum": momentum},
@@ -91,9 +95,9 @@ def _tuned_options_by_kind(scales: Scales) -> dict[str, Space]:
         "decentralized_sgd": {"order": ["step_first", "mix_first"]},
         "prox_gt_sa": {"gossip": small_count, "order": orders},
         "deepstorm": {"beta": Around(0.8, high=1.0)},
-        "proxskip": {"probability": Around(1.0, low=1 / 16, high=1.0)},
+        "proxskip": {"probability": Around(1.0, low=1 / 16, high=1.0)} | if_directed,
         "lt_admm": {"penalty": penalty, "local_steps": small_count},
-        "lead": {"gamma": Around(1.0, high=1.0), "alpha": half_up_to_one},
+        "lead": {"gamma": Around(1.0, high=1.0), "alpha": half_up_to_one} | if_directed,
         "cdproxsgt": {"gamma_x": half_up_to_one, "gamma_y": half_up_to_one},
         "dfedavg": {"local_steps": small_count, "momentum": momentum},
         "clipped_gossip": {"radius": around_one},

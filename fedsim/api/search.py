@@ -57,11 +57,13 @@ class Scales:
         L: largest smoothness constant of the nodes, or 10.
         mu: smallest constant of strong convexity, or L / 10,000.
         laplacian: smallest positive and largest eigenvalue of the graph's Laplacian, or 1 and 1.
+        directed: whether some edges of the graph have only one direction.
     """
 
     L: float = 10.0
     mu: float = 1e-3
     laplacian: tuple[float, float] = (1.0, 1.0)
+    directed: bool = False
 
     @property
     def penalty(self) -> float:

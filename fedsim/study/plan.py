@@ -94,7 +94,7 @@ def _scales_of(run: Scenario, object_cache: dict[str, Any]) -> Scales:
             if low > 0:
                 laplacian = low, high
     mu = setting.mu or L / _ASSUMED_CONDITION_NUMBER
-    return Scales(_rounded(L), _rounded(mu), laplacian)
+    return Scales(_rounded(L), _rounded(mu), laplacian, topology.one_way)
 
 
 def _rounded(value: float) -> float:
