@@ -171,6 +171,7 @@ def notes(prepared: Prepared) -> list[str]:
         *prepared.scenario.warnings,
         *unused_keys(prepared),
         *prepared.topology.notes,
+        *(prepared.setting.weights.notes if prepared.setting.weights else ()),
         *prepared.problem.notes,
         *_tuning_on_test_records(prepared),
         *notes_on_pairs(prepared),

@@ -15,6 +15,7 @@ from fedsim.components.registry import find
 from fedsim.errors import InputError
 from fedsim.system.generators import seeded
 from fedsim.system.named_arguments import call_key, global_seed, keywords, requested
+from fedsim.topology.labelled_weights import in_order_of_nodes, labels_of_frame, numbers_of_frame
 from fedsim.topology.rates.semidefinite import matching_chances
 from fedsim.topology.spectral import laplacian
 from fedsim.topology.topology import Topology
@@ -58,12 +59,13 @@ def build(
 def custom_weights(function: Any, topology: Topology, seed: int = 0) -> WeightSequence:
     """Return the weights from a custom function of round and topology, which may also name `rng` and `exchange`.
 
-    The function returns a matrix `[n, n]` over node numbers, dense or sparse. Its random numbers only depend on the
-    seed, the round and the exchange, so all processes get the same matrix.
+    The function returns a matrix `[n, n]` over node numbers, dense or sparse, or a frame. Its random numbers only
+    depend on the seed, the round and the exchange, so all processes get the same matrix.
     """
     names = requested(function, 2, ("rng", "round", "exchange"), "mixing.kind")
     # The estimate of the spectral gap asks for the first rounds, and then the run does.
     kept: dict[tuple[int, int], Weights] = {}
+    notes: list[str] = []
 
     @lru_cache(maxsize=1)
     def weights(k: int, exchange: int) -> Weights:
@@ -71,14 +73,21 @@ def custom_weights(function: Any, topology: Topology, seed: int = 0) -> WeightSe
             return kept[k, exchange]
         key = call_key(seed, "mixing", k, exchange)
         with seeded(global_seed(key)):
-            matrix = _sparse_copy(function(k, topology, **keywords(names, key, round=k, exchange=exchange)))
+            returned = function(k, topology, **keywords(names, key, round=k, exchange=exchange))
+        if labels := labels_of_frame(returned):
+            try:
+                returned, notes_on_labels = in_order_of_nodes(numbers_of_frame(returned), *labels, topology)
+            except InputError as error:
+                raise InputError(f"mixing.kind: cannot read the frame of round {k}: {error}") from None
+            notes.extend(note for note in notes_on_labels if k == 0 and note not in notes)
+        matrix = _sparse_copy(returned)
         result = checked(matrix, topology)
         if k < _ESTIMATED_ROUNDS and exchange == 0 and matrix.nnz <= _MOST_KEPT_ENTRIES:
             kept[k, exchange] = result
         return result
 
     of_exchange = weights if "exchange" in names else None
-    return WeightSequence(lambda k: weights(k, 0), period=None, of_exchange=of_exchange, is_custom=True)
+    return WeightSequence(lambda k: weights(k, 0), period=None, of_exchange=of_exchange, is_custom=True, notes=notes)
 
 
 def _sparse_copy(matrix: Any) -> Any:

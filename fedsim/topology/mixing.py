@@ -6,6 +6,7 @@ Entries between nodes without an edge must be zero. fedsim checks this for matri
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path, PurePath
 from typing import TYPE_CHECKING, Any
 
@@ -17,11 +18,12 @@ from fedsim.errors import InputError, did_you_mean
 from fedsim.formats.compressed import decompressed
 from fedsim.formats.text import Row, decoded, rows
 from fedsim.topology import changing
+from fedsim.topology.labelled_weights import in_order_of_nodes, nodes_of
 from fedsim.topology.rates import cache
 from fedsim.topology.rates.schemes import metropolis
 from fedsim.topology.rates.semidefinite import fastest_mixing, fdla
 from fedsim.topology.readers import formats, matrices
-from fedsim.topology.sections import Mixing
+from fedsim.topology.sections import Entries, Mixing
 from fedsim.topology.spectral import laplacian, mixing_gap
 from fedsim.topology.topology import Topology
 from fedsim.topology.weights import Agree, Weights, WeightSequence, checked
@@ -77,10 +79,11 @@ def build_mixing(
     kind = section.kind or "metropolis"
     lazy = section.lazy
     if section.file is not None:
-        user_matrices = _read_matrices(section.file, topology, folder)
-        return _checked_user_matrices(user_matrices, repr(section.file), topology, lazy)
+        user_matrices, notes = _read_matrices(section.file, topology, folder)
+        return replace(_checked_user_matrices(user_matrices, repr(section.file), topology, lazy), notes=notes)
     if section.matrix is not None:
-        return _checked_user_matrices([_sparse(section.matrix, topology)], "this matrix", topology, lazy)
+        user_matrix, notes = _sparse(section.matrix, topology)
+        return replace(_checked_user_matrices([user_matrix], "this matrix", topology, lazy), notes=notes)
     is_custom_kind = ":" in kind  # a reference to the user's code, such as `file.py:name`
     if kind in changing.KINDS or is_custom_kind:
         return _lazy_if(lazy, changing.build(kind, topology, draws, agree, section.budget, folder, seed))
@@ -195,8 +198,8 @@ def _matrix_of_edge_weights(topology: Topology, weights: Vector, lazy: bool) -> 
     return (eye_array(topology.n, format="csr") - step).tocsr()
 
 
-def _read_matrices(file: str, topology: Topology, base: Path) -> list[csr_array]:
-    """Return the matrices in a file, over node numbers. The file may contain one or several matrices."""
+def _read_matrices(file: str, topology: Topology, base: Path) -> tuple[list[csr_array], list[str]]:
+    """Return the matrices in a file, over node numbers, and notes on them. It may contain one or several matrices."""
     from scipy.sparse import csr_array
 
     path = base / file
@@ -211,43 +214,54 @@ def _read_matrices(file: str, topology: Topology, base: Path) -> list[csr_array]
     try:
         if ending in (".csv", ".tsv", ".txt"):
             table = rows(name, decoded(data, name), keep_empty=True)
-            return [csr_array(_matrix_of_table(name, table, topology))]
+            matrix, notes = _matrix_of_table(name, table, topology)
+            return [csr_array(matrix)], notes
         content = formats.array(name, data)
         stack = content if content.ndim == 3 else [content]
-        return [csr_array(matrix) for matrix in stack]
+        return [csr_array(matrix) for matrix in stack], []
     except (InputError, ValueError) as error:
         raise InputError(f"mixing: cannot read {file!r}: {error}") from None
 
 
-def _matrix_of_table(file: str, table: Sequence[Row], topology: Topology) -> NDArray[np.float64]:
-    """Return the matrix in a text table. If the table names the nodes, rows and columns are sorted by node number."""
-    # With `accepts_2x2`, even a 2 x 2 table of whole numbers is a matrix, and not a list of edges.
-    matrix = matrices.find(file, [cells for _, cells in table], accepts_2x2=True)
-    if matrix is None:
-        raise InputError("a row and a column of numbers are needed for each node")
+def _matrix_of_table(file: str, table: Sequence[Row], topology: Topology) -> tuple[NDArray[np.float64], list[str]]:
+    """Return the matrix in a text table over node numbers, and notes on its labels."""
+    n = topology.n
+    cells = [cells for _, cells in table]
+    filled = [row for row in cells if any(row)]
+    # Unlike in the file of a graph, the names are known, so numbers in any order can be recognised as labels.
+    columns = filled[0][-n:] if len(filled) == n + 1 else None
+    has_row_labels = {len(row) for row in filled[-n:]} == {n + 1}
+    row_labels = [row[0] for row in filled[-n:]] if has_row_labels and len(filled) <= n + 1 else None
+    matrix = None
+    if any(nodes_of(labels, topology) is not None for labels in (row_labels, columns)):
+        matrix = matrices.find(file, [row[has_row_labels:] for row in filled[-n:]], header=False, accepts_2x2=True)
+    if matrix is None or matrix.values.shape != (n, n):
+        # With `accepts_2x2`, even a 2 x 2 table of whole numbers is a matrix, and not a list of edges.
+        matrix = matrices.find(file, cells, accepts_2x2=True)
+        if matrix is None:
+            raise InputError("a row and a column of numbers are needed for each node")
+        row_labels = columns = matrix.names
     values = np.nan_to_num(matrix.values, posinf=0.0)  # Empty cells and infinity mean "no edge".
-    names = matrix.names
-    if names is None:
-        return values
-    from_zero = tuple(map(str, range(len(names))))
-    from_one = tuple(map(str, range(1, len(names) + 1)))
-    # A plain numbering 0, 1, ... or 1, 2, ... gives positions, and not the names of nodes.
-    if names in (from_zero, from_one):
-        return values
-    number = {name: node for node, name in enumerate(topology.names)}
-    unknown = [name for name in names if name not in number]
-    if unknown:
-        raise InputError(f"it names {unknown[0]!r}, which is no node of {topology.name!r}")
-    order = np.argsort([number[name] for name in names])
-    return values[np.ix_(order, order)]
+    return in_order_of_nodes(values, row_labels, columns, topology)
 
 
-def _sparse(rows: Sequence[Sequence[float]], topology: Topology) -> csr_array:
+def _sparse(given: Sequence[Sequence[float]] | Entries, topology: Topology) -> tuple[csr_array, list[str]]:
+    """Return `mixing.matrix` over node numbers, and notes on its labels."""
     from scipy.sparse import csr_array
 
-    if len(rows) != topology.n or any(len(row) != topology.n for row in rows):
-        raise InputError(f"mixing.matrix: {topology.n} rows of {topology.n} numbers are needed, one of each per node")
-    return csr_array(np.array(rows, dtype=np.float64))
+    n = topology.n
+    shape = set(given.shape) if isinstance(given, Entries) else {len(given), *map(len, given)}
+    if shape != {n}:
+        raise InputError(f"mixing.matrix: {n} rows of {n} numbers are needed, one of each per node")
+    if not isinstance(given, Entries):
+        return csr_array(np.array(given, dtype=np.float64)), []
+    rows, columns, weights = np.array(given.entries, np.float64).reshape(-1, 3).T
+    try:
+        matrix = csr_array((weights, (rows.astype(np.int64), columns.astype(np.int64))), shape=(n, n))
+        matrix, notes = in_order_of_nodes(matrix, given.rows, given.columns, topology)
+    except (InputError, ValueError) as error:
+        raise InputError(f"mixing.matrix: {error}") from None
+    return matrix.sorted_indices(), notes
 
 
 def _checked_user_matrices(

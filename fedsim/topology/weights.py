@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Literal
@@ -11,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.errors import InputError
+from fedsim.topology.rounded_weights import EXACT, with_exact_sums
 
 if TYPE_CHECKING:
     from scipy.sparse import csr_array
@@ -19,7 +21,7 @@ if TYPE_CHECKING:
 
 Ints = NDArray[np.int64]
 Mask = NDArray[np.bool_]
-TOLERANCE = 1e-10  # allowed error of row and column sums
+TOLERANCE = EXACT  # allowed error of row and column sums
 MAX_DENSE_PRODUCT_NODES = 500  # number of nodes up to which the eigenvalues of products of matrices are computed
 _CONSENSUS_NORM = 1e-12  # A disagreement with a smaller norm counts as consensus.
 Agree = Callable[[Callable[[], dict[str, Any]]], dict[str, Any]]
@@ -122,7 +124,10 @@ class Weights:
 def _not_stochastic_error(matrix: Any, worst_row: int) -> InputError:
     total = float(np.asarray(matrix.sum(axis=1)).ravel()[worst_row])
     asymmetry = "" if abs(matrix - matrix.T).max() <= TOLERANCE else "not symmetric, and "
-    return InputError(f"the matrix is {asymmetry}not doubly stochastic: row {worst_row} sums to {total:.9g}")
+    return InputError(
+        f"the matrix is {asymmetry}not doubly stochastic: row {worst_row} sums to {total:.9g}. Give weights whose rows"
+        " or columns sum to 1, with at least six decimal places"
+    )
 
 
 def without_edges(
@@ -149,7 +154,7 @@ def without_edges(
 
 
 def checked(matrix: Any, topology: Topology) -> Weights:
-    """Return the weights of a matrix, after checking that it fits the topology.
+    """Return the weights of a matrix, after checking that it fits the topology. Rounded sums are corrected.
 
     Raises:
         InputError: the matrix has a wrong shape or infinite entries, neither its rows nor its columns sum to 1, or it
@@ -161,10 +166,14 @@ def checked(matrix: Any, topology: Topology) -> Weights:
         raise InputError(f"{where}: the matrix must be {n} x {n}, got shape {matrix.shape}")
     if not np.isfinite(matrix.data).all():
         raise InputError(f"{where}: the matrix has entries that are not finite")
-    try:
+    weights = None
+    with suppress(InputError):
         weights = Weights.of(matrix)
-    except InputError as error:
-        raise InputError(f"{where}: {error}") from None
+    if weights is None or not weights.is_doubly_stochastic:
+        try:
+            weights = Weights.of(with_exact_sums(matrix))
+        except InputError as error:
+            raise InputError(f"{where}: {error}") from None
     _refuse_stray_entries(where, matrix, topology)
     return weights
 
@@ -204,6 +213,7 @@ class WeightSequence:
         of_exchange: function of a round and the number of an exchange in it, if each exchange has its own weights.
             `at` then returns those of exchange 0.
         is_custom: whether the weights come from a user's function, which need not know rounds beyond the run's.
+        notes: remarks on how the user's weights were read.
     """
 
     at: Callable[[int], Weights]
@@ -211,6 +221,7 @@ class WeightSequence:
     may_lose_mean: bool = False
     of_exchange: Callable[[int, int], Weights] | None = None
     is_custom: bool = False
+    notes: Sequence[str] = ()
 
     @classmethod
     def in_turn(cls, weights: Sequence[Weights]) -> WeightSequence:
@@ -236,7 +247,8 @@ class WeightSequence:
         """Return the same sequence for a graph whose node k is the present node `old_numbers[k]`."""
         if self.period is None:
             return self.changed(lambda _, weights: weights.renumbered(old_numbers))
-        return WeightSequence.in_turn([self.at(k).renumbered(old_numbers) for k in range(self.period)])
+        renumbered = WeightSequence.in_turn([self.at(k).renumbered(old_numbers) for k in range(self.period)])
+        return replace(renumbered, notes=self.notes)
 
     @cached_property
     def contraction(self) -> float:

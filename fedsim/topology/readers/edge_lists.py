@@ -209,7 +209,7 @@ def _of_edges(
     has_dictionaries = any(cells[-1].startswith("{") for cells in rows)  # attributes, as networkx writes them
     if not head.columns and not has_dictionaries:
         _check_unnamed_columns(file, rows, lines, is_konect)
-    source, target = headers.node_columns(file, head.columns, rows, header)
+    source, target, note_on_ends = headers.node_columns(file, head.columns, rows, header)
     if head.columns:
         for line, cells in zip(lines, rows, strict=True):
             tables.refuse_surplus(f"{file}:{line}", cells, head.columns)
@@ -249,6 +249,7 @@ def _of_edges(
         attributes=attributes,
         usual_cost="weight" if weights_are_costs else "cost",
         lines=lines,
+        notes_on_ends=(note_on_ends,) if note_on_ends else (),
         form=headers.describe_format(head.columns, source, target),
     )
 

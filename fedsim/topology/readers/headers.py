@@ -5,10 +5,11 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from itertools import chain, pairwise, takewhile
+from functools import cache
+from itertools import chain, pairwise, product, takewhile
 from math import isnan
 
-from fedsim.errors import InputError
+from fedsim.errors import InputError, few
 from fedsim.formats.text import ERRORS
 from fedsim.topology.topology import as_number
 
@@ -24,6 +25,14 @@ SOURCE_TARGET_NAMES = (
 SOURCES, TARGETS = ({pair.split()[side] for pair in SOURCE_TARGET_NAMES} for side in (0, 1))
 COUNTER_PAIRS = ("12", "01", "ab", "ij", "uv", "xy")  # characters in which the names of the two columns may differ
 NODE_WORDS = re.compile(r"nodes?|vert(ex|ices)|ids?|names?|labels?|stations?|[^a-z0-9]+")  # ignored, as in `source_id`
+WORDS_OF_NAME = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|\d+")  # as in `src_region`, `SrcRegion` or `region2`
+JOINED_PREFIX = re.compile(r"^(src|dst|source|target|from)(?=[a-z]{2})")  # as in `srcip`
+MEASURES = {
+    "time", "timestamp", "ts", "at", "date", "day", "month", "year", "hour", "lat", "latitude", "lon", "lng",
+    "longitude", "x", "y", "bytes", "weight", "cost",
+}  # fmt: skip
+"""Words that show that columns such as `start_time` and `end_time` describe an edge, and do not have its nodes."""
+DATE_OR_TIME = re.compile(r"\d{4}-\d\d-\d\d([T ].*)?|\d\d?[/.]\d\d?[/.]\d{4}( .*)?|\d\d?:\d\d(:[\d.]+)?")
 NODE_TABLE = ("label", "name", "title", "x", "lat", "latitude", "lon", "longitude")  # second column of a node table
 ID_COLUMN_NAMES = (
     "", "unnamed: 0", "id", "index", "no", "no.", "nr", "nr.", "#", "edge", "edge_id", "edgeid", "fid", "key",
@@ -90,7 +99,8 @@ def _are_column_names(first: Sequence[str], rest: Cells) -> bool:
     nodes_below = {end for cells in rest for end in cells[:2]}
 
     # The row has known names such as `source` and `target`, which do not occur as nodes below.
-    if (_is_node_table(first) or node_columns_by_name(first)) and nodes_below.isdisjoint(first[:2]):
+    has_known_names = _is_node_table(first) or node_columns_by_name(first) or paired_columns(first)
+    if has_known_names and nodes_below.isdisjoint(first[:2]):
         return True
 
     # A later column, which all rows have, has a word above its numbers.
@@ -162,17 +172,18 @@ def are_counts(
     return False
 
 
-def node_columns(file: str, names: Sequence[str], rows: Cells, setting: bool | None) -> tuple[int, int]:
-    """Return the indices of the two columns with the nodes of edges, given the column `names`, if any, and the edges.
+def node_columns(file: str, names: Sequence[str], rows: Cells, setting: bool | None) -> tuple[int, int, str]:
+    """Return the indices of the two columns with the nodes of edges, and a note if other columns might be meant.
 
-    Known names such as `source` and `target` decide. Otherwise, they are the first two columns, after one of edge ids.
-    If the user has set `header` to either value (`setting`), fedsim trusts that these contain nodes.
+    The column `names` decide, if they are known ones such as `source` and `target`, or a pair such as `src_region` and
+    `dst_region`. Otherwise, the nodes are in the first two columns, after one of edge ids. If the user has set `header`
+    to either value (`setting`), fedsim trusts that these contain nodes.
 
     Raises:
         InputError: these columns do not seem to contain nodes.
     """
     if known := node_columns_by_name(names):
-        return known
+        return *known, ""
     if _is_node_table(names):
         raise InputError(
             f"topology {file!r}: this is a table of nodes ({', '.join(names).lower()}). Give the file that lists edges"
@@ -184,6 +195,12 @@ def node_columns(file: str, names: Sequence[str], rows: Cells, setting: bool | N
     source, target = (1, 2) if has_ids else (0, 1)
 
     width = min(map(len, rows))
+    columns = _Columns(names, rows)
+    choices = columns.possible_ends(by_order=(source, target)) if width > target else []
+    if choices and (choices[0] != (source, target) or choices[0] in paired_columns(names)):
+        rivals = [f"{names[first]} and {names[second]}" for first, second in choices[1:]]
+        return *choices[0], _note_on_guess(file, names, choices[0], f"rather than {few(rivals)}") if rivals else ""
+
     if setting is None and width > target:
         pairs = [(cells[source], cells[target]) for cells in rows]
         # Without column names, the test is milder.
@@ -199,7 +216,99 @@ def node_columns(file: str, names: Sequence[str], rows: Cells, setting: bool | N
             f"topology {file!r}: the second column seems to name relations ({rows[0][1]!r}), not nodes. Add a first"
             " line that names the columns: source relation target"
         )
-    return source, target
+    n_other_texts = sum(
+        columns.is_text(place) for place in range(max(width, len(names))) if place not in (source, target)
+    )
+    has_rivals = len(choices) > 1 or n_other_texts > 1 or (n_other_texts == 1 and columns.is_text(source))
+    note = _note_on_guess(file, names, (source, target), "only because they come first") if has_rivals else ""
+    return source, target, note
+
+
+def _note_on_guess(file: str, names: Sequence[str], ends: tuple[int, int], reason: str) -> str:
+    source, target = (repr(names[place]) if names else place + 1 for place in ends)
+    return (
+        f"{file}: fedsim takes the columns {source} and {target} for the ends of the edges, {reason}. To choose the"
+        " columns, name them source and target in the first line"
+    )
+
+
+def paired_columns(names: Sequence[str], accepts_counters: bool = True) -> list[tuple[int, int]]:
+    """Return the pairs of columns whose names differ only in a word for the two ends, as `src_city` and `dst_city` do.
+
+    With `accepts_counters`, names such as `city_1` and `city_2` are a pair, too.
+    """
+    words_by_column = [
+        [part for word in WORDS_OF_NAME.findall(name) for part in JOINED_PREFIX.split(word.lower()) if part]
+        for name in names
+    ]
+    directions = {pair for pair in product(SOURCES, TARGETS) if min(map(len, pair)) > 1}
+    if accepts_counters:
+        directions |= {(pair[0], pair[1]) for pair in COUNTER_PAIRS}
+
+    # Columns can only be a pair if they agree without one of their words.
+    marks_by_rest: dict[tuple[str, ...], list[tuple[int, str]]] = {}
+    marks = set(chain.from_iterable(directions))
+    for place, words in enumerate(words_by_column):
+        for position, word in enumerate(words):
+            rest = (*words[:position], *words[position + 1 :])
+            if word in marks and rest and MEASURES.isdisjoint(rest):
+                marks_by_rest.setdefault(rest, []).append((place, word))
+    return sorted(
+        (source, target)
+        for marked in marks_by_rest.values()
+        for (source, first_mark), (target, second_mark) in product(marked, marked)
+        if (first_mark, second_mark) in directions and source != target
+    )
+
+
+class _Columns:
+    """The values in the columns of a list of edges, from which the ends of the edges are chosen."""
+
+    def __init__(self, names: Sequence[str], rows: Cells) -> None:
+        self._names = names
+        self._rows = rows
+        self._values = cache(lambda place: {cells[place] for cells in rows if place < len(cells)} - {""})
+
+    def is_text(self, place: int) -> bool:
+        """Return whether a column has words. Numbers, dates, missing values and dictionaries of networkx are none."""
+        return any(
+            not (is_number(cell) or NO_NODE.fullmatch(cell) or DATE_OR_TIME.fullmatch(cell) or cell.startswith("{"))
+            for cell in self._values(place)
+        )
+
+    def possible_ends(self, by_order: tuple[int, int]) -> list[tuple[int, int]]:
+        """Return the pairs of columns that may have the ends, the likeliest first, or none if no names form a pair.
+
+        `by_order` are the columns that have them if the names say nothing.
+        """
+        named = paired_columns(self._names)
+        pairs = [pair for pair in named if self._may_be_ends(pair)]
+        if not pairs:
+            return []
+        # Tables name a node before they describe it, unless a later pair tells more nodes apart by their names.
+        best = max((pair for pair in pairs if pair == pairs[0] or self.is_text(pair[0])), key=self._n_nodes)
+        pairs.sort(key=lambda pair: pair != best)
+        if set(by_order) & set(chain.from_iterable(named)) or not self._may_be_ends(by_order):
+            return pairs
+
+        # In `user, friend, score_1, score_2`, the pair only describes the edge. Nodes usually occur at both ends.
+        if self.is_text(best[0]) and best in paired_columns(self._names, accepts_counters=False):
+            is_best = True
+        else:
+            is_as_readable = self.is_text(best[0]) or not self.is_text(by_order[0])
+            is_best = is_as_readable and self._share_values(best) and not self._share_values(by_order)
+        return [*pairs, by_order] if is_best else [by_order, *pairs]
+
+    def _may_be_ends(self, pair: tuple[int, int]) -> bool:
+        ends = [(cells[pair[0]], cells[pair[1]]) for cells in self._rows if len(cells) > max(pair)]
+        has_dates = any(all(map(DATE_OR_TIME.fullmatch, self._values(place))) for place in pair)
+        return any(u != v for u, v in ends) and not has_dates and may_be_node_pairs(ends)
+
+    def _n_nodes(self, pair: tuple[int, int]) -> int:
+        return len(self._values(pair[0]) | self._values(pair[1]))
+
+    def _share_values(self, pair: tuple[int, int]) -> bool:
+        return not self._values(pair[0]).isdisjoint(self._values(pair[1]))
 
 
 def node_columns_by_name(names: Sequence[str], accepts_similar_names: bool = True) -> tuple[int, int] | None:

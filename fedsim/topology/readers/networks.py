@@ -122,6 +122,7 @@ class _Sources:
             return
         self.sites = [str(name) for name in node_names(self._graph)]
         self.listed_pairs = [(self.sites[first], self.sites[second]) for first, second in self._graph.edges]
+        self.notes += self._graph.notes_on_ends
         known = (*SPEEDS, *LATENCIES)
         used = {column_name(self._graph, name) for name in known}
         if unused := [name for name in self._graph.attributes if name and name not in used]:

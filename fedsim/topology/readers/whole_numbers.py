@@ -57,6 +57,8 @@ def edge_list(file: str, data: bytes, header: bool | None) -> ListedGraph | None
     has_unknown_names = head.columns and not named_columns
     if len(columns) > 2 and (has_unknown_names or len(np.unique(columns[0])) == len(columns[0])):
         return None
+    if has_unknown_names and (1, 0) in headers.paired_columns(head.columns):
+        return None
 
     # Without a header above the numbers, their first row may be one, such as `10 15` for 10 nodes and 15 edges.
     n_nodes = head.n_nodes
