@@ -12,6 +12,7 @@ import numpy as np
 
 from fedsim.algorithms.fedavg import DiLoCo
 from fedsim.algorithms.sgd import AllReduceSGD
+from fedsim.algorithms.spaces import WORK
 from fedsim.api.algorithm import DynamicsAlgorithm, SyncAlgorithm
 from fedsim.api.problem import has_user_code
 from fedsim.problems.parameters import ModelKeys, OnRecords
@@ -44,7 +45,7 @@ FORMS_FOR_GRAPHS = {
 def unused_keys(p: Prepared) -> list[str]:
     """Return the notes that are known before the run."""
     notes = [f"{key} has no effect, because {reason}" for key, reason in _unused_keys_with_reasons(p)]
-    notes += unused_graph_notes(p)
+    notes += [*unused_graph_notes(p), *dual_time_notes(p)]
     notes += _notes_on_asynchronous_class(p)
     return [*notes, *_note_on_single_participant(p), *_note_on_equal_weights(p), *cluster_notes(p.topology, p.platform)]
 
@@ -85,6 +86,17 @@ def _notes_on_asynchronous_class(p: Prepared) -> Iterator[str]:
                 f"problem.composite: {name} declares proximal, but its class gets no prox from fedsim. The"
                 " run ignores the term, unless your functions apply it themselves. A MailboxAlgorithm gets f.prox"
             )
+
+
+def dual_time_notes(p: Prepared, totals: Mapping[str, int] | None = None) -> list[str]:
+    """Return a note if a cluster times dual gradients. Built-in methods show this at once, and others by `totals`."""
+    uses_dual_gradients = totals["dual_gradients"] if totals else WORK.get(p.algorithm.called) == "dual_gradients"
+    if p.platform is None or not uses_dual_gradients:
+        return []
+    return [
+        f"cluster.compute: each exact local solution (dual gradient) of {p.algorithm.called} gets the time of one"
+        " gradient, so its seconds are too low. Give this variant a longer time of a gradient"
+    ]
 
 
 def _note_on_single_participant(p: Prepared) -> list[str]:
