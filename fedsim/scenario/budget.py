@@ -10,7 +10,8 @@ from fedsim.errors import quoted
 from fedsim.scenario.selection import SPACED_COSTS
 from fedsim.scenario.validate import ValidationErrors
 
-OBSERVATIONS = 500  # of a run that spends its whole budget
+# The cost to a target is then known to 1 %, however generous the budget is. Equal steps would depend on the budget.
+SPACING = 1.01
 
 
 def with_budget(sections: dict[str, Any], cost: str, amount: float) -> dict[str, Any]:
@@ -22,7 +23,7 @@ def with_budget(sections: dict[str, Any], cost: str, amount: float) -> dict[str,
     if isinstance(limit, int | float):
         stop = {**stop, cost: min(limit, amount)}
     if record.get("spacing") is None:
-        record = {**record, "spacing": {cost: amount / OBSERVATIONS}}
+        record = {**record, "spacing": {cost: SPACING}}
     if cost in CLOCKS and schedule.get("horizon") is None:
         schedule = {**schedule, "horizon": amount}
     return {**sections, "stop": stop, "record": record, "schedule": schedule}
@@ -33,7 +34,7 @@ def check_spacing_and_horizon(sections: Mapping[str, Any], errors: ValidationErr
     spacing = sections["record"].get("spacing")
     costs = list(spacing) if isinstance(spacing, Mapping) else []
     if isinstance(spacing, Mapping) and (len(costs) != 1 or costs[0] not in SPACED_COSTS):
-        text = f"got {quoted(spacing)}. Give one cost with a number: {', '.join(SPACED_COSTS)}"
+        text = f"got {quoted(spacing)}. Give one cost with a factor: {', '.join(SPACED_COSTS)}"
         errors.add(("record", "spacing"), text)
     has_budget = any(cost in sections.get("stop", ()) for cost in costs)
     if "schedule" in sections and sections["schedule"].get("horizon") is None and not has_budget:

@@ -44,8 +44,8 @@ class Select:
         to: a precision, such as `distance=1e-10`, instead of `metric`. The cell with the lowest `cost` to reach it is
             selected.
         cost: the cost for `to`, such as `communications`, `gradients_per_node` or `round`.
-        budget: with `to`, the amount of `cost` that every run may spend. A run is then observed after each 500th of it
-            (`record.spacing`), and `schedule.horizon` is optional.
+        budget: with `to`, the amount of `cost` that every run may spend. A run is then observed whenever this cost has
+            grown by 1 % (`record.spacing`), and `schedule.horizon` is optional.
         best: `lowest` or `highest`. The default is `highest` for accuracies and success rates, and else `lowest`.
         at: `end`, or a budget such as `{bytes: 1.0e8}`. Tuning runs then end at this cost, and their metric at this
             point counts.

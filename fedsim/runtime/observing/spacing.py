@@ -1,4 +1,4 @@
-"""Leaves out the observations at which a cost has not passed a further multiple of `record.spacing`."""
+"""Leaves out the observations at which a cost has not passed a further power of `record.spacing`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from fedsim.runtime.prepared import Prepared
 
 MOST_IDLE_TIME = 1000  # rounds or units of time without any spending, after which a run needs a horizon
-_ROUNDING = 1 + 1e-12  # A cost that was rounded to just below a multiple has reached it.
 
 
 class Spacing:
@@ -29,11 +28,11 @@ class Spacing:
     """
 
     def __init__(self, p: Prepared, runner: Runner) -> None:
-        ((self._cost, self._amount),) = p.scenario.record["spacing"].items()
+        ((self._cost, self._factor),) = p.scenario.record["spacing"].items()
         self._prepared = p
         self._runner = runner
         self.last_observed = -math.inf
-        self._n_passed = -1  # multiples of the amount at the latest observation
+        self._level = math.nan  # of the cost at the latest observation
         self._last_growth = 0.0, -math.inf  # the round or time at which the cost has last grown, and its value
 
     def resume(self, folder: Path, n_observed: int) -> None:
@@ -44,7 +43,7 @@ class Spacing:
             return [metrics[name][n_observed - 1].as_py() for name in (self._prepared.kind.time_column, self._cost)]
 
         self.last_observed, spent = compute_on_root(last_row, self._prepared.layout.transport)
-        self._n_passed = self._multiples_in(spent)
+        self._level = self._level_of(spent)
 
     def is_due(self, now: float, is_at_horizon: bool) -> bool:
         """Return whether the runner, which has advanced to the round or time `now` if it could, is observed there.
@@ -65,13 +64,13 @@ class Spacing:
                 f" {self._prepared.kind.time_column} {grown_at:g} to {now:g}, so its budget may never end it. Set a"
                 " horizon, or compare another cost"
             )
-        n_passed = self._multiples_in(spent)
-        is_due = n_passed > self._n_passed
-        self._n_passed = n_passed
+        level = self._level_of(spent)
+        is_due = level != self._level
+        self._level = level
         return is_due
 
-    def _multiples_in(self, spent: float) -> int:
-        return math.floor(spent / self._amount * _ROUNDING)
+    def _level_of(self, spent: float) -> float:
+        return math.floor(math.log(spent, self._factor)) if spent > 0 else -math.inf
 
     def _spent(self, now: float) -> float:
         if self._cost in CLOCKS:

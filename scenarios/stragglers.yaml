@@ -1,0 +1,18 @@
+# yaml-language-server: $schema=../fedsim/schema.json
+name: stragglers
+claim: >-
+  On a grid of 64 nodes, the spread of the stragglers decides whether tuned DADAO or a synchronous method is faster.
+topology: {kind: grid, rows: 8, columns: 8}
+problem: {kind: least_squares, data: {kind: dadao_regression}}
+cluster:
+  compute: {gradient_seconds: 0.1}
+  links: {upload: 1000, latency: 0.00005}
+baselines: [dadao, opapc, nids, led]
+report: {cluster.compute.straggler.lognormal: [0.1, 0.5, 1.0, 1.5]}
+select: {to: distance=1e-4, cost: cluster_seconds, budget: 400}
+seeds: 5
+short:
+  topology: {kind: grid, rows: 2, columns: 3}
+  report.cluster.compute.straggler.lognormal: [0.1, 1.0]
+  select: {to: distance=1e+3, cost: cluster_seconds, budget: 3, trials: 1}
+  seeds: 1
