@@ -18,6 +18,7 @@ from fedsim.api.problem import Problem
 from fedsim.api.requests import Gathered, Request, Routed
 from fedsim.certify.answer import try_quick_proof
 from fedsim.cluster.mailboxes import Mailboxes
+from fedsim.engine.events.draws import EventDraws
 from fedsim.engine.events.run import start_gradient_names
 from fedsim.engine.rounds.run import Rounds
 from fedsim.engine.runner import Runner
@@ -154,8 +155,9 @@ def check_functions(algorithm: EventAlgorithm, problem: Problem, seed: int, rows
     variables = {name: drawn(name) for name in algorithm.variables}
     gradient = drawn("gradient")
     optional_at_start = {"gradient": gradient, "mean_gradient": drawn("mean")[:1]}
+    start_names = start_gradient_names(algorithm)
     arguments_by_function: dict[str, tuple[Argument, ...]] = {
-        "start": (drawn("start"), *(optional_at_start[name] for name in start_gradient_names(algorithm))),
+        "start": (drawn("start"), *(optional_at_start[name] for name in start_names)),
         "flow": (variables, draws.uniform("elapsed", count=1)),
         "point": (variables,),
         "gradient": (variables, gradient, draws.integers("count", count=1, high=100)),
@@ -163,17 +165,26 @@ def check_functions(algorithm: EventAlgorithm, problem: Problem, seed: int, rows
         "gossip": (variables, gradient, drawn("message")),  # Any random rows will do as the node's own message.
         "local_model": (variables,),
     }
+    event_draws = EventDraws(algorithm, seed, np.arange(rows), problem.dtype)
+
+    def call(name: str, block: slice, *inputs: Argument) -> Any:
+        keywords: dict[str, Any] = event_draws.keywords(name, block, time=1.0)
+        if name == "start":  # Its gradients and `rng` may be in any order.
+            keywords.update(zip(start_names, inputs[1:], strict=True))
+            inputs = inputs[:1]
+        return getattr(algorithm, name)(*inputs, **keywords)
+
     for name, arguments in arguments_by_function.items():
-        of_all_rows = _call_on_rows(algorithm, name, arguments, slice(None))
+        of_all_rows = _call_on_rows(call, name, arguments, slice(None))
         for size in BLOCKS:
             for begin in range(0, rows, size):
                 block = slice(begin, begin + size)
-                for key, value in _call_on_rows(algorithm, name, arguments, block).items():
+                for key, value in _call_on_rows(call, name, arguments, block).items():
                     if value.tobytes() != of_all_rows[key][block].tobytes():
                         raise AssertionError(f"{name}: {key} of node {begin} is different in blocks of {size}{HINT}")
 
 
-def _call_on_rows(algorithm: EventAlgorithm, name: str, arguments: tuple[Argument, ...], rows: slice) -> State:
+def _call_on_rows(call: Callable[..., Any], name: str, arguments: tuple[Argument, ...], rows: slice) -> State:
     """Return the results of a method on copies of some rows, by name. Raise an error if it modifies its arguments."""
     inputs: list[Argument] = []
     tensors: list[torch.Tensor] = []
@@ -188,7 +199,7 @@ def _call_on_rows(algorithm: EventAlgorithm, name: str, arguments: tuple[Argumen
     before = [_bits(tensor) for tensor in tensors]
 
     with no_own_generators():
-        returned = getattr(algorithm, name)(*inputs)
+        returned = call(name, rows, *inputs)
     results = returned if isinstance(returned, dict) else {name: returned}
     arrays = {key: tensor.detach().contiguous().numpy().copy() for key, tensor in results.items()}
     if [_bits(tensor) for tensor in tensors] != before:

@@ -173,6 +173,9 @@ def _finding_in_functions(algorithm: EventAlgorithm, problem: Problem) -> str | 
     rows = min(ROWS, problem.n)
 
     def check_all_seeds() -> None:
+        # A global generator also makes blocks differ, but that finding would hide the cause.
+        with no_global_generators(seed=0), suppress(Exception):
+            check_functions(algorithm, problem, 0, rows)
         for seed in range(SEEDS):
             check_functions(algorithm, problem, seed, rows)
 

@@ -7,7 +7,7 @@ one row).
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 import torch
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from fedsim.api.dynamics import Dynamics
     from fedsim.engine.events.clocks import Batch
     from fedsim.engine.events.cross_rank import Inbox
+    from fedsim.engine.events.draws import EventDraws
     from fedsim.engine.events.gradients import RowGradients
     from fedsim.engine.events.kernel import State
 
@@ -32,8 +33,8 @@ Ints = NDArray[np.int64]
 class Rules(Protocol):
     """Effects of events on the state of one node, `v [k, dim]`, in place."""
 
-    def after(self, n_earlier_gradients: int) -> Rules:
-        """Return the rules, such as step sizes from a schedule, for a node that has computed this many gradients."""
+    def of_event(self, row: int, t: float, n_earlier_gradients: int) -> Rules:
+        """Return the rules, with their step sizes and random numbers, for an event of a row at the time t."""
         ...
 
     def flow(self, v: Reals, elapsed: float) -> None:
@@ -180,14 +181,15 @@ class PlainExecutor:
 
 
 def _rules_of_node(rules: Rules, state: State, i: int) -> Rules:
-    """Return the rules with the step sizes that a node has reached."""
-    return rules.after(int(state.gradients[i]))
+    """Return the rules for the event to whose time row i has just advanced."""
+    return rules.of_event(i, state.last[i], int(state.gradients[i]))
 
 
 def _advance_to(rules: Rules, state: State, i: int, t: float) -> None:
     """Let the variables of row i evolve from its last event to the time t."""
-    _rules_of_node(rules, state, i).flow(state.v[i], t - state.last[i])
+    elapsed = t - state.last[i]
     state.last[i] = t
+    _rules_of_node(rules, state, i).flow(state.v[i], elapsed)
 
 
 def _run_gradient_event(rules: Rules, gradients: RowGradients, state: State, i: int, t: float) -> bool:
@@ -246,7 +248,7 @@ class TableRules:
         else:
             self._gradient_matrices = table.gradient_map.reshape(-1, table.k, table.k)
 
-    def after(self, n_earlier_gradients: int) -> Rules:
+    def of_event(self, row: int, t: float, n_earlier_gradients: int) -> Rules:
         """Return the same rules, because only the gradient events of a table depend on the count."""
         return self
 
@@ -344,25 +346,29 @@ def _add_multiples(v: Reals, factors: Reals, direction: Reals) -> None:
 
 
 class FunctionRules:
-    """The rules of an algorithm that is defined by functions of rows."""
+    """The rules of an algorithm that is defined by functions of rows. The row and the time select random numbers."""
 
-    def __init__(self, algorithm: EventAlgorithm, n_sent_coordinates: int) -> None:
+    def __init__(
+        self, algorithm: EventAlgorithm, n_sent_coordinates: int, draws: EventDraws, row: int = 0, t: float = 0.0
+    ) -> None:
         self._algorithm = algorithm
         self._n_sent_coordinates = n_sent_coordinates
+        self._draws = draws
+        self._rows = slice(row, row + 1)
+        self._t = t
 
-    def after(self, n_earlier_gradients: int) -> Rules:
-        return FunctionRules(self._algorithm.in_round(n_earlier_gradients), self._n_sent_coordinates)
+    def of_event(self, row: int, t: float, n_earlier_gradients: int) -> Rules:
+        scheduled = self._algorithm.in_round(n_earlier_gradients)
+        return FunctionRules(scheduled, self._n_sent_coordinates, self._draws, row, t)
 
     def flow(self, v: Reals, elapsed: float) -> None:
         """Let a node's variables `v [k, dim]` evolve, in place, for `elapsed` units of time without events."""
         if elapsed != 0.0:
             elapsed_as_tensor = torch.full((1, 1), elapsed, dtype=torch.float64)
-            evolved = self._algorithm.flow(self._variables_by_name(v), elapsed_as_tensor)
-            # An error message names the function "flow" if its result lacks a variable.
-            self._write_variables(v, "flow", evolved)
+            self._update("flow", v, elapsed_as_tensor)
 
     def point(self, v: Reals) -> Reals:
-        return self._algorithm.point(self._variables_by_name(v))[0].numpy()
+        return self._call("point", v)[0].numpy()
 
     def apply_gradient(self, v: Reals, g: Reals, row: int, n_earlier_gradients: int) -> Reals:
         """Apply the algorithm's rule for a gradient `g [dim]` to a node's variables `v [k, dim]`, in place.
@@ -370,8 +376,7 @@ class FunctionRules:
         Return `v`, which the caller checks for finite values.
         """
         count_as_tensor = torch.full((1, 1), n_earlier_gradients, dtype=torch.int64)
-        updated = self._algorithm.gradient(self._variables_by_name(v), torch.from_numpy(g[None]), count_as_tensor)
-        self._write_variables(v, function_name="gradient", new=updated)
+        self._update("gradient", v, torch.from_numpy(g[None]), count_as_tensor)
         return v
 
     def message(self, v: Reals, row: int) -> Reals:
@@ -381,10 +386,13 @@ class FunctionRules:
 
         `row` is unused here. It is a part of the interface `Rules`.
         """
-        sent = self._algorithm.message(self._variables_by_name(v))
+        sent = self._call("message", v)
         if tuple(sent.shape) != (1, v.shape[1]):
             who = type(self._algorithm).__name__
-            raise RunError(f"{who}.message returned shape {tuple(sent.shape)} for one node. Return (1, {v.shape[1]})")
+            raise RunError(
+                f"{who}.message returned shape {tuple(sent.shape)} for one node. Return (1, {v.shape[1]}), or write a"
+                " MailboxAlgorithm, whose messages have any size"
+            )
         return sent[0].numpy().copy()
 
     def gossip(self, v: Reals, own: Reals, other: Reals, edge: int) -> None:
@@ -396,28 +404,44 @@ class FunctionRules:
         other_with_own_layers = np.concatenate([other[: self._n_sent_coordinates], own[self._n_sent_coordinates :]])
         sent = torch.from_numpy(own[None])
         received = torch.from_numpy(other_with_own_layers[None])
-        self._write_variables(v, "gossip", self._algorithm.gossip(self._variables_by_name(v), sent, received))
+        self._update("gossip", v, sent, received)
 
-    def _variables_by_name(self, v: Reals) -> dict[str, torch.Tensor]:
-        return rows_by_name(self._algorithm.variables, v[None])
+    def _call(self, function: str, v: Reals, *arguments: torch.Tensor) -> Any:
+        """Call a function of the algorithm with a node's variables `v [k, dim]` by name, and further arguments."""
+        variables = rows_by_name(self._algorithm.variables, v[None])
+        rng = self._draws.keywords(function, self._rows, self._t)
+        return getattr(self._algorithm, function)(variables, *arguments, **rng)
 
-    def _write_variables(self, v: Reals, function_name: str, new: dict[str, torch.Tensor]) -> None:
-        """Store in `v [k, dim]` the variables that a function of the algorithm returned by name, each `[1, dim]`."""
-        refuse_missing(self._algorithm, function_name, new)
+    def _update(self, function: str, v: Reals, *arguments: torch.Tensor) -> None:
+        """Store in `v [k, dim]` the variables that a function of the algorithm returns by name, each `[1, dim]`."""
+        new = self._call(function, v, *arguments)
+        refuse_wrong_variables(self._algorithm, function, new, (1, v.shape[1]))
         # The new tensors may be views of `v`, so all are copied before the first one is stored.
         values = [new[name][0].numpy().copy() for name in self._algorithm.variables]
         for index, value in enumerate(values):
             v[index] = value
 
 
-def refuse_missing(algorithm: EventAlgorithm, function: str, new: dict[str, torch.Tensor]) -> None:
-    """Raise RunError if the result of a custom function lacks a variable. The message names the missing ones."""
+def refuse_wrong_variables(
+    algorithm: EventAlgorithm, function: str, new: dict[str, torch.Tensor], shape: tuple[int, ...]
+) -> None:
+    """Raise RunError if the result of a custom function lacks a variable, or one does not fit the models' `shape`."""
     lacking = [name for name in algorithm.variables if name not in new]
     if lacking:
         raise RunError(
             f"{type(algorithm).__name__}.{function} returned {', '.join(new) or 'nothing'} without "
             f"{', '.join(lacking)}. Return all variables, including the unchanged ones"
         )
+    for name in algorithm.variables:
+        actual = tuple(new[name].shape)
+        # Only `start` broadcasts a vector `[dim]`. After an event, its first number would be taken for the node's row.
+        full = actual if len(actual) != 1 or function == "start" else (*actual, 1)
+        fits = len(full) <= 2 and all(size in (1, most) for size, most in zip(full[::-1], shape[::-1], strict=False))
+        if not fits:
+            raise RunError(
+                f"{type(algorithm).__name__}.{function}: {name} has the shape {actual}, but variables have that of the"
+                f" models, {shape}. For other states, such as a vector for each neighbour, write a MailboxAlgorithm"
+            )
 
 
 def rows_by_name(variables: tuple[str, ...], v: Reals) -> dict[str, torch.Tensor]:

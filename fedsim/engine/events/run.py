@@ -18,6 +18,7 @@ from fedsim.columns import COUNTS, Counts
 from fedsim.engine.events import kernel, plain
 from fedsim.engine.events.clocks import NO_PEER, REMOTE, Batch, Clocks
 from fedsim.engine.events.cross_rank import CrossRankExchanges
+from fedsim.engine.events.draws import EventDraws
 from fedsim.engine.events.flow import Flow
 from fedsim.engine.events.gradients import RowGradients
 from fedsim.engine.events.plain_first import plain_first
@@ -134,6 +135,7 @@ class Events(Runner):
         else:
             self._variables = algorithm.variables
             refuse_missing_model(algorithm.variables, algorithm)
+            self._draws = EventDraws(algorithm, seed, layout.nodes, problem.dtype)
         self._uses_dual_gradients = self._table is not None and self._table.dual
         self._has_gradient_events = self._table is None or self._table.node_clocks
 
@@ -223,8 +225,9 @@ class Events(Runner):
         assert isinstance(self._algorithm, EventAlgorithm)
         x0 = separate(x0)
         by_name = {"gradient": gradient, "mean_gradient": mean}
-        variables = self._algorithm.in_round(0).start(x0, **{name: by_name[name] for name in required})
-        plain.refuse_missing(self._algorithm, "start", variables)
+        arguments = {name: by_name[name] for name in required} | self._draws.keywords("start", slice(None), 0.0)
+        variables = self._algorithm.in_round(0).start(x0, **arguments)
+        plain.refuse_wrong_variables(self._algorithm, "start", variables, tuple(x0.shape))
         return torch.stack([variables[name].expand_as(x0) for name in self._variables], dim=1).numpy()
 
     def _start_gradient_names(self) -> list[str]:
@@ -271,7 +274,7 @@ class Events(Runner):
     def _plain_arguments(self) -> tuple[plain.Rules, RowGradients, kernel.State]:
         if self._table is None:
             assert isinstance(self._algorithm, EventAlgorithm)
-            rules = plain.FunctionRules(self._algorithm, self._n_sent_coordinates)
+            rules = plain.FunctionRules(self._algorithm, self._n_sent_coordinates, self._draws)
         else:
             rules = plain.TableRules(
                 self._table, self._flow, self._gradients, self._n_sent_coordinates, self._row_weights
@@ -555,7 +558,8 @@ class Events(Runner):
             variables = plain.rows_by_name(self._variables, self.state.v[is_in_group])
             if self._output == "flowed":
                 elapsed = torch.from_numpy(self._now - self.state.last[is_in_group])
-                variables = scheduled.flow(variables, elapsed[:, None])
+                rng = self._draws.keywords("flow", is_in_group, self._now)
+                variables = scheduled.flow(variables, elapsed[:, None], **rng)
             return scheduled.local_model(variables)
 
         models = torch.cat([models_of_group(k) for k in np.unique(rounds).tolist()])
@@ -646,16 +650,16 @@ class Events(Runner):
 
 
 def start_gradient_names(algorithm: EventAlgorithm) -> list[str]:
-    """Return the names of the parameters of the algorithm's `start` after `x0`. Reject unknown ones.
+    """Return the names of the gradients that the algorithm's `start` takes after `x0`. Reject unknown ones.
 
     Each name requests an input: `start(x0, mean_gradient)` gives `["mean_gradient"]`.
     """
-    names = list(signature(algorithm.start).parameters)[1:]
+    names = [name for name in list(signature(algorithm.start).parameters)[1:] if name != "rng"]
     for name in names:
         if name not in START_GRADIENTS:
             raise InputError(
                 f"{type(algorithm).__name__}.start: parameter {name!r} is unknown."
-                f" After x0, use {', '.join(START_GRADIENTS)}"
+                f" After x0, use {', '.join(START_GRADIENTS)} or rng"
             )
     return names
 
