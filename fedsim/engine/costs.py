@@ -82,6 +82,11 @@ class RoundCosts(Account):
         finally:
             self._ignored = before
 
+    @property
+    def is_observing(self) -> bool:
+        """Whether nothing is counted at present, because the requests only compute the output models."""
+        return len(self._ignored) == len(COUNTS)
+
     def has_computed(self, name: str) -> bool:
         """Return whether any computation recorded in this round has a nonzero cost `name`, such as `gradients`."""
         return any(sum_over(nodes, costs.get(name, 0)) for nodes, _, costs in self._computations)

@@ -44,10 +44,18 @@ class Leaks:
         if isinstance(requests[0], Attacked | MeanOfStarts):  # Neither sends anything that depends on records.
             return
         has_noise_in_this_round = self._round_of_noise == self._run.round
-        if not has_noise_in_this_round or self._has_sender_outside(self._has_noise, requests):
+        if has_noise_in_this_round and not self._has_sender_outside(self._has_noise, requests):
+            return
+        request = type(requests[0]).__name__
+        if self._run.costs.is_observing:
             self._notes.add(
-                f"epsilon only covers Release and Perturb, but the algorithm also sends {type(requests[0]).__name__}"
-                " without noise. If these messages depend on records, the run is not differentially private"
+                f"the output models come from a {request} that only observes the state, and adds no noise. epsilon"
+                " covers them if they only depend on results of Release and Perturb"
+            )
+        else:
+            self._notes.add(
+                f"epsilon only covers Release and Perturb, but the algorithm also sends {request} without noise. If"
+                " these messages depend on records, the run is not differentially private"
             )
 
     def see_release(self, requests: Sequence[Release]) -> None:

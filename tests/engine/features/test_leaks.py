@@ -79,6 +79,12 @@ async def noise_in_round_0_only(k, g, charge, f):
     return await Mean(await perturbed(k, g, charge) if k == 0 else g)
 
 
+@dataclass(frozen=True)
+class WithFinalModel(Descent):
+    async def final_model(self, s, f):
+        return await Mean(s.x.expand(len(f.nodes), -1))
+
+
 WITHOUT_NOISE = "also sends Mean without noise"
 CASES = {
     "sum of all": (Descent(send=release_of_all), None),
@@ -89,6 +95,7 @@ CASES = {
     "gradients at the start": (Descent(send=release_of_all, leaks_at_start=True), WITHOUT_NOISE),
     "noise of an earlier round": (Descent(send=noise_in_round_0_only), WITHOUT_NOISE),
     "noise of another worker": (Descent(send=mean_of_all, worker=0), WITHOUT_NOISE),
+    "a mean for the output": (WithFinalModel(send=release_of_all), "Mean that only observes the state"),
     "one worker pays for all": (Descent(send=release_of_all, worker=0), "also sums the rows of others"),
 }
 
