@@ -11,12 +11,12 @@ from unittest import mock
 import fedsim
 import fedsim.testing
 
-PAGE = Path(__file__).parents[2] / "docs" / "guide" / "recipes.md"
+PAGES = [Path(__file__).parents[2] / "docs" / "guide" / f"{name}.md" for name in ("recipes", "asynchronous-methods")]
 ROUNDS = 4
 
 
 def scenarios(folder):
-    """Run the page in a folder, and yield the scenario of each call of `fedsim.run` while its files are importable."""
+    """Run the pages in a folder, and yield the scenario of each call of `fedsim.run` while its files are importable."""
     calls = []
     run = fedsim.run
 
@@ -26,7 +26,7 @@ def scenarios(folder):
 
     before = set(sys.modules)
     with contextlib.chdir(folder), mock.patch.object(sys, "path", [str(folder), *sys.path]):
-        for code in re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), re.M | re.S):
+        for code in re.findall(r"^```python\n(.*?)^```", "".join(page.read_text() for page in PAGES), re.M | re.S):
             if name := re.match(r"# file: (\S+)\n", code):
                 Path(name[1]).write_text(code)
             elif "fedsim.testing" not in code:
