@@ -250,9 +250,12 @@ class LocalNetwork:
 
     def _route(self, requests: list[Any]) -> list[Any]:
         """Deliver the items of `Route`. If they may only travel along edges, check first that these edges exist."""
+        if self.here is not None or (self._plans.has_changing_matrix and not self.routes_anywhere):
+            raise Unsupported(
+                "Route needs a fixed graph. Remove failures and time-varying mixing, use Gather, or write a"
+                " MailboxAlgorithm, whose messages may get lost"
+            )
         if not self.routes_anywhere:
-            if self._plans.has_changing_matrix or self.here is not None:
-                raise Unsupported("Route needs a fixed graph. Remove failures and time-varying mixing, or use Gather")
             refuse_missing_edges(requests, self._blocks, self._layout)
         return self._routes.answer(requests, self.hooks.exchanged, self._wire([request.v for request in requests]))
 

@@ -200,10 +200,15 @@ class Plans:
         if matrix is None:
             is_doubly_stochastic = normalisation == "W"
             sums = "rows and columns" if is_doubly_stochastic else f"{normalisation}s"
+            purposes = {"row": "to average received values", "column": "to split sent values"}
+            possible = [f"matrix={name!r} {why}" for name, why in purposes.items() if weights.named(name) is not None]
+            if is_doubly_stochastic:
+                advice = "The edges are directed, or some nodes skip the round and the weights are not symmetric. Use"
+            else:
+                advice = "Remove the section mixing, so that fedsim computes both kinds of weights, or use"
             raise Unsupported(
-                f"Mix needs weights whose {sums} sum to 1, but those of round {self._round} do not. The edges are"
-                " directed, or some nodes skip the round and the weights are not symmetric. Use matrix='row' to"
-                " average received values, or matrix='column' to split sent ones"
+                f"Mix needs weights whose {sums} sum to 1, but those of round {self._round} do not. {advice}"
+                f" {', or '.join(possible)}"
             )
         return matrix
 
