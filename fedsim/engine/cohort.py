@@ -140,7 +140,10 @@ class Cohort:
         `values [rows, d]` are the rows of this rank's clients. They are on the CPU, and are overwritten. Each rank sums
         its own tiles, and then the sums of all tiles are added.
         """
-        tile_sums = self.partial_sums(values.detach().numpy())
+        return self.total_of_ranks(self.partial_sums(values.detach().numpy()))
+
+    def total_of_ranks(self, tile_sums: NDArray) -> torch.Tensor:
+        """Return the sum `[d]` over all ranks, given the sums `[tiles, d]` of this rank's tiles that have clients."""
         if self._layout.size == 1 or not len(self.members):
             return self.whole(torch.from_numpy(tile_sums))
         total = add_rows_of_all_ranks(

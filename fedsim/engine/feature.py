@@ -238,6 +238,9 @@ class Feature:
         """Return entries for `run.json`. Do not communicate here, since a failed rank must be able to write them."""
         return {}
 
+    def share(self) -> None:
+        """Combine what the ranks of a job have found for `facts` and `notes`. Called at checkpoints, and at the end."""
+
     def notes(self) -> Sequence[str]:
         """Return notes for readers of the result."""
         return ()

@@ -49,6 +49,7 @@ class FeatureCalls:
     load: Called = ()
     columns: Called = ()
     facts: Called = ()
+    share: Called = ()
     notes: Called = ()
 
     open: Called = ()

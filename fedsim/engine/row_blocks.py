@@ -18,7 +18,7 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim.api.rows import alike, empty_rows, joined, repeated, separate
-from fedsim.engine.sums import add_rows_of_all_ranks, finish, intervals, total_of_equal, tree_sum
+from fedsim.engine.sums import finish, intervals, total_of_equal, total_of_subtrees, tree_sum
 
 if TYPE_CHECKING:
     from fedsim.parallel.layout import Layout
@@ -161,17 +161,9 @@ class RowBlocks:
         Each rank first sums the subtrees that cover its rows. Only these sums leave a device.
         """
         # A subtree `(height, index)` covers `2^height` node positions from `index * 2^height` on.
-        subtrees_by_rank = [intervals(lo, hi, layout.n) for lo, hi in pairwise(layout.ranges)]
-        all_subtrees = [subtree for subtrees in subtrees_by_rank for subtree in subtrees]
-        own_sums = self._subtree_sums(subtrees_by_rank[layout.rank], first_position=layout.lo)
-
-        def add_up_to_root(sums_of_all_subtrees: Sequence[NDArray] | NDArray) -> NDArray:
-            return finish(all_subtrees, sums_of_all_subtrees, layout.n)
-
-        if layout.size == 1:
-            return add_up_to_root(own_sums)
-        n_sums_by_rank = [len(subtrees) for subtrees in subtrees_by_rank]
-        return add_rows_of_all_ranks(own_sums, n_sums_by_rank, add=add_up_to_root, transport=layout.transport)
+        subtrees = intervals(layout.lo, layout.hi, layout.n)
+        own_sums = self._subtree_sums(subtrees, first_position=layout.lo)
+        return finish(subtrees, own_sums, layout.n) if layout.size == 1 else total_of_subtrees(own_sums, layout)
 
     def _subtree_sums(self, subtrees: list[tuple[int, int]], first_position: int) -> NDArray:
         """Return one sum of rows for each subtree, `[subtrees, d]`. The subtrees cover all rows, in their order.

@@ -48,9 +48,7 @@ class Layout:
         self.n = topology.n
         self.rank = rank
         self.size = size
-        rows_each, n_longer = divmod(self.n, size)
-        rows_by_rank = [rows_each + 1] * n_longer + [rows_each] * (size - n_longer)
-        self.ranges: NDArray[np.int64] = np.cumsum([0, *rows_by_rank]).astype(np.int64)
+        self.ranges = ranges_of(self.n, size)
         self.lo = int(self.ranges[rank])
         self.hi = int(self.ranges[rank + 1])
         self.rows = self.hi - self.lo
@@ -59,3 +57,10 @@ class Layout:
     def owner(self, positions: NDArray[np.int64]) -> NDArray[np.int64]:
         """Return the rank that holds each position."""
         return np.searchsorted(self.ranges, positions, side="right") - 1
+
+
+def ranges_of(n: int, size: int) -> NDArray[np.int64]:
+    """Return the first position of each of `size` ranks, followed by n."""
+    rows_each, n_longer = divmod(n, size)
+    rows_by_rank = [rows_each + 1] * n_longer + [rows_each] * (size - n_longer)
+    return np.cumsum([0, *rows_by_rank]).astype(np.int64)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 import numpy as np
 import torch
@@ -28,11 +28,6 @@ class ThroughHost:
                 tensor.copy_(_bytes_as_rows_like(tensor, buffers[peer]))
 
         return finish
-
-    def all_gather(self, mine: torch.Tensor, counts: Sequence[int]) -> list[torch.Tensor]:
-        """Return the rows of every rank, in rank order. `counts` is not needed, as the transport finds the lengths."""
-        bytes_by_rank = self._transport.all_gather(as_bytes(_as_host_array(mine)))
-        return [_bytes_as_rows_like(template=mine, raw=raw).to(mine.device) for raw in bytes_by_rank]
 
     def all_reduce(self, mine: torch.Tensor) -> None:
         return None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
@@ -206,19 +206,6 @@ class GroupLinks:
                 work.wait()
 
         return wait
-
-    def all_gather(self, mine: torch.Tensor, counts: Sequence[int]) -> list[torch.Tensor]:
-        """Return the rows of every rank, given their `counts`; see `Links`.
-
-        NCCL needs equal sizes, so the rows are padded for the transfer and cut back afterwards.
-        """
-        padded = mine.new_zeros(max(counts), *mine.shape[1:])
-        padded[: len(mine)] = mine
-        parts = [torch.empty_like(padded) for _ in counts]
-        self._transport.meet()
-        self._dist.all_gather(parts, padded, group=self._group)
-        self._transport.bytes_sent += padded.nbytes * (len(counts) - 1)
-        return [part[:count] for part, count in zip(parts, counts, strict=True)]
 
     def all_reduce(self, mine: torch.Tensor) -> torch.Tensor:
         """Overwrite a contiguous tensor with the sum; see `Links`."""

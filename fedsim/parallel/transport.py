@@ -5,7 +5,7 @@ from __future__ import annotations
 import pickle
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
@@ -24,10 +24,6 @@ class Links(Protocol):
 
     def start(self, sends: Tensors, receives: Tensors) -> Callable[[], None]:
         """Start to send the tensors `sends` and to receive `receives`, by peer. Return a function that waits."""
-        ...
-
-    def all_gather(self, mine: torch.Tensor, counts: Sequence[int]) -> list[torch.Tensor]:
-        """Return every process's rows, in rank order; rank r has `counts[r]` of them."""
         ...
 
     def all_reduce(self, mine: torch.Tensor) -> torch.Tensor | None:

@@ -28,8 +28,8 @@ def write_queries(folder: Path, columns: dict[str, NDArray], layout: Layout) -> 
     `value`. Rows are sorted by the first two. In low dimensions, the column `x` has the evaluated point as a list, in
     the coordinates of the user's function.
     """
-    columns_by_rank = layout.transport.gather_objects(columns)
-    if layout.rank > 0:
+    columns_by_rank = layout.transport.gather_on_root(columns)
+    if columns_by_rank is None:
         return
     import pyarrow as pa
     import pyarrow.parquet as pq

@@ -23,8 +23,8 @@ class CountBudget(Feature):
         Either ends the run. A round that exceeds a bound is undone, and one that only reaches it is kept.
         """
         totals_with_this_round = self._run.costs.after(self._run.counts)
-        if name := self._limits.first_exceeded(totals_with_this_round):
-            return Bound(name, exceeded=True)
-        if name := self._limits.first_reached(totals_with_this_round):
-            return Bound(name, exceeded=False)
-        return None
+        reached = self._limits.first_reached(totals_with_this_round)
+        if reached is None:  # In a job, each test is a collective, and most rounds need only this one.
+            return None
+        exceeded = self._limits.first_exceeded(totals_with_this_round)
+        return Bound(exceeded or reached, exceeded=exceeded is not None)

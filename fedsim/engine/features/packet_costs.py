@@ -44,7 +44,7 @@ class PacketStatistics(Feature):
     def __init__(self) -> None:
         self.stats = CompressionStats()  # this rank's bytes so far
         self._stats_before_round = CompressionStats()  # a snapshot, to undo a round
-        # Sums over all ranks at the last record of metrics. A failing rank reports them without communicating.
+        # Sums over all ranks at the last `share`. A failing rank reports them without communicating.
         self._recorded_stats = CompressionStats()
         self._has_warned_of_long_packets = False
 
@@ -61,16 +61,19 @@ class PacketStatistics(Feature):
         self.stats = self._stats_before_round
 
     def columns(self) -> Mapping[str, float]:
-        """Update the totals of all ranks, and warn of long packets. This feature adds no column to the metrics.
-
-        The engine calls this hook on all ranks together whenever it observes the run, so they can communicate here.
-        """
-        self._recorded_stats = self._stats_of_all_ranks()  # The method `facts` later reports these totals.
-        self._warn_once_of_long_packets(self._recorded_stats)
+        """Warn of long packets when the run is observed. This feature adds no column to the metrics."""
+        if self._layout.size == 1:
+            self.share()
+        else:  # The observations of a job send nothing for this, so rank 0 judges by its own packets until the end.
+            self._warn_once_of_long_packets(self.stats)
         return {}
 
+    def share(self) -> None:
+        self._recorded_stats = self._stats_of_all_ranks()  # The method `facts` later reports these totals.
+        self._warn_once_of_long_packets(self._recorded_stats)
+
     def _warn_once_of_long_packets(self, total: CompressionStats) -> None:
-        """Warn on rank 0 when the `total` of all ranks first shows packets longer than their uncompressed values."""
+        """Warn on rank 0 when a `total` first shows packets longer than their uncompressed values."""
         has_long_packets = total.excess > 0
         if self._has_warned_of_long_packets or not has_long_packets:
             return

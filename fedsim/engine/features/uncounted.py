@@ -47,7 +47,7 @@ class UncountedWork(Feature):
         # It also has "charge" if the algorithm has called `f.charge`.
         self._calls_on_this_rank = set[str]()
         # With a single rank, both attributes are the same set on purpose, so that `notes` sees every call at once.
-        # With several ranks, `columns` replaces this one by the union of all ranks' sets.
+        # With several ranks, `share` replaces this one by the union of all ranks' sets.
         self._calls_on_any_rank = self._calls_on_this_rank
 
     def charged(self) -> None:
@@ -91,23 +91,11 @@ class UncountedWork(Feature):
 
         return call
 
-    def columns(self) -> Mapping[str, float]:
-        """Let the ranks share the calls that they have seen. This feature adds no column to the metrics.
-
-        The engine calls this hook on all ranks together. The method `notes`, which reports the calls, must not
-        communicate.
-        """
-        # With a single rank, `_calls_on_any_rank` is the same set as `_calls_on_this_rank`, and needs no update.
-        if self._run.layout.size > 1:
-            self._calls_on_any_rank = self._union_of_calls()
-        return {}
-
-    def _union_of_calls(self) -> set[str]:
-        """Return the union of the sets `_calls_on_this_rank` of all ranks. All ranks must call this together."""
+    def share(self) -> None:
         names = (*COSTLY_METHODS, "charge")
         is_called_here = np.array([name in self._calls_on_this_rank for name in names], np.int64)
         n_calling_ranks = self._run.total(is_called_here)
-        return {name for name, count in zip(names, n_calling_ranks, strict=True) if count}
+        self._calls_on_any_rank = {name for name, count in zip(names, n_calling_ranks, strict=True) if count}
 
     def notes(self) -> Sequence[str]:
         """Return a warning if the algorithm has called the problem directly, instead of the oracle that counts work."""

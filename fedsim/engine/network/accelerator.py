@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import cached_property
-from itertools import pairwise
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -28,7 +27,7 @@ from fedsim.engine.network.exchange_plans import Plan
 from fedsim.engine.network.halo import Ints
 from fedsim.engine.network.request_rows import rows_for_receivers
 from fedsim.engine.network.routes import Groups, Routes, merged, rows_at
-from fedsim.engine.sums import finish, intervals
+from fedsim.engine.sums import finish, intervals, total_of_subtrees
 
 if TYPE_CHECKING:
     from fedsim.columns import Account
@@ -174,9 +173,8 @@ class DeviceNetwork(LocalNetwork):
         if reduced is not None:
             return reduced
         if self._layout.size > 1:
-            n_tiles_by_rank = cohort.counts()
-            tile_sums = torch.cat(self._links.all_gather(tile_sums, n_tiles_by_rank))
-        return cohort.whole(tile_sums)  # This adds the sums of the tiles of all ranks, up to the tree's root.
+            return cohort.total_of_ranks(tile_sums.cpu().numpy()).to(terms.device)
+        return cohort.whole(tile_sums)  # This adds the sums of the tiles, up to the tree's root.
 
     def _total_of_all_nodes(self, terms: torch.Tensor) -> torch.Tensor:
         """Return the sum of the rows of all nodes.
@@ -186,17 +184,16 @@ class DeviceNetwork(LocalNetwork):
         """
         layout = self._layout
         # `intervals` splits a rank's range of nodes into tiles.
-        tiles_by_rank = [intervals(int(lo), int(hi), layout.n) for lo, hi in pairwise(layout.ranges)]
-        own_tile_rows = [_rows_of_tile(tile, layout) for tile in tiles_by_rank[layout.rank]]
+        tiles = intervals(layout.lo, layout.hi, layout.n)
+        own_tile_rows = [_rows_of_tile(tile, layout) for tile in tiles]
         tile_sums = torch.stack([_tree_sum(terms[rows]) for rows in own_tile_rows])
         reduced = self._all_reduced(tile_sums)  # None with one rank, on the CPU, or if the links have no all-reduce
         if reduced is not None:
             return reduced
-        # Without an all-reduce, every rank gathers all sums of tiles, and adds them along the rest of the tree.
+        # Without an all-reduce, the sums pass through the hosts, which add them along the rest of the tree.
         if layout.size > 1:
-            tile_sums = torch.cat(self._links.all_gather(tile_sums, [len(tiles) for tiles in tiles_by_rank]))
-        all_tiles = [tile for tiles in tiles_by_rank for tile in tiles]
-        total = finish(all_tiles, tile_sums, layout.n)  # This adds the sums of the tiles, up to the tree's root.
+            return torch.from_numpy(total_of_subtrees(tile_sums.cpu().numpy(), layout)).to(terms.device)
+        total = finish(tiles, tile_sums, layout.n)  # This adds the sums of the tiles, up to the tree's root.
         return total.clone()  # The total may be a view of `tile_sums`. The copy has its own memory.
 
     def _all_reduced(self, sums: torch.Tensor) -> torch.Tensor | None:

@@ -102,18 +102,20 @@ class Outputs:
         layout = self._run.layout
         by_block = list(map(self._run.algorithm.in_round(k).state_metrics, self._readable(blocks), self._oracles))
         self._undo_changes_to_modules()
-        means = {}
-        for name in by_block[0]:
-            table = np.zeros((layout.rows, 2))  # each node's value, and whether it has none
+        names = list(by_block[0])
+        if not names:
+            return {}
+        table = np.zeros((layout.rows, len(names), 2))  # each node's value, and whether it has none
+        for column, name in enumerate(names):
             for metrics, rows in zip(by_block, self._run.network.blocks, strict=True):
                 if (value := metrics[name]) is None:
-                    table[rows, 1] = 1
+                    table[rows, column, 1] = 1
                 else:
                     numbers = value if value.dtype is torch.float64 else value.cpu().double()
-                    table[rows, 0] = numbers.numpy(force=True).reshape(-1)  # A shared number is repeated.
-            total, n_missing = total_of_array(table, layout).tolist()
-            means[name] = None if n_missing else total / layout.n
-        return means
+                    table[rows, column, 0] = numbers.numpy(force=True).reshape(-1)  # A shared number is repeated.
+        totals = total_of_array(table.reshape(layout.rows, -1), layout).reshape(-1, 2).tolist()
+        named = zip(names, totals, strict=True)
+        return {name: None if n_missing else total / layout.n for name, (total, n_missing) in named}
 
     def save(self) -> dict[str, NDArray]:
         """Return the number of minibatches that observations have sampled, for a checkpoint."""

@@ -343,6 +343,13 @@ class Rounds(Runner):
 
     def finish(self) -> None:
         self.player.refuse_ignored_options()
+        self._share_findings()
+
+    def _share_findings(self) -> None:
+        """Give all ranks what one of them has found for the facts and notes, such as a violated rule."""
+        if self._layout.size > 1:
+            self.player.share_findings()
+            self._features.call("share")
 
     def outputs(self) -> torch.Tensor:
         """Return every node's model with its buffers, `[rows, dim + buffers]`; see `Outputs.models`."""
@@ -363,12 +370,7 @@ class Rounds(Runner):
         return Moment(int(self._streams.seed), self._round) if self._has_user_problem else _NO_CONTEXT
 
     def state_metrics(self) -> dict[str, float | None]:
-        """Return the columns of features, and the means over all nodes of the algorithm's own metrics.
-
-        All ranks call this together, so they also exchange the rules that a custom algorithm has violated.
-        """
-        if self._layout.size > 1:
-            self.player.share_findings()
+        """Return the columns of features, and the means over all nodes of the algorithm's own metrics."""
         metrics = {}
         for columns in self._hooks.columns:
             metrics.update(columns())
@@ -405,7 +407,8 @@ class Rounds(Runner):
             self._features.call("close")
 
     def notes(self) -> list[str]:
-        """Return notes for readers of the result."""
+        """Return notes for readers of the result. All ranks call this."""
+        self._share_findings()
         notes = [note for notes_of_feature in self._hooks.notes for note in notes_of_feature()]
         notes += self.player.notes()
         limit_name = self.reached_limit
@@ -436,6 +439,7 @@ class Rounds(Runner):
 
     def save(self) -> dict[str, NDArray]:
         """Return the arrays of a checkpoint. All ranks call this."""
+        self._share_findings()
         gather_clients = partial(states.clients_of_all_ranks, layout=self._layout)
         saved = states.saved_fields(self.fields(), state=self._states[0], saved_clients=gather_clients)
         # The entry "round" is a pair: the numbers of rounds and of sampled minibatches (`draws`, equal in all oracles).

@@ -66,6 +66,7 @@ class Formulas:
         self._stationarity_step: float | None = None
         self._optimal_loss: float | None = None
         self._notes: list[str] = []
+        self._latest_errors: tuple[float, NDArray[np.float64]] | None = None  # `now`, and the result of `errors` then
 
         # Unseen clients never train, and have the last node numbers.
         is_unseen = np.arange(layout.n) >= layout.n - problem.unseen_clients
@@ -106,9 +107,13 @@ class Formulas:
 
     def _mean_of_array(self, values: NDArray) -> NDArray:
         """Return the mean `[d]` of `values [rows, d]`. NumPy is faster than torch on small arrays."""
-        if self._is_row_uncounted is not None:
-            values = np.where(self._is_row_uncounted[:, None], values.dtype.type(0), values)
-        return total_of_array(values, self._layout) / self._n_counted
+        return total_of_array(self._only_counted(values), self._layout) / self._n_counted
+
+    def _only_counted(self, values: NDArray) -> NDArray:
+        """Return `values [rows, d]` with zeros for the nodes that do not count."""
+        if self._is_row_uncounted is None:
+            return values
+        return np.where(self._is_row_uncounted[:, None], values.dtype.type(0), values)
 
     def _mean_number(self, values: torch.Tensor) -> float:
         """Return the mean of one number for each row."""
@@ -120,6 +125,24 @@ class Formulas:
             return mean
         shared = mean[:, : -self._private_dim].expand(len(rows), -1)
         return torch.cat([shared, as_tensor(rows)[:, -self._private_dim :]], dim=1)
+
+    def _terms_of(self, name: str, x: Models, mean: torch.Tensor) -> NDArray | None:
+        """Return the term `[rows]` of each node in `loss`, `distance` or `consensus`, if the metric is their mean."""
+        if self._private_dim:
+            return None
+        if name == "loss":
+            return self._problem.loss(mean, self._layout.nodes).numpy(force=True)
+        point = mean if name == "consensus" else cast("torch.Tensor", self.optimum)
+        if isinstance(x, RowBlocks):
+            terms = self._squared_distances(x, point)
+        elif alike(x):
+            return None
+        else:
+            centre = point.numpy(force=True).reshape(1, -1)[:, : self._problem.dim]
+            terms = squared_distances(x.numpy(force=True), centre)
+        if name == "consensus" and self.optimum is None:  # `errors` would need the mean of all ranks again.
+            self._latest_errors = self.now, terms
+        return terms
 
     # The objective
 
@@ -138,7 +161,11 @@ class Formulas:
             losses = problem.loss(points, nodes)
         else:  # There is a row for each pair: (node 0, point 0), (node 0, point 1), and so on.
             losses = problem.loss(torch.from_numpy(np.tile(points.numpy(), (len(nodes), 1))), nodes.repeat(count))
-        mean_losses = self._mean_of_array(losses.numpy(force=True).reshape(-1, count))
+        return self._objectives_from(self._mean_of_array(losses.numpy(force=True).reshape(-1, count)), points)
+
+    def _objectives_from(self, mean_losses: NDArray, points: torch.Tensor) -> NDArray:
+        """Return the objective at each of the `points`, given the mean of the nodes' losses there."""
+        problem = self._problem
         r = 0.0
         if problem.has_composite or not self._is_builtin:  # A custom problem may define r without a `prox`.
             r = torch.cat([problem.composite(point) for point in points.split(1)]).numpy(force=True)
@@ -236,6 +263,8 @@ class Formulas:
 
     def errors(self, x: Models) -> NDArray[np.float64]:
         """Return the squared distance `[rows]` of each model from the optimum, or from the mean if that is unknown."""
+        if self._latest_errors and self._latest_errors[0] == self.now:
+            return self._latest_errors[1]
         point = self._with_private_variables(self.mean_of(x), x) if self.optimum is None else self.optimum
         return self._squared_distances(x, point)
 

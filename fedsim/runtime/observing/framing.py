@@ -11,8 +11,6 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedsim.errors import RunError
-from fedsim.parallel.collectives import gather_rows
-from fedsim.parallel.transport import as_bytes
 from fedsim.results.frames import Frames, read_frames
 from fedsim.runtime.observing.observation import Frame
 
@@ -186,22 +184,32 @@ class Framer:
         return {TRAFFIC: self._traffic()} if self._max_frames else {}
 
     def _traffic(self) -> NDArray[np.float64]:
-        """Return the bytes that each edge has carried since the run first started, summed over the ranks."""
-        if self._prepared.layout.size == 1:
-            return self._traffic_offset + self._runner.traffic()
-        buffers_by_rank = self._prepared.layout.transport.all_gather(as_bytes(self._runner.traffic()))
-        traffic_by_rank = (buffer.view(np.float64) for buffer in buffers_by_rank)
-        return sum(traffic_by_rank, start=self._traffic_offset)
+        """Return the bytes that each edge has carried since the run first started. Only rank 0 gets those of all."""
+        traffic, _ = self._collected(errors=np.empty(0))
+        return traffic
+
+    def _collected(self, errors: NDArray[np.float64]) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+        """Return `_traffic`, and the `errors` of this rank's nodes. Rank 0 gets those of all, and the others go on."""
+        layout = self._prepared.layout
+        own = self._runner.traffic()
+        traffic = self._traffic_offset + own
+        if layout.size == 1:
+            return traffic, errors
+        used_edges = np.flatnonzero(own)
+        by_rank = layout.transport.gather_on_root((errors, used_edges, own[used_edges]))
+        if by_rank is None:
+            return traffic, errors
+        for _, edges, n_bytes in by_rank[1:]:
+            traffic[edges] += n_bytes
+        return traffic, np.concatenate([of_rank for of_rank, _, _ in by_rank])
 
     def _frame_of(self, x: Models) -> Frame | None:
         """Return the nodes' errors and the edges' traffic at the latest observation. Only rank 0 gets them.
 
         Both are stored with little precision, to keep the file small.
         """
-        # All ranks take part in these two calls.
-        errors = gather_rows(self._observer.errors(x), self._prepared.layout)
-        traffic = self._traffic()
-        if errors is None:
+        traffic, errors = self._collected(self._observer.errors(x))
+        if self._prepared.layout.rank > 0:
             return None
         with np.errstate(all="ignore"):
             row_of_node = self._prepared.topology.position

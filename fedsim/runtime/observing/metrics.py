@@ -22,7 +22,7 @@ from fedsim.api.problem import goal_of, refuse_step, smooth_part
 from fedsim.api.rows import alike, repeated
 from fedsim.columns import MAIN, OVER_NODES, TABLE, column_of, direction_note, on_test_records, score_in
 from fedsim.engine.row_blocks import Models, as_tensor
-from fedsim.engine.sums import total
+from fedsim.engine.sums import total, totals_and_columns
 from fedsim.errors import InputError, did_you_mean, few
 from fedsim.problems.black_boxes.base import BlackBox
 from fedsim.problems.held_out import HeldOut, TestScore, TrainingScore
@@ -44,6 +44,7 @@ BUILT_IN = tuple(c.name for c in TABLE if c.of or c.name == "test_perplexity")
 # Metrics that have no meaning for a goal of the problem.
 MEANINGLESS_BY_GOAL = {"minimum": (), "equilibrium": ("suboptimality",), "bilevel": ("suboptimality", "stationarity")}
 METRICS_NEEDING_OPTIMUM = ("distance", "relative_error", "suboptimality")
+SUMS_OVER_NODES = ("distance", "consensus", "loss")
 SMALL_PROBLEM_SIZE = 1 << 22  # records times dim up to which frames always show the distance to the optimum
 MAX_LOSS_FOR_PERPLEXITY = 700  # the exponential of a larger loss has no float64
 USUAL_MODEL = ""  # the name of the model that each node trains, as opposed to the algorithm's further models
@@ -310,7 +311,43 @@ class Observer(Formulas):
         # The metrics share this cache, so that each model and its predictions are computed only once.
         cache = {USUAL_MODEL: _Models(x, common, self._new_predictions())}
         with self._fixed_random_seed():
-            return {name: self.times.timed(name, self._evaluate, name, cache) for name in names}
+            ready = self._combine_ranks(names, cache) if self._layout.size > 1 else {}
+            return {
+                name: ready[name] if name in ready else self.times.timed(name, self._evaluate, name, cache)
+                for name in names
+            }
+
+    def _combine_ranks(self, names: Sequence[str], cache: dict[str, _Models]) -> dict[str, float | None]:
+        """Send the nodes' numbers for the usual metrics in one collective, instead of one for each metric.
+
+        Return the metrics that are complete then. The scores of single nodes are completed in the cache instead.
+        """
+        x, mean, _ = cache[USUAL_MODEL]
+        terms: dict[str, NDArray] = {}
+        scores: dict[int, torch.Tensor] = {}  # Several names, such as the summaries, may have the same cached tensor.
+        for full_name in names:
+            name = self._resolve(full_name)
+            if name.is_left_to_scores and self._scores.has_value_per_node(name.metric):
+                rows, _, predictions = self._models(name.model, cache)
+                of_nodes = self.times.timed(full_name, self._scores.of_nodes, name.metric, rows, predictions)
+                scores[id(of_nodes)] = of_nodes
+            elif full_name in SUMS_OVER_NODES and name.function is column_of(full_name).of:
+                # With further models, the common one may not be the mean.
+                if full_name == "consensus" and self._model_names:
+                    continue
+                if (values := self.times.timed(full_name, self._terms_of, full_name, x, mean)) is not None:
+                    terms[full_name] = self._only_counted(values.reshape(-1, 1))
+        if not terms and not scores:
+            return {}
+
+        totals, columns = totals_and_columns([*terms.values()], [v.numpy() for v in scores.values()], self._layout)
+        of_all_nodes = dict(zip(scores, map(torch.from_numpy, columns), strict=True))
+        for _, _, predictions in cache.values():
+            predictions |= {key: of_all_nodes[id(v)] for key, v in predictions.items() if id(v) in of_all_nodes}
+        means = {name: summed / self._n_counted for name, summed in zip(terms, totals, strict=True)}
+        if "loss" in means:
+            means["loss"] = self._objectives_from(means["loss"], mean)
+        return {name: self._unless_failed(float(value[0])) for name, value in means.items()}
 
     def _evaluate(self, full_name: str, cache: dict[str, _Models]) -> float | None:
         name = self._resolve(full_name)
@@ -324,8 +361,10 @@ class Observer(Formulas):
         x = models.rows
         # The consensus compares the nodes with their mean, even if the common model is that of a server.
         mean = self.mean_of(x) if name.metric == "consensus" and self._model_names else models.common
-        value = name.function(self, x, self._with_private_variables(mean, x))
-        # A black box may fail to evaluate the mean.
+        return self._unless_failed(name.function(self, x, self._with_private_variables(mean, x)))
+
+    def _unless_failed(self, value: float) -> float | None:
+        """Return the value of a formula, or None if a black box has failed to evaluate the mean."""
         return None if math.isnan(value) and isinstance(smooth_part(self._problem), BlackBox) else value
 
     def _perplexity(self, name: _Name, models: _Models) -> float | None:

@@ -246,12 +246,13 @@ class Scores:
             name: the name of the metric.
             suffix: the end of this name. "spread" gives the standard deviation, "worst" the mean of the worst tenth,
                 and anything else the mean.
-            values_of_rank: the values `[rows]` of this rank's nodes.
+            values_of_rank: the values `[rows]` of this rank's nodes, or those of all nodes in position order.
             counted: a mask `[n]` of all nodes.
         """
-        values = values_of_rank.numpy()[counted[self._layout.nodes]]
-        if self._layout.size > 1:
-            values = np.concatenate(self._layout.transport.all_gather(as_bytes(values))).view(np.float64)
+        values = values_of_rank.numpy()
+        if len(values) < self._layout.n:
+            values = np.concatenate(self._layout.transport.gather(values))
+        values = values[counted[self._layout.topology.order]]
         ascending = np.sort(values[~np.isnan(values)])
 
         # All summaries of a metric share one note. The value of a single node, such as `own_test_f1.3`, needs none.
@@ -272,6 +273,10 @@ class Scores:
                 worst_first = ascending if higher_is_better(name, self.directions) else ascending[::-1]
                 return float(worst_first[: math.ceil(len(ascending) / 10)].mean())
             return float(ascending.mean())
+
+    def has_value_per_node(self, name: str) -> bool:
+        """Return whether a score, such as `own_test_f1.worst`, summarises a value of each node."""
+        return self._parse_name(name).has_value_per_node
 
     def of_nodes(self, name: str, x: Models, cache: Cache) -> torch.Tensor:
         """Return a score such as `own_test_f1` for each of this rank's nodes, `[rows]`, with nan where undefined."""
