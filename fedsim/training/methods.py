@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedsim.algorithms.private import PrivateAlgorithm
-from fedsim.api.algorithm import Algorithm, DynamicsAlgorithm, SyncAlgorithm
+from fedsim.api.algorithm import Algorithm, DynamicsAlgorithm, MailboxAlgorithm, SyncAlgorithm
 from fedsim.api.frozen import field_values
 from fedsim.api.step_sizes import by_round
 from fedsim.errors import InputError, Unsupported
@@ -42,12 +42,14 @@ if TYPE_CHECKING:
 
 ENDLESS = 1 << 30  # rounds of a loop whose length is not known
 PRIVACY = "clipped gradients and secret noise"
+MAILBOXES = "mailboxes on simulated clocks"
 KINDS_BY_NEED = {
     FUNCTION_VALUES: "fzoos fedzo fzoos_gossip fedzo_gossip fedprox_zo scaffold_zo fd_sgd cbo zo_rank_sgd decomfl",
     PRIVACY: "diff2_gd diff2_bvr_l_sgd dp_gd dp_sgd dp_srm dp_fedavg diff2_gossip dp_gossip",
     SECOND_ORDER: "msda opapc adom_plus admm dane fednl continuized",
     OTHER_LOSSES: "moon fedproto ifca heterofl own_client fednest dual_diffusion moe_training router_replay flower",
     IDLE_NODES: "centralised median_sgd fedasync fedbuff randomised_gossip accelerated_gossip",
+    MAILBOXES: "asy_sonata swift",
 }
 """The built-in methods that a training loop cannot serve, by what they need."""
 UNMET_NEED_BY_KIND = {kind: needs for needs, kinds in KINDS_BY_NEED.items() for kind in kinds.split()}
@@ -190,6 +192,8 @@ def _check_loop_can_serve(algorithm: Algorithm, options: Options, has_records: b
         raise cannot_give(needs, name)
     if isinstance(algorithm, PrivateAlgorithm):
         raise cannot_give(PRIVACY, name)
+    if isinstance(algorithm, MailboxAlgorithm):
+        raise cannot_give(MAILBOXES, name)
     if algorithm.pools_records:  # One node computes on the records of all.
         raise cannot_give(IDLE_NODES, name)
     if getattr(algorithm, "participants", None) is not None:

@@ -438,6 +438,13 @@ def test_unsupported_settings_are_errors(message, sections):
         finished(Scripted(lambda s, node, f: node.column), **sections)
 
 
+@pytest.mark.slow
+def test_a_training_loop_refuses_the_class():
+    """Its steps have no simulated clocks."""
+    with pytest.raises(fedsim.Unsupported, match=r"Choco needs mailboxes on simulated clocks.*use fedsim\.run"):
+        fedsim.Optimizer(torch.nn.Linear(2, 1), Choco())
+
+
 def test_failures_need_the_trait():
     """A method that waits for every message would stop."""
     with pytest.raises(fedsim.InputError, match=r"Mine does not support failures.*changing=True"):

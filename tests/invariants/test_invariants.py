@@ -97,7 +97,7 @@ PARAMETERS: dict[str, dict] = {
     "fedzo_gossip": {"local_steps": 2},
     "dp_srm": {**CLIPPED, "clip_diff": 0.4, "batch_rate": 0.5},
     "dp_fedavg": {"eta": 0.05, "local_steps": 3, "clip_model": 0.5, "client_rate": 0.5},
-    **{kind: {"eta": 0.01} for kind in (*STEPS, *BASELINES, "choco_sgd", "beer")},
+    **{kind: {"eta": 0.01} for kind in (*STEPS, *BASELINES, "choco_sgd", "beer", "asy_sonata", "swift")},
     "clipped_gossip": {"eta": 0.01, "radius": 0.1},
     **{kind: {"eta": 0.01} for kind in ("fltrust", "sign_sgd", "extragradient")},
     "dane": {"mu": 30.0},

@@ -122,7 +122,7 @@ def test_every_method_is_tuned_or_left_out_with_a_reason():
     left_out = study.baselines["left_out"]
     assert sorted([*study.axes, *left_out]) == sorted({*registry.kinds("algorithm"), *PRESETS})
     assert (left_out["fedavg"], left_out["admm"]) == ("it needs a server", "it has no key batch")
-    assert {"nids", "led", "choco_sgd", "dadao"} <= study.axes.keys()
+    assert {"nids", "led", "choco_sgd", "dadao", "asy_sonata", "swift"} <= study.axes.keys()
     assert {run.algorithm["batch"]["size"] for run in study.tuning} == {4}
     with pytest.raises(fedsim.InputError, match="admm does not apply: gradients do not count its work"):
         planned(GRAPH, baselines=["extra", "admm"], select=select)
