@@ -143,8 +143,8 @@ def written(frame: pd.DataFrame, format: str = "markdown") -> str:
     if format == "latex":
         comments = [f"% {tables.one_line(note)}" for note in notes]
         return "\n".join([*tabular(Section("", head, rows)), *comments])
-    title = f"**{frame.attrs['metric']} of each client on its own held-out records**"
-    return "\n".join([title, "", *lines_of(head, rows), "", *notes])
+    title = tables.as_markdown(f"{frame.attrs['metric']} of each client on its own held-out records", "**")
+    return "\n".join([title, "", *lines_of(head, rows), "", *map(tables.note_as_markdown, notes)])
 
 
 def _cells(client: Any, row: pd.Series, variants: Sequence[str]) -> list[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from fedsim.scenario.baselines import ON_STORED_VALUES
 from fedsim.scenario.grid import UNSETTLED_CAVEAT
 
 if TYPE_CHECKING:
@@ -21,6 +22,11 @@ def grid_edges_by_variant(result: Result | StudyResult) -> dict[str, list[str]]:
     return {choice["variant"]: choice["edges"] for choice in choices if choice["edges"]}
 
 
+def stored_baselines(result: Result | StudyResult) -> set[str | None]:
+    """Return the variants whose values come from an earlier tuning, which the settings of `select` cannot change."""
+    return {run.variant for run in result.runs if ON_STORED_VALUES in run.facts.get("notes", ())}
+
+
 def without_edge_mark(name: str) -> str:
     """Return a variant's name without the dagger that refers to a footnote on its tuning."""
     return name.removesuffix(EDGE_MARK)
@@ -35,17 +41,18 @@ def edge_notes(result: Result | StudyResult) -> list[str]:
     # A search with `trials` samples from a range. Any other tuning tries all values of a grid.
     space = "range" if result.facts.get("select", {}).get("trials") else "grid"
     notes = []
-    unsettled = []
+    unsettled_by_advice: dict[str, list[str]] = {}
     for doubt, panel_titles in _panels_by_doubt(result).items():
         label = f"{doubt.method} ({'; '.join(panel_titles)})" if any(panel_titles) else doubt.method
         if doubt.is_unsettled:
-            unsettled.append(label)
+            advice = "better values than the stored ones may exist"
+            if not doubt.is_stored:
+                advice = "more select.trials may find a better cell"
+            unsettled_by_advice.setdefault(advice, []).append(label)
         if doubt.edges:
             notes.append(f"{EDGE_MARK} {label}: {', '.join(doubt.edges)} of its {space}; the best may lie beyond")
-    if unsettled:
-        notes.append(
-            f"{EDGE_MARK} {', '.join(unsettled)}: {UNSETTLED_CAVEAT}; more select.trials may find a better cell"
-        )
+    for advice, labels in unsettled_by_advice.items():
+        notes.append(f"{EDGE_MARK} {', '.join(labels)}: {UNSETTLED_CAVEAT}; {advice}")
     return notes
 
 
@@ -56,11 +63,13 @@ class _TuningDoubt(NamedTuple):
         method: the name of the method.
         edges: a text for each parameter whose selected value is at an end of those tried.
         is_unsettled: whether a search had not settled when it ended.
+        is_stored: whether the values come from an earlier tuning.
     """
 
     method: str
     edges: tuple[str, ...]
     is_unsettled: bool
+    is_stored: bool
 
 
 def _panels_by_doubt(result: Result | StudyResult) -> dict[_TuningDoubt, list[str]]:
@@ -69,6 +78,7 @@ def _panels_by_doubt(result: Result | StudyResult) -> dict[_TuningDoubt, list[st
     In a study without panels, the only title is empty.
     """
     run_by_variant = {run.variant: run for run in result.runs}
+    stored = stored_baselines(result)
     panel_titles: dict[_TuningDoubt, list[str]] = {}
     for variant, reasons in grid_edges_by_variant(result).items():
         # Without a run, or in a study without panels, the method is the variant itself.
@@ -78,7 +88,7 @@ def _panels_by_doubt(result: Result | StudyResult) -> dict[_TuningDoubt, list[st
         panel_title = reported_as["value"] if reported_as else ""
         # Each reason describes an edge of the grid, except for the fixed text that marks an unsettled search.
         edges = tuple(reason for reason in reasons if reason != UNSETTLED_CAVEAT)
-        doubt = _TuningDoubt(method, edges, is_unsettled=UNSETTLED_CAVEAT in reasons)
+        doubt = _TuningDoubt(method, edges, is_unsettled=UNSETTLED_CAVEAT in reasons, is_stored=variant in stored)
         panel_titles.setdefault(doubt, []).append(panel_title)
     return panel_titles
 

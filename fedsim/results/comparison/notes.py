@@ -10,6 +10,7 @@ import numpy as np
 
 from fedsim.columns import rounded_up
 from fedsim.errors import few
+from fedsim.results.comparison.caveats import stored_baselines
 from fedsim.results.comparison.choices import question_of_stop, stated_question
 from fedsim.results.comparison.curves import known_values, reaching_row, variants
 from fedsim.results.comparison.question import Question
@@ -116,9 +117,13 @@ def transfer_notes(result: Result | StudyResult) -> list[str]:
         # Tuning runs are observed at the budget. Reported runs may only look worse for lack of this.
         excused = judge(question, runs_by_variant).having(Doubt.RARELY_OBSERVED)
         degraded = [name for name in degraded if name not in excused]
-    if not degraded:
-        return []
-    return [f"The tuned values of {few(degraded)} do much worse on the reported seeds. Increase select.seeds."]
+    stored = stored_baselines(result)
+    notes = []
+    if names := [name for name in degraded if name not in stored]:
+        notes.append(f"The tuned values of {few(names)} do much worse on the reported seeds. Increase select.seeds.")
+    if names := [name for name in degraded if name in stored]:
+        notes.append(f"The stored values of {few(names)} do much worse on the reported seeds than in their tuning.")
+    return notes
 
 
 def _has_degraded(
