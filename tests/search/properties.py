@@ -217,8 +217,8 @@ def ends_at_a_limit_that_it_reaches(scenario, result, folder):
     """If a limit equals a cost that a run has had, the run ends with this cost, however rarely it is observed."""
     row = result.metrics.iloc[min(2, result.observations - 1)]
     spent = [name for name in (*BUDGET_NAMES, "cluster_seconds") if row.get(name, 0) > 0]
-    # The random numbers of a private run depend on all its settings.
-    if not spent or scenario.keys() & {"stop", "privacy"}:
+    # The noise and the secret samples of a private method depend on all settings of its run.
+    if not spent or scenario.keys() & {"stop", "privacy"} or result.facts.get("has_secret_samples"):
         return
     name = spent[scenario["seed"] // 2 % len(spent)]
     limited = changed(scenario, {f"stop.{name}": int(row[name]) if name in COUNTS else float(row[name])})

@@ -311,6 +311,9 @@ def changes_of(draw, plain):
         (budgets, 1),
     )
     changes = []
+    # On a graph, nodes that add their own noise take another path, which a single key among many would rarely reach.
+    if "privacy" in plain and plain["topology"]["kind"] != "server" and draw(st.booleans()):
+        changes.append(("privacy.trust", "local"))
     for keys, most in groups:
         names = draw(st.permutations(sorted(keys)))[: draw(st.integers(0, most))]
         changes += [(name, draw(keys[name])) for name in names]
