@@ -195,11 +195,14 @@ def rates(
     as_json: Json = False,
 ) -> None:
     """Compare gossip rates on a topology: uniform, Metropolis, by degree, and SDP-optimal with a certificate."""
-    from fedsim.topology.build import build
+    from fedsim.runtime.long_waits import announced_if_slow_graph
+    from fedsim.topology.build import build, parse
     from fedsim.topology.rates.files import write_rates
     from fedsim.topology.rates.table import rates_table
 
-    graph = build(topology, Path.cwd())
+    section = parse(topology)
+    with announced_if_slow_graph(section):
+        graph = build(section)
     if graph.n > _MAX_NODES_WITHOUT_PROGRESS and not as_json:
         import logging
 

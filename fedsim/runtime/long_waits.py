@@ -6,13 +6,16 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any
 
 from fedsim.files import RANKS
 from fedsim.parallel.machine import COMPILATION
 
 LONG_SECONDS = 3.0  # of computation. Waiting for other programs, or for the compiler, does not count.
+# These generators of networkx try every pair of nodes.
+PAIRWISE_GENERATORS = ("erdos_renyi", "gnp_random", "binomial")
 
 
 @contextmanager
@@ -44,3 +47,14 @@ def announced_if_slow(what: str, remedy: str) -> Iterator[None]:
         yield
     finally:
         done.set()
+
+
+def announced_if_slow_graph(section: Mapping[str, Any]) -> AbstractContextManager[None]:
+    """Tell the user if the generator in the section `topology` takes long, and name a faster one if there is one."""
+    kind = section.get("kind")
+    if kind is None:
+        return nullcontext()
+    remedy = "use fewer nodes or edges, or read the graph from a file"
+    if kind.removesuffix("_graph") in PAIRWISE_GENERATORS:
+        remedy = "set topology.kind=fast_gnp_random_graph, which has the same distribution and does not try all pairs"
+    return announced_if_slow(f"the graph {kind}", remedy)

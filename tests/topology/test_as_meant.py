@@ -162,3 +162,12 @@ def test_loops_and_repeated_edges_of_networkx_are_left_out(cls):
     assert topology.edges.tolist() == [[0, 1], [0, 2], [1, 2]]
     assert topology.one_way if graph.is_directed() else topology.costs.tolist() == [4, 3, 2]
     assert [note.split(" edges")[0] for note in topology.notes] == ["1", "2 of 5"]
+
+
+@pytest.mark.slow
+def test_a_slow_random_graph_names_the_fast_generator(monkeypatch, capsys):
+    """The line comes while networkx still tries all pairs."""
+    monkeypatch.setattr("fedsim.runtime.long_waits.LONG_SECONDS", 0.01)
+    run = {"problem": {"kind": "consensus", "dim": 1}, "algorithm": {"kind": "dgd", "eta": 0.1}}
+    fedsim.check(topology={"kind": "erdos_renyi", "n": 2100, "p": 0.01}, schedule={"horizon": 1}, **run)
+    assert "topology.kind=fast_gnp_random_graph" in capsys.readouterr().err
