@@ -18,6 +18,7 @@ from fedsim.data.readers.categories import (
     levels_of,
     remarks,
     remarks_on_numbers,
+    remarks_on_spellings,
     total_row,
 )
 from fedsim.data.readers.columns import Matrix
@@ -195,7 +196,7 @@ def _categories(
             f"data {name!r}: text column {key!r} has {len(levels)} different values, too many for"
             f" one-hot encoding. Leave it out with drop: [{key}]"
         )
-    return levels, codes, notes
+    return levels, codes, notes + remarks_on_spellings(levels, f"categories of the column {key!r}")
 
 
 def _advice_on_codes(key: str, categorical: Collection[str] | None) -> str:

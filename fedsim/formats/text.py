@@ -299,6 +299,17 @@ def whole_names(names: Iterable[str]) -> dict[str, str]:
     return {name: str(int(number)) for name, number in numbers.items()}
 
 
+def two_spellings(names: Iterable[Any]) -> tuple[str, str] | None:
+    """Return the first two names that differ only in case, outer blanks or similar details, if there are any."""
+    first_spellings = dict[str, str]()
+    for name in map(str, names):
+        normalised = unicodedata.normalize("NFKC", name).casefold().strip(" .")
+        if normalised in first_spellings:
+            return first_spellings[normalised], name
+        first_spellings[normalised] = name
+    return None
+
+
 def _without_comment(line: str) -> str:
     """Return a line without its `#` comment and its outer blanks. A line that begins with `%` becomes empty."""
     match = COMMENT.match(line) if "#" in line else None

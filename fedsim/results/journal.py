@@ -23,6 +23,9 @@ if TYPE_CHECKING:
 
 # Factors by which the last value of a finished run is far above its first one. A start may be near the optimum.
 DIVERGENCE_FACTORS = {"distance": 1e6, "loss": 10}
+# Below this value, a run may start at the minimiser. Even a stable method leaves it, and then levels off or returns.
+NEAR_MINIMISER = 1e-6
+GROWTH_FROM_MINIMISER = 1e3  # factor in the second half of such a run that shows its divergence
 LOCK_WAIT_SECONDS = 1.0  # seconds to wait for a process that only checks the lock of a folder
 
 
@@ -134,6 +137,9 @@ class Journal:
             if initial is None or final is None:
                 continue
             limit = factor * abs(initial)
+            if 0 < abs(initial) < NEAR_MINIMISER:
+                first_half = map(abs, self._recorder.of_first_half(name))
+                limit = max(limit, GROWTH_FROM_MINIMISER * max(first_half, default=math.inf))
             # A metric that starts at 0 has no scale to compare with.
             if limit > 0 and final > limit and math.isfinite(final):
                 return [f"{name} grew from {initial:.3g} to {final:.3g}: the run diverges{self._scaling_hint}"]

@@ -10,10 +10,14 @@ from fedsim.algorithms.diff2 import DIFF2GD
 from fedsim.algorithms.own_client import OwnClient
 from fedsim.api.traits import Traits
 from fedsim.columns import column_of, score_in
+from fedsim.components import registry
+from fedsim.data.readers.categories import remarks_on_spellings
 from fedsim.errors import InputError, few
 from fedsim.invariants.own_classes import block_dependence_warning
+from fedsim.problems.held_out import records_of
 from fedsim.results.comparison.question import Question
 from fedsim.runtime.build import prepare
+from fedsim.runtime.observing.scores import Scores
 from fedsim.runtime.pacing import pacing_warnings
 from fedsim.runtime.pairs import notes_on_pairs
 from fedsim.runtime.play import observer_of
@@ -21,6 +25,7 @@ from fedsim.runtime.previews.sizes import notes_on_size
 from fedsim.runtime.unused_keys import unused_keys
 from fedsim.scenario.selection import overlap_note
 from fedsim.scenario.validate import ValidationErrors
+from fedsim.system.named_arguments import notes_on_defaults
 
 if TYPE_CHECKING:
     from fedsim.runtime.prepared import Prepared
@@ -173,6 +178,8 @@ def notes(prepared: Prepared) -> list[str]:
         *prepared.topology.notes,
         *(prepared.setting.weights.notes if prepared.setting.weights else ()),
         *prepared.problem.notes,
+        *_notes_on_spellings(prepared),
+        *_notes_on_defaults(prepared),
         *_tuning_on_test_records(prepared),
         *notes_on_pairs(prepared),
         *prepared.algorithm.notes(prepared.setting),
@@ -197,6 +204,30 @@ def notes_at_start(prepared: Prepared) -> list[str]:
     if prepared.scenario.start.get("kind", "zeros") == "zeros" and prepared.problem.kind == "module":
         lines.append("start: hidden layers cannot be trained from zeros. Use start: {kind: problem}")
     return list(dict.fromkeys(lines))
+
+
+def _notes_on_spellings(p: Prepared) -> list[str]:
+    """Return notes on classes and clients whose names differ only in letter case, whatever the source of the data."""
+    records = records_of(p.problem)
+    if records is None:
+        return []
+    data = records.data
+    return [*remarks_on_spellings(data.classes, "classes"), *remarks_on_spellings(data.node_names, "clients")]
+
+
+def _notes_on_defaults(p: Prepared) -> list[str]:
+    """Return notes on the parameters of a custom attack or metric that fedsim does not fill."""
+    scenario = p.scenario
+    lines = []
+    attack = scenario.components.get("adversary")
+    if attack and attack.kind and (callable(attack.kind) or ":" in attack.kind):
+        function = registry.find("adversary", attack.kind, scenario.base)
+        lines += notes_on_defaults(function, 3, ["rng"], "adversary.kind")  # It gets the other facts in any case.
+    if custom := scenario.record.get("scores"):
+        with scenario.origin.with_source_location("record"):
+            scores = Scores(p.problem, p.layout, custom, scenario.base, scenario.score_functions)
+        lines += [note for metric in scores.of_models.values() for note in metric.notes_on_defaults]
+    return lines
 
 
 def _tuning_on_test_records(prepared: Prepared) -> list[str]:

@@ -33,8 +33,22 @@ def requested(function: Callable[..., Any], n_positional: int, offered: Sequence
     return tuple(name for name in names if name in offered)
 
 
+def notes_on_defaults(function: Callable[..., Any], n_positional: int, offered: Sequence[str], where: str) -> list[str]:
+    """Return a note for each `offered` fact that a function does not get, because its parameter has a default."""
+    return [
+        f"{where}: the function's parameter {parameter.name!r} has a default, so fedsim does not fill it. To get the"
+        f" run's {parameter.name}, remove the default"
+        for parameter in _further_parameters(function, n_positional)
+        if parameter.name in offered and parameter.default is not Parameter.empty
+    ]
+
+
 def unfilled(function: Callable[..., Any], n_positional: int) -> list[str]:
     """Return the parameters that would lack a value in a call with `n_positional` arguments."""
+    return [p.name for p in _further_parameters(function, n_positional) if p.default is Parameter.empty]
+
+
+def _further_parameters(function: Callable[..., Any], n_positional: int) -> list[Parameter]:
     try:
         parameters = signature(function, follow_wrapped=False).parameters.values()
         # A decorator or a torch module passes its keywords on.
@@ -43,7 +57,7 @@ def unfilled(function: Callable[..., Any], n_positional: int) -> list[str]:
     except (TypeError, ValueError):  # Compiled functions may have no signature.
         return []
     remaining = [p for place, p in enumerate(parameters) if place >= n_positional or p.kind not in _POSITIONAL]
-    return [p.name for p in remaining if p.default is Parameter.empty and p.kind not in _VARIADIC]
+    return [p for p in remaining if p.kind not in _VARIADIC]
 
 
 def keywords(names: Sequence[str], key: Sequence[int], **facts: Any) -> dict[str, Any]:

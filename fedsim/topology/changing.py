@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from fedsim.components.registry import find
 from fedsim.errors import InputError
 from fedsim.system.generators import seeded
-from fedsim.system.named_arguments import call_key, global_seed, keywords, requested
+from fedsim.system.named_arguments import call_key, global_seed, keywords, notes_on_defaults, requested
 from fedsim.topology.labelled_weights import in_order_of_nodes, labels_of_frame, numbers_of_frame
 from fedsim.topology.rates.semidefinite import matching_chances
 from fedsim.topology.spectral import laplacian
@@ -62,10 +62,11 @@ def custom_weights(function: Any, topology: Topology, seed: int = 0) -> WeightSe
     The function returns a matrix `[n, n]` over node numbers, dense or sparse, or a frame. Its random numbers only
     depend on the seed, the round and the exchange, so all processes get the same matrix.
     """
-    names = requested(function, 2, ("rng", "round", "exchange"), "mixing.kind")
+    offered = "rng", "round", "exchange"
+    names = requested(function, 2, offered, "mixing.kind")
+    notes = notes_on_defaults(function, 2, offered, "mixing.kind")
     # The estimate of the spectral gap asks for the first rounds, and then the run does.
     kept: dict[tuple[int, int], Weights] = {}
-    notes: list[str] = []
 
     @lru_cache(maxsize=1)
     def weights(k: int, exchange: int) -> Weights:

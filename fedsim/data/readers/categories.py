@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from fedsim.data.readers.csv_layout import DATE
 from fedsim.errors import InputError
+from fedsim.formats.text import two_spellings
 
 # Numbers with currency signs, separators of thousands or a percent sign.
 NUMBER = re.compile(r"[-+]?[$€£¥]?(\d{1,3}([.,'’\s]\d{3})+|\d+)([.,]\d+)?([eE][-+]?\d+)?\s*[%$€£¥]?")
@@ -154,6 +155,12 @@ def remarks(key: str, levels: Sequence[str], codes: NDArray[np.int64]) -> list[s
             f" becomes an input. If it names records or days, leave it out: data.drop: [{key}]"
         ]
     return []
+
+
+def remarks_on_spellings(names: Sequence[str], meaning: str) -> list[str]:
+    """Return a note if two names differ only in letter case. `meaning` says what they are, such as "classes"."""
+    pair = two_spellings(names)
+    return [f"data: {pair[0]!r} and {pair[1]!r} are two {meaning}; write them alike if they are one"] if pair else []
 
 
 def remarks_on_numbers(key: str, levels: Sequence[str], advice_on_codes: str) -> list[str]:

@@ -23,9 +23,11 @@ from numpy.typing import NDArray
 from fedsim.components import registry
 from fedsim.errors import own_line
 from fedsim.system.generators import seed_global_generators
+from fedsim.system.named_arguments import keywords, requested
 from fedsim.system.processes import GROUP, Child, end, pipes_to_parent, send
 
 Point = NDArray[np.float64]
+OFFERED = ("rng", "round")  # A function may name these after the point and the node.
 _N_SHOWN_CHARACTERS = 500  # error messages quote this many characters from the end of a command's output
 
 
@@ -35,6 +37,7 @@ class Query(NamedTuple):
     x: Point
     node: int
     seed: int
+    round: int
 
 
 class Outcome(NamedTuple):
@@ -54,7 +57,7 @@ class Evaluate(Protocol):
     Several threads may call it at the same time. Random numbers of the user code follow `seed`.
     """
 
-    def __call__(self, x: Point, node: int, seed: int) -> float:
+    def __call__(self, x: Point, node: int, seed: int, round: int = 0) -> float:
         """Return a finite number, or raise `Failed`."""
         ...
 
@@ -69,32 +72,37 @@ class InThisProcess:
     The caller restores the global random generators.
     """
 
-    def __init__(self, function: Callable[[Point, int], Any], name: str) -> None:
+    def __init__(self, function: Callable[..., Any], name: str) -> None:
         self._function = function
+        self._keywords = requested(function, 2, OFFERED, "problem.function")
         self._name = name
 
-    def __call__(self, x: Point, node: int, seed: int) -> float:
+    def __call__(self, x: Point, node: int, seed: int, round: int = 0) -> float:
         """Return the function's value. Raise `Failed` if the function fails or does not return a finite number."""
-        answer = self._call_with_seed(x, node, seed)
+        answer = self._call_with_seed(Query(x, node, seed, round))
         try:
             # An array or a tensor may hold the one number.
             return _finite(float(answer.item() if hasattr(answer, "item") else answer))
         except (TypeError, ValueError, RuntimeError):  # `_finite` raises a ValueError for nan and infinity.
             raise Failed(f"{self._name} returned {answer!r}; a finite number is needed") from None
 
-    def _call_with_seed(self, x: Point, node: int, seed: int) -> Any:
+    def call(self, query: Query) -> Any:
+        """Seed the global random generators, and return the function's answer as it is."""
+        seed_global_generators(query.seed)
+        facts = keywords(self._keywords, (int(query.seed),), round=query.round)
+        return self._function(query.x.copy(), query.node, **facts)
+
+    def _call_with_seed(self, query: Query) -> Any:
         """Seed the global random generators, and call the user's function in this process.
 
         Any error of the function becomes `Failed`, with the file and line of the user's code that raised it.
         """
-        seed_global_generators(seed)
         had_torch = "torch" in sys.modules
         try:
-            answer = self._function(x.copy(), node)
+            answer = self.call(query)
             if not had_torch and "torch" in sys.modules:
                 # The function has just imported torch, so its random numbers from torch did not follow the seed.
-                seed_global_generators(seed)
-                answer = self._function(x.copy(), node)
+                answer = self.call(query)
         except (Exception, SystemExit) as error:
             type_and_message = traceback.format_exception_only(error)[-1].strip()
             raise Failed(f"{self._name} raised {type_and_message} ({own_line(error)})") from error
@@ -120,12 +128,12 @@ class InProcesses:
         self._idle: list[Child] = []
         self._busy: set[Child] = set()
 
-    def __call__(self, x: Point, node: int, seed: int) -> float:
+    def __call__(self, x: Point, node: int, seed: int, round: int = 0) -> float:
         """Return the value of the function, computed by an idle process."""
         child = self._take_idle_child()
         self._busy.add(child)
         try:
-            value, failure = self._ask(child, Query(x, node, seed))
+            value, failure = self._ask(child, Query(x, node, seed, round))
         finally:
             self._busy.discard(child)
         # The process has replied, so it can be used again, even if the function has failed.
@@ -182,9 +190,9 @@ def serve(name: str, base: str) -> None:
     send(answers, is_ready)  # The parent waits for this message before it asks anything.
     with suppress(EOFError, OSError):
         while True:
-            x, node, seed = pickle.load(questions)
+            query = pickle.load(questions)
             try:
-                outcome = Outcome(evaluate(x, node, seed))
+                outcome = Outcome(evaluate(*query))
             except Failed as error:
                 outcome = Outcome(math.nan, failure=str(error))
             send(answers, outcome)
@@ -207,7 +215,7 @@ class Command:
         self._timeout = timeout
         self._running: set[subprocess.Popen[str]] = set()
 
-    def __call__(self, x: Point, node: int, seed: int) -> float:
+    def __call__(self, x: Point, node: int, seed: int, round: int = 0) -> float:
         """Return the number in the last line of the command's output."""
         command = [word.replace("{node}", str(node)) for word in self._words]
         command_line = shlex.join(command)

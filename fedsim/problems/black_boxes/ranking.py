@@ -13,9 +13,9 @@ import torch
 from fedsim.api.problem import Nodes
 from fedsim.errors import InputError, RunError, Unsupported, quoted
 from fedsim.problems.black_boxes.constraints import import_user_function
-from fedsim.problems.black_boxes.evaluation import InThisProcess
+from fedsim.problems.black_boxes.evaluation import InThisProcess, Query
 from fedsim.problems.black_boxes.user_functions import OwnBlackBox, OwnFailures, OwnParameters
-from fedsim.system.generators import seed_global_generators, seeded
+from fedsim.system.generators import seeded
 
 
 @dataclass(frozen=True)
@@ -23,7 +23,8 @@ class RankingParameters(OwnParameters):
     """Custom function `rank(points, node)` that returns the numbers of the best points, starting with the best one.
 
     The argument is float64 `[count, dim]`, in your units. The function may list all points, or only the best ones.
-    There is no loss, so record the coordinates `x.*`. `workers`, `noise` and `failures` do not apply.
+    It may also name `rng` and `round`. There is no loss, so record the coordinates `x.*`. `workers`, `noise` and
+    `failures` do not apply.
 
     Attributes:
         function: `file.py:name` for a file in the scenario's folder, or `package.module:name` for a module that is
@@ -66,9 +67,8 @@ class Ranking(OwnBlackBox):
     only_ranks = True
 
     def __init__(self, p: RankingParameters, n: int, base: Path, rank: Callable[..., Any]) -> None:
-        # The base class requires an `evaluate`, but `values` of this class calls the user's function directly.
-        super().__init__(p, n, base, evaluate=InThisProcess(rank, p.function), code_facts={"function": p.function})
-        self._rank = rank
+        self._rank = InThisProcess(rank, p.function)
+        super().__init__(p, n, base, evaluate=self._rank, code_facts={"function": p.function}, function=rank)
 
     def values(self, points: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         """Return the rank of each point among those of its node, `[rows, count]`, with 0 for the best.
@@ -83,8 +83,8 @@ class Ranking(OwnBlackBox):
         with seeded():  # restores the global random generators afterwards
             for row, node in enumerate(nodes.tolist()):
                 # One call ranks all points of a node, so it only needs the seed of the first point.
-                seed_global_generators(point_seeds[row, 0])
-                answer = self._rank(self.to_user_units(feasible_points[row].numpy()), node)
+                node_points = self.to_user_units(feasible_points[row].numpy())
+                answer = self._rank.call(Query(node_points, node, point_seeds[row, 0], self._round()))
                 best_first = _checked_order(answer, count, node)
                 ranks[row, best_first] = np.arange(len(best_first))
                 self.evaluations += 1

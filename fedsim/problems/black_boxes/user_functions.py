@@ -23,9 +23,20 @@ from fedsim.components.trust import refuse_code
 from fedsim.errors import InputError
 from fedsim.problems.black_boxes.base import BlackBox, Failures
 from fedsim.problems.black_boxes.constraints import Box, Constraints, import_user_function
-from fedsim.problems.black_boxes.evaluation import Command, Evaluate, Failed, InProcesses, InThisProcess, Outcome, Query
+from fedsim.problems.black_boxes.evaluation import (
+    OFFERED,
+    Command,
+    Evaluate,
+    Failed,
+    InProcesses,
+    InThisProcess,
+    Outcome,
+    Query,
+)
 from fedsim.problems.parameters import Parameters
 from fedsim.system.generators import seeded
+from fedsim.system.moment import current_moment
+from fedsim.system.named_arguments import notes_on_defaults, requested
 
 N_SHOWN_COORDINATES = 10  # number of coordinates of a point that error messages show
 SCRIPTS = (".py", ".sh", ".R", ".jl", ".m", ".pl")  # a first argument with such an ending is a script
@@ -75,7 +86,8 @@ class OwnParameters(Parameters):
 class FunctionParameters(OwnParameters):
     """Custom function `f(x, node) -> float`. The argument x is float64 `[dim]`, in your units.
 
-    With several workers or a time limit, fedsim evaluates the function in separate processes.
+    It may also name the NumPy generator `rng`, and the `round`. With several workers or a time limit, fedsim evaluates
+    the function in separate processes.
 
     Attributes:
         function: `file.py:name` for a file in the scenario's folder, or `package.module:name` for a module that is
@@ -92,7 +104,7 @@ class FunctionParameters(OwnParameters):
             evaluate = InThisProcess(function, self.function)
         else:
             evaluate = InProcesses(self.function, base, self.failures.timeout)
-        return OwnBlackBox(self, n, base, evaluate, code_facts={"function": self.function})
+        return OwnBlackBox(self, n, base, evaluate, code_facts={"function": self.function}, function=function)
 
 
 @dataclass(frozen=True)
@@ -196,13 +208,26 @@ class OwnBlackBox(BlackBox):
     kind = "own"
     own_start = True
 
-    def __init__(self, p: OwnParameters, n: int, base: Path, evaluate: Evaluate, code_facts: dict[str, str]) -> None:
+    def __init__(
+        self,
+        p: OwnParameters,
+        n: int,
+        base: Path,
+        evaluate: Evaluate,
+        code_facts: dict[str, str],
+        function: Callable[..., Any] | None = None,
+    ) -> None:
         """Set up the bounds, constraints and starting point from the user's settings `p`.
 
         Methods work in the unit cube, which `_user_box` maps to the user's bounds. `evaluate` runs the user's code, and
-        `code_facts` describes that code in reports, as in `{"function": "f.py:loss"}`.
+        `code_facts` describes that code in reports, as in `{"function": "f.py:loss"}`. Unless the code is a command,
+        it is the `function`.
         """
         super().__init__(n, p.dim, p.noise)
+        if function is not None:
+            # With this mark, the engine tells the problem the round.
+            self._calls_user_code = "round" in requested(function, 2, OFFERED, "problem.function")
+            self.notes = tuple(notes_on_defaults(function, 2, OFFERED, "problem.function"))
         self._p = p
         self._evaluate = evaluate
         self._code_facts = code_facts
@@ -279,10 +304,20 @@ class OwnBlackBox(BlackBox):
         points_in_user_units = self.to_user_units(feasible_points.numpy())
         # A seed may be a hash of its point. It uses the projected point, because that is what the user's code gets.
         seeds = self.seeds_of(feasible_points, nodes).tolist()
+        round_number = self._round()
         queries = []
         for node_points, node, node_seeds in zip(points_in_user_units, nodes, seeds, strict=True):
-            queries += [Query(x, int(node), seed) for x, seed in zip(node_points, node_seeds, strict=True)]
+            queries += [
+                Query(x, int(node), seed, round_number) for x, seed in zip(node_points, node_seeds, strict=True)
+            ]
         return queries
+
+    def _round(self) -> int:
+        """Return the number of the current round. The start counts as round 0."""
+        moment = current_moment()
+        if self._calls_user_code and moment.n_gradients is not None:
+            raise InputError("problem.function: asynchronous methods have no rounds. Remove the parameter round")
+        return max(0, moment.round)
 
     def _run_queries(self, queries: list[Query]) -> list[Outcome]:
         """Return the outcomes of the queries in their order. Several workers get a thread each."""
@@ -300,11 +335,10 @@ class OwnBlackBox(BlackBox):
 
     def _run_query(self, query: Query) -> Outcome:
         """Evaluate the user's code once, and count this evaluation even if it fails."""
-        x, node, seed = query
         try:
-            return Outcome(self._evaluate(x, node, seed))
+            return Outcome(self._evaluate(*query))
         except Failed as error:
-            return Outcome(math.nan, failure=f"{error}, for client {node} at x = {_abbreviated(x)}")
+            return Outcome(math.nan, failure=f"{error}, for client {query.node} at x = {_abbreviated(query.x)}")
         finally:
             self.evaluations += 1
 

@@ -14,7 +14,7 @@ from fedsim.errors import InputError, RunError, own_line
 from fedsim.parallel.collectives import gather_rows
 from fedsim.system.generators import seeded
 from fedsim.system.memory import memory
-from fedsim.system.named_arguments import keywords, requested, unfilled
+from fedsim.system.named_arguments import keywords, notes_on_defaults, requested, unfilled
 
 if TYPE_CHECKING:
     from fedsim.api.problem import Problem
@@ -38,6 +38,7 @@ class ModelMetric:
 
     Attributes:
         note: a sentence for the user if the function has had no finite value, and otherwise empty.
+        notes_on_defaults: sentences on the parameters that the function does not get, because they have a default.
 
     Raises:
         InputError: the name is taken, the function needs other arguments, or the models do not fit into memory.
@@ -49,6 +50,7 @@ class ModelMetric:
         self._where = f"record.scores.{name}"
         self._function = function
         self._names = requested(function, 0, OFFERED, self._where)
+        self.notes_on_defaults = notes_on_defaults(function, 0, OFFERED, self._where)
         self._problem = problem
         self._layout = layout
         self.note = ""
