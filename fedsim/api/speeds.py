@@ -110,3 +110,27 @@ class SpeedRule:
         harm = "may diverge" if self.has_flow else "favours the data of fast nodes"
         advice = "Start a new run, which measures the speeds again" if self.is_on else "Set this key to true"
         return f"algorithm.equalise_speeds: {fact}, so {method} {harm}. {advice}"
+
+
+@dataclass(frozen=True, eq=False)
+class Pacing:
+    """The gradients of a simulated run of asynchronous gossip.
+
+    Attributes:
+        speeds: their times, in the method's units of time.
+        weights: `[n]`, the factor of each node's gradients, or None without the rule.
+        unit: the length of the method's unit: in seconds on a cluster, and in the run's time on Poisson clocks. There,
+            the flow and the gossip are slower by this factor, and the horizon keeps its meaning.
+    """
+
+    speeds: Speeds
+    weights: Reals | None
+    unit: float
+
+    @property
+    def common_rate(self) -> float | None:
+        """The weighted gradients of each node per unit of time, or None if the nodes differ in that."""
+        if self.weights is None and self.speeds.differ:
+            return None
+        weight = 1.0 if self.weights is None else self.weights.max()
+        return float(f"{weight / self.speeds.mean.max():.12g}")

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from fedsim.api.algorithm import Algorithm, DynamicsAlgorithm
-from fedsim.api.speeds import LONGEST_GAP, Reals, SpeedRule, Speeds
+from fedsim.api.speeds import LONGEST_GAP, Pacing, Reals, SpeedRule, Speeds
 
 if TYPE_CHECKING:
     from fedsim.cluster.platform import Ints, Platform
@@ -17,30 +17,6 @@ if TYPE_CHECKING:
     from fedsim.topology.topology import Topology
 
 NO_RULE = SpeedRule(is_on=False, has_flow=False)
-
-
-@dataclass(frozen=True, eq=False)
-class Pacing:
-    """The gradients of a simulated run of asynchronous gossip.
-
-    Attributes:
-        speeds: their times, in the method's units of time.
-        weights: `[n]`, the factor of each node's gradients, or None without the rule.
-        unit: the length of the method's unit: in seconds on a cluster, and in the run's time on Poisson clocks. There,
-            the flow and the gossip are slower by this factor, and the horizon keeps its meaning.
-    """
-
-    speeds: Speeds
-    weights: Reals | None
-    unit: float
-
-    @property
-    def common_rate(self) -> float | None:
-        """The weighted gradients of each node per unit of time, or None if the nodes differ in that."""
-        if self.weights is None and self.speeds.differ:
-            return None
-        weight = 1.0 if self.weights is None else self.weights.max()
-        return float(f"{weight / self.speeds.mean.max():.12g}")
 
 
 def rule_of(algorithm: Algorithm, scenario: Scenario) -> SpeedRule | None:

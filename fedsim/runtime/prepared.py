@@ -20,11 +20,11 @@ if TYPE_CHECKING:
     import torch
 
     from fedsim.api.problem import Problem
+    from fedsim.api.speeds import Pacing
     from fedsim.cluster.events import GossipTime
     from fedsim.cluster.platform import Platform
     from fedsim.engine.rounds.stack import Siblings
     from fedsim.engine.runner import Runner
-    from fedsim.runtime.pacing import Pacing
     from fedsim.scenario.scenario import Scenario
     from fedsim.topology.rates.build import Rates
     from fedsim.topology.topology import Topology
