@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../fedsim/schema.json
-name: stragglers
+name: when-dadao-wins
 claim: >-
   On a grid of 64 nodes, the spread of the stragglers decides whether tuned DADAO or a synchronous method is faster.
 topology: {kind: grid, rows: 8, columns: 8}
