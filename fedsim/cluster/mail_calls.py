@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import is_dataclass
 from inspect import iscoroutinefunction
-from numbers import Real
 from types import MappingProxyType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
@@ -38,8 +37,6 @@ from fedsim.system.generators import seed_global_generators, seeded
 from fedsim.system.moment import Moment
 
 if TYPE_CHECKING:
-    from scipy.sparse import csr_array
-
     from fedsim.api.problem import Minibatch, Problem
     from fedsim.cluster.platform import Platform
     from fedsim.topology.weights import Weights
@@ -317,13 +314,13 @@ class MailNode:
         if type(message) is tuple:
             parts = [self._content_and_size(part) for part in message]
             return tuple(content for content, _ in parts), sum(size for _, size in parts)
-        if isinstance(message, Real | np.bool_):
+        if type(message) in (bool, int, float) or isinstance(message, np.number | np.bool_):
             return message, BYTES_OF_NUMBER
         if hasattr(message, "dense") and hasattr(message, "lengths"):
             return message.dense, int(message.lengths().sum())
         raise RunError(
             f"{self._name}: node.send got a {type(message).__name__}, whose size in bytes is unknown. Send a tensor, a"
-            " packet, a number, or a plain tuple of these"
+            " packet, a plain number, or a plain tuple of these"
         )
 
 
@@ -392,8 +389,8 @@ def _check_functions(algorithm: MailboxAlgorithm) -> None:
             raise InputError(f"{where}: its parameters do not fit. Write `def {name}(self, {parameters})`") from None
 
 
-def _rows_of(matrix: csr_array) -> list[dict[int, float]]:
-    """Return the entries of each row by ascending column. The diagonal is included even if it is 0."""
+def _rows_of(matrix: Any) -> list[dict[int, float]]:
+    """Return the entries of each row of a CSR matrix by ascending column, with the diagonal even if it is 0."""
     offsets, columns, values = matrix.indptr.tolist(), matrix.indices.tolist(), matrix.data.tolist()
     rows = []
     for i in range(len(offsets) - 1):

@@ -145,6 +145,7 @@ class Mailboxes(Runner):
                 self.states.append(call.state)
                 self._totals.charge(**call.costs)
                 self._schedule_effects(0.0, i, call._replace(costs={}))
+        self._x0 = self._x0[:1].clone()  # Only the type and the length of a row are needed from now on.
         self._publish_counts()
         self.limits.refuse_start(self.counts)
         self.limits.reached = self.limits.first_reached(self.counts)

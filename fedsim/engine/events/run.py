@@ -225,7 +225,8 @@ class Events(Runner):
         assert isinstance(self._algorithm, EventAlgorithm)
         x0 = separate(x0)
         by_name = {"gradient": gradient, "mean_gradient": mean}
-        arguments = {name: by_name[name] for name in required} | self._draws.keywords("start", slice(None), 0.0)
+        arguments: dict[str, Any] = {name: by_name[name] for name in required}
+        arguments |= self._draws.keywords("start", slice(None), 0.0)
         variables = self._algorithm.in_round(0).start(x0, **arguments)
         plain.refuse_wrong_variables(self._algorithm, "start", variables, tuple(x0.shape))
         return torch.stack([variables[name].expand_as(x0) for name in self._variables], dim=1).numpy()
