@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Sequence
-from contextlib import nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
@@ -13,6 +13,7 @@ from fedsim.api.algorithm import DynamicsAlgorithm
 from fedsim.certify.answer import try_quick_proof
 from fedsim.errors import InputError, few
 from fedsim.parallel.machine import prepare as prepare_machine
+from fedsim.parallel.machine import within_memory
 from fedsim.privacy.joint_spending import refuse_mixtures
 from fedsim.problems.held_out import records_of
 from fedsim.runtime.pacing import slowdown
@@ -20,10 +21,19 @@ from fedsim.runtime.pairs import pairs
 from fedsim.runtime.previews.cluster_forecast import cluster_lines, forecast_on_cluster
 from fedsim.runtime.previews.rank_costs import costs_by_rank, rank_cost_lines
 from fedsim.runtime.previews.rehearsal import rehearse
+from fedsim.runtime.previews.state_memory import (
+    fills_memory,
+    notes_on_state,
+    refuse_large_state,
+    state_facts,
+    state_size,
+    state_text,
+)
 from fedsim.runtime.run_json import guarantee_of, provenance
 from fedsim.runtime.runners import node_rates_of
 from fedsim.scenario.grid import value_as_text
 from fedsim.scenario.load import Study
+from fedsim.scenario.validate import is_too_large
 from fedsim.study.loading import Source, study_of
 from fedsim.study.plan import announce, fitted_to_problem
 from fedsim.study.variants import map_variants, notes_at_start
@@ -76,15 +86,24 @@ def describe(p: Prepared, precision: float, ranks: int | None = None, is_baselin
     """Return the facts of one prepared run as plain data. A baseline is yet to be tuned, so it gets no proof."""
     # The rehearsal of a round is not the user's run, so prints and breakpoints in custom classes are suppressed.
     with unseen() if p.has_custom_classes else nullcontext():
-        unconfirmed = rehearse(p)
+        size = state_size(p, calls_custom_method=True)
+        # The processes of `ranks` may be on larger machines, so they only get a note unless even one node is too large.
+        if ranks is None or size.per_node == math.inf:
+            refuse_large_state(p, size)
+        unconfirmed = []
+        if not fills_memory(p, size):
+            with _refusing_lack_of_memory(p):
+                unconfirmed = rehearse(p)
         bound = guarantee_of(p)
         facts = _description(p)
         facts["warnings"] += unconfirmed
+        facts["memory"] = state_facts(p, size)
         facts["is_baseline"] = is_baseline
 
         # A Flower app hides its models, which the two forecasts need.
         if ranks is not None and p.kind.has_models:
             facts["spread"] = costs_by_rank(p, ranks)
+        facts["warnings"] += notes_on_state(p, size, max(facts["spread"]["rows"]) if "spread" in facts else None)
         if p.platform is not None and p.kind.has_models:
             facts["cluster"] = forecast_on_cluster(p)
 
@@ -98,6 +117,19 @@ def describe(p: Prepared, precision: float, ranks: int | None = None, is_baselin
             costs = {"rounds": time} if p.kind.in_rounds else {"time": time, **_expected_costs(p, time)}
             facts["expected"] = {"precision": precision, **costs}
         return facts
+
+
+@contextmanager
+def _refusing_lack_of_memory(p: Prepared) -> Iterator[None]:
+    """Turn a lack of memory into an error about the method, before the system would end the process."""
+    try:
+        with within_memory():
+            yield
+    except (MemoryError, ValueError, RuntimeError) as error:
+        if isinstance(error, InputError) or not is_too_large(error):
+            raise
+        with p.scenario.origin.with_source_location("algorithm"):
+            raise
 
 
 def _description(p: Prepared) -> dict[str, Any]:
@@ -219,6 +251,8 @@ def as_text(facts: dict[str, Any]) -> str:
     if placements := [f"{pair['client']} on node {pair['node']}" for pair in facts.get("pairs", ())]:
         lines.append(f"  clients    {few(placements)}")
     lines.append(f"  problem    {facts['problem']['kind']}, {_model_text(facts['problem'])}")
+    if facts["problem"]["dim"]:  # Otherwise, only a Flower app knows the models.
+        lines.append(f"  memory     {state_text(facts['memory'])}")
     if "data" in facts:
         lines.append(f"  data       {_table_text(facts['data'])}")
     if "rates" in facts:

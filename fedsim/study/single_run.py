@@ -13,6 +13,7 @@ from fedsim.results.folder import RUN, RunFolder
 from fedsim.runtime.build import prepare
 from fedsim.runtime.parameters import Started, as_started
 from fedsim.runtime.play import Progress, play
+from fedsim.runtime.previews.state_memory import notes_on_state, refuse_large_state, state_size
 from fedsim.scenario.validate import is_too_large
 from fedsim.study.variants import notes, notes_at_start
 
@@ -52,7 +53,8 @@ def run_one(
         again: continue from the last checkpoint in the folder, if there is one.
         until: a cost and its amount, at which the run pauses.
         siblings: the cells of a sweep with which the run may share its rounds.
-        announce: gets the notes on the run before it starts.
+        announce: gets the notes on the run before it starts, unless the memory is too small for its state. A study
+            has checked this already.
 
     Raises:
         RunError: the run needs more memory than this machine has, or fails otherwise.
@@ -64,7 +66,9 @@ def run_one(
         prepared, first_start = as_started(prepared, folder)
     try:
         if announce:
-            announce([*notes_at_start(prepared), *first_start.notes])
+            size = state_size(prepared)
+            refuse_large_state(prepared, size)
+            announce([*notes_at_start(prepared), *notes_on_state(prepared, size), *first_start.notes])
         all_notes = [*notes(prepared), *first_start.notes]
         return play(prepared, folder, all_notes, progress, again=again, started_with=first_start.version, until=until)
     except RunError:

@@ -22,6 +22,13 @@ from fedsim.runtime.pacing import pacing_warnings
 from fedsim.runtime.pairs import notes_on_pairs
 from fedsim.runtime.play import observer_of
 from fedsim.runtime.previews.sizes import notes_on_size
+from fedsim.runtime.previews.state_memory import (
+    fills_memory,
+    models_size,
+    notes_on_state,
+    refuse_large_state,
+    state_size,
+)
 from fedsim.runtime.unused_keys import unused_keys
 from fedsim.scenario.selection import overlap_note
 from fedsim.scenario.validate import ValidationErrors
@@ -54,7 +61,8 @@ def map_variants(study: Study, make: Callable[[Prepared], T], shared: dict[str, 
             prepared = prepare(first_run, shared)
             # The observer and the runner are only built because this checks their settings.
             observer_of(prepared)
-            prepared.runner()
+            if not fills_memory(prepared, models_size(prepared)):
+                prepared.runner()
             results.append(make(prepared))
     errors.raise_if_any()
     return results
@@ -111,8 +119,11 @@ def _try_until_valid(study: Study, cells: list[Scenario], object_cache: dict[str
         try:
             prepared = prepare(scenario, object_cache)
             check_question_is_recorded(study, prepared)
+            size = state_size(prepared)
+            if not study.is_sweep:  # The runs of a sweep may be simulated on other machines.
+                refuse_large_state(prepared, size)
             prepared.runner()  # Building the runner checks its settings.
-            return notes_at_start(prepared) if with_notes else []
+            return [*notes_at_start(prepared), *notes_on_state(prepared, size)] if with_notes else []
         except InputError as error:
             refusals.append(error)
     first_refusal = refusals[0]
