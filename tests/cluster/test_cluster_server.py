@@ -12,7 +12,7 @@ from fedsim.errors import InputError
 from fedsim.parallel.collectives import local_shard
 from fedsim.parallel.layout import Layout
 from fedsim.problems.analytic.quadratic import Quadratic
-from fedsim.study.timeline import _spans_of_server
+from fedsim.study.timeline import _spans_of_runner
 
 SECONDS = 1 + np.arange(12) % 4 + np.arange(12) / 100  # of a client's five local steps
 CLUSTER = {"compute": {"gradient_seconds": 0.2, "speed": (1 / SECONDS).tolist()}, "links": {"upload": 1e9}}
@@ -88,7 +88,7 @@ def test_ranks_and_resumed_runs_have_the_bits_of_one_process(kind):
 def test_a_timeline_shows_who_works(tmp_path):
     """A client hears the server, computes for its own seconds and answers, over and over: spans follow each other."""
     run = prepared()
-    spans, _ = _spans_of_server(run, 12.0)
+    spans, _ = _spans_of_runner(run, 12.0)
     own = sorted(span[2:] for span in spans if span[1] == 3)
     kinds = [span[0] for span in sorted(spans, key=lambda s: s[2:]) if span[1] == 3]
     assert kinds[:4] == ["communicating", "computing", "communicating", "communicating"]
