@@ -6,7 +6,7 @@ import ctypes
 import sys
 import time
 from collections.abc import Callable
-from itertools import accumulate, pairwise
+from itertools import pairwise
 from typing import Any
 
 import numpy as np
@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from fedsim.errors import InputError
 from fedsim.parallel.launchers import mpi_advice
-from fedsim.parallel.transport import Bytes, Transport, as_bytes, comes_true, print_last_message
+from fedsim.parallel.transport import Bytes, Transport, as_bytes, comes_true, parts_of_others, print_last_message
 
 # Seconds between polls. Busy waiting would take CPU time from the peer process.
 POLL_PAUSE_SECONDS = 20e-6
@@ -32,13 +32,9 @@ def _wake_promptly() -> None:
 
 def _pieces(buffer: Bytes) -> list[Bytes]:
     """Split a buffer into pieces that MPI can count. An empty buffer gives one empty piece."""
-    return [buffer[begin : begin + PIECE] for begin in range(0, max(1, len(buffer)), PIECE)]
-
-
-def _parts_by_rank(buffer: Bytes, lengths: list[int]) -> dict[int, Bytes]:
-    """Split a buffer into the parts of the ranks, and leave out empty ones."""
-    ranges = pairwise([0, *accumulate(lengths)])
-    return {rank: buffer[begin:end] for rank, (begin, end) in enumerate(ranges) if end > begin}
+    if len(buffer) <= PIECE:
+        return [buffer]
+    return [buffer[begin : begin + PIECE] for begin in range(0, len(buffer), PIECE)]
 
 
 class MpiTransport(Transport):
@@ -114,15 +110,11 @@ class MpiTransport(Transport):
         overflow.
         """
         arrived = np.empty(sum(expected), np.uint8)
-        outgoing = _parts_by_rank(sends, lengths)
-        incoming = _parts_by_rank(arrived, expected)
-        # This rank's own part is copied, and not sent.
-        if self.rank in incoming:
-            own_part = incoming.pop(self.rank)
-            own_part[:] = outgoing.pop(self.rank)
-        wait = self.start(outgoing, incoming, tag=1)  # The tag keeps these apart from ordinary messages, which use 0.
-        wait()
+        # The tag keeps these apart from ordinary messages, which use 0.
+        self.start(*parts_of_others(sends, lengths, arrived, expected, self.rank), tag=1)()
         return arrived
+
+    all_to_some = all_to_all
 
     def broadcast(self, buffer: Bytes | None) -> Bytes:
         """Return rank 0's buffer on every rank. The other ranks pass None, and first receive its length."""

@@ -6,7 +6,8 @@ import pickle
 import sys
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Protocol
+from itertools import accumulate, pairwise
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
 Bytes = NDArray[np.uint8]
 
 Tensors = dict[int, "torch.Tensor"]
+Rows = TypeVar("Rows", Bytes, "torch.Tensor")
 
 
 class Links(Protocol):
@@ -87,6 +89,12 @@ class Transport(Protocol):
         """
         ...
 
+    def all_to_some(self, sends: Bytes, lengths: list[int], expected: list[int]) -> Bytes:
+        """Do the same as `all_to_all`, by messages, so that only ranks with bytes for each other must meet."""
+        arrived = np.empty(sum(expected), np.uint8)
+        self.exchange(*parts_of_others(sends, lengths, arrived, expected, self.rank))
+        return arrived
+
     def broadcast(self, buffer: Bytes | None) -> Bytes:
         """Return the buffer of rank 0 on every process."""
         ...
@@ -154,6 +162,22 @@ class Transport(Protocol):
 def as_bytes(array: NDArray) -> Bytes:
     """Return a contiguous array's memory as bytes, without a copy."""
     return np.ascontiguousarray(array).reshape(-1).view(np.uint8)
+
+
+def parts_of_others(
+    sends: Rows, lengths: list[int], arrived: Rows, expected: list[int], rank: int
+) -> tuple[dict[int, Rows], dict[int, Rows]]:
+    """Split the buffers of an all-to-all by rank, and leave out empty parts. The part of `rank` itself is copied."""
+
+    def parts_by_rank(buffer: Any, counts: list[int]) -> dict[int, Any]:
+        ranges = pairwise([0, *accumulate(counts)])
+        return {peer: buffer[begin:end] for peer, (begin, end) in enumerate(ranges) if end > begin}
+
+    outgoing = parts_by_rank(sends, lengths)
+    incoming = parts_by_rank(arrived, expected)
+    if rank in incoming:
+        incoming.pop(rank)[:] = outgoing.pop(rank)
+    return outgoing, incoming
 
 
 def pickled(value: object) -> Bytes:

@@ -28,6 +28,7 @@ from fedsim.engine.network.halo import Ints
 from fedsim.engine.network.request_rows import rows_for_receivers
 from fedsim.engine.network.routes import Groups, Routes, merged, rows_at
 from fedsim.engine.sums import finish, intervals, total_of_subtrees
+from fedsim.parallel.transport import parts_of_others
 
 if TYPE_CHECKING:
     from fedsim.columns import Account
@@ -268,7 +269,12 @@ class DeviceRoutes(Routes):
         n_items_from_rank = [int(announced.sizes.sum()) for announced in announced_by_rank]
 
         sorted_values = values if order is None else self._in_order(values, order)
-        received = self._links.all_to_all(sorted_values, n_items_to_rank, n_items_from_rank)
+        if self.neighbours is None:
+            received = self._links.all_to_all(sorted_values, n_items_to_rank, n_items_from_rank)
+        else:
+            received = values.new_empty(sum(n_items_from_rank), *values.shape[1:])
+            parts = parts_of_others(sorted_values, n_items_to_rank, received, n_items_from_rank, self._layout.rank)
+            self._links.start(*parts)()
         if final_order is not None:
             received = self._in_order(received, final_order)
         return received, final_groups

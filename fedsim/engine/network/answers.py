@@ -37,7 +37,7 @@ from fedsim.engine.network.request_rows import (
     rows_for_receivers,
     served,
 )
-from fedsim.engine.network.routes import Routes, refuse_missing_edges, rows_at
+from fedsim.engine.network.routes import Routes, neighbouring_ranks, refuse_missing_edges, rows_at
 from fedsim.engine.network.wire import Wire, total_of_uploads
 from fedsim.engine.sums import bytes_of_sum, intervals, sum_columns, weighted
 from fedsim.engine.sums import total as global_sum
@@ -176,12 +176,12 @@ class LocalNetwork:
         """The rows of each block."""
         return self._blocks
 
-    def _wire(self, messages: Sequence[Any]) -> Wire | None:
+    def _wire(self, messages: Sequence[Any], peers: list[int] | None = None) -> Wire | None:
         """Return the way of the blocks' packets to other ranks, or None for plain rows, and in a single process."""
         # A codec returns arrays of NumPy, which has no bfloat16.
         if self._layout.size == 1 or isinstance(messages[0], torch.Tensor) or messages[0].dense.dtype == torch.bfloat16:
             return None
-        return Wire(messages, self._layout.transport, self.has_built_in_packets)
+        return Wire(messages, self._layout.transport, self.has_built_in_packets, peers)
 
     # Messages between nodes
 
@@ -199,10 +199,14 @@ class LocalNetwork:
             offsets = np.concatenate([offsets, incoming.addresses - base])
             # The inner rows need nothing from other ranks, so they are mixed while the messages are on their way.
             inner = plan.inner
-            mix_rows(inner.start, *plan.csr, base, offsets, mixed[inner])
-            incoming.finish()
-            mix_rows(0, *plan.csr, base, offsets, mixed[: inner.start])
-            mix_rows(inner.stop, *plan.csr, base, offsets, mixed[inner.stop :])
+            if inner.start == inner.stop:
+                incoming.finish()
+                mix_rows(0, *plan.csr, base, offsets, mixed)
+            else:
+                mix_rows(inner.start, *plan.csr, base, offsets, mixed[inner])
+                incoming.finish()
+                mix_rows(0, *plan.csr, base, offsets, mixed[: inner.start])
+                mix_rows(inner.stop, *plan.csr, base, offsets, mixed[inner.stop :])
         result = torch.from_numpy(mixed)
         return [result] if len(self._blocks) == 1 else [result[rows] for rows in self._blocks]
 
@@ -257,7 +261,10 @@ class LocalNetwork:
             )
         if not self.routes_anywhere:
             refuse_missing_edges(requests, self._blocks, self._layout)
-        return self._routes.answer(requests, self.hooks.exchanged, self._wire([request.v for request in requests]))
+            if self._routes.neighbours is None:
+                self._routes.neighbours = neighbouring_ranks(self._layout)
+        wire = self._wire([request.v for request in requests], self._routes.neighbours)
+        return self._routes.answer(requests, self.hooks.exchanged, wire)
 
     @cached_property
     def _routes(self) -> Routes:
@@ -283,7 +290,7 @@ class LocalNetwork:
         first = requests[0]
         exchange = plan.ghost_exchange
         if isinstance(first.v, torch.Tensor):
-            return exchange.send(base + offsets, like=values[0][0].detach().numpy())
+            return exchange.send(base + offsets, like=values[0].numpy(force=True)[0])
         packets = [r.v if self.has_built_in_packets else Altered(r.v.dense, r.v) for r in requests]
         if first.copies is None:
             return exchange.send_packed(packets, self._blocks)

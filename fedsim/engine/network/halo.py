@@ -180,9 +180,14 @@ class Ghosts:
         if row_bytes not in self._messages_by_row_bytes:
             self._messages_by_row_bytes = {row_bytes: self._allocate_messages(row_bytes)}
         messages = self._messages_by_row_bytes[row_bytes]
-        for peer, message in messages.sends.items():
-            message[:HEADER_BYTES] = own_header
-            copy_rows(row_addresses[self.rows_for_peer[peer]], row_bytes, message.ctypes.data + HEADER_BYTES)
+        if has_one_node_per_rank and messages.sends:
+            message_for_all = next(iter(messages.sends.values()))
+            message_for_all[:HEADER_BYTES] = own_header
+            message_for_all[HEADER_BYTES:] = as_bytes(like)
+        else:
+            for peer, message in messages.sends.items():
+                message[:HEADER_BYTES] = own_header
+                copy_rows(row_addresses[self.rows_for_peer[peer]], row_bytes, message.ctypes.data + HEADER_BYTES)
         wait = self._layout.transport.start(messages.sends, messages.receives)
 
         def finish() -> None:
@@ -206,9 +211,11 @@ class Ghosts:
 
     def _allocate_messages(self, row_bytes: int) -> Messages:
         """Allocate messages for rows of this size, and find the address of each ghost (received row) in them."""
-        sends = {
-            peer: np.empty(HEADER_BYTES + len(rows) * row_bytes, np.uint8) for peer, rows in self.rows_for_peer.items()
-        }
+        if self._layout.size == self._layout.n:
+            sends = dict.fromkeys(self.rows_for_peer, np.empty(HEADER_BYTES + row_bytes, np.uint8))
+        else:
+            rows_by_peer = self.rows_for_peer.items()
+            sends = {peer: np.empty(HEADER_BYTES + len(rows) * row_bytes, np.uint8) for peer, rows in rows_by_peer}
         receives = {}
         addresses = np.empty(len(self.positions), np.int64)
         for peer, ghost_indices in self._ghosts_from_peer.items():
@@ -319,7 +326,7 @@ class Ghosts:
 def header(transport: Transport, row_bytes: int) -> Bytes:
     """Return the first bytes `[8 * N_HEADER_WORDS]` of all messages of the current request, which ranks compare."""
     number, description = transport.request
-    return as_bytes(np.array([number, zlib.crc32(description.encode()), row_bytes], np.int64))
+    return np.array([number, zlib.crc32(description.encode()), row_bytes], np.int64).view(np.uint8)
 
 
 def refuse_other_request(transport: Transport, peer: int, theirs: Bytes, mine: Bytes) -> None:

@@ -62,9 +62,13 @@ class Routes:
 
     Every rank receives three messages: the number of its groups, their `Groups`, and the items. Wherever an `order` is
     None, the items are sorted already and need no copy.
+
+    Attributes:
+        neighbours: if items only travel along edges, the other ranks with an edge to this one. Only they get messages.
     """
 
     def __init__(self, layout: Layout, blocks: Sequence[slice], counts: Account) -> None:
+        self.neighbours: list[int] | None = None
         self._layout = layout
         self._blocks = blocks
         self._counts = counts
@@ -175,12 +179,14 @@ class Routes:
 
         # Announce the numbers of groups. By the header before each, the ranks check that they make the same request.
         own_header = header(transport, item_bytes)
-        messages = np.array([[*own_header.view(np.int64), count] for count in n_sent], np.int64)
-        sizes = [message.nbytes for message in messages]
-        received = transport.all_to_all(as_bytes(messages), sizes, sizes).view(np.int64).reshape(messages.shape)
-        for sender, message in enumerate(received):
+        ranks = range(transport.size) if self.neighbours is None else sorted([transport.rank, *self.neighbours])
+        messages = np.array([[*own_header.view(np.int64), n_sent[rank]] for rank in ranks], np.int64)
+        n_messages = np.bincount(ranks, minlength=transport.size)
+        received = self._all_to_all(torch.from_numpy(messages), n_messages, n_messages).numpy()
+        n_received = np.zeros(transport.size, np.int64)
+        for sender, message in zip(ranks, received, strict=True):
             refuse_other_request(transport, sender, as_bytes(message[:-1]), own_header)
-        n_received = received[:, -1].copy()
+            n_received[sender] = message[-1]
 
         # Send the groups as a table `[groups, 3]` with the columns destination, source and size.
         table = self._all_to_all(torch.from_numpy(np.stack(outgoing, axis=1)), n_sent, n_received).numpy()
@@ -191,8 +197,17 @@ class Routes:
         width = _item_bytes(items)
         sent_bytes = [width * int(count) for count in n_sent]
         received_bytes = [width * int(count) for count in n_received]
-        received = self._layout.transport.all_to_all(as_bytes(items.numpy()), sent_bytes, received_bytes)
+        transport = self._layout.transport
+        all_to_all = transport.all_to_all if self.neighbours is None else transport.all_to_some
+        received = all_to_all(as_bytes(items.numpy()), sent_bytes, received_bytes)
         return torch.from_numpy(received.view(items.numpy().dtype).reshape(-1, *items.shape[1:]))
+
+
+def neighbouring_ranks(layout: Layout) -> list[int]:
+    """Return the other ranks that have a node with an edge to or from one of this rank's nodes."""
+    ranks_of_ends = layout.owner(layout.topology.position[layout.topology.edges])
+    of_own_edges = ranks_of_ends[(ranks_of_ends == layout.rank).any(axis=1)]
+    return [rank for rank in np.unique(of_own_edges).tolist() if rank != layout.rank]
 
 
 def refuse_missing_edges(requests: list[Any], blocks: Sequence[slice], layout: Layout) -> None:

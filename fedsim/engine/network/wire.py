@@ -42,11 +42,14 @@ class Wire:
     Args:
         packets: the packet of each block.
         are_built_in: whether only fedsim's own code has made them. Otherwise, their codec is checked for every row.
+        peers: the only other ranks that packets can reach. By default, they can reach all.
     """
 
-    def __init__(self, packets: Sequence[Packet], transport: Transport, are_built_in: bool) -> None:
+    def __init__(
+        self, packets: Sequence[Packet], transport: Transport, are_built_in: bool, peers: list[int] | None = None
+    ) -> None:
         self._transport = transport
-        self._peers = [rank for rank in range(transport.size) if rank != transport.rank]
+        self._peers = [rank for rank in range(transport.size) if rank != transport.rank] if peers is None else peers
         self._starts = list(accumulate((len(packet.dense) for packet in packets), initial=0))
         if not are_built_in:
             # A rank without rows has not called a custom compressor, and so does not know its codec.

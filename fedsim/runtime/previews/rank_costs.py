@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedsim.columns import COUNTS
 from fedsim.parallel.layout import Layout
 from fedsim.runtime.unused_keys import ALL_SIMULATE_ALL
+from fedsim.scenario.combinations import needs_server
 
 if TYPE_CHECKING:
     from fedsim.runtime.prepared import Prepared
@@ -39,6 +42,7 @@ def costs_by_rank(p: Prepared, ranks: int) -> dict[str, Any]:
         - "per": the period in which traffic is counted, "mixing" or "unit of time".
         - "share": the largest ratio of traffic to work of any process. It may exceed 1.
         - "verdict": a sentence on whether several processes are faster.
+        - "waits": the result of `notes_on_waiting`.
 
     Raises:
         InputError: there are more ranks than nodes.
@@ -81,6 +85,7 @@ def costs_by_rank(p: Prepared, ranks: int) -> dict[str, Any]:
         "per": period,
         "share": share,
         "verdict": verdict,
+        "waits": notes_on_waiting(p) if ranks > 1 else [],
     }
 
 
@@ -102,7 +107,42 @@ def rank_cost_lines(facts: dict[str, Any]) -> list[str]:
         traffic_text = f"{traffic:.6g}".rjust(len(traffic_title))
         lines.append(f"  {label:<8}{n_nodes:>8}{n_neighbours:>12}  {traffic_text}")
     lines.append(f"  {facts['ranks']} processes: {facts['verdict']}")
-    return lines
+    return [*lines, *(f"  {note}" for note in facts["waits"])]
+
+
+def notes_on_waiting(p: Prepared) -> list[str]:
+    """Return a note on the settings that make all processes of a job meet in every round, if the method need not."""
+    is_on_graph = p.kind.has_models and not (p.topology.is_server or p.algorithm.pools_records or p.kind.has_mailboxes)
+    if not is_on_graph or (p.kind.in_rounds and needs_server(type(p.algorithm), vars(p.algorithm))):
+        return []
+    scenario = p.scenario
+    intervals = {
+        "record.every": scenario.record.get("every", 1),
+        "checkpoint.every": (scenario.checkpoint or {}).get("every"),
+    }
+    too_short = [key for key, interval in intervals.items() if interval and interval <= 1]
+    others = [f"stop.{name}" for name in scenario.stop or {} if name in COUNTS]
+    if p.kind.in_rounds and p.platform is not None:
+        is_set = {
+            "stop.cluster_seconds": "cluster_seconds" in (scenario.stop or {}),
+            "cluster.offline": p.platform.offline,
+            "cluster.churn": p.platform.churn,
+            "cluster.deadline": p.platform.deadline < math.inf,
+            "cluster.all_reduce": p.platform.all_reduce,
+        }
+        others += [key for key, value in is_set.items() if value]
+    attack = p.setting.adversary
+    if attack and attack.forges_messages and attack.kind != "sign_flip":  # Other attacks read the honest messages.
+        others.append("adversary")
+    if not too_short and not others:
+        return []
+
+    remedies = [f"{verb} {' and '.join(keys)}" for verb, keys in (("increase", too_short), ("remove", others)) if keys]
+    when = "in every round" if p.kind.in_rounds else "again and again"
+    return [
+        f"{', '.join([*too_short, *others])}: all processes wait for each other {when}, so a slow one delays all of"
+        f" them. To wait only for neighbours, {', and '.join(remedies)}"
+    ]
 
 
 def _models_sent_and_receivers(ends: np.ndarray, owners: np.ndarray, n_ranks: int) -> tuple[np.ndarray, np.ndarray]:
