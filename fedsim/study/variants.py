@@ -21,6 +21,7 @@ from fedsim.runtime.observing.scores import Scores
 from fedsim.runtime.pacing import pacing_warnings
 from fedsim.runtime.pairs import notes_on_pairs
 from fedsim.runtime.play import observer_of
+from fedsim.runtime.previews.rank_costs import notes_on_waiting
 from fedsim.runtime.previews.sizes import notes_on_size
 from fedsim.runtime.previews.state_memory import (
     fills_memory,
@@ -212,6 +213,8 @@ def notes(prepared: Prepared) -> list[str]:
 def notes_at_start(prepared: Prepared) -> list[str]:
     """Return the notes of a run, each once, and the warnings that only matter before it and that its folder omits."""
     lines = [*notes(prepared), *notes_on_size(prepared)]
+    if prepared.layout.size > 1:
+        lines += notes_on_waiting(prepared)
     if prepared.scenario.start.get("kind", "zeros") == "zeros" and prepared.problem.kind == "module":
         lines.append("start: hidden layers cannot be trained from zeros. Use start: {kind: problem}")
     return list(dict.fromkeys(lines))
