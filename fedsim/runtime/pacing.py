@@ -107,6 +107,11 @@ def pacing_warnings(p: Prepared) -> list[str]:
 
 def _warning_on_short_unit(p: Prepared, pacing: Pacing) -> str:
     schedule = p.scenario.schedule
+    if p.scenario.tuned_on and "schedule.ratio" in p.scenario.cell:
+        return (
+            f"schedule.ratio: with the tuned value, a gradient lasts more than {LONGEST_GAP:g} units of time, so"
+            f" {p.algorithm.called} may diverge on other data or seeds"
+        )
     gap = pacing.speeds.longest_gap
     factor = gap / LONGEST_GAP
     if "unit" in schedule:

@@ -326,3 +326,35 @@ def test_a_checkpoint_keeps_the_exchanges_and_the_stretch_of_the_unit(file):
     resumed.load(saved)
     assert resumed.facts() == first.facts()
     assert resumed.facts()["live"]["unit_seconds"] == pytest.approx(0.03)
+
+
+@pytest.mark.slow
+@needs_mpi
+def test_a_sleeping_rank_gets_weights_for_replay_and_resume(file):
+    """A rank that is 20 times slower gets the weight 1. The run converges, and keeps its weights in one process."""
+    done = launch("mpi", 2, "run", file, "engine.slow={1: 20}", "topology.n=4", "--folder", "out", cwd=file.parent)
+    assert done.returncode == 0, done.stderr[-3000:]
+    result = fedsim.load("out")
+    weights = result.facts["gradient_weights"]
+    assert sorted(weights) == [pytest.approx(0.15, abs=0.14)] * 2 + [1.0] * 2
+    assert result.facts["live"]["unit_seconds"] >= 2 * 20 * 0.002 / 4
+    assert result.last("distance") < 0.1 * result.column("distance")[0]
+    assert replay(result.folder)["same"]
+
+    write_facts(result.folder / "run.json", result.facts | {"status": "interrupted"})
+    resumed = fedsim.resume("out")
+    assert resumed.facts["gradient_weights"] == weights
+    assert replay(resumed.folder)["same"]
+
+
+@pytest.mark.slow
+def test_a_live_run_warns_if_its_weights_no_longer_suit(file):
+    """If the gradients of some nodes count far more than those of others, the result has a note."""
+    runner = prepared_run(file).runner()
+    runner.start()
+    runner.advance(15)
+    runner.advance(40)
+    assert not runner.notes()
+    runner.set_weights(np.array([1.0, 0.1, 1.0, 1.0, 1.0, 1.0, 1.0]))
+    runner.advance(130)
+    assert "10 times the progress of others, even with the weights" in runner.notes()[0]

@@ -60,7 +60,7 @@ class Dadao:
             v[:, 4] = v[:, 5] = v[:, 2].mean(axis=0) - v[:, 2]
         return v
 
-    def play(self, v, grad, events, eager=False):
+    def play(self, v, grad, events, eager=False, weights=None):
         """Return the variables and every node's time; `eager`: all nodes flow at every event."""
         v, last = v.copy(), np.zeros(len(v))
         for t, i, j in events:
@@ -69,6 +69,7 @@ class Dadao:
                 last[node] = t
             if j is None:
                 g = grad(i, v[i, 0]) - self.nu * v[i, 0] - v[i, 3]
+                g = g if weights is None else weights[i] * g
                 v[i, 0] -= self.gamma * g
                 v[i, 1] -= self.gamma_t * g
                 v[i, 3] += (self.delta + self.delta_t) * g

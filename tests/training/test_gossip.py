@@ -82,6 +82,37 @@ def unequal_loops(rank):
         optimizer.eval()
 
 
+def dadao_with_a_sleeping_rank(rank):
+    """Rank 1 is ten times slower at first. After a checkpoint, it is as fast as the others."""
+    weight = torch.nn.Parameter(torch.zeros(2).double())
+
+    def train(n_batches, seconds):
+        for _ in optimizer.batches(range(n_batches)):
+            take_step(weight, optimizer, CURVATURES[rank] * (weight.detach() - CENTRES[rank]), seconds)
+        optimizer.eval(own=True)
+        return through_file(optimizer.state_dict())
+
+    optimizer = fedsim.Optimizer([weight], {"kind": "dadao"}, "path", L=4.0, mu=1.0)
+    first = train(50, 0.1 if rank == 1 else 0.01)
+    distance = float((weight.detach() - OPTIMUM).norm())
+    optimizer = fedsim.Optimizer([weight], {"kind": "dadao"}, "path", L=4.0, mu=1.0)
+    optimizer.load_state_dict(first)
+    optimizer.train()
+    with pytest.warns(UserWarning, match="even with the weights that were measured at the start"):
+        second = train(100, 0.01)
+    return distance, *(state["fedsim"]["arrays"]["pacing"].tolist() for state in (first, second))
+
+
+@pytest.mark.slow
+def test_a_sleeping_rank_gets_a_larger_weight(tmp_path):
+    """The first steps give the weights, with which DADAO converges. A resumed loop keeps them, but warns."""
+    distances, before, after = zip(*returned(dadao_with_a_sleeping_rank, 3, tmp_path), strict=True)
+    assert max(distances) < 0.05 * OPTIMUM.norm()
+    fast = pytest.approx(0.15, abs=0.07)
+    assert [weight for weight, _, _ in before] == [fast, 1.0, fast]
+    assert after == before
+
+
 def all_methods(rank):
     steps_without_gossip(rank)
     unequal_loops(rank)

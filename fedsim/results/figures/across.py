@@ -18,15 +18,26 @@ from fedsim.results.comparison.choices import question_of
 from fedsim.results.comparison.conclusion import judged_panels, question_notes, verdicts
 from fedsim.results.comparison.curves import Quartiles, Spread, has_log_axis, observed
 from fedsim.results.comparison.grouping import exact_text
-from fedsim.results.figures.figure import FORMATS, Drawing, Look, Width, as_label, inches_of, legend_shape, panels, save
+from fedsim.results.figures.figure import (
+    FORMATS,
+    STYLES,
+    Drawing,
+    Look,
+    Width,
+    as_label,
+    inches_of,
+    legend_shape,
+    panels,
+    save,
+)
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
     from fedsim.results.result import Result, StudyResult
 
-MISSED_BAND = 0.12  # share of a panel's height for the variants without an answer
-LOG_SPAN = 10.0  # ratio of the largest value to the smallest from which an axis is logarithmic
+MISSED_BAND = (1.03, 1.13)  # the place of variants without an answer, in heights of a panel from its bottom
+LOG_SPAN = 20.0  # ratio of the largest value to the smallest from which an axis is logarithmic
 MOST_COLUMNS = 3
 _DODGE_POINTS = 7  # distance between the marks of variants without an answer
 _CAPTION_LETTERS_PER_INCH = 17
@@ -85,23 +96,22 @@ def draw_across(
         for axis, (title, points) in zip(axes.flat, series.items(), strict=False):
             values = [point.value for point in points]
             _draw_panel(axis, values, [spreads[point.title] for point in points], looks)
-            axis.set(title=as_label(title), xlabel=as_label(key))
+            axis.set_xlabel(as_label(key))
+            axis.set_title(as_label(title), y=MISSED_BAND[1] + 0.08 if has_misses else None)
             if has_misses:
-                axis.axhspan(1 - MISSED_BAND, 1, transform=axis.transAxes, color="0.93", zorder=0)
-                axis.text(0.5, 1.0, missed, transform=axis.transAxes, ha="center", va="bottom", color="0.35")
-                axis.set_title(as_label(title), pad=14)
+                _draw_band(axis, missed)
         for axis in axes.flat[len(series) :]:
             axis.axis("off")
 
         is_error = question.compares_costs or has_log_axis(observed(result.runs), question.metric)
-        _scale_answers(axes[0, 0], answers, is_error, has_misses)
+        _scale_answers(axes[0, 0], answers, is_error)
         label = column_of(question.column).label
         if question.compares_costs:
-            label += f" to {question.metric} {question.target:g}"
+            label += f" to {question.metric} {exact_text(question.target)}"
         elif question.budget is not None:
             label += f" at {question.cost} = {question.budget:g}"
         for axis in axes[:, 0]:
-            axis.set_ylabel(textwrap.fill(as_label(label), 34))
+            axis.set_ylabel(textwrap.fill(as_label(label), 40 if n_columns == 1 else 30))
         figure.legend(axes[0, 0].lines[: len(labels)], labels, loc="outside upper center", ncols=legend_columns)
         if lines:
             figure.supxlabel("\n".join(map(as_label, lines)), fontsize=7.5)
@@ -116,9 +126,11 @@ def _draw_panel(
 
     no_answer = Quartiles(math.nan, math.nan, math.nan)
     for name, look in looks.items():
+        # Equal answers would hide each other if all lines were solid.
+        line = look.line | {"linestyle": STYLES[look.index % len(STYLES)]}
         answers = [spread if isinstance(spread := of_value.get(name), Quartiles) else no_answer for of_value in spreads]
         lower, median, upper = np.transpose(answers)
-        axis.plot(values, median, **look.line)
+        axis.plot(values, median, **line)
         axis.vlines(values, lower, upper, color=look.colour)
         axis.fill_between(values, lower, upper, color=look.colour, alpha=0.15, linewidth=0)
 
@@ -128,7 +140,7 @@ def _draw_panel(
             shift = _DODGE_POINTS * (place - (len(missing) - 1) / 2)
             in_band = offset_copy(axis.get_xaxis_transform(), axis.get_figure(), x=shift, units="points")  # pyright: ignore[reportArgumentType]
             style = looks[name].line | {"linestyle": "none"}
-            axis.plot([value], [1 - MISSED_BAND / 2], transform=in_band, clip_on=False, **style)
+            axis.plot([value], [np.mean(MISSED_BAND)], transform=in_band, clip_on=False, **style)
 
     if values[0] > 0 and values[-1] >= LOG_SPAN * values[0]:
         axis.set_xscale("log")
@@ -138,20 +150,19 @@ def _draw_panel(
     axis.set_xticks([], minor=True)
 
 
-def _scale_answers(axis: Axes, answers: Sequence[float], is_error: bool, has_misses: bool) -> None:
-    """Set the scale and the limits of the vertical axis, which leave room for the band of missing answers."""
+def _draw_band(axis: Axes, label: str) -> None:
+    """Draw the band for missing answers. It is above the panel, so that its marks have no value on the axis."""
+    from matplotlib.patches import Rectangle
+
+    bottom, top = MISSED_BAND
+    axis.add_artist(Rectangle((0, bottom), 1, top - bottom, transform=axis.transAxes, color="0.92", clip_on=False))
+    axis.text(0, top, label, transform=axis.transAxes, va="bottom", color="0.35", fontsize="small")
+
+
+def _scale_answers(axis: Axes, answers: Sequence[float], is_error: bool) -> None:
+    """Make the vertical axis logarithmic if costs or errors have a wide range."""
     finite = [answer for answer in answers if math.isfinite(answer)]
     if not finite:
         axis.set_yticks([])
-        return
-    is_logarithmic = is_error and min(finite) > 0 and max(finite) >= LOG_SPAN * min(finite)
-    low, high = (math.log(end) if is_logarithmic else end for end in (min(finite), max(finite)))
-    margin = 0.06 * ((high - low) or abs(high) or 1.0)
-    low -= margin
-    high += margin
-    if has_misses:
-        high = low + (high - low) / (1 - MISSED_BAND)
-    if is_logarithmic:
+    elif is_error and min(finite) > 0 and max(finite) >= LOG_SPAN * min(finite):
         axis.set_yscale("log")
-        low, high = math.exp(low), math.exp(high)
-    axis.set_ylim(low, high)
