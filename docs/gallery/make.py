@@ -18,6 +18,8 @@ DOCS = Path(__file__).resolve().parents[1]
 # Commands for the pictures on other pages.
 OTHERS = (
     "fedsim report quickstart",
+    "fedsim run scenarios/when-dadao-wins.yaml --folder when-dadao-wins",
+    "fedsim plot when-dadao-wins --across cluster.compute.straggler.lognormal --out when-dadao-wins.png",
     "fedsim plot clients --metric partition --out partition.png",
     "fedsim plot quickstart --width text --out paper.png",
 )
