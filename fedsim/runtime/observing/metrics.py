@@ -87,7 +87,8 @@ class _Metric(NamedTuple):
     Attributes:
         source: where the metric is defined.
         evaluate: the method of the observer that computes it.
-        function: the function of the problem, the algorithm or the scenario, which `evaluate` calls.
+        function: the function of the problem, the algorithm or the scenario, which `evaluate` calls. For the
+            perplexity, it is the entry of the test loss.
     """
 
     source: Source
@@ -368,7 +369,7 @@ class Observer(Formulas):
         return None if math.isnan(value) and isinstance(smooth_part(self._problem), BlackBox) else value
 
     def _perplexity(self, name: _Name, models: _Models) -> float | None:
-        of_loss = self._entry_of("mean", name.function)
+        of_loss: _Metric = name.function
         loss = of_loss.evaluate(_Name(name.model, "test_loss", "", of_loss), models)
         if loss is None:
             return None
@@ -464,7 +465,9 @@ class Observer(Formulas):
             )
 
         built_in = {name: _Metric("built in", self._by_formula, column_of(name).of) for name in BUILT_IN}
-        built_in["test_perplexity"] = _Metric("built in", self._perplexity, of_mean.get("test_loss"))
+        built_in["test_perplexity"] = _Metric(
+            "built in", self._perplexity, self._entry_of("mean", of_mean.get("test_loss"))
+        )
         table = dict(built_in)  # Messages list the names in the order of the table.
         for name, function in of_mean.items():
             if name.partition(".")[0] not in per_node:
