@@ -69,8 +69,9 @@ def _tuned_options_by_kind(scales: Scales) -> dict[str, Space]:
     clipping_radii = {"clip_grad": around_one, "clip_diff": Around(scales.L)}
     # A method may diverge with every step size unless its weights are lazy, so these come first.
     lazy_weights = {"mixing.lazy": [True, False]}
-    # The complex eigenvalues of a directed graph can make the corrections of these exact methods unstable.
-    if_directed = lazy_weights if scales.directed else {}
+    # The complex eigenvalues of a directed graph can make the corrections of these exact methods unstable. Only large
+    # steps damp them, so a search from 1/L downwards would find nothing but divergence.
+    if_directed = {"eta": Around(1.5 / scales.L)} | lazy_weights if scales.directed else {}
     return {
         "extra": if_directed,
         "exact_diffusion": {"lazy": [True, False]} | if_directed,
@@ -95,9 +96,9 @@ def _tuned_options_by_kind(scales: Scales) -> dict[str, Space]:
         "decentralized_sgd": {"order": ["step_first", "mix_first"]},
         "prox_gt_sa": {"gossip": small_count, "order": orders},
         "deepstorm": {"beta": Around(0.8, high=1.0)},
-        "proxskip": {"probability": Around(1.0, low=1 / 16, high=1.0)} | if_directed,
+        "proxskip": if_directed | {"probability": Around(1.0, low=1 / 16, high=1.0)},
         "lt_admm": {"penalty": penalty, "local_steps": small_count},
-        "lead": {"gamma": Around(1.0, high=1.0), "alpha": half_up_to_one} | if_directed,
+        "lead": if_directed | {"gamma": Around(1.0, high=1.0), "alpha": half_up_to_one},
         "cdproxsgt": {"gamma_x": half_up_to_one, "gamma_y": half_up_to_one},
         "dfedavg": {"local_steps": small_count, "momentum": momentum},
         "clipped_gossip": {"radius": around_one},
