@@ -78,7 +78,7 @@ def _tuned_options_by_kind(scales: Scales) -> dict[str, Space]:
         "nids": {"lazy": [True, False]} | if_directed,
         "gradient_tracking": {"order": orders},
         "dproxsgt": {"order": orders},
-        "led": {"local_steps": small_count} | lazy_weights,
+        "led": if_directed | {"local_steps": small_count} | lazy_weights,
         "k_gt": {"local_steps": small_count},
         "decentlam": {"momentum": momentum},
         "qg_dsgdm": {"momentum": momentum},

@@ -16,7 +16,7 @@ TO_TARGET = {"to": "distance=1e-4", "cost": "communications"}
     ("topology", "baselines"),
     [
         ({"kind": "torus", "rows": 4, "columns": 4}, ["led"]),
-        (nx.cycle_graph(8, nx.DiGraph), ["extra", "exact_diffusion", "nids", "proxskip", "lead"]),
+        (nx.cycle_graph(8, nx.DiGraph), ["extra", "exact_diffusion", "nids", "led", "proxskip", "lead"]),
     ],
 )
 def test_lazy_weights_keep_tuned_methods_from_diverging(tmp_path, topology, baselines):
