@@ -102,7 +102,7 @@ def describe(p: Prepared, precision: float, ranks: int | None = None, is_baselin
 
         # A Flower app hides its models, which the two forecasts need.
         if ranks is not None and p.kind.has_models:
-            facts["spread"] = costs_by_rank(p, ranks)
+            facts["spread"] = costs_by_rank(p, ranks, size)
         facts["warnings"] += notes_on_state(p, size, max(facts["spread"]["rows"]) if "spread" in facts else None)
         if p.platform is not None and p.kind.has_models:
             facts["cluster"] = forecast_on_cluster(p)

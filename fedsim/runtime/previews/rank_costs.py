@@ -9,6 +9,7 @@ import numpy as np
 
 from fedsim.columns import COUNTS
 from fedsim.parallel.layout import Layout
+from fedsim.runtime.previews.state_memory import StateSize, in_units
 from fedsim.runtime.unused_keys import ALL_SIMULATE_ALL
 from fedsim.scenario.combinations import needs_server
 
@@ -25,7 +26,7 @@ _MOST_LISTED_RANKS = 16  # For more ranks, the table only shows the least and th
 _FLOAT64_BYTES = 8
 
 
-def costs_by_rank(p: Prepared, ranks: int) -> dict[str, Any]:
+def costs_by_rank(p: Prepared, ranks: int, size: StateSize) -> dict[str, Any]:
     """Return how the nodes and the traffic are split over `ranks` processes, and whether this is faster.
 
     The traffic of a synchronous run is the number of models that a process sends per mixing step, and its work is its
@@ -37,6 +38,7 @@ def costs_by_rank(p: Prepared, ranks: int) -> dict[str, Any]:
 
         - "ranks": the number of processes.
         - "rows": for each process, its number of nodes.
+        - "memory": for each process, the bytes of the method's state, or None if its `size` is unknown.
         - "neighbours": for each process, the number of processes that it sends to.
         - "sent": for each process, its traffic.
         - "per": the period in which traffic is counted, "mixing" or "unit of time".
@@ -80,6 +82,7 @@ def costs_by_rank(p: Prepared, ranks: int) -> dict[str, Any]:
     return {
         "ranks": ranks,
         "rows": nodes_per_rank.tolist(),
+        "memory": [size.of(rows) if size.is_known else None for rows in nodes_per_rank.tolist()],
         "neighbours": n_receivers.tolist(),
         "sent": traffic.tolist(),
         "per": period,
@@ -90,7 +93,7 @@ def costs_by_rank(p: Prepared, ranks: int) -> dict[str, Any]:
 
 
 def rank_cost_lines(facts: dict[str, Any]) -> list[str]:
-    """Return a table of the nodes, neighbours and traffic of each process, from the result of `costs_by_rank`."""
+    """Return a table of the nodes, memory, neighbours and traffic of each process, from `costs_by_rank`."""
     nodes = facts["rows"]  # A process stores one row for each of its nodes.
     neighbours = facts["neighbours"]
     sent = facts["sent"]
@@ -102,10 +105,12 @@ def rank_cost_lines(facts: dict[str, Any]) -> list[str]:
     is_synchronous = facts["per"] == "mixing"
     traffic_title = "models sent" if is_synchronous else "exchanges with others"
     period = "round" if is_synchronous else facts["per"]
-    lines = [f"  {'process':<8}{'nodes':>8}{'neighbours':>12}  {traffic_title} per {period}"]
+    bytes_by_nodes = dict(zip(nodes, facts["memory"], strict=True))
+    lines = [f"  {'process':<8}{'nodes':>8}{'memory':>12}{'neighbours':>12}  {traffic_title} per {period}"]
     for label, n_nodes, n_neighbours, traffic in entries:
         traffic_text = f"{traffic:.6g}".rjust(len(traffic_title))
-        lines.append(f"  {label:<8}{n_nodes:>8}{n_neighbours:>12}  {traffic_text}")
+        memory = "unknown" if bytes_by_nodes[n_nodes] is None else in_units(bytes_by_nodes[n_nodes])
+        lines.append(f"  {label:<8}{n_nodes:>8}{memory:>12}{n_neighbours:>12}  {traffic_text}")
     lines.append(f"  {facts['ranks']} processes: {facts['verdict']}")
     return [*lines, *(f"  {note}" for note in facts["waits"])]
 
