@@ -1,0 +1,162 @@
+"""What one rank sends in a round and in an observation, in jobs of 4, 64 and 1,000 ranks."""
+
+import numpy as np
+import pytest
+from support.runs import prepared_run
+from support.threads import in_ranks
+
+from fedsim.engine import sums
+from fedsim.parallel.layout import Layout
+from fedsim.parallel.transport import Transport
+from fedsim.runtime import build
+from fedsim.runtime.job_pacer import JobPacer
+from fedsim.runtime.observing.framing import Framer
+from fedsim.runtime.observing.gauge import Gauge, observer_of
+from fedsim.runtime.previews.rank_costs import costs_by_rank, notes_on_waiting, rank_cost_lines
+from fedsim.topology.topology import Topology
+
+DIM = 10_000
+MODEL_BYTES = 8 * DIM
+SCENARIO = {
+    "topology": {"kind": "ring", "n": 4},
+    "problem": {"kind": "quadratic", "dim": 3, "shape": "diagonal"},
+    "algorithm": {"kind": "decentralized_sgd", "eta": 0.01},
+    "schedule": {"horizon": 10},
+}
+
+
+class Counting(Transport):
+    """Rank 1 of a job whose other ranks send the same bytes as this one."""
+
+    kind = "mpi"
+
+    def __init__(self, size):
+        self.rank, self.size = 1, size
+        self.n_collectives = self.bytes_received = 0
+        self.peers = set()
+
+    def start(self, sends, receives):
+        self.bytes_sent += sum(message.nbytes for message in sends.values())
+        self.bytes_received += sum(message.nbytes for message in receives.values())
+        self.peers |= {*sends, *receives}
+        for peer, message in receives.items():
+            message[:] = sends[peer] if len(sends.get(peer, ())) == len(message) else 0
+        return lambda: None
+
+    def all_gather(self, mine):
+        self.n_collectives += 1
+        self.bytes_sent += mine.nbytes * (self.size - 1)
+        self.bytes_received += mine.nbytes * (self.size - 1)
+        return [mine] * self.size
+
+    def broadcast(self, buffer):
+        self.n_collectives += 1
+        return buffer
+
+
+def started(monkeypatch, size, **sections):
+    transport = Counting(size)
+    monkeypatch.setattr(build, "_transport", lambda scenario: transport)
+    p = prepared_run(SCENARIO | sections)
+    runner = p.runner()
+    runner.start()
+    return p, runner, transport
+
+
+def observed(p, runner, transport, folder):
+    """Return the bytes of a round, and the bytes and the collectives of an observation with its meeting and frame."""
+    gauge = Gauge(p, runner, observer_of(p))
+    framer = Framer(p, gauge.observer, runner, folder, 0, None)
+    pacer = JobPacer(p, runner, folder, 0.0, lambda: False)
+    before = transport.bytes_sent
+    runner.advance_unchecked(1)
+    of_round = transport.bytes_sent - before
+
+    before, transport.n_collectives = transport.bytes_sent + of_round, 0
+    pacer.advance(2)
+    observation = gauge.observe(2, pacer.seconds, totals=pacer.totals)
+    if framer.is_active:
+        framer.take(observation)
+    return of_round, transport.bytes_sent - before, transport.n_collectives
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [4, 64, 1000])
+@pytest.mark.parametrize("kind", ["decentralized_sgd", "allreduce_sgd"])
+def test_a_round_and_an_observation_send_two_models_each(monkeypatch, tmp_path, size, kind):
+    """Only about 200 bytes for each other rank are added: those of counts, flags and scalar sums."""
+    sections = {"topology": {"kind": "ring", "n": size}, "algorithm": {"kind": kind, "eta": 0.01}}
+    sections["problem"] = SCENARIO["problem"] | {"dim": DIM}
+    of_round, of_observation, _ = observed(*started(monkeypatch, size, **sections), tmp_path)
+    assert 1.49 * MODEL_BYTES < of_round < 2.01 * MODEL_BYTES
+    assert 0 < of_observation < 2 * MODEL_BYTES + 250 * size
+
+
+HELD_OUT = {"kind": "logistic", "data": {"kind": "breast_cancer"}, "partition": {"kind": "iid", "held_out": 0.2}}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "sections",
+    [
+        {},
+        {"problem": HELD_OUT},
+        {"algorithm": {"kind": "choco_sgd", "eta": 0.01, "compress": {"kind": "top_k", "k": 1}}},
+    ],
+)
+def test_an_observation_takes_three_collectives(monkeypatch, tmp_path, sections):
+    """They carry the flags and counts, the mean model, and the sums and scores of the nodes."""
+    assert observed(*started(monkeypatch, 4, **sections), tmp_path)[2] == 3
+
+
+def test_only_rank_0_receives_what_it_writes():
+    assert in_ranks(3, lambda transport: transport.gather_on_root("x" * transport.rank)) == [
+        ["", "x", "xx"],
+        None,
+        None,
+    ]
+    transport = Counting(64)
+    transport.gather_on_root(np.zeros(1000))
+    assert (transport.peers, transport.bytes_received) == ({0}, 0)
+
+
+@pytest.mark.parametrize(("n", "size", "width"), [(7, 7, 3), (11, 4, 2), (11, 3, 50)])
+@pytest.mark.parametrize("most_gathered", [0, 1 << 30])
+def test_sums_have_the_bits_of_one_process_in_both_ways(monkeypatch, n, size, width, most_gathered):
+    """This also holds if there are fewer columns than ranks."""
+    monkeypatch.setattr(sums, "GATHERED", most_gathered)
+    values = np.random.default_rng(0).normal(size=(n, width)).astype(np.float32)
+    level = list(values)
+    while len(level) > 1:
+        level = [sum(level[k : k + 2]) for k in range(0, len(level), 2)]
+
+    def of_rank(transport):
+        layout = Layout(Topology.server(n), transport=transport)
+        own = values[layout.lo : layout.hi]
+        (first,), (column,) = sums.totals_and_columns([own[:, :1]], [own[:, 1].astype(float)], layout)
+        return sums.total_of_array(own, layout).tolist(), first.tolist(), column.tolist()
+
+    assert in_ranks(size, of_rank) == [(level[0].tolist(), level[0][:1].tolist(), values[:, 1].tolist())] * size
+
+
+RARE = {"record": {"every": 5}}
+COMPUTE = {"compute": {"gradient_seconds": 0.1}, "links": {"upload": 100}}
+
+
+@pytest.mark.parametrize(
+    ("sections", "key"),
+    [
+        ({}, "record.every"),
+        (RARE | {"checkpoint": {"every": 1}}, "checkpoint.every"),
+        (RARE | {"stop": {"bytes": 1e6}}, "stop.bytes"),
+        (RARE | {"cluster": COMPUTE, "stop": {"cluster_seconds": 5}}, "stop.cluster_seconds"),
+        (RARE | {"cluster": COMPUTE | {"offline": 0.1}}, "cluster.offline"),
+        (RARE | {"algorithm": {"kind": "dadao"}, "stop": {"gradients": 50}}, "stop.gradients"),
+        (RARE | {"cluster": COMPUTE, "stop": {"seconds": 5, "loss": 0.1}}, None),
+        ({"topology": {"kind": "server", "n": 4}, "algorithm": {"kind": "allreduce_sgd", "eta": 0.01}}, None),
+    ],
+)
+def test_check_names_the_setting_for_which_all_ranks_wait(sections, key):
+    p = prepared_run(SCENARIO | sections)
+    assert [note.partition(":")[0] for note in notes_on_waiting(p)] == ([key] if key else [])
+    assert ("wait for each other" in rank_cost_lines(costs_by_rank(p, 4))[-1]) == bool(key)
