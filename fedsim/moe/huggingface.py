@@ -17,6 +17,7 @@ from collections.abc import Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
+from weakref import WeakSet
 
 import torch
 
@@ -51,6 +52,8 @@ _OTHER_VERSION = (
     "balance: the routers of this version of transformers work in another way. Use version 5.27, or put a"
     " fedsim.LoadBalancer into the layer"
 )
+# Their routers have shown the expected gates. As an attribute, this would become a part of a node's state.
+_checked_balancers = WeakSet["_RouterBalancer"]()
 
 
 def balance(model: torch.nn.Module, **rule: Any) -> Balancers:
@@ -90,6 +93,7 @@ def balance(model: torch.nn.Module, **rule: Any) -> Balancers:
     for decoder in decoders:
         decoder.register_forward_pre_hook(_begin_pass, with_kwargs=True)
         decoder.register_forward_hook(_end_pass, always_call=True)
+        _ready_balancers(decoder, _adapter_layers(decoder))
     balancers = Balancers(model)
     balancers._attach_to(model)
     return balancers
@@ -255,7 +259,6 @@ class _RouterBalancer(LoadBalancer):
         )
         self.is_counting = False
         self.attention_mask: torch.Tensor | None = None
-        self._is_checked = False
         self.base_bias: torch.Tensor | None = None
         self._trained_bias: torch.Tensor | None = None  # It waits here during a pass of the base model.
         offloading = _offloading_hook(router)
@@ -292,7 +295,7 @@ class _RouterBalancer(LoadBalancer):
             raise InputError(_WITHOUT_VALUES)
         if self.score_func == "softmax":
             scores = logits.softmax(dim=-1, dtype=torch.float32)
-            if not self._is_checked and not torch.compiler.is_compiling():
+            if not torch.compiler.is_compiling() and self not in _checked_balancers:
                 self._refuse_other_gates(scores, gates, experts)
             experts = self._select(scores.detach().clone())
             gates = self._gates(scores, experts).to(gates.dtype)
@@ -315,7 +318,7 @@ class _RouterBalancer(LoadBalancer):
     def _refuse_other_gates(self, scores: torch.Tensor, gates: torch.Tensor, experts: torch.Tensor) -> None:
         if not torch.allclose(self._gates(scores, experts).to(gates.dtype), gates, equal_nan=True):
             raise InputError(_OTHER_VERSION)
-        self._is_checked = True
+        _checked_balancers.add(self)
 
 
 def _route(router: Any, _inputs: Any, output: Any) -> tuple[torch.Tensor, ...]:

@@ -89,12 +89,16 @@ def numbers_of_frame(frame: Any) -> NDArray[np.float64]:
 def as_section(matrix: Any) -> Any:
     """Return a frame or a sparse matrix as the plain data of `sections.Entries`. Other objects stay as they are."""
     labels = labels_of_frame(matrix)
-    if labels:
-        matrix = numbers_of_frame(matrix)
-    elif not hasattr(matrix, "tocoo"):
+    is_sparse_tensor = str(getattr(matrix, "layout", "")).startswith("torch.sparse")
+    if not (labels or is_sparse_tensor or hasattr(matrix, "tocoo")):
         return matrix
     from scipy.sparse import coo_array
 
+    if labels:
+        matrix = numbers_of_frame(matrix)
+    elif is_sparse_tensor:
+        stored = matrix.to_sparse_coo().coalesce()
+        matrix = coo_array((stored.values().numpy(force=True), stored.indices().numpy(force=True)), stored.shape)
     sparse = coo_array(matrix.tocsr() if hasattr(matrix, "tocsr") else matrix)
     entries = zip(sparse.row.tolist(), sparse.col.tolist(), sparse.data.astype(np.float64).tolist(), strict=True)
     rows, columns = labels or (None, None)

@@ -6,6 +6,7 @@ import networkx as nx
 import numpy as np
 import pandas as pd
 import pytest
+import torch
 from scipy import sparse
 
 import fedsim
@@ -89,6 +90,7 @@ def test_labels_that_are_names_are_matched_by_name(frame, options, has_note, tmp
         ({"matrix": FRAME}, True),
         ({"kind": lambda k, topology: FRAME}, True),
         ({"matrix": sparse.csr_matrix(EXPECTED)}, False),
+        ({"matrix": torch.tensor(EXPECTED).to_sparse()}, False),
         ({"matrix": sparse.dok_array(EXPECTED.astype(np.float32))}, False),
     ],
 )

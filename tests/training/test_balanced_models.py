@@ -233,6 +233,15 @@ def test_a_model_without_its_adapter_is_the_base_model(family, tmp_path):
     assert torch.equal(logits_of(model.unload()), expected)
 
 
+def test_a_loaded_state_does_not_become_the_base():
+    """The biases of a checkpoint belong to its adapter, even if they are loaded before the first pass."""
+    trained_model, model = with_lora(tiny("Olmoe")), with_lora(tiny("Olmoe"))
+    train(trained_model, fedsim.moe.balance(trained_model, **RULE))
+    fedsim.moe.balance(model, **RULE)
+    model.load_state_dict(trained_model.state_dict())
+    assert torch.equal(reference_logits(model), logits_of(tiny("Olmoe")))
+
+
 def test_references_that_move_get_a_warning():
     """These are a frozen adapter, and the base of an adapter that has no layers in the decoder."""
     peft = pytest.importorskip("peft")
