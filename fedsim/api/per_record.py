@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 import torch
@@ -49,6 +49,18 @@ class RecordGradients(Protocol):
 
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> Gradients:
         """Return the gradients of these records of a node at `x [dim]`, without the regulariser."""
+        ...
+
+
+@runtime_checkable
+class RecordsOfManyNodes(Protocol):
+    """Per-record gradients that one call can compute for many nodes, each at its own point."""
+
+    def by_layer(self, nodes: NDArray[np.int64], records: NDArray[np.int64], x: torch.Tensor) -> list[torch.Tensor]:
+        """Return the gradient of record `records[j]` of node `nodes[j]` at `x[j]`, as `[m, size]` for each layer.
+
+        No bit of a row may depend on the other rows, or on their number.
+        """
         ...
 
 

@@ -16,21 +16,23 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.per_record import RecordGradients, Signals
+from fedsim.api.per_record import RecordGradients, RecordsOfManyNodes, Signals
 from fedsim.api.privacy import Clip
+from fedsim.api.rows import squares
 
 FLOAT32_MARGIN = 1 - 1e-5
 """Factor that reduces the clipping radius in float32, because rounding can make norms too small."""
 
 
-def factors(squared: torch.Tensor, radius: float, per_layer: bool, dtype: torch.dtype) -> torch.Tensor:
+def factors(squared: torch.Tensor, radius: float | torch.Tensor, per_layer: bool, dtype: torch.dtype) -> torch.Tensor:
     """Return the clipping factors `min(1, radius / norm)`, `[m, groups]`, from the squared norms `squared [m, groups]`.
 
     There are m records, and their parameters form groups. By default, all groups of a record are clipped together. With
     `per_layer`, each group is clipped separately to `radius / sqrt(groups)`, which gives the same total bound.
+    The radius may be given for each record, `[m, 1]`.
     """
     if dtype == torch.float32:
-        radius *= FLOAT32_MARGIN  # Rounding can make norms too small.
+        radius = radius * FLOAT32_MARGIN  # Rounding can make norms too small.
     groups = squared.shape[1]
     if per_layer:
         norm = squared.double().sqrt()
@@ -78,6 +80,51 @@ def clipped_sum(
         part = slice(begin, begin + chunk_size)
         _add_clipped_gradients(total, gradients_of, records[part], record_weights[part], clip)
     return total.to(x.device)
+
+
+def clipped_sums(
+    gradients: RecordsOfManyNodes,
+    nodes: NDArray[np.int64],
+    weights: NDArray[np.float64],
+    x: torch.Tensor,
+    clip: Clip,
+    before: torch.Tensor | None = None,
+) -> torch.Tensor:
+    """Return the `clipped_sum` of many nodes, `[nodes, dim]`. All gradients of their records are stored at once.
+
+    `x`, `before`, `weights [nodes, most records]` and a tensor `clip.radius` have one row for each node. Each node
+    needs a record whose weight is not 0. No bit of a node's sum depends on the other nodes.
+    """
+    rows, records = np.nonzero(weights)
+    row_of_record = torch.from_numpy(rows)
+
+    def groups_at(points: torch.Tensor) -> list[torch.Tensor]:
+        layers = gradients.by_layer(nodes[rows], records, points.index_select(0, row_of_record))
+        return layers if clip.per_layer or len(layers) == 1 else [torch.cat(layers, dim=1)]
+
+    def squared_norms(groups: list[torch.Tensor]) -> torch.Tensor:
+        return torch.stack([squares(group) for group in groups], dim=1)
+
+    def scaled(groups: list[torch.Tensor], by: torch.Tensor) -> list[torch.Tensor]:
+        return [group * by[:, place, None].to(x.dtype) for place, group in enumerate(groups)]
+
+    groups = groups_at(x)
+    if before is not None:
+        old = groups_at(before)
+        if clip.inner is not None:
+            inner = Clip(clip.inner, clip.per_layer)
+            groups, old = (scaled(one, _clipping_factors(squared_norms(one), inner, x.dtype)) for one in (groups, old))
+        groups = [new - earlier for new, earlier in zip(groups, old, strict=True)]
+
+    squared = squared_norms(groups)
+    radius = torch.as_tensor(clip.radius, dtype=torch.float64).expand(len(nodes), 1).index_select(0, row_of_record)
+    is_clipped = radius.isfinite()
+    clipping = torch.where(is_clipped, factors(squared, radius, clip.per_layer, x.dtype), 1.0)
+    terms = torch.cat(scaled(groups, torch.from_numpy(weights[rows, records])[:, None] * clipping), dim=1).numpy()
+    terms[(is_clipped[:, 0] & ~_has_finite_norm(squared, x.dtype)).numpy()] = 0.0
+    first_records = np.searchsorted(rows, np.arange(len(nodes)))
+    with np.errstate(all="ignore"):  # Without clipping, a run may diverge.
+        return torch.from_numpy(np.add.reduceat(terms, first_records, dtype=np.float64)).to(x.dtype)
 
 
 def _add_clipped_gradients(

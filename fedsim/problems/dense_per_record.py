@@ -16,13 +16,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
 from fedsim.api.per_record import Gradients, Signals
+from fedsim.api.rows import row_sums
 
 ROUNDING = 4
 SUMMATION_ERROR = 1e-14
@@ -206,7 +207,7 @@ class DenseRecords:
         layers: Sequence[Layer],
         activation: Activation,
         output_gradient: OutputGradient,
-        records: Callable[[int, NDArray[np.int64]], tuple[torch.Tensor, torch.Tensor]],
+        records: Callable[[Any, NDArray[np.int64]], tuple[torch.Tensor, torch.Tensor]],
     ) -> None:
         """Store the description of a network of linear layers.
 
@@ -218,8 +219,11 @@ class DenseRecords:
         self._output_gradient = output_gradient
         self._records = records
 
-    def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> DenseSignals:
-        """Return the inputs and output gradients of every layer, from one forward and one backward pass."""
+    def at(self, node: int | NDArray[np.int64], records: NDArray[np.int64], x: torch.Tensor) -> DenseSignals:
+        """Return the inputs and output gradients of every layer, from one forward and one backward pass.
+
+        Either all records have one node and one point `x [dim]`, or each has its own node and row of `x [m, dim]`.
+        """
         features, labels = self._records(node, records)
         weights = self._weights(x)
         inputs, outputs = self._forward(features.to(x.dtype), weights)
@@ -240,7 +244,7 @@ class DenseRecords:
             # The activation turns the output of this layer into the input of the next one.
             next_weight, _ = weights[layer + 1]
             next_input = inputs[layer + 1]
-            gradient = (gradient @ next_weight) * self._activation_derivative(outputs[layer], next_input)
+            gradient = _linear(gradient, next_weight.mT) * self._activation_derivative(outputs[layer], next_input)
             last_to_first.append(LayerSignals(inputs[layer], gradient))
         return last_to_first[::-1]
 
@@ -252,19 +256,40 @@ class DenseRecords:
         outputs: list[torch.Tensor] = []
         for weight, bias in weights:
             layer_input = self._activation(outputs[-1]) if outputs else features
-            output = layer_input @ weight.T if bias is None else torch.addmm(bias, layer_input, weight.T)
             inputs.append(layer_input)
-            outputs.append(output)
+            outputs.append(_linear(layer_input, weight, bias))
         return inputs, outputs
 
     def _weights(self, x: torch.Tensor) -> list[tuple[torch.Tensor, torch.Tensor | None]]:
         """Return the weight matrix and the bias of each layer, as views of x."""
         by_layer = []
-        for layer, part in zip(self.layers, x.split([layer.size for layer in self.layers]), strict=True):
+        for layer, part in zip(self.layers, x.split([layer.size for layer in self.layers], dim=-1), strict=True):
             matrix_size = layer.outputs * layer.inputs
-            weight, bias = part.split([matrix_size, layer.size - matrix_size])
-            by_layer.append((weight.reshape(layer.outputs, layer.inputs), bias if layer.bias else None))
+            weight, bias = part.split([matrix_size, layer.size - matrix_size], dim=-1)
+            by_layer.append((weight.unflatten(-1, (layer.outputs, layer.inputs)), bias if layer.bias else None))
         return by_layer
+
+
+class DenseRecordsOfManyNodes(DenseRecords):
+    """The same, for a function `records` that also accepts an array with the node of each record."""
+
+    def by_layer(self, nodes: NDArray[np.int64], records: NDArray[np.int64], x: torch.Tensor) -> list[torch.Tensor]:
+        """Return the gradient of each record at its own row of x, as `[m, size]` for each layer."""
+        gradients = []
+        for layer, signals in zip(self.layers, self.at(nodes, records, x).parts, strict=True):
+            matrices = (signals.output_gradients[:, :, None] * signals.inputs[:, None, :]).flatten(1)
+            gradients.append(torch.cat([matrices, signals.output_gradients], dim=1) if layer.bias else matrices)
+        return gradients
+
+
+def _linear(rows: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None = None) -> torch.Tensor:
+    """Return `weight @ row + bias` for each of the `rows`. Weight and bias are common, or have one entry per row."""
+    if weight.dim() == 2:
+        return rows @ weight.T if bias is None else torch.addmm(bias, rows, weight.T)
+    # The order of a sum in `bmm` may depend on the number of rows.
+    terms = weight * rows[:, None, :]
+    products = row_sums(terms.flatten(0, 1)).view(terms.shape[:2]).to(rows.dtype)
+    return products if bias is None else products + bias
 
 
 def softplus(z: torch.Tensor) -> torch.Tensor:

@@ -10,7 +10,7 @@ from support.private_cases import NETWORK, problem
 from fedsim.api.per_record import ModuleRecords
 from fedsim.api.privacy import Clip
 from fedsim.errors import InputError, Unsupported
-from fedsim.privacy.clipping import clipped_sum, factors
+from fedsim.privacy.clipping import clipped_sum, clipped_sums, factors
 from fedsim.problems.analytic.shared_curvature import SharedCurvature
 from fedsim.problems.dense_per_record import DenseRecords, DenseSignals, Layer, LayerSignals, cross_entropy_slope
 from fedsim.problems.models.mlp import mlp
@@ -297,3 +297,51 @@ def test_the_papers_network_has_the_papers_start():
     again = [p.detach() for p in mlp(8, 1, [10], 3, "softplus", "uniform").parameters()]
     assert all(torch.equal(a, b) for a, b in zip(values, again, strict=True))
     assert float(values[0].abs().max()) > 0.8 * 8**-0.5
+
+
+def _by_hand(p, x, before, weights, radii, clip):
+    """Return the clipped sums of the nodes, from one `backward` for each record and NumPy."""
+    sizes = p._layout.layer_sizes if clip.per_layer else [p.dim]
+
+    def gradient(node, record, point):
+        point = point.clone().requires_grad_()
+        features, labels = p._records_of(node, np.array([record]))
+        p._gradient_engine.record_loss(point, features[0], labels[0]).backward()
+        return point.grad.numpy()
+
+    def cut(g, radius):
+        parts = np.split(g, np.cumsum(sizes)[:-1])
+        return np.concatenate([v * min(1, radius / len(parts) ** 0.5 / np.linalg.norm(v)) for v in parts])
+
+    sums = np.zeros(x.shape)
+    for node, record in zip(*np.nonzero(weights), strict=True):
+        new, old = (cut(gradient(node, record, point[node]), clip.inner or math.inf) for point in (x, before))
+        sums[node] += weights[node, record] * cut(new - old, radii[node])
+    return sums
+
+
+@pytest.mark.parametrize(("per_layer", "inner"), [(False, None), (True, 0.7)])
+def test_many_nodes_are_clipped_in_one_call_as_each_is_alone(per_layer, inner):
+    """With unequal points, radii and weights, each sum is right to 1e-12, and has the bits of a call for one node."""
+    p, rng = problem({**NETWORK, "hidden": [3, 5]}, 3), np.random.default_rng(1)
+    x, before = (p.initial + 0.3 * torch.from_numpy(rng.standard_normal((3, p.dim))) for _ in range(2))
+    weights = rng.random((3, 5)) * [[0, 0, 0, 1, 0], [1, 1, 1, 1, 1], [1, 0, 1, 1, 0]]
+    radii = torch.tensor([[0.01], [0.2], [math.inf]], dtype=torch.float64)
+
+    def sums(rows):
+        clip = Clip(radii[rows], per_layer, inner)
+        return clipped_sums(p.per_record(), np.arange(3)[rows], weights[rows], x[rows], clip, before[rows])
+
+    together = sums(slice(None))
+    expected = _by_hand(p, x, before, weights, radii[:, 0].tolist(), Clip(1.0, per_layer, inner))
+    np.testing.assert_allclose(together, expected, rtol=0, atol=1e-12 * np.abs(expected).max())
+    assert torch.equal(together, torch.cat([sums(slice(row, row + 1)) for row in range(3)]))
+
+
+def test_a_record_without_a_finite_gradient_is_left_out_of_a_common_call():
+    """An infinite feature removes only its own record from the sum of its node."""
+    p = problem({"kind": "ridge", "l2": 0.1, "data": {"kind": "diabetes", "normalise": "columns"}}, 2)
+    x, weights = torch.full((2, p.dim), 0.3, dtype=torch.float64), np.array([[0.2, 0.0, 0.5], [0.1, 0.3, 0.6]])
+    expected = clipped_sums(p.per_record(), np.arange(2), weights, x, Clip(0.4))
+    p.features[1, 0], weights[0, 1] = math.inf, 0.3
+    assert torch.equal(clipped_sums(p.per_record(), np.arange(2), weights, x, Clip(0.4)), expected)
