@@ -18,9 +18,11 @@ from fedsim.parallel.machine import COMPILATION
 from fedsim.system.kernels import is_saved
 
 SWITCH_AFTER_SECONDS = 3.0
-"""Seconds of simple code after which a run switches. This is about as long as to compile the kernel."""
-SHORT_RUN_SECONDS = 0.3
-"""If a run takes more seconds of simple code than this, the next run compiles the kernel when it starts."""
+"""Seconds of simple code after which a run switches, because it will probably take much longer."""
+COMPILE_SECONDS = 10.0
+"""About the time to compile the kernel. Once all runs together have spent it in simple code, the next run compiles."""
+SECONDS_PER_BYTE = 0.01
+"""The size of a tally file counts these seconds of simple code. Several processes can append to it at once."""
 EVENTS = 10
 """Number of events between two looks at the clock. With large models, simple code takes a second for a few events."""
 
@@ -33,17 +35,13 @@ class PlainFirst:
     Args:
         plain: the simple player.
         make_compiled: creates the compiled player.
-        marker_file: file that tells later runs to compile at once.
+        tally_file: file that tells later runs how long the simple player has run.
     """
 
-    def __init__(self, plain: Play, make_compiled: Callable[[], Play], marker_file: Path) -> None:
-        """Start with the uncompiled function `plain`, and call `make_compiled` once the run proves to be long.
-
-        A long run creates the empty `marker_file`, so that later runs compile at once.
-        """
+    def __init__(self, plain: Play, make_compiled: Callable[[], Play], tally_file: Path) -> None:
         self._plain = plain
         self._make_compiled = make_compiled
-        self._marker_file = marker_file
+        self._tally_file = tally_file
         self._compiled: Play | None = None
         self._uncompiled_seconds = 0.0
 
@@ -80,18 +78,13 @@ class PlainFirst:
         return first_non_finite
 
     def _compile_if_run_is_long(self, seconds: float) -> None:
-        """Add to the time spent on events in uncompiled code, and react if the run proves to be long.
-
-        After `SHORT_RUN_SECONDS`, a marker file tells later runs to compile from the start. After
-        `SWITCH_AFTER_SECONDS`, this run compiles too.
-        """
-        was_short = self._uncompiled_seconds <= SHORT_RUN_SECONDS
+        """Add to the time of uncompiled code, also in the tally file. Compile after `SWITCH_AFTER_SECONDS`."""
+        counted = int(self._uncompiled_seconds / SECONDS_PER_BYTE)
         self._uncompiled_seconds += seconds
-        is_long = self._uncompiled_seconds > SHORT_RUN_SECONDS
-        if was_short and is_long:
+        if new := int(self._uncompiled_seconds / SECONDS_PER_BYTE) - counted:
             # The folder may not be writable.
-            with suppress(OSError):
-                self._marker_file.touch()
+            with suppress(OSError), self._tally_file.open("ab") as tally:
+                tally.write(b"." * new)
         if self._uncompiled_seconds >= SWITCH_AFTER_SECONDS:
             self._compiled = self._make_compiled()
 
@@ -106,16 +99,10 @@ def plain_first(kernel: Any, plain: Callable[[], Play], compiled: Callable[[], P
     """
     if kernel.stats.cache_path is None:  # There is no cache that a later run could use.
         return compiled()
-    # An earlier run that proved to be long has left a marker file in numba's cache, to request compilation at once.
     code = kernel.py_func.__code__
-    marker_file = Path(kernel.stats.cache_path) / f"{code.co_name}-{code.co_firstlineno}.wanted"
-    is_requested = _has_run_requested_compilation(marker_file, source_file=Path(code.co_filename))
+    tally_file = Path(kernel.stats.cache_path) / f"{code.co_name}-{code.co_firstlineno}.wanted"
+    is_worth_it = tally_file.exists() and tally_file.stat().st_size * SECONDS_PER_BYTE >= COMPILE_SECONDS
     is_compiled_in_this_process = bool(kernel.signatures)
-    if is_compiled_in_this_process or is_requested or is_saved(kernel, first_argument=GRADIENT):
+    if is_compiled_in_this_process or is_worth_it or is_saved(kernel, first_argument=GRADIENT):
         return compiled()
-    return PlainFirst(plain(), make_compiled=compiled, marker_file=marker_file)
-
-
-def _has_run_requested_compilation(marker_file: Path, source_file: Path) -> bool:
-    """Return whether an earlier, long run has left its marker file since the kernel's source last changed."""
-    return marker_file.exists() and marker_file.stat().st_mtime >= source_file.stat().st_mtime
+    return PlainFirst(plain(), make_compiled=compiled, tally_file=tally_file)

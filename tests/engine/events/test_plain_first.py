@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-
 import numpy as np
 import pytest
 from support.event_cases import events, random_squares, ring, three_variables
@@ -31,7 +29,6 @@ def test_a_run_that_switches_players_gives_identical_results(monkeypatch, tmp_pa
     switching = events(table, problem, ring(5), sampling=sampling)
     for until, patience in ((20.0, 9e9), (60.0, 0.0), (70.0, 0.0)):
         monkeypatch.setattr(plain_first, "SWITCH_AFTER_SECONDS", patience)
-        monkeypatch.setattr(plain_first, "SHORT_RUN_SECONDS", 0.0)
         for run in (whole, switching):
             run.advance(until)
     # The second call switches after `EVENTS` events, in the middle of its batch.
@@ -39,11 +36,10 @@ def test_a_run_that_switches_players_gives_identical_results(monkeypatch, tmp_pa
     assert sizes["plain"][-1] == EVENTS
     assert whole.counts == switching.counts
     assert all(np.array_equal(a, b) for a, b in zip(whole.state, switching.state, strict=True))
-    assert (tmp_path / "note").exists()
 
 
 def test_simple_code_is_for_kernels_that_are_not_in_the_cache(monkeypatch, tmp_path):
-    """A run starts with simple code only if there is neither a current kernel nor a note of an earlier run."""
+    """A run starts with simple code only without a current kernel, and until all runs have spent 10 s in it."""
 
     class Kernel:
         """A function that numba has not compiled in this process."""
@@ -59,9 +55,7 @@ def test_simple_code_is_for_kernels_that_are_not_in_the_cache(monkeypatch, tmp_p
     assert not is_simple()
     monkeypatch.setattr(plain_first, "is_saved", lambda _kernel, first_argument: False)
     assert is_simple()
-    note = tmp_path / f"_pass-{Kernel.py_func.__code__.co_firstlineno}.wanted"
-    note.touch()
+    for _ in range(4):
+        assert is_simple()
+        plain_first.plain_first(Kernel, lambda: None, lambda: None)._compile_if_run_is_long(2.6)
     assert not is_simple()
-    # The source has changed since then.
-    os.utime(note, (0, 0))
-    assert is_simple()
