@@ -1,0 +1,223 @@
+"""Tuned studies and private rounds: `python -m benchmarks.tuned_studies [NAME ...] [--old FOLDER]`.
+
+The names are those of `ALL`. Times are CPU seconds with workers, and without the imports of this process. The baseline
+is a NumPy script with the same cells. `mlp` and `seconds` are compared with the version whose source is in FOLDER.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import io
+import os
+import resource
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+os.environ["OMP_NUM_THREADS"] = "1"  # NumPy reads it when it is imported.
+
+import numpy as np
+
+import fedsim
+from benchmarks import plain_studies
+
+RING = {"kind": "ring", "n": 8}
+CANCER = {"kind": "logistic", "l2": 0.1, "data": {"kind": "breast_cancer", "normalise": "columns"}}
+
+
+@dataclass
+class State:
+    """The state of `Mine`."""
+
+    x: fedsim.Rows
+    y: fedsim.Rows
+
+
+@dataclass(frozen=True)
+class Mine(fedsim.SyncAlgorithm):
+    """The custom method of the README."""
+
+    eta: fedsim.StepSize
+
+    async def start(self, x0: Any, f: Any, rng: Any) -> State:
+        """Start both variables at x0."""
+        return State(x0, x0)
+
+    async def round(self, s: State, k: int, f: Any, rng: Any) -> State:
+        """Step, correct and mix."""
+        y = s.x - self.eta * f.gradient(s.x)
+        z = y + s.x - s.y
+        return State((z + 3 * await fedsim.Mix(z)) / 4, y)
+
+
+def readme(folder: Path, **changes: Any) -> Any:
+    """Run the study of the README."""
+    sections = {
+        "topology": RING,
+        "problem": CANCER,
+        "select": {"to": "distance=1e-6", "cost": "communications"},
+        "schedule": {"horizon": 200},
+        "seeds": 5,
+        "folder": folder / "readme",
+    }
+    return fedsim.run(algorithm=Mine(eta=0.1), baselines=["extra", "nids"], data_seed="each", **sections | changes)
+
+
+def suite(folder: Path, **changes: Any) -> Any:
+    """Tune three methods of a task of the suite."""
+    sections = {"overrides": ["baselines=[extra,nids,gradient_tracking]"], "folder": folder / "suite"}
+    return fedsim.run("suite/quadratic", **sections | changes)
+
+
+def paper(folder: Path, **changes: Any) -> Any:
+    """Tune three methods on 100 nodes, each with 100 records of 100 features."""
+    data = {"kind": "npz", "file": str(folder / "paper.npz")}
+    sections = {
+        "topology": {"kind": "grid", "rows": 10, "columns": 10},
+        "problem": {"kind": "logistic", "l2": 1e-3, "data": data, "partition": {"kind": "round_robin"}},
+        "select": {"to": "distance=1e-3", "cost": "communications", "trials": 4},
+        "schedule": {"horizon": 250},
+        "seeds": 1,
+        "folder": folder / "paper",
+    }
+    return fedsim.run(baselines=["extra", "nids", "gradient_tracking"], **sections | changes)
+
+
+def mlp(folder: Path, **changes: Any) -> Any:
+    """Tune two methods for a small network on 16 nodes, with minibatches."""
+    sections = {
+        "topology": {"kind": "ring", "n": 16},
+        "problem": {"kind": "module", "hidden": [16], "data": {"kind": "digits", "normalise": "columns"}},
+        "algorithm": {"batch": 8},
+        "select": {"metric": "loss", "trials": 12},
+        "schedule": {"horizon": 60},
+        "seeds": 3,
+        "folder": folder / "mlp",
+    }
+    return fedsim.run(baselines=["decentralized_sgd", "gradient_tracking"], **sections | changes)
+
+
+def seconds(folder: Path, **changes: Any) -> Any:
+    """Tune two methods for the simulated time of a cluster with stragglers."""
+    sections = {
+        "topology": RING,
+        "problem": CANCER,
+        "cluster": {"compute": {"gradient_seconds": 0.01, "straggler": {"lognormal": 0.5}}, "links": {"upload": 100}},
+        "select": {"to": "distance=1e-6", "cost": "cluster_seconds"},
+        "schedule": {"horizon": 200},
+        "seeds": 3,
+        "folder": folder / "seconds",
+    }
+    return fedsim.run(baselines=["extra", "nids"], **sections | changes)
+
+
+def cpu_seconds(work: Callable[[], Any]) -> tuple[float, Any]:
+    """Return the CPU seconds of this process and of its finished workers for some work, and its result."""
+
+    def used() -> float:
+        return time.process_time() + sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
+
+    begun = used()
+    with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
+        result = work()
+    return used() - begun, result
+
+
+def seconds_of_study(study: Callable[..., Any], folder: Path) -> tuple[float, Any]:
+    """Return the CPU seconds of a study and its result, after a tiny form of it has loaded the code."""
+    tiny = {"select": {"to": "loss=0", "cost": "communications", "trials": 1}, "schedule": {"horizon": 2}, "seeds": 1}
+    cpu_seconds(lambda: study(folder, **tiny))
+    os.rename(folder / study.__name__, folder / "warm")
+    return cpu_seconds(lambda: study(folder))
+
+
+def report(what: str, ours: float, baseline: float) -> None:
+    """Print one comparison."""
+    print(f"{what:<44}{ours / baseline:6.2f}   ({ours:.3g} s against {baseline:.3g} s)", flush=True)
+
+
+def against_numpy(study: Callable[..., Any], repeats: int, folder: Path, _old: Path | None) -> None:
+    """Compare a study with its plain script, which runs several times because one short time is too noisy."""
+    rng = np.random.default_rng(0)
+    X = rng.standard_normal((10000, 100))
+    y = np.sign(X @ rng.standard_normal(100) + 10 * rng.standard_normal(10000))
+    np.savez(folder / "paper.npz", X=X / np.linalg.norm(X, axis=1, keepdims=True), y=y)
+    plain = getattr(plain_studies, study.__name__)
+    with np.errstate(all="ignore"):
+        theirs, costs = cpu_seconds(lambda: [plain(folder) for _ in range(repeats)])
+    ours, result = seconds_of_study(study, folder)
+    print(f"{fedsim.answer(result)}\nCommunications in NumPy: {np.array(costs[0])}")
+    report(f"{study.__name__}, against NumPy", ours, theirs / repeats)
+
+
+def against_old(study: Callable[..., Any], folder: Path, old: Path | None) -> None:
+    """Compare a study with an older version. Without one, print only the seconds."""
+    ours, _ = seconds_of_study(study, folder)
+    if old is None:
+        print(f"{study.__name__}, in seconds: {ours:.3f}")
+        return
+    # The old version comes first in the path, so its folder must not provide the benchmarks.
+    (folder / "fedsim").symlink_to(old.resolve() / "fedsim")
+    (folder / "benchmarks").symlink_to(Path(__file__).parent)
+    command = [sys.executable, "-m", "benchmarks.tuned_studies", study.__name__]
+    printed = subprocess.run(command, cwd=folder, check=True, capture_output=True, text=True).stdout
+    report(f"{study.__name__}, against the old version", ours, float(printed.split()[-1]))
+
+
+def private(folder: Path, _old: Path | None) -> None:
+    """Compare a round of DIFF2 on 500 nodes with ten records each with that of a method without privacy."""
+    data = {"kind": "synthetic_classification", "samples": 10, "dim": 5, "classes": 2}
+
+    def per_round(topology: str, rounds: int, algorithm: dict[str, Any], **sections: Any) -> float:
+        def run(horizon: int) -> float:
+            return cpu_seconds(
+                lambda: fedsim.run(
+                    topology={"kind": topology, "n": 500},
+                    problem={"kind": "logistic", "l2": 0.1, "data": data},
+                    algorithm=algorithm,
+                    schedule={"horizon": horizon},
+                    folder=folder / f"{algorithm['kind']}-{horizon}",
+                    **sections,
+                )
+            )[0]
+
+        run(1)  # This loads the code.
+        return (run(2 + rounds) - run(2)) / rounds
+
+    dproxsgt, fedavg = {"kind": "dproxsgt", "eta": 0.05}, {"kind": "fedavg", "lr": 0.05}
+    for kind, topology, baseline in ("diff2_gossip", "ring", dproxsgt), ("diff2_gd", "server", fedavg):
+        algorithm = {"kind": kind, "eta": 0.05, "restart_period": 5, "clip_grad": 1.5, "clip_diff": 1.0}
+        ours = per_round(topology, 100, algorithm, privacy={"epsilon": 3, "delta": 1e-5, "trust": "local"})
+        report(f"a round of {kind}, against {baseline['kind']}", ours, per_round(topology, 400, baseline))
+
+
+ALL = {
+    "readme": partial(against_numpy, readme, 5),
+    "suite": partial(against_numpy, suite, 5),
+    "paper": partial(against_numpy, paper, 1),
+    "mlp": partial(against_old, mlp),
+    "seconds": partial(against_old, seconds),
+    "private": private,
+}
+
+
+def main() -> None:
+    """Print the ratios."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("names", nargs="*", default=list(ALL), metavar="NAME")
+    parser.add_argument("--old", type=Path, metavar="FOLDER")
+    options = parser.parse_args()
+    for name in options.names:
+        with tempfile.TemporaryDirectory() as folder:
+            ALL[name](Path(folder), options.old)
+
+
+if __name__ == "__main__":
+    main()
