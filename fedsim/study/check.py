@@ -123,7 +123,8 @@ def describe(p: Prepared, precision: float, ranks: int | None = None, is_baselin
 def _refusing_lack_of_memory(p: Prepared) -> Iterator[None]:
     """Turn a lack of memory into an error about the method, before the system would end the process."""
     try:
-        with within_memory():
+        # The driver of a GPU reserves more addresses than the machine has memory.
+        with within_memory() if p.device.name == "cpu" else nullcontext():
             yield
     except (MemoryError, ValueError, RuntimeError) as error:
         if isinstance(error, InputError) or not is_too_large(error):

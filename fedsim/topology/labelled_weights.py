@@ -99,7 +99,7 @@ def as_section(matrix: Any) -> Any:
     elif is_sparse_tensor:
         stored = matrix.to_sparse_coo().coalesce()
         matrix = coo_array((stored.values().numpy(force=True), stored.indices().numpy(force=True)), stored.shape)
-    sparse = coo_array(matrix.tocsr() if hasattr(matrix, "tocsr") else matrix)
+    sparse: Any = coo_array(matrix.tocsr() if hasattr(matrix, "tocsr") else matrix)
     entries = zip(sparse.row.tolist(), sparse.col.tolist(), sparse.data.astype(np.float64).tolist(), strict=True)
     rows, columns = labels or (None, None)
     return {"shape": list(sparse.shape), "entries": list(map(list, entries)), "rows": rows, "columns": columns}

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from functools import cache
 from itertools import chain, pairwise, product, takewhile
 from math import isnan
 
@@ -267,7 +266,12 @@ class _Columns:
     def __init__(self, names: Sequence[str], rows: Cells) -> None:
         self._names = names
         self._rows = rows
-        self._values = cache(lambda place: {cells[place] for cells in rows if place < len(cells)} - {""})
+        self._values_by_place: dict[int, set[str]] = {}
+
+    def _values(self, place: int) -> set[str]:
+        if place not in self._values_by_place:
+            self._values_by_place[place] = {cells[place] for cells in self._rows if place < len(cells)} - {""}
+        return self._values_by_place[place]
 
     def is_text(self, place: int) -> bool:
         """Return whether a column has words. Numbers, dates, missing values and dictionaries of networkx are none."""
