@@ -8,6 +8,7 @@ from collections.abc import Callable
 import numpy as np
 import torch
 
+from fedsim.errors import InputError
 from fedsim.parallel.transport import Links, Tensors, Transport, as_bytes
 
 
@@ -63,14 +64,20 @@ def links_between(device: torch.device, transport: Transport) -> Links | None:
     """Return an object that transfers tensors between the processes' devices, or None for the CPU.
 
     All processes call this. If the transport cannot link the devices directly, tensors are copied through host memory.
+
+    Raises:
+        InputError: the processes have different types of devices, which send different messages.
     """
-    if device.type == "cpu":
-        return None
     # Processes may number the same GPU differently, so its UUID identifies it if torch provides one.
     identity = device
     if device.type == "cuda":
         identity = getattr(torch.cuda.get_device_properties(device), "uuid", device)
-    devices = transport.gather_objects((socket.gethostname(), str(identity)))
+    types, devices = zip(*transport.gather_objects((device.type, (socket.gethostname(), str(identity)))), strict=True)
+    if len(set(types)) > 1:
+        listed = " and ".join(f"{kind} on rank {types.index(kind)}" for kind in dict.fromkeys(types))
+        raise InputError(f"model: got the devices {listed}. Use the same type of device on all ranks")
+    if device.type == "cpu":
+        return None
     are_distinct = len(set(devices)) == len(devices)
     return transport.links(str(device), are_distinct) or ThroughHost(transport)
 

@@ -6,6 +6,7 @@ import warnings
 from pathlib import Path
 from typing import Any
 
+from accelerate.data_loader import DataLoaderDispatcher
 from transformers.trainer_callback import TrainerCallback, TrainerControl, TrainerState
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 from transformers.training_args import TrainingArguments
@@ -19,8 +20,10 @@ class FedsimCallback(TrainerCallback):
 
         Trainer(model, arguments, optimizers=(optimizer, None), callbacks=[FedsimCallback()])
 
-    Evaluations and checkpoints wait for the end of the round. If the training ends within a round, its local steps are
-    lost, with a warning. Put this callback after others that request evaluations or checkpoints.
+    Logs, evaluations and checkpoints wait for the end of the round. If the training ends within a round, its local
+    steps are lost, with a warning. Put this callback after others that request any of these.
+
+    Unless the method averages every gradient, the option `average_tokens_across_devices` is off during the training.
     """
 
     def on_train_begin(
@@ -37,9 +40,15 @@ class FedsimCallback(TrainerCallback):
                 " optimizers"
             )
         self._optimizer = optimizer
+        self._owes_log = False
         self._owes_evaluation = False
         self._owes_checkpoint = False
         optimizer._has_callback = True
+        self._averaged_tokens = args.average_tokens_across_devices
+        if optimizer.world_size > 1 and not optimizer._averages_every_gradient:
+            # The Trainer would weigh each node's gradient by its share of all ranks' tokens, and wait for these counts.
+            args.average_tokens_across_devices = False
+            _warn_of_waiting(args, kwargs.get("train_dataloader"))
 
         saved = optimizer._loaded_trainer_state or {}
         # Overflows happen on single ranks, but the Trainer gives all of them the scaler of rank 0.
@@ -53,11 +62,14 @@ class FedsimCallback(TrainerCallback):
             )
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
-        """Delay evaluations and checkpoints to the end of the round, and prepare them there."""
+        """Delay logs, evaluations and checkpoints to the end of the round, and prepare them there."""
+        self._owes_log |= control.should_log  # A log gathers the losses of all ranks.
         self._owes_evaluation |= control.should_evaluate
         self._owes_checkpoint |= control.should_save
         # After the last planned step, there is no later chance, and nothing remains to be resumed.
         is_due = self._optimizer._driver.n_unsaved_gradients == 0 or state.global_step >= state.max_steps
+        control.should_log = (is_due or control.should_training_stop) and self._owes_log
+        self._owes_log &= not control.should_log
         control.should_evaluate = is_due and self._owes_evaluation
         control.should_save = is_due and self._owes_checkpoint
         if is_due:
@@ -94,6 +106,7 @@ class FedsimCallback(TrainerCallback):
     ) -> None:
         """Leave the trained model, or the best one if the Trainer has loaded it."""
         self._optimizer._collected_states = None
+        args.average_tokens_across_devices = self._averaged_tokens
         self._optimizer._end_training()
 
     @property
@@ -110,3 +123,17 @@ class FedsimCallback(TrainerCallback):
         }
         folder = Path(str(args.output_dir), f"{PREFIX_CHECKPOINT_DIR}-{state.global_step}")
         optimizer._collect_states(optimizer._own_state() | {"trainer": trainer_state}, args.should_save, folder)
+
+
+def _warn_of_waiting(args: TrainingArguments, loader: Any) -> None:
+    """Warn of each option with which the Trainer lets all ranks meet in every step."""
+    applies_by_advice = {
+        "Switch off include_num_input_tokens_seen": args.include_num_input_tokens_seen not in (False, "no"),
+        # This is the default for an IterableDataset. Rank 0 then reads the batches of all ranks.
+        'Set accelerator_config={"dispatch_batches": False}': isinstance(loader, DataLoaderDispatcher),
+    }
+    for advice, applies in applies_by_advice.items():
+        if applies:
+            warnings.warn(
+                f"FedsimCallback: the Trainer lets all ranks wait for each other in every step. {advice}", stacklevel=1
+            )

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import copy
 import random
+import re
+import warnings
 from functools import wraps
 from importlib import import_module
 from importlib.util import find_spec
@@ -27,6 +29,10 @@ if TYPE_CHECKING:
 # Lightning has two names, and a Trainer only accepts the callbacks of its own package.
 _INSTALLED = [name for name in ("lightning.pytorch", "pytorch_lightning") if find_spec(name.partition(".")[0])]
 _CALLBACKS = [import_module(f"{name}.callbacks") for name in _INSTALLED or ["lightning.pytorch"]]
+# From this version on, Lightning broadcasts before every batch whether rank 0 has got SIGTERM. No option prevents it.
+_WAITS_FROM = (2, 5, 2)
+# Earlier versions replace the iterator that the callback has continued, if a job resumes at the start of an epoch.
+_RESUMES_FROM = (2, 5, 3)
 
 
 class FedsimCallback(*(callbacks.Callback for callbacks in _CALLBACKS)):
@@ -61,6 +67,18 @@ class FedsimCallback(*(callbacks.Callback for callbacks in _CALLBACKS)):
         for optimizer in optimizers:
             optimizer._has_callback = True
         self._wrap_saving(trainer)
+        needs_all_ranks = any(optimizer._averages_every_gradient for optimizer in optimizers)
+        if (
+            trainer.is_global_zero
+            and trainer.world_size > 1
+            and not needs_all_ranks
+            and _version(trainer) >= _WAITS_FROM
+        ):
+            warnings.warn(
+                "FedsimCallback: Lightning lets all ranks wait for rank 0 before every batch, even in local and"
+                " asynchronous steps. If the ranks differ in speed, write the loop yourself",
+                stacklevel=1,
+            )
 
         self._has_new_iterator = True
         if self._resumed is None:
@@ -117,8 +135,18 @@ class FedsimCallback(*(callbacks.Callback for callbacks in _CALLBACKS)):
             checkpoint["fedsim"] = self._progress_by_rank
 
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
-        """Replace the progress in a checkpoint, which Lightning restores next, by that after the last round."""
+        """Replace the progress in a checkpoint, which Lightning restores next, by that after the last round.
+
+        Raises:
+            InputError: this version of Lightning would continue with other batches.
+        """
         progress_by_rank = checkpoint.get("fedsim", ())
+        if trainer.state.fn == "fit" and progress_by_rank and _version(trainer) < _RESUMES_FROM:
+            installed, needed = (".".join(map(str, version)) for version in (_version(trainer), _RESUMES_FROM))
+            raise InputError(
+                f"FedsimCallback: Lightning {installed} would resume with other batches than an uninterrupted job."
+                f" Install version {needed} or later"
+            )
         # With another number of ranks, the optimiser reports the error.
         if trainer.state.fn == "fit" and len(progress_by_rank) == trainer.world_size:
             self._resumed = progress = progress_by_rank[trainer.global_rank]
@@ -235,6 +263,12 @@ class FedsimCallback(*(callbacks.Callback for callbacks in _CALLBACKS)):
             if progress["batches"] == 0:
                 return
         _set_generator_states(progress["generators"])
+
+
+def _version(trainer: Trainer) -> tuple[int, ...]:
+    """Return the version of the package of Lightning that a trainer belongs to."""
+    package = import_module(type(trainer.fit_loop).__module__.partition(".")[0])
+    return tuple(int(number) for number in re.findall(r"\d+", package.__version__)[:3])
 
 
 def _noted(optimizer: Optimizer) -> dict[str, Any]:

@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from fedsim.algorithms.compressed_server import DIANA, EF21
 from fedsim.algorithms.optimisers import SGD, Adam, Muon
 from fedsim.algorithms.sgd import AllReduceSGD
 from fedsim.api.algorithm import Algorithm, SyncAlgorithm
@@ -225,8 +226,12 @@ class Optimizer(torch.optim.Optimizer):
         """Follow the changes that trainers make to a model after its optimiser exists."""
         self._has_stepped = True
         self._connect_balancers()
+        earlier_device = self._model.device
         if self._model.follow_device() and isinstance(self._driver, RoundsDriver):
-            self._job.meet("the first step of a moved model (move it on all ranks, or before you create the optimiser)")
+            self._job.meet(
+                f"the first step of a model that was moved from {earlier_device.type} to {self._model.device.type}"
+                " (move it to the same type of device on all ranks)"
+            )
             arrays = {name: array.copy() for name, array in self._driver.save().items()}
             self._driver.use_device(self._model.device)
             self._driver.load(arrays)
@@ -240,9 +245,12 @@ class Optimizer(torch.optim.Optimizer):
             )
         moments.refuse_edits(self.state, self._model.layout.trained, self._has_marked_state)
         if self.steps == 0 and not self._has_callback and (module := _callback_of_calling_trainer()):
+            has_token_weights = module.endswith("huggingface") and not self._averages_every_gradient
+            of_tokens = " With average_tokens_across_devices, it also rescales each node's gradient."
             warnings.warn(
                 "optimizer: the trainer would save the point of rank 0 instead of the trained model, and cannot resume"
-                f" from its checkpoints. Add {module}.FedsimCallback() to its callbacks",
+                f" from its checkpoints.{of_tokens if has_token_weights else ''} Add {module}.FedsimCallback() to its"
+                " callbacks",
                 stacklevel=2,
             )
 
@@ -313,6 +321,13 @@ class Optimizer(torch.optim.Optimizer):
         """Whether all ranks take the same steps, and so have the same state."""
         algorithm = self._method.algorithm
         return type(algorithm) is AllReduceSGD and algorithm.order == "mean_first" and not self._model.layout.local_dim
+
+    @property
+    def _averages_every_gradient(self) -> bool:
+        """Whether every step uses the mean gradient of all ranks, as with DistributedDataParallel, or an estimate."""
+        algorithm = self._method.algorithm
+        is_plain_mean = self._has_one_state or type(algorithm) in (EF21, DIANA)
+        return is_plain_mean and getattr(algorithm, "robust", None) is None
 
     def _common_model(self) -> torch.Tensor:
         """Return the server's model if there is one, or else the mean of the nodes' models. All ranks call this."""
