@@ -34,6 +34,18 @@ def cost_to_beat(question: Question, run: Result) -> float:
     return run.last(_limited_cost(question))
 
 
+def cap_of_rival(question: Question, run: Scenario, leader: Result, spare_cost: float) -> float:
+    """Return a limit that a confirmation run only reaches if it needs more than `spare_cost`, or else infinity.
+
+    `leader` is the run of the selected cell on the same seed.
+    """
+    cost_of_leader = cost_to_beat(question, leader)
+    if math.isinf(cost_of_leader + spare_cost) or (run.stop or {}).get(question.metric) != question.target:
+        return math.inf
+    total = spare_cost if _limited_cost(question) == question.cost else spare_cost * leader.facts["topology"]["n"]
+    return float(math.ceil(total)) if cost_of_leader.is_integer() else total
+
+
 def capped(question: Question, run: Scenario, cap: float) -> Scenario:
     """Return the run with the limit `cap`, if that only shortens it."""
     key = _limited_cost(question)

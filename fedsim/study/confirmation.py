@@ -12,6 +12,7 @@ from fedsim.scenario.grid import Cell
 N_BEST_CELLS = 4
 LEAST_DIFFERENCE = 0.15  # relative difference in some number from which two cells are distinct
 LEAST_SEEDS = 4
+MARGIN = 1e-6  # relative difference of two sums that rounding errors cannot explain
 
 
 def further_seeds(tuning: Collection[int], reported: Collection[int]) -> list[int]:
@@ -42,6 +43,24 @@ def _are_close(cell: Cell, other: Cell) -> bool:
         return first == second
 
     return all(is_close(value, other[key]) for key, value in cell.items())
+
+
+def spare_cost(leader: Sequence[Sequence[float]], rival: Sequence[Sequence[float]]) -> float:
+    """Return the cost that a finalist may still use on its remaining seeds. It is negative if it has lost.
+
+    The `leader` has the scores of all seeds, and the `rival` those of the first ones. No further run can lower the
+    number of failures, the number of missed targets, or the sum of the costs. So whatever these runs would give, a
+    rival with a negative result has a worse `mean_score` than the leader.
+    """
+
+    def failures_and_misses(scores: Sequence[Sequence[float]]) -> tuple[float, float]:
+        return sum(math.isinf(metric) for _, _, metric in scores), sum(missed for missed, _, _ in scores)
+
+    if failures_and_misses(rival) > failures_and_misses(leader):
+        return -math.inf
+    if any(failures_and_misses(leader)):
+        return math.inf
+    return (1 + MARGIN) * sum(cost for _, cost, _ in leader) - sum(cost for _, cost, _ in rival)
 
 
 def mean_score(scores: Sequence[Sequence[float]]) -> list[float]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -21,8 +21,8 @@ from fedsim.results.result import Result
 from fedsim.scenario.grid import UNSETTLED_CAVEAT, Axes, Cell, count_values, edge_descriptions, value_as_text
 from fedsim.scenario.load import Study, load_study
 from fedsim.scenario.run_folders import with_folders
-from fedsim.study.capped_trials import capped, cost_to_beat, score_of_capped
-from fedsim.study.confirmation import finalists, further_seeds, mean_score
+from fedsim.study.capped_trials import cap_of_rival, capped, cost_to_beat, score_of_capped
+from fedsim.study.confirmation import finalists, further_seeds, mean_score, spare_cost
 from fedsim.study.plan import STEP_SAFETY_FACTOR, say, step_keys_to_reduce
 from fedsim.study.rank_agreement import on_root
 from fedsim.study.walk import next_cell
@@ -120,7 +120,7 @@ def open_search(
             score, search.cap = on_root(partial(_score_and_cap, select, folder, runs, search.cap))
             search.history.append((cell, score))
 
-    # One run of the selected cell shows whether its result depends on the seed. If so, all finalists get all seeds.
+    # One run of the selected cell shows whether its result depends on the seed. If so, the finalists compete.
     rivals = {variant: finalists(choices[variant].cell, search.history) for variant, search in searches.items()}
     rivals = {variant: cells for variant, cells in rivals.items() if len(cells) > 1}
     if rivals:
@@ -132,9 +132,10 @@ def open_search(
             for variant in rivals
             if on_root(partial(_depends_on_seed, choices[variant].cell, searches[variant].runs, folder))
         ]
-        simulate([run for variant in noisy for run in runs_of[variant][1:]])
+        unbeaten = _race(question, [runs_of[variant] for variant in noisy], len(seeds), folder, simulate)
         for variant in noisy:
-            confirm = partial(_confirmed_fields, select, choices[variant], searches[variant], runs_of[variant], folder)
+            runs = [run for run in unbeaten if run.parent_variant == variant]
+            confirm = partial(_confirmed_fields, select, choices[variant], searches[variant], runs, folder)
             choices[variant] = best = Choice(**on_root(confirm))
             say("selected", f"{best.variant} on {len(seeds)} further seeds: {_as_text(best.cell)}")
     choices = {variant: _with_smaller_step(best, step_key_by_variant.get(variant)) for variant, best in choices.items()}
@@ -202,6 +203,58 @@ def _choice_fields(
 def _depends_on_seed(cell: Cell, runs: Sequence[Scenario], folder: Path) -> bool:
     """Return whether the runs of a cell differ in their final states or their costs."""
     return len({Result(folder / run.folder).digest for run in runs if run.cell == cell}) > 1
+
+
+def _race(
+    question: Question,
+    runs_of_variants: Sequence[Sequence[Scenario]],
+    n_seeds: int,
+    folder: Path,
+    simulate: Callable[[Sequence[Scenario]], None],
+) -> list[Scenario]:
+    """Simulate the finalists on the further seeds, and return the runs of those that may be the best of their variant.
+
+    The runs of a variant are ordered by cell and then by seed. Its first cell, the leader, has its first run already.
+    The others, its rivals, get one seed after another, and each of their runs ends once the rival has lost.
+    """
+    if not question.compares_costs:  # A last run could make up for any value of a metric.
+        simulate([run for runs in runs_of_variants for run in runs[1:]])
+        return [run for runs in runs_of_variants for run in runs]
+    leaders = {runs[0].parent_variant: runs[:n_seeds] for runs in runs_of_variants}
+    rivals = [list(runs[k : k + n_seeds]) for runs in runs_of_variants for k in range(n_seeds, len(runs), n_seeds)]
+    simulate([run for runs in leaders.values() for run in runs[1:]])
+
+    @cache
+    def score(run: Scenario) -> list[float]:
+        return score_of(question, [Result(folder / run.folder)])
+
+    def spare(rival: Sequence[Scenario], n_ended: int) -> float:
+        return spare_cost([*map(score, leaders[rival[0].parent_variant])], [*map(score, rival[:n_ended])])
+
+    def cap(rival: Sequence[Scenario], k: int) -> float:
+        leader = Result(folder / leaders[rival[0].parent_variant][k].folder)
+        return cap_of_rival(question, rival[k], leader, spare(rival, k))
+
+    def was_observed_early(run: Scenario) -> bool:
+        return not score(run)[0] and "reached_limit" in Result(folder / run.folder).facts
+
+    for k in range(n_seeds):
+        if not rivals:
+            break
+        short_runs = [capped(question, rival[k], on_root(partial(cap, rival, k))) for rival in rivals]
+        short_runs = with_folders(short_runs, short_runs[0].name, sweep=True)
+        simulate(short_runs)
+        # A limit adds an observation. If that shows the target, only the whole run knows when it would have noticed it.
+        repeated = []
+        for rival, run in zip(rivals, short_runs, strict=True):
+            if run.stop != rival[k].stop and on_root(partial(was_observed_early, run)):
+                repeated.append(rival[k])
+            else:
+                rival[k] = run
+        if repeated:
+            simulate(repeated)
+        rivals = [rival for rival in rivals if on_root(partial(spare, rival, k + 1)) >= 0]
+    return [run for runs in (*leaders.values(), *rivals) for run in runs]
 
 
 def _confirmed_fields(
