@@ -88,6 +88,15 @@ def _forked_workers():
 
 
 @pytest.fixture(scope="session", autouse=True)
+def _workers_on_request():
+    """A test that asks for several cores gets workers at once, although its runs are short."""
+    from fedsim.study import short_runs
+
+    with mock.patch.object(short_runs, "may_fork", side_effect=lambda: short_runs.free_cores() > 1):
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
 def _own_cache():
     """Tests keep solved rates in a folder of their own, so that none of them depends on an earlier session.
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
+import os
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
 from fedsim.api.algorithm import (
@@ -15,6 +17,7 @@ from fedsim.parallel.layout import Layout
 from fedsim.parallel.machine import Device, within_memory
 from fedsim.runtime.setting import RunSetting
 from fedsim.runtime.start import start_rows
+from fedsim.runtime.user_hooks import HOOKS_ENV_VARIABLE
 
 if TYPE_CHECKING:
     import torch
@@ -76,6 +79,21 @@ class Prepared:
     pacing: Pacing | None = None  # of gossip on simulated clocks
     siblings: Siblings | None = None
     noise_seed: int | None = None  # of a private run that is resumed
+    findings: dict[str, str | None] = field(default_factory=dict)  # of the checks of custom classes in this study
+    most_seconds: float = math.inf  # real time after which the run is discarded
+
+    @property
+    def is_repeatable(self) -> bool:
+        """Whether the run may be discarded and computed again, with the same results, and without loss."""
+        scenario = self.scenario
+        compute = getattr(scenario.components.get("cluster"), "compute", None)
+        measures_gradients = compute is not None and compute.gradient_seconds == "measured"
+        needs_real_time = scenario.schedule["kind"] == "live" or "seconds" in (scenario.stop or {})
+        is_exact = not (measures_gradients or needs_real_time) and self.device.name == "cpu"
+        # A ledger, a hook and a checkpoint must outlast the run. The replies of a black box or an app may be expensive.
+        has_hooks = HOOKS_ENV_VARIABLE in os.environ
+        leaves_traces = scenario.privacy is not None or has_hooks or scenario.checkpoint is not None
+        return is_exact and not leaves_traces and self.kind.has_models and self.problem.has_gradient
 
     @property
     def has_custom_classes(self) -> bool:

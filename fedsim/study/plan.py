@@ -15,7 +15,7 @@ from fedsim.columns import CLOCKS, count_of, recorded_as, score_in
 from fedsim.errors import InputError, Unsupported, few, printable
 from fedsim.parallel.collectives import connected
 from fedsim.results.comparison.question import Question
-from fedsim.runtime.build import prepare, prepare_problem
+from fedsim.runtime.build import prepare, prepare_problem, trim
 from fedsim.runtime.previews.rehearsal import rehearse
 from fedsim.runtime.setting import RunSetting
 from fedsim.scenario.baselines import by_reason, reason_without_location, refuse_left_out, scales_as_facts
@@ -24,7 +24,6 @@ from fedsim.scenario.grid import Axis, Range, value_as_text
 from fedsim.scenario.learning_rate import LR
 from fedsim.scenario.load import Study, load_study
 from fedsim.study.variants import check_question_is_recorded
-from fedsim.study.worker_pool import MOST_CACHED_OBJECTS
 from fedsim.system.wrapping import labelled
 
 if TYPE_CHECKING:
@@ -81,8 +80,7 @@ def _first_runs(study: Study) -> dict[str | None, Scenario]:
 
 def _scales_of(run: Scenario, object_cache: dict[str, Any]) -> Scales:
     """Return the constants of a run's problem and graph, around which the search spaces are placed."""
-    if len(object_cache) > MOST_CACHED_OBJECTS:  # This limits its memory.
-        object_cache.clear()
+    trim(object_cache)
     topology, _, problem = prepare_problem(run, object_cache)
     setting = RunSetting(problem, topology)
     L = setting.L or Scales.L

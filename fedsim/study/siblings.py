@@ -71,15 +71,17 @@ class Family:
     the first run asks for this stack.
     """
 
-    def __init__(self, folders: Sequence[str], object_cache: dict[str, Any]) -> None:
-        """Remember the folders of similar runs, whose rounds can be computed together. Nothing is read yet."""
+    def __init__(
+        self, folders: Sequence[str], object_cache: dict[str, Any], scenarios: Mapping[str, Scenario] | None = None
+    ) -> None:
+        """Remember the folders of similar runs, and their `scenarios` if the caller has them. Nothing is read yet."""
         self.folders = folders
         self._object_cache = object_cache
-        self._scenarios: dict[str, Scenario] = {}
+        self._scenarios = scenarios or {}
         self._siblings = Siblings(self._load_scenarios_and_build_algorithms)
 
     def _load_scenarios_and_build_algorithms(self) -> list[Any]:
-        self._scenarios = {name: read_run_of_study(Path(name)) for name in self.folders}
+        self._scenarios = self._scenarios or {name: read_run_of_study(Path(name)) for name in self.folders}
         return [prepare(run, self._object_cache).algorithm for run in self._scenarios.values()]
 
     @property
@@ -92,9 +94,11 @@ class Family:
         if self._siblings.stack:
             self._siblings.stack.close()
 
-    def simulate(self, folder: str, until: Until | None) -> State:
+    def simulate(self, folder: str, until: Until | None, most_seconds: float = math.inf) -> State:
         """Simulate one of the cells; see `simulate_folder`."""
         self._siblings.cell = self.folders.index(folder)  # the run of the stack that is simulated now
         siblings = self._siblings if len(self.folders) > 1 else None
         scenario = self._scenarios.get(folder)  # If it has not been read yet, `simulate_folder` reads it.
-        return simulate_folder(Path(folder), scenario, shared=self._object_cache, until=until, siblings=siblings)
+        return simulate_folder(
+            Path(folder), scenario, self._object_cache, until=until, siblings=siblings, most_seconds=most_seconds
+        )

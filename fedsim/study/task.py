@@ -18,10 +18,10 @@ from fedsim.errors import Stopped
 from fedsim.parallel.machine import prepare
 from fedsim.parallel.signals import stopped_on_sigterm
 from fedsim.results.folder import RUN, RunFolder
+from fedsim.runtime.build import trim
 from fedsim.runtime.user_hooks import HOOKS_ENV_VARIABLE
 from fedsim.study.pending import State, Until, claim, simulate_claimed
 from fedsim.study.shipment import Shipment
-from fedsim.study.worker_pool import MOST_CACHED_OBJECTS
 
 # This file in a run's folder has the token of the task that simulates the run. It stays if the task ends meanwhile.
 TASK_FILE = ".task"
@@ -84,8 +84,7 @@ def advance(task: Task) -> str:
 
 def _simulate(folder: Path, objects: Mapping[str, Any], object_cache: dict[str, Any], task: Task) -> None:
     """Simulate the run in `folder` with the script's Python `objects`, unless it has already recorded an error."""
-    if len(object_cache) > MOST_CACHED_OBJECTS:
-        object_cache.clear()
+    trim(object_cache)
     facts = RunFolder(folder).read_run()
     if facts["status"] in ("failed", "interrupted") and facts.get("error"):
         # Other tasks may list this run, too, and would all repeat it. The submitting process decides on a retry.

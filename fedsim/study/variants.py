@@ -183,7 +183,7 @@ def _check_metric_is_recorded(question: Question, prepared: Prepared) -> None:
 def notes(prepared: Prepared) -> list[str]:
     """Return all notes and warnings on a run: on its scenario, graph, problem and algorithm."""
     guarantee = prepared.algorithm.guarantee(prepared.setting)
-    note_on_processes = block_dependence_warning(prepared)
+    note_on_processes = _warning_on_custom_classes(prepared)
     lines = [
         *prepared.scenario.warnings,
         *unused_keys(prepared),
@@ -208,6 +208,19 @@ def notes(prepared: Prepared) -> list[str]:
     if note_on_processes:
         lines.append(note_on_processes)
     return lines
+
+
+def _warning_on_custom_classes(prepared: Prepared) -> str | None:
+    """Return `block_dependence_warning`, which a study computes once for each variant, and not for each of its runs.
+
+    A swept choice, whole number or zero may select other code, and so has its own check. So has the selected cell.
+    """
+    run = prepared.scenario
+    choices = {key: bool(value) if isinstance(value, float) else value for key, value in run.cell.items()}
+    subject = repr((run.parent_variant if run.cell else run.variant, choices, run.is_tuning))
+    if subject not in prepared.findings:
+        prepared.findings[subject] = block_dependence_warning(prepared)
+    return prepared.findings[subject]
 
 
 def notes_at_start(prepared: Prepared) -> list[str]:

@@ -21,6 +21,7 @@ from fedsim.parallel.machine import free_cores, prepare, visible_gpus
 from fedsim.parallel.signals import stopped_on_sigterm
 from fedsim.results.folder import RunFolder
 from fedsim.results.result import Result
+from fedsim.runtime.build import trim
 from fedsim.study.forks import Fork, may_fork
 from fedsim.study.pending import State, Until, Waiting, claim, is_settled
 from fedsim.study.shipment import Shipment, shipped
@@ -29,8 +30,6 @@ from fedsim.system.processes import GROUP, pipes_to_parent
 
 LONG_WAIT_SECONDS = 20.0
 """Seconds of remaining work from which new processes are worth their start, which takes a few seconds each."""
-# Number of problems, topologies and rates that a worker keeps for its next runs.
-MOST_CACHED_OBJECTS = 8
 
 Worker = subprocess.Popen[bytes] | Fork
 Ended = Callable[[Path], None]
@@ -298,8 +297,7 @@ def main() -> None:
     family = Family([], cached_objects)  # empty until the first request
     prepare()
     for line in _lines_of_parent(requests):
-        if len(cached_objects) > MOST_CACHED_OBJECTS:
-            cached_objects.clear()
+        trim(cached_objects)
         request = _Request(*json.loads(line))
         if request.similar_folders != family.folders:
             family.close()
