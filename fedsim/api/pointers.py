@@ -41,6 +41,17 @@ def function_at(signature: Any) -> Any:
     return convert
 
 
+@intrinsic
+def doubles_at(_typing_context: Any, _address_type: Any = None) -> Any:
+    """In compiled code, `doubles_at(address)` is a pointer to float64 numbers, which can be indexed."""
+    pointer = types.CPointer(types.float64)
+
+    def generate_code(context: Any, builder: Any, _signature: Any, args: Any) -> Any:
+        return builder.inttoptr(args[0], context.get_value_type(pointer))
+
+    return pointer(types.int64), generate_code
+
+
 def address_of(function: Any, signature: Any) -> int:
     """Return the address of a compiled function. If necessary, this compiles it, or reads it from numba's cache."""
     return CompileResultWAP(function.get_compile_result(signature)).__wrapper_address__()

@@ -6,7 +6,7 @@ finished them. A budget may cancel the whole round. In both cases, the totals of
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import NamedTuple
 
@@ -135,11 +135,10 @@ class RoundCosts(Account):
         """Discard the costs of a cancelled round, except those whose names are in `kept`."""
         self._settled_costs = {name: amount for name, amount in self._settle().items() if name in kept}
 
-    def after(self, counts: Counts) -> Counts:
-        """Return the totals that a commit to `counts` would give."""
-        totals = Counts(**vars(counts))
-        totals.charge(**self._settle())
-        return totals
+    def after(self, counts: Counts, names: Iterable[str] = COUNTS) -> dict[str, int]:
+        """Return the totals of these names that a commit to `counts` would give."""
+        settled = self._settle()
+        return {name: getattr(counts, name) + settled.get(name, 0) for name in names}
 
     def commit(self, counts: Counts) -> None:
         """Add the costs to the totals of the run, and start anew."""

@@ -44,7 +44,7 @@ def test_a_deadline_leaves_out_the_last_passes_of_late_nodes(seed):
         lost_queries[node] = sum(amount for name, amount in own[done:] if name == "queries")
     counts = Counts(gradients=11)
     cancelled = costs.cut_off(unfinished)
-    assert costs.after(counts).as_dict() == expected
+    assert costs.after(counts) == expected
     assert counts == Counts(gradients=11)
     costs.commit(counts)
     costs.commit(counts)
@@ -58,7 +58,7 @@ def test_late_nodes_keep_the_mean_number_of_records_of_their_gradients():
     for records in (4, 4, 1):
         costs.charge_nodes(np.arange(2), 1, {"gradients": 1, "samples": np.full(2, records)})
     costs.cut_off(np.array([1, 0]))
-    assert costs.after(Counts()) == Counts(gradients=5, samples=6 + 9)
+    assert costs.after(Counts()) == Counts(gradients=5, samples=6 + 9).as_dict()
 
 
 def test_a_cancelled_round_keeps_only_the_named_counts():
@@ -67,7 +67,7 @@ def test_a_cancelled_round_keeps_only_the_named_counts():
     costs.charge_nodes(np.arange(3), 2, {"queries": 2, "gradients": 1})
     costs.charge(bytes=7)
     costs.cancel(kept=["queries"])
-    assert costs.after(Counts(bytes=1)) == Counts(bytes=1, queries=6)
+    assert costs.after(Counts(bytes=1)) == Counts(bytes=1, queries=6).as_dict()
 
 
 def test_data_that_extend_a_message_cost_only_their_bytes():
@@ -76,7 +76,7 @@ def test_data_that_extend_a_message_cost_only_their_bytes():
     with costs.only(["bytes"]):
         costs.charge_sum(2, 3, 20, 70)
     costs.charge(messages=1)
-    assert costs.after(Counts()) == Counts(bytes=90, messages=1)
+    assert costs.after(Counts()) == Counts(bytes=90, messages=1).as_dict()
 
 
 def test_a_line_in_the_table_of_columns_defines_a_count(monkeypatch):

@@ -6,6 +6,7 @@ from typing import ClassVar
 
 from fedsim.engine.feature import Bound, Feature, Run
 from fedsim.engine.limits import Limits
+from fedsim.parallel.collectives import reduce_counts
 
 
 class CountBudget(Feature):
@@ -14,7 +15,7 @@ class CountBudget(Feature):
     name: ClassVar[str] = "budget"
 
     def join(self, run: Run) -> None:
-        self._limits = Limits(run.stop, run.layout)
+        self._bounds = Limits(run.stop, run.layout).bounds
         self._run = run
 
     def check_bounds(self) -> Bound | None:
@@ -22,9 +23,14 @@ class CountBudget(Feature):
 
         Either ends the run. A round that exceeds a bound is undone, and one that only reaches it is kept.
         """
-        totals_with_this_round = self._run.costs.after(self._run.counts)
-        reached = self._limits.first_reached(totals_with_this_round)
-        if reached is None:  # In a job, each test is a collective, and most rounds need only this one.
+        if not self._bounds:
             return None
-        exceeded = self._limits.first_exceeded(totals_with_this_round)
-        return Bound(exceeded or reached, exceeded=exceeded is not None)
+        run = self._run
+        totals = reduce_counts(run.costs.after(run.counts, self._bounds), run.layout)
+        reached = None
+        for name, bound in self._bounds.items():
+            if totals[name] > bound:
+                return Bound(name, exceeded=True)
+            if totals[name] == bound:
+                reached = reached or Bound(name, exceeded=False)
+        return reached

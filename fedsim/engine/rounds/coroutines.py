@@ -16,7 +16,7 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim.engine.bounds import Spent
-from fedsim.engine.states import deduplicate_shared_fields
+from fedsim.engine.states import deduplicate_shared_fields, shallow_copy
 from fedsim.engine.streams import RoundDraws, Streams
 from fedsim.errors import InputError, RunError
 
@@ -92,6 +92,10 @@ class Player:
         Built-in methods make no such changes, so they get the tensor itself. `CheckedPlayer` returns a copy.
         """
         return tensor
+
+    def copies(self, states: Sequence[Any]) -> list[Any]:
+        """Return inputs for a round that leave these states intact."""
+        return [shallow_copy(state) for state in states]
 
     def watch_replaced(self, states: Sequence[Any]) -> None:
         """Report that the engine has replaced the last round's states by these. Only `CheckedPlayer` needs to know."""

@@ -20,7 +20,7 @@ from fedsim.api.requests import Attacked, Collect, Gathered, Routed, Serve
 from fedsim.api.rows import alike
 from fedsim.engine.rounds.coroutines import Begin, Player, drive
 from fedsim.engine.rounds.downloads import Downloads
-from fedsim.engine.states import parts_of, state_fields
+from fedsim.engine.states import copies, parts_of, state_fields
 from fedsim.engine.streams import START, RoundDraws, Streams
 from fedsim.errors import BrokenRule, InputError, RunError
 from fedsim.system.tensor_bytes import tensor_bytes
@@ -165,6 +165,9 @@ class CheckedPlayer(Player):
 
     def cloned_if_custom(self, tensor: torch.Tensor) -> torch.Tensor:
         return tensor.clone()
+
+    def copies(self, states: Sequence[Any]) -> list[Any]:
+        return copies(states, torch.Tensor.clone)
 
     def watch_replaced(self, states: Sequence[Any]) -> None:
         """Watch these states for changes in place, instead of all that was watched so far."""

@@ -275,7 +275,7 @@ class Rounds(Runner):
 
         # The algorithm may delete fields of its input, and `play` empties the list, so that old tensors are freed.
         old_states = self._states
-        inputs = states.copies(old_states, self.player.cloned_if_custom) if needs_old_state else old_states
+        inputs = self.player.copies(old_states) if needs_old_state else old_states
         if present is not None:
             self._set_present_nodes(present)
         try:
@@ -284,7 +284,7 @@ class Rounds(Runner):
                 end_blocks(self._oracles, None)
         finally:
             # Observations concern all nodes. A deadline, which answers requests, may have excluded some, too.
-            if needs_old_state:
+            if self._network.here is not None:
                 self._set_present_nodes(None)
         if present is not None:
             blocks = zip(self._states, old_states, self._nodes_by_block, strict=True)

@@ -17,7 +17,7 @@ nodes leave these out, and every node is compared with its own row of the soluti
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from fedsim.parallel.layout import Layout
 
 ROUNDING = 1000  # rounding error of an objective, in units of its last place
+_NO_CONTEXT = nullcontext()
 
 
 class Formulas:
@@ -86,14 +87,9 @@ class Formulas:
             multiple = cast("Problem", _WithScaledRegulariser(problem, factor=self._mean_weight))
             self.optimum = minimiser(multiple, np.flatnonzero(~self._is_uncounted))
 
-    @contextmanager
-    def _fixed_random_seed(self) -> Iterator[None]:
+    def _fixed_random_seed(self) -> AbstractContextManager[None]:
         """Give the code of a custom problem the round, and random numbers that do not affect those of the run."""
-        if self._has_user_code:
-            with seeded(0), Moment(self.seed, int(self.now)):
-                yield
-        else:
-            yield
+        return _seeded_moment(self.seed, int(self.now)) if self._has_user_code else _NO_CONTEXT
 
     def mean_of(self, values: Models) -> torch.Tensor:
         """Return the mean `[1, d]` of rows that are in blocks, share one stored row, or are a plain tensor."""
@@ -248,11 +244,16 @@ class Formulas:
         """Return `(1/n) sum_i ||x_i - point||^2`. With private variables, `point` has a row for each node."""
         if self._private_dim or isinstance(x, RowBlocks):
             return float(self._mean_of_array(self._squared_distances(x, point)[:, None])[0])
-        return float(self._mean_squares(x[:, None], point)[0])
+        return float(self._mean_squares(x, point)[0])
 
     def _mean_squares(self, stack: torch.Tensor, points: torch.Tensor) -> NDArray[np.float64]:
-        """Return `mean_square` for the models `[rows, observations, width]`, with a point for each or one for all."""
+        """Return `mean_square` for the models `[rows, observations, width]`, with a point for each or one for all.
+
+        The models of a single observation need no second axis.
+        """
         models = stack.numpy(force=True)
+        if models.ndim == 2:
+            models = models[:, None]
         n_rows, n_observations, width = models.shape
         centres = points.numpy(force=True).reshape(-1, points.shape[-1])[:, : self._problem.dim]
         if alike(stack):  # All nodes have the same model, so the distances of the first one are the means.
@@ -276,6 +277,12 @@ class Formulas:
             return squares(as_tensor(x)[:, :dim] - centres).numpy(force=True)
         blocks = in_blocks(x)
         return blocks.of_each_row(partial(_squares_from, centres.to(blocks[0].device, torch.float64)))
+
+
+@contextmanager
+def _seeded_moment(seed: int, now: int) -> Iterator[None]:
+    with seeded(0), Moment(seed, now):
+        yield
 
 
 def _squares_from(point: torch.Tensor, rows: torch.Tensor) -> NDArray[np.float64]:

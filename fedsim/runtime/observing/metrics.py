@@ -205,7 +205,12 @@ class Observer(Formulas):
         if self._problem.node_states is not None:
             # Nodes may have changed Python attributes of their modules. The ranks exchange them before an evaluation.
             self._problem.node_states.share(self._layout)
-        if names := [name for name in self.names if name not in skipped]:
+        names = [name for name in self.names if name not in skipped]
+        if names == ["distance"] and self._table["distance"].source == "built in":
+            # Most observations of a trial only need this metric. It uses neither the mean model nor the problem.
+            distance = self.times.timed("distance", self.mean_square, x, self.optimum)
+            values["distance"] = self._unless_failed(distance)
+        elif names:
             values |= self._evaluate_all(names, x, self.server_or_mean_model(x))
         return values
 
