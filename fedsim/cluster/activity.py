@@ -7,6 +7,7 @@ same record gives the time of a finished run on any other cluster.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -56,6 +57,8 @@ NOTHING = np.zeros(0, np.int64)
 NO_MESSAGE = -1  # size for a node that waits for the server, or for which the server waits, without a message
 MAX_STORED_NUMBERS = 1 << 24  # numbers that a process stores
 _HEADER_LENGTH = 3  # numbers in the header that `Activity.take` writes
+_SMALL_STEP = 1 << 10  # nodes or messages of a step that a `Reader` keeps
+_MOST_SMALL_STEPS = 32
 
 
 def _encoded_kind(kind: int, is_sum: bool) -> int:
@@ -85,6 +88,7 @@ class Activity:
         """Remove all steps and arrays."""
         # These count each node's gradients and their training samples, until the counts are stored as a step.
         self._gradients, self._records = np.zeros((2, self._layout.n), np.int64)
+        self._has_computed = False  # whether these counts may be above 0
         self._steps: list[tuple[int, int, int, int]] = []
         # True if `summed` has recorded an empty step in place of its last uploads.
         self._has_upload_placeholder = False
@@ -94,6 +98,7 @@ class Activity:
         """Add gradients (or function values) of some nodes, and the number of records that each node used for them."""
         self._gradients[nodes] += gradients
         self._records[nodes] += records
+        self._has_computed = True
 
     def exchanged(self, ends: tuple[Ints, Ints], sizes: Ints, extends: bool = False) -> None:
         """Record messages between nodes. `ends` is `(senders, receivers)`, each `[messages]`.
@@ -216,6 +221,11 @@ class Activity:
         self._n_taken_arrays = 0  # how many of the first arrays `take` has already passed on to rank 0
 
     @property
+    def is_empty(self) -> bool:
+        """Whether this rank's nodes have done nothing since the last call of `take`."""
+        return not self._steps and not self._has_computed
+
+    @property
     def is_long(self) -> bool:
         """Whether the steps may take so much memory that `take` should be called.
 
@@ -262,7 +272,12 @@ class Activity:
 
         The step is appended even if it is empty, because the `Reader` needs the same sequence of steps from all ranks.
         """
-        nodes = np.flatnonzero(self._gradients)
+        if not self._has_computed:
+            nothing = self._store(NOTHING)
+            self._steps.append((COMPUTE, nothing, nothing, nothing))
+            return
+        self._has_computed = False
+        [nodes] = self._gradients.nonzero()
         n_gradients = self._gradients[nodes]
         n_samples = self._records[nodes]
         nodes_index = self._store(nodes)
@@ -287,7 +302,7 @@ class Activity:
 
     def _store_compactly(self, array: Ints) -> int:
         """Store an array. If all its numbers are equal, store only one of them."""
-        return self._store(array[:1] if len(array) > 1 and (array == array[0]).all() else array)
+        return self._store(array[:1] if len(array) > 1 and not np.count_nonzero(array != array[0]) else array)
 
     def _store(self, array: Ints) -> int:
         """Return the index of an array among the stored ones. Steps repeat, so equal arrays are stored once."""
@@ -303,6 +318,7 @@ class Reader:
 
     def __init__(self) -> None:
         self._arrays_by_rank: list[list[Ints]] = []
+        self._small_steps: dict[tuple[int, ...], Step] = {}  # Most steps repeat in every round.
 
     def read(self, parts: Sequence[Ints]) -> Iterator[Step]:
         """Yield the steps of all nodes. `parts` contains the result of `Activity.take` on every rank."""
@@ -311,7 +327,11 @@ class Reader:
             self._arrays_by_rank = [[] for _ in parts]
         steps_by_rank = [self._read_report(rank, part) for rank, part in enumerate(parts)]
         for step_of_ranks in zip(*steps_by_rank, strict=True):
-            yield self._joined(step_of_ranks)
+            key = tuple(chain.from_iterable(step_of_ranks))
+            step = self._small_steps.get(key) or self._joined(step_of_ranks)
+            if len(step.nodes) <= _SMALL_STEP and len(self._small_steps) < _MOST_SMALL_STEPS:
+                self._small_steps[key] = step
+            yield step
 
     def _joined(self, part_by_rank: Sequence[list[int]]) -> Step:
         """Return one `Step` of all nodes, by concatenating the parts that the ranks have reported of it.
@@ -345,6 +365,7 @@ class Reader:
         values = report[values_start:]
         if starts_afresh:
             self._arrays_by_rank[rank].clear()
+            self._small_steps.clear()
         if n_new_arrays:
             self._arrays_by_rank[rank].extend(np.split(values, np.cumsum(lengths)[:-1]))
         # A step is its kind, and the indices of three arrays.
