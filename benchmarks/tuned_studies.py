@@ -95,7 +95,7 @@ def mlp(folder: Path, **changes: Any) -> Any:
     sections = {
         "topology": {"kind": "ring", "n": 16},
         "problem": {"kind": "module", "hidden": [16], "data": {"kind": "digits", "normalise": "columns"}},
-        "algorithm": {"batch": 8},
+        "algorithm": {"batch": {"size": 8}},
         "select": {"metric": "loss", "trials": 12},
         "schedule": {"horizon": 60},
         "seeds": 3,
