@@ -38,4 +38,4 @@ def check_spacing_and_horizon(sections: Mapping[str, Any], errors: ValidationErr
         errors.add(("record", "spacing"), text)
     has_budget = any(cost in sections.get("stop", ()) for cost in costs)
     if "schedule" in sections and sections["schedule"].get("horizon") is None and not has_budget:
-        errors.add(("schedule", "horizon"), "missing. Set the number of rounds or units of time, or select.budget")
+        errors.add(("schedule", "horizon"), "this key is missing. Set it, or select.budget")

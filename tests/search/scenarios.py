@@ -85,7 +85,14 @@ NOT_DRAWN = {
     "secure_noise",  # It cannot be repeated.
     *("workers", "command", "app", "config", "node_config"),  # They start processes, or need Flower.
     *("file", "corpus", "column", "partition.records", "matrix"),  # They only say how the input is given.
-    *("curvatures", "centres", "values", "starts", "comparator"),  # arrays whose shape depends on other keys
+    *(
+        "curvatures",
+        "centres",
+        "values",
+        "starts",
+        "comparator",
+        "rates.edges",
+    ),  # arrays whose shape depends on other keys
     *("data", "function", "value", "scores", "collate"),  # `DATA`, `FUNCTIONS` and `TOGETHER` have their values.
 }
 FUNCTIONS = {"function": f"{CUSTOM}:bowl", "ranking": f"{CUSTOM}:rank"}

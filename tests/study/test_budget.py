@@ -125,7 +125,7 @@ def test_some_methods_need_a_horizon(method, cost, more, reason):
         ({"select": {"metric": "loss", "budget": 5}}, "select.budget: is for a target"),
         ({"select": {"to": "loss=1", "cost": "seconds", "budget": 5}}, "select.budget: seconds cannot have one"),
         ({"select": {"to": "loss=1", "cost": "round", "budget": 5.5}}, "select.budget: got 5.5"),
-        ({"select": {"to": "loss=1", "cost": "bytes"}, "schedule": {}}, "schedule.horizon: missing"),
+        ({"select": {"to": "loss=1", "cost": "bytes"}, "schedule": {}}, "schedule.horizon: this key is missing"),
         ({"record": {"spacing": {"loss": 2}}}, "record.spacing: got"),
     ],
 )
