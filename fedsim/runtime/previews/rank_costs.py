@@ -133,7 +133,7 @@ def notes_on_waiting(p: Prepared) -> list[str]:
             "cluster.offline": p.platform.offline,
             "cluster.churn": p.platform.churn,
             "cluster.deadline": p.platform.deadline < math.inf,
-            "cluster.all_reduce": p.platform.all_reduce,
+            "cluster.network.sum": p.platform.all_reduce,
         }
         others += [key for key, value in is_set.items() if value]
     attack = p.setting.adversary
