@@ -19,10 +19,10 @@ schedule: {horizon: 100}
 EVENTS = ROUNDS.replace("extra", "dadao").replace("100", "20")
 
 
-def spent(*words: str) -> float:
+def spent(*words: str, environment: dict[str, str] | None = None) -> float:
     """Return the CPU seconds of a Python process."""
     before = os.times()
-    subprocess.run([sys.executable, *words], check=True, capture_output=True)
+    subprocess.run([sys.executable, *words], check=True, capture_output=True, env=environment)
     after = os.times()
     return after.children_user + after.children_system - before.children_user - before.children_system
 
@@ -39,6 +39,14 @@ def main() -> None:
             "events": ("-m", "fedsim", "run", str(events), "--no-plot", "--folder", results),
             "rounds with figures": ("-m", "fedsim", "run", str(rounds), "--folder", results),
         }
+        empty_cache = {**os.environ, "NUMBA_CACHE_DIR": f"{folder}/cache"}
+        first_runs = []
+        for _ in range(3):
+            first_runs.append(spent(*commands["events"], environment=empty_cache))
+            shutil.rmtree(results)
+        first, second, third = first_runs
+        print(f"After an installation, events take {first / third:.2f} and {second / third:.2f} times the third run")
+
         times: dict[str, list[float]] = {name: [] for name in commands}
         # The first turn compiles kernels.
         for _ in range(TURNS + 1):
