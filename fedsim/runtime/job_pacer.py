@@ -21,7 +21,8 @@ if TYPE_CHECKING:
     from fedsim.engine.runner import Runner, Unchecked
     from fedsim.runtime.prepared import Prepared
 
-FIRST_PIECE_SHARE = 1 / 1024  # share of the simulated time to the first stop that the first pieces of events have
+# Until their speed is known, pieces of events have this share of the time to the first stop, and at most one unit.
+FIRST_PIECE_SHARE = 1 / 1024
 _NEVER = np.iinfo(np.int64).max
 _NANOSECONDS = 1e9
 
@@ -59,7 +60,7 @@ class JobPacer(Pacer):
         runner = self._runner
         self._resumed_at = perf_counter()
         self._compiled_before = COMPILATION.seconds
-        self._length = self._length or (until - runner.now) * FIRST_PIECE_SHARE
+        self._length = self._length or min((until - runner.now) * FIRST_PIECE_SHARE, 1.0)
         while True:
             before = runner.now
             is_meeting_due = self._run_piece(min(until, before + self._length))
