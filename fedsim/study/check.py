@@ -185,7 +185,10 @@ def _expected_costs(p: Prepared, time: float) -> dict[str, float]:
     if dynamics is not None and not dynamics.node_clocks:
         # The nodes have no gradient events.
         return {"gradients": 0.0, "communications": exchanges}
-    node_rates = node_rates_of(p)  # None means that every node has the rate 1.
+    if p.platform is not None and p.pacing is not None:
+        node_rates = 1 / p.pacing.speeds.mean
+    else:
+        node_rates = node_rates_of(p)  # None means that every node has the rate 1.
     gradients_per_time = p.topology.n if node_rates is None else float(node_rates.sum())
     return {"gradients": time * gradients_per_time, "communications": exchanges}
 

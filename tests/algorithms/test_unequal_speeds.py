@@ -225,3 +225,13 @@ def test_stragglers_are_random_and_dual_gradients_have_a_note():
         study = fedsim.run(TASK | cluster(**compute), variants=variants, seeds=2)
         assert ("nothing in them is random" in str(fedsim.compare(study).attrs)) == are_identical
     assert [sum("time of one gradient" in note for note in run.facts["notes"]) for run in study.runs] == [0, 0, 1, 1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("schedule", "unit"), [({}, 0.5), ({"ratio": 3}, 1.5), ({"unit": 0.8}, 0.8)])
+def test_check_expects_the_gradients_of_a_longer_unit(schedule, unit):
+    """Four nodes compute 10 gradients a second, and one computes 0.5. A unit of time does not last one gradient."""
+    scenario = TASK | cluster(speed={"nodes": {2: 0.05}}) | {"schedule": {"horizon": 20, **schedule}}
+    expected = fedsim.check(scenario)[0]["schedule"]["gradients"]
+    assert expected == pytest.approx(20 * unit * 40.5)
+    assert fedsim.run(scenario).last("gradients") == pytest.approx(expected, abs=5)
