@@ -144,6 +144,8 @@ def _draw_panel(
 
     if values[0] > 0 and values[-1] >= LOG_SPAN * values[0]:
         axis.set_xscale("log")
+    elif values[0] == 0 and len(values) > 2 and values[-1] >= LOG_SPAN * values[1]:
+        axis.set_xscale("symlog", linthresh=values[1])
     axis.update_datalim([(values[0], 1.0), (values[-1], 1.0)], updatey=False)
     axis.autoscale_view()
     axis.set_xticks(values, list(map(exact_text, values)))

@@ -61,3 +61,20 @@ def test_the_command_writes_the_figure_or_names_the_keys(study, tmp_path):
         study.plot(across="problem.dim")
     with pytest.raises(InputError, match="metric is for curves"):
         study.plot("loss", across=LATENCY)
+
+
+def test_zero_and_several_decades_are_evenly_spaced(tmp_path):
+    """The values 0, 0.01, 0.1 and 1 get similar distances, so that their labels do not overlap."""
+    values = [0, 0.01, 0.1, 1]
+    study = fedsim.run(
+        topology={"kind": "ring", "n": 3},
+        problem={"kind": "quadratic", "dim": 2},
+        algorithm={"kind": "extra"},
+        cluster={"compute": {"gradient_seconds": 0.1}, "links": {"upload": 100}},
+        schedule={"horizon": 2},
+        report={LATENCY: values},
+        folder=tmp_path / "study",
+    )
+    (panel,) = study.plot(across=LATENCY, out=tmp_path / "figure.png").figure.axes
+    distances = np.diff(panel.xaxis.get_transform().transform(values))
+    assert distances.max() < 1.5 * distances.min()
