@@ -264,6 +264,12 @@ def _make_fields(hints: Mapping[str, Any], values: Mapping[str, Any], base: Path
     return vars(make(holder, values, base, at))
 
 
+@cache
+def _holder_of(cls: type, name: str) -> type:
+    """Return a dataclass with one field of `cls`. Its validator is slow to build, and serves all cells of a sweep."""
+    return make_dataclass("Keys", [(name, annotations_of(cls)[name])], frozen=True)
+
+
 def with_keys(component: Any, changes: Mapping[str, Any], base: Path, at: Key) -> Any:
     """Return a copy of a component with some keys changed. The new values are checked as in a scenario.
 
@@ -281,14 +287,14 @@ def with_keys(component: Any, changes: Mapping[str, Any], base: Path, at: Key) -
         if key not in members:
             raise refusal([((*at, key), f"unknown key{did_you_mean(key, members)}; known: {', '.join(members)}")])
         name = members[key].name
-        hints = {name: annotations_of(cls)[name]}
+        holder = _holder_of(cls, name)
 
         # A change of `compress` replaces the value, and one of `compress.ratio` changes a key in it.
-        value = _make_fields(hints, {key: changes[key]}, base, at)[name] if key in changes else getattr(component, name)
+        value = getattr(make(holder, {key: changes[key]}, base, at) if key in changes else component, name)
         prefix = f"{key}."
         inner = {dotted.removeprefix(prefix): new for dotted, new in changes.items() if dotted.startswith(prefix)}
         if inner and (value is None or "kind" in inner):  # The inner changes alone describe a new component.
-            value = _make_fields(hints, {key: inner}, base, at)[name]
+            value = getattr(make(holder, {key: inner}, base, at), name)
         elif inner:
             value = with_keys(value, inner, base, (*at, key))
         new_fields[name] = value

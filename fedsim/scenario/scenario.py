@@ -9,6 +9,7 @@ import math
 import os
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -249,10 +250,8 @@ class Scenario:
 
     def to_yaml(self) -> str:
         """Return the text of a scenario file that repeats this run, unless Python objects replaced sections."""
-        import yaml
-
         head = {"claim": self.claim} if self.claim else {}
-        text = yaml.safe_dump({**self.content(), **head}, sort_keys=False, allow_unicode=True)
+        text = _as_yaml({**self.content(), **head})
         if not self.objects:
             return text
         return (
@@ -265,6 +264,17 @@ class Scenario:
         Each run has its own copy, since a custom class may change its attributes during the run.
         """
         return copy.deepcopy(self.components["algorithm"])
+
+
+def _as_yaml(content: Mapping[str, Any]) -> str:
+    import yaml
+
+    # The emitter in C is several times faster. But it escapes emojis, and rejects file names that are not UTF-8.
+    with suppress(AttributeError, UnicodeError):
+        text = yaml.dump(content, Dumper=yaml.CSafeDumper, sort_keys=False, allow_unicode=True)
+        if "\\" not in text:
+            return text
+    return yaml.safe_dump(content, sort_keys=False, allow_unicode=True)
 
 
 def hashes_of_named_code(section: Any, base: Path) -> dict[str, str]:
