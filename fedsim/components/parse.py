@@ -88,28 +88,33 @@ def read_yaml(
     Raises:
         InputError: there is no such file, it cannot be read, it is too long, not UTF-8, not YAML, or not a mapping.
     """
-    text = _read_text(file)
-    _refuse_long(text, str(file), most or {})
+    return _mapping_in(_read_text(file), file, most or {}, otherwise)
+
+
+def _mapping_in(text: str, file: Path, most: Mapping[str, int], otherwise: str) -> tuple[dict[str, Any], KeyLines]:
+    _refuse_long(text, str(file), most)
     content, lines = _parse(text, str(file))
     if not isinstance(content, dict):
         raise InputError(f"{file}: {otherwise}")
     return content, lines
 
 
-def read_written_yaml(file: Path) -> dict[str, Any]:
+def read_written_yaml(file: Path, text: str | None = None) -> dict[str, Any]:
     """Return the mapping in a file that fedsim has written, quickly, because a study may have thousands of them.
+
+    With a `text`, the file need not exist.
 
     Raises:
         InputError: as `read_yaml`.
     """
-    text = _read_text(file)
+    text = _read_text(file) if text is None else text
     # A long text may be nested deeply enough to crash the parser in C, and aliases need the checks of `read_yaml`.
     if len(text) < 4000 and "*" not in text:
         with suppress(Exception):  # `read_yaml` below reports any error with a better message.
             loaded = yaml.load(text, _QuickLoader)
             if isinstance(loaded, dict):
                 return loaded
-    content, _ = read_yaml(file)
+    content, _ = _mapping_in(text, file, {}, NO_SCENARIO)
     return content
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import yaml
 
 from fedsim.errors import shell_word
-from fedsim.results.folder import SCENARIO
+from fedsim.results.folder import SCENARIO, RunFolder
 from fedsim.results.result import Result
 
 if TYPE_CHECKING:
@@ -113,14 +113,15 @@ def _commands_for_runs(result: Result | StudyResult, runs: list[Result], command
     Each repetition writes to `again/NAME`, where NAME is the name of the original run's folder.
     """
     are_all_runs = len(runs) == len(result.runs)  # The loop cannot leave out a folder, such as that of a live run.
-    if len(runs) > MAX_LISTED_COMMANDS and are_all_runs:
+    sources = [run.folder if RunFolder(run.folder).is_in_table else run.folder / SCENARIO for run in runs]
+    if len(runs) > MAX_LISTED_COMMANDS and are_all_runs and all(source.name == SCENARIO for source in sources):
         root = shell_word(result.folder)
         run_folder_name = '$(basename "$(dirname "$s")")'  # The shell variable s is the path of a run's scenario.
         loop = f'for s in {root}/*/{SCENARIO}; do {command} "$s" --folder "again/{run_folder_name}"; done'
         return [loop]
     return [
-        f"{command} {shell_word(run.folder / SCENARIO)} --folder {shell_word(Path('again') / run.folder.name)}"
-        for run in runs
+        f"{command} {shell_word(source)} --folder {shell_word(Path('again') / run.folder.name)}"
+        for run, source in zip(runs, sources, strict=True)
     ]
 
 

@@ -20,9 +20,10 @@ from typing import Any, NamedTuple
 from fedsim.errors import FedsimError, InputError
 from fedsim.report.page import details_of, live_data, no_data, page_of
 from fedsim.results.answer import answer
-from fedsim.results.folder import FRAMES, RUN
+from fedsim.results.folder import FRAMES, RUN, RunFolder
 from fedsim.results.recorder import PARQUET, STREAM
 from fedsim.results.result import STUDY, Folder, Result, load, with_runs
+from fedsim.results.trials import TABLE, offsets_in
 
 SECONDS_BETWEEN_UPDATES = 2.0
 HOST = "127.0.0.1"
@@ -100,7 +101,7 @@ class Watch:
 
     def _update(self) -> None:
         """Read the folder, and compute `_page_data` again if a file or the status of a run has changed."""
-        if not any((self.folder / name).exists() for name in (RUN, STUDY)):
+        if not ((self.folder / STUDY).exists() or RunFolder(self.folder).has_run):
             if self._folder_snapshot != NO_RESULTS:
                 self._page_data = no_data(self.folder)
                 self._folder_snapshot = NO_RESULTS
@@ -200,7 +201,7 @@ class _CachedRun(NamedTuple):
 
 def _file_stamps(folder: Path) -> list[tuple[str, int, int]]:
     """Return the name, the time of the last change and the size of each file of a run that the page reads."""
-    stamps = []
+    stamps = [(TABLE, offsets_in(folder.parent).get(folder.name, -1), 0)]  # A new row of a trial has a new position.
     for name in (RUN, STREAM, PARQUET, FRAMES):
         with suppress(FileNotFoundError):
             stat = (folder / name).stat()

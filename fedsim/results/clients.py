@@ -201,7 +201,7 @@ def _client_metric(metric: str | None, clients: pd.DataFrame, results: Sequence[
 def _sample_sizes(run: Result, metric: str) -> NDArray[np.int64]:
     """Return the number of records on which each client has measured a metric: its validation or its test records."""
     # Client i has the stored validation records from `ends[i]` to `ends[i + 1]`.
-    ends = held_out_arrays(run.folder).get(f"{HELD_OUT_PREFIX}validation ends")
+    ends = held_out_arrays(run.complete_folder).get(f"{HELD_OUT_PREFIX}validation ends")
     name_parts = score_in(metric)
     if name_parts and name_parts["records"] == "validation" and ends is not None:
         return np.diff(ends)
@@ -242,7 +242,7 @@ def _caveats(runs_by_variant: RunsByVariant, metric: str) -> list[str]:
                 f"{name}: runs that did not finish are left out ({outcome_summary(unfinished)} of {len(runs)})"
             )
         for run in runs:
-            if run.status == "finished" and (arrays := held_out_arrays(run.folder)):
+            if run.status == "finished" and (arrays := held_out_arrays(run.complete_folder)):
                 held_out_splits.add(tuple(array.tobytes() for array in arrays.values()))
     if len(held_out_splits) > 1:
         notes.append(

@@ -1,4 +1,8 @@
-"""The folder with the results of a run. Every file is written under a temporary name and then renamed."""
+"""The folder with the results of a run. Every file is written under a temporary name and then renamed.
+
+A short tuning run has a row in the table of `trials.py` instead. `RunFolder` reads and writes both forms, and a folder
+with a `run.json` takes precedence over a row.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +23,13 @@ from typing import TYPE_CHECKING, Any
 from fedsim.components.trust import is_distrusting
 from fedsim.errors import InputError, shell_word
 from fedsim.files import REPLIES, TEMPORARY_SUFFIX, patiently, sha256_of, temporary, whole
-from fedsim.results import growing_arrays
-from fedsim.results.recorder import read_metrics, rows_hash_of
+from fedsim.results import growing_arrays, trials
+from fedsim.results.recorder import read_metrics, rows_hash_of, table_of
 from fedsim.system.memory import without_garbage_collection
 
 if TYPE_CHECKING:
     import numpy as np
+    import pyarrow as pa
 
     from fedsim.scenario.scenario import Scenario
 
@@ -64,6 +69,37 @@ class RunFolder:
         path.mkdir(parents=True, exist_ok=True)
         return cls(path)
 
+    @property
+    def has_run(self) -> bool:
+        """Whether there is a run, as a folder or as a row."""
+        return (self.path / RUN).exists() or self.is_in_table
+
+    @property
+    def is_in_table(self) -> bool:
+        """Whether the run is a row in the table of trials. The folder then only exists to hold the run's lock."""
+        return self.path.name in trials.offsets_in(self.path.parent) and not (self.path / RUN).exists()
+
+    def _row(self) -> trials.Row | None:
+        return None if (self.path / RUN).exists() else trials.row_of(self.path)
+
+    def leave_table(self) -> None:
+        """Give a trial that has not ended a folder with its scenario and its facts. Other runs stay as they are."""
+        if row := self._row():
+            head = _parsed(row.head)
+            self.path.mkdir(exist_ok=True)
+            self.write_scenario(head["scenario"])
+            write_facts(self.path / RUN, head["facts"])
+
+    def scenario_in_table(self) -> str | None:
+        """Return the text of the resolved scenario if the run is in the table."""
+        row = self._row()
+        return row and json.loads(row.head)["scenario"]
+
+    def read_metrics(self, sha256: str | None) -> pa.Table:
+        """Return the metrics; see `recorder.read_metrics`."""
+        row = self._row()
+        return table_of(json.loads(row.metrics)) if row else read_metrics(self.path, sha256)
+
     def write_scenario(self, text: str) -> None:
         """Write the resolved scenario."""
         write_whole(self.path / SCENARIO, text)
@@ -79,7 +115,7 @@ class RunFolder:
             file.write(scenario.to_yaml().encode())
             file.flush()
             os.fsync(file.fileno())
-            self.write_run({"status": "waiting", **scenario.identity(), **scenario.resume_fingerprints(), **facts})
+            write_facts(self.path / RUN, {**_pending_facts(scenario), **facts})
 
     def finish_pending(self) -> None:
         """Complete the files of `write_pending` if its process was killed before it finished."""
@@ -89,9 +125,17 @@ class RunFolder:
         if temporary_file.exists() and (self.path / RUN).exists() and not scenario_file.exists():
             os.replace(temporary_file, scenario_file)
 
-    def write_run(self, facts: dict[str, Any]) -> None:
-        """Write `run.json`: status, versions, machine, seed, digest, constants, totals."""
-        write_facts(self.path / RUN, facts)
+    def write_run(self, facts: dict[str, Any], columns: dict[str, list[Any]] | None = None) -> None:
+        """Write `run.json`: status, versions, machine, seed, digest, constants, totals.
+
+        In the table, the run also gets these `columns` of metrics. By default, it keeps its earlier ones.
+        """
+        if row := self._row():
+            head = _head_of_trial(self.path, facts, json.loads(row.head)["scenario"])
+            metrics = row.metrics if columns is None else _on_one_line(to_json(columns))
+            trials.append(self.path.parent, [trials.Row(head, metrics)])
+        else:
+            write_facts(self.path / RUN, facts)
 
     def read_run(self) -> dict[str, Any]:
         """Return the contents of `run.json`.
@@ -99,6 +143,8 @@ class RunFolder:
         Raises:
             InputError: the folder does not contain a run.
         """
+        if row := self._row():
+            return _parsed(row.head)["facts"]
         file = self.path / RUN
         if not file.exists():
             raise InputError(f"{self.path}: there is no {RUN} in this folder. Give the folder of a run")
@@ -231,6 +277,22 @@ class RunFolder:
         raise InputError(f"{manifest} is damaged. Remove {manifest.parent} to start the run again")
 
 
+def write_pending_trials(scenarios: Sequence[Scenario], study_folder: Path) -> None:
+    """Add runs that have not started to the table of trials, as `RunFolder.write_pending` does for a folder."""
+    heads = [_head_of_trial(study_folder / run.folder, _pending_facts(run), run.to_yaml()) for run in scenarios]
+    if heads:  # `study.json` will list these runs, so they must be on the disk first.
+        trials.append(study_folder, map(trials.Row, heads), waits_for_disk=True)
+
+
+def _pending_facts(scenario: Scenario) -> dict[str, Any]:
+    return {"status": "waiting", **scenario.identity(), **scenario.resume_fingerprints()}
+
+
+def _head_of_trial(folder: Path, facts: Mapping[str, Any], scenario: str) -> str:
+    head = {"name": folder.name, "facts": {**facts, "inode": _inode_of(folder.parent)}, "scenario": scenario}
+    return _on_one_line(to_json(head))
+
+
 def files_of_checkpoints(entries: Sequence[Mapping[str, Any]]) -> set[str]:
     """Return the names of the state files and the files of growing arrays that these entries of a manifest need."""
     return {part["file"] for entry in entries for part in (entry, *entry.get("grown", {}).values())}
@@ -274,12 +336,16 @@ def write_facts(file: Path, facts: Mapping[str, Any], destination: Path | None =
 
     If the file will be moved to another folder, give that as `destination`.
     """
-    # A folder is trusted to run code if its inode equals the recorded one. While fedsim works on an untrusted copy,
-    # neither it nor the folders made from its scenarios may become trusted.
-    inode = None if is_distrusting() else (destination or file.parent).stat().st_ino
+    inode = _inode_of(destination or file.parent)
     without_old_hash = {name: fact for name, fact in facts.items() if name != "sha256"}
     text = to_json(without_old_hash | {"inode": inode})
     write_whole(file, text.removesuffix("\n}") + HASH_ENTRY.format(_hash(_on_one_line(text))))
+
+
+def _inode_of(folder: Path) -> int | None:
+    # A folder is trusted to run code if its inode equals the recorded one. While fedsim works on an untrusted copy,
+    # neither it nor the folders made from its scenarios may become trusted.
+    return None if is_distrusting() else folder.stat().st_ino
 
 
 def read_facts(file: Path, needed: Sequence[str]) -> dict[str, Any]:
@@ -303,12 +369,18 @@ def read_facts(file: Path, needed: Sequence[str]) -> dict[str, Any]:
             if _hash(_on_one_line(without_hash)) != stored_hash and _hash(json.dumps(facts)) != stored_hash:
                 raise ValueError("it is not what was written")
 
-        # Few files contain texts such as "inf" that stand for numbers. A search is faster than a check of each value.
-        if any(f'"{word}"' in text for word in NON_FINITE_TEXTS):
-            return from_json(json.dumps(facts))
-        return facts
+        return from_json(json.dumps(facts)) if _has_non_finite(text) else facts
     except (ValueError, AttributeError, TypeError) as error:
         raise InputError(f"{file} is damaged ({error}). Restore it, or run the scenario again") from None
+
+
+def _has_non_finite(text: str) -> bool:
+    # Few files contain texts such as "inf" that stand for numbers. A search is faster than a check of each value.
+    return any(f'"{word}"' in text for word in NON_FINITE_TEXTS)
+
+
+def _parsed(text: str) -> Any:
+    return from_json(text) if _has_non_finite(text) else json.loads(text)
 
 
 def _on_one_line(text: str) -> str:

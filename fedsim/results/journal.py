@@ -27,6 +27,7 @@ DIVERGENCE_FACTORS = {"distance": 1e6, "loss": 10}
 NEAR_MINIMISER = 1e-6
 GROWTH_FROM_MINIMISER = 1e3  # factor in the second half of such a run that shows its divergence
 LOCK_WAIT_SECONDS = 1.0  # seconds to wait for a process that only checks the lock of a folder
+LONG_TRIAL_SECONDS = 5.0  # From then on, a trial has a folder, whose metrics can be watched and whose model is kept.
 
 
 class InUse(InputError):
@@ -41,9 +42,15 @@ class Journal:
         scenario: the scenario of the run.
         again: whether to continue an interrupted run, whose files are kept.
         inputs: hashes of inputs that affect the results but are not in the folder. Checkpoints are only valid for them.
+        needs_folder: whether a trial leaves the table at once. Otherwise, it does so at a checkpoint, or if it is long.
+
+    Attributes:
+        is_in_table: whether the run writes no files, and appends its facts and metrics to the table when it ends.
     """
 
-    def __init__(self, root: Path, scenario: Scenario, again: bool, inputs: Mapping[str, str]) -> None:
+    def __init__(
+        self, root: Path, scenario: Scenario, again: bool, inputs: Mapping[str, str], needs_folder: bool = True
+    ) -> None:
         """Create and lock the folder of a run. For a new run, write `scenario.yaml` and `run.json`."""
         self._input_hashes = {"scenario": scenario.digest(), **inputs}
         self._files = _create_folder(root)
@@ -55,15 +62,19 @@ class Journal:
         # Checkpoints that the scenario has not asked for are removed at the end. A sweep may have thousands of runs.
         self._drops_checkpoints = scenario.checkpoint is None
         self._folder_lock = _lock_folder(root)
-        is_new_run = not again
-        if is_new_run:
-            self._write_first_files(scenario)
+        self._facts_at_start: dict[str, Any] = {}
+        self.is_in_table = again and not needs_folder and self._files.is_in_table
+        if not self.is_in_table:
+            self._write_first_files(scenario, again)
 
-    def _write_first_files(self, scenario: Scenario) -> None:
+    def _write_first_files(self, scenario: Scenario, again: bool) -> None:
         """Write the files that let a run be read and resumed even if it is killed. On failure, unlock the folder."""
         try:
             with self._reporting_write_errors():
-                self._files.write_pending(scenario)
+                if again:
+                    self._files.leave_table()
+                else:
+                    self._files.write_pending(scenario)
         except BaseException:
             self._folder_lock.close()
             raise
@@ -96,8 +107,19 @@ class Journal:
         """
         self._version_and_parameters = {"version": facts["versions"]["fedsim"], "parameters": facts["parameters"]}
         with self._reporting_write_errors():
-            self._recorder = Recorder(self._files.path, keep=rows)
-            self._files.write_run(facts)
+            self._recorder = Recorder(self._files.path, keep=rows, is_in_memory=self.is_in_table)
+            if self.is_in_table:
+                self._facts_at_start = dict(facts)
+            else:
+                self._files.write_run(facts)
+
+    def _leave_table(self) -> None:
+        """Write the files that the run would have by now, if it had had a folder from its start."""
+        assert self._recorder is not None
+        self._files.leave_table()
+        self.is_in_table = False
+        self._files.write_run(self._facts_at_start)
+        self._recorder.leave_memory()
 
     def observe(self, row: dict[str, Any], is_last: bool = True) -> None:
         """Write one row of metrics, unless it repeats the previous one because a budget allowed no further step.
@@ -114,6 +136,8 @@ class Journal:
                 self._recorder.add_columns(row)
             if not self._recorder.ends_with(row):
                 self._recorder.append(row)
+            if self.is_in_table and row["wall_seconds"] > LONG_TRIAL_SECONDS:
+                self._leave_table()
             if is_last:
                 self._recorder.flush()
         except OSError as error:
@@ -123,6 +147,8 @@ class Journal:
         """Save the whole state together with the length of the metrics."""
         assert self._recorder is not None
         with self._reporting_write_errors():
+            if self.is_in_table:
+                self._leave_table()
             # With the number of rows and their hash, a resumed run can check that the recorded metrics are intact.
             progress = {"rows": len(self._recorder), "metrics": self._recorder.rows_hash, "wall_seconds": wall}
             self._files.save_checkpoint(arrays, {**progress, **self._input_hashes, **self._version_and_parameters})
@@ -169,6 +195,9 @@ class Journal:
         with self._status_lock:
             self._ended = True
             try:
+                if self.is_in_table:
+                    self._files.write_run(facts, self._recorder.columns() if self._recorder else {})
+                    return
                 self._files.write_run(facts)
                 if facts["status"] == "finished" and self._drops_checkpoints:
                     self._files.remove_checkpoints()

@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.components.trust import Code, distrust_error, distrust_message, distrusting
 from fedsim.errors import InputError
-from fedsim.results.folder import RUN, SCENARIO, write_facts
-from fedsim.results.result import STUDY, Result, StudyResult, load
+from fedsim.results.folder import RunFolder, write_facts
+from fedsim.results.result import STUDY, Result, StudyResult, load, saved_source
 
 if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
@@ -30,10 +30,11 @@ if TYPE_CHECKING:
 
 def is_own(result: Result | StudyResult) -> bool:
     """Return whether this user created the folder, and it is not a copy."""
-    folder_stat = result.folder.stat()
+    folder = result.folder.parent if RunFolder(result.folder).is_in_table else result.folder
+    folder_stat = folder.stat()
     try:
         # A new file shows which owner this user's files get here. Some file systems give root's files to another user.
-        with tempfile.TemporaryFile(dir=result.folder) as file:
+        with tempfile.TemporaryFile(dir=folder) as file:
             owner_of_new_files = os.fstat(file.fileno()).st_uid
     except OSError:
         return False
@@ -118,7 +119,10 @@ def adopt(folder: str | Path) -> None:
         parts += [result.tuning, *result.tuning.runs]
     for part in parts:
         # Writing the facts records the folder's current inode number, which marks it as an original.
-        write_facts(part.folder / (RUN if isinstance(part, Result) else STUDY), part.facts)
+        if isinstance(part, Result):
+            RunFolder(part.folder).write_run(part.facts)
+        else:
+            write_facts(part.folder / STUDY, part.facts)
 
 
 def _code_in_scenarios(result: Result | StudyResult) -> Iterator[str]:
@@ -172,7 +176,7 @@ def saved_scenario(run: Result) -> Scenario:
     refuse_unsafe_folder(run.folder, plays=True)
     # `guarded` blocks any code that this check has missed.
     with guarded(run.folder):
-        return load_study(run.folder / SCENARIO, base=run.base).runs[0].with_rules_of(run.facts)
+        return load_study(saved_source(run), base=run.base).runs[0].with_rules_of(run.facts)
 
 
 def refuse_objects(folder: Path, facts: Mapping[str, Any]) -> None:

@@ -6,6 +6,9 @@ import glob
 import math
 import os
 import platform
+import shutil
+import tempfile
+import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -21,7 +24,7 @@ from fedsim.components.parse import read_written_yaml
 from fedsim.errors import InputError, printable
 from fedsim.results.ending import Ending
 from fedsim.results.folder import EXTENSION, RUN, SCENARIO, RunFolder, read_facts
-from fedsim.results.recorder import read_metrics
+from fedsim.results.trials import offsets_in
 from fedsim.system.locks import is_abandoned
 
 if TYPE_CHECKING:
@@ -101,7 +104,7 @@ class Result(_Folder):
     @cached_property
     def _table(self) -> pa.Table:
         """The metrics as an Arrow table, which avoids the slow import of pandas."""
-        return read_metrics(self.folder, self.facts.get("metrics_sha256"))
+        return RunFolder(self.folder).read_metrics(self.facts.get("metrics_sha256"))
 
     @cached_property
     def _arrays(self) -> dict[str, NDArray[Any]]:
@@ -208,18 +211,34 @@ class Result(_Folder):
         return self.facts["seed"]
 
     @cached_property
+    def complete_folder(self) -> Path:
+        """The folder with all files of the run, such as its models. Usually, this is `folder`.
+
+        A short tuning run is only a row of `trials.jsonl`. It is computed again, in a temporary folder that lasts as
+        long as this object.
+
+        Raises:
+            InputError: that has given another digest, or needs Python objects that this process lacks.
+        """
+        if self.status != "finished" or not RunFolder(self.folder).is_in_table:
+            return self.folder
+        temporary = tempfile.mkdtemp(prefix="fedsim-")
+        weakref.finalize(self, shutil.rmtree, temporary, ignore_errors=True)
+        return fedsim.run(self.folder, folder=Path(temporary, self.folder.name)).folder
+
+    @cached_property
     def queries(self) -> pd.DataFrame:
         """All function evaluations of a black box: node, number, round, value, and x for short points."""
         from fedsim.results.query_log import read_queries
 
-        return read_queries(self.folder)
+        return read_queries(self.complete_folder)
 
     @cached_property
     def clients(self) -> pd.DataFrame:
         """Final metrics of each client's model on its own held-out records (see `partition.held_out`)."""
         from fedsim.results.client_metrics import read_clients
 
-        return read_clients(self.folder, self.facts)
+        return read_clients(self.complete_folder, self.facts)
 
     def held_out(self, client: int | str, split: str = "test") -> NDArray[np.int64]:
         """Return the row numbers of the records in your data that a client has held out for `test` or `validation`.
@@ -237,7 +256,7 @@ class Result(_Folder):
         from fedsim.results.models import resolve_node_name
 
         client_number: Any = resolve_node_name(self.folder, client)
-        return read_held_out(self.folder, client_number, split)
+        return read_held_out(self.complete_folder, client_number, split)
 
     @property
     def constants(self) -> list[dict[str, Any]]:
@@ -247,13 +266,14 @@ class Result(_Folder):
     @property
     def scenario(self) -> str:
         """The resolved scenario as YAML."""
-        return (self.folder / SCENARIO).read_text(encoding="utf-8")
+        return RunFolder(self.folder).scenario_in_table() or (self.folder / SCENARIO).read_text(encoding="utf-8")
 
     @cached_property
     def settings(self) -> dict[str, Any]:
         """The sections and keys of the resolved scenario. It is empty if the folder does not contain the file."""
         file = self.folder / SCENARIO
-        return read_written_yaml(file) if file.exists() else {}
+        text = RunFolder(self.folder).scenario_in_table()
+        return read_written_yaml(file, text) if text or file.exists() else {}
 
     @property
     def base(self) -> Path:
@@ -305,7 +325,7 @@ class Result(_Folder):
         """
         from fedsim.results.models import read_model
 
-        return read_model(self.folder, which)
+        return read_model(self.complete_folder, which)
 
     @property
     def classes(self) -> list[str]:
@@ -450,6 +470,11 @@ def horizon_of(run: Result) -> float:
     return run.settings["schedule"].get("horizon", math.inf)
 
 
+def saved_source(run: Result) -> Path | dict[str, Any]:
+    """Return the scenario of a run as `load_study` accepts it: its file, or the sections of a trial in the table."""
+    return run.settings if RunFolder(run.folder).is_in_table else run.folder / SCENARIO
+
+
 def unfinished_extension(folder: Path) -> Result | None:
     """Return the longer run that a command has left in the folder of a run, unless it is incomplete or damaged."""
     longer = Result(folder / EXTENSION)
@@ -485,10 +510,11 @@ def load(folder: Folder) -> Result | StudyResult:
     path = Path(folder)
     if (path / STUDY).exists():
         return StudyResult(path)
-    if (path / RUN).exists():
+    if RunFolder(path).has_run:
         return Result(path)
     # The runs of sweeps and tunings have a hash after their name.
     longer_names = sorted(str(file.parent) for file in path.parent.glob(f"{glob.escape(path.name)}-*/{RUN}"))
+    longer_names += [str(path.parent / name) for name in offsets_in(path.parent) if name.startswith(f"{path.name}-")]
     example = f", such as {longer_names[0]}" if longer_names else ""
     raise InputError(
         f"{path}: this is neither a run ({RUN}) nor a study ({STUDY}). Give a folder that `fedsim run` created{example}"

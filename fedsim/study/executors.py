@@ -329,7 +329,7 @@ def _shares_of_tasks(folders: list[Path], jobs: int) -> list[list[Path]]:
     With fewer tasks than runs, every task lists all runs, from a different starting point, and locks prevent duplicate
     work. With one task per run, or on a disk without locks, the runs are dealt out in turn.
     """
-    if jobs == len(folders) or not can_lock(folders[0]):
+    if jobs == len(folders) or not can_lock(folders[0].parent):
         return [folders[k::jobs] for k in range(jobs)]
     # With 4 runs and 2 tasks, the orders are 0, 1, 2, 3 and 2, 3, 0, 1.
     starts = [k * len(folders) // jobs for k in range(jobs)]

@@ -26,7 +26,6 @@ from fedsim.results.folder import (
     EXTENSION,
     PAGE,
     RUN,
-    SCENARIO,
     WRITTEN,
     RunFolder,
     files_of_checkpoints,
@@ -35,7 +34,7 @@ from fedsim.results.folder import (
     write_facts,
 )
 from fedsim.results.models import MEAN_FILE, NODES_FILE, POINTS_FILE, allow_rebuilding, move_cached_module
-from fedsim.results.result import Result, horizon_of, unfinished_extension
+from fedsim.results.result import Result, horizon_of, saved_source, unfinished_extension
 from fedsim.results.versions import version_of
 from fedsim.runtime.build import prepare
 from fedsim.runtime.parameters import CLASS, parameters_of
@@ -72,7 +71,7 @@ def longer_scenario(run: Result, objects: Mapping[str, Any], overrides: Mapping[
     if others := [key for key in overrides if key != HORIZON]:
         raise InputError(f"{others[0]}: a resumed run can only change {HORIZON}. Start a new run with this value")
     old = read_pending_run(run.folder, objects)
-    study = load_study(run.folder / SCENARIO, overrides={**objects, **overrides}, base=run.base)
+    study = load_study(saved_source(run), overrides={**objects, **overrides}, base=run.base)
     new = _with_fields_of_study(study.runs[0], old)
     if "spacing" in old.record:
         raise InputError(
@@ -108,7 +107,7 @@ def _with_fields_of_study(new: Scenario, old: Scenario) -> Scenario:
 
 def _reason_not_to_extend(run: Result, scenario: Scenario) -> str:
     """Return the reason why a run cannot be extended, or an empty text."""
-    is_in_sweep = bool(scenario.cell)  # The names of such folders have a hash that covers the horizon.
+    is_in_sweep = bool(scenario.cell) or scenario.is_tuning  # The names of such folders have a hash of the horizon.
     if is_in_sweep:
         return "the folders of a sweep are named by their content, with the horizon. Repeat the sweep with the new one"
     if run.status != "finished":

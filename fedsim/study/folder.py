@@ -13,9 +13,10 @@ from fedsim.errors import Diverged, InputError, shell_word, with_user_traceback
 from fedsim.files import UNWRITABLE, unwritable
 from fedsim.parallel.collectives import connected
 from fedsim.privacy.joint_spending import composed
-from fedsim.results.folder import RUN, SCENARIO, WRITTEN, write_facts
+from fedsim.results.folder import RUN, SCENARIO, WRITTEN, RunFolder, write_facts
 from fedsim.results.ownership import object_sections_by_variant, resume_call_text
 from fedsim.results.result import STUDY, StudyResult, load
+from fedsim.results.trials import TABLE
 from fedsim.runtime.digest import combined
 from fedsim.study.rank_agreement import on_root
 from fedsim.system import processes
@@ -182,14 +183,14 @@ def readable_everywhere(root: Path, transport: Transport) -> Iterator[Path]:
 
 def _read_descriptions(root: Path) -> dict[str, str]:
     """Return the texts of all files that describe a study or a run, by their paths within the folder."""
-    files = [file for name in (STUDY, RUN, SCENARIO) for file in root.rglob(name)]
-    return {str(file.relative_to(root)): file.read_text(encoding="utf-8") for file in files}
+    files = [file for name in (STUDY, RUN, SCENARIO, TABLE) for file in root.rglob(name)]
+    return {str(file.relative_to(root)): file.read_text(encoding="utf-8", errors="replace") for file in files}
 
 
 def write_study_digest(study: StudyResult, tuning: Sequence[Path] = ()) -> StudyResult:
     """Write the study's digest, and the total privacy cost of its private runs, including the tuning."""
     total_privacy_cost = composed([*tuning, *(run.folder for run in study.runs)])
-    recorded_digests = [run.digest for run in study.runs if (run.folder / RUN).exists()]
+    recorded_digests = [run.digest for run in study.runs if RunFolder(run.folder).has_run]
     digests = [digest for digest in recorded_digests if digest]  # Only finished runs have one.
     totals: dict[str, Any] = {}
     if total_privacy_cost is not None:

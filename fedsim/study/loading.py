@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.errors import InputError
-from fedsim.results.folder import RUN, SCENARIO
+from fedsim.results.folder import RUN, SCENARIO, RunFolder
 from fedsim.results.result import Result
 from fedsim.scenario.load import Study, load_study
 from fedsim.scenario.overrides import parse_overrides
@@ -39,12 +39,25 @@ def study_of(
     return load_study(scenario)  # This raises the usual error about a scenario of the wrong type.
 
 
+def found(scenario: str | PathLike[str]) -> Path:
+    """Return the path of `located`. The folder of a trial in a table counts as existing, with its `scenario.yaml`."""
+    path = Path(scenario)
+    return path if RunFolder(path).is_in_table or _is_scenario_of_trial(path) else located(scenario)
+
+
+def _is_scenario_of_trial(file: Path) -> bool:
+    return file.name == SCENARIO and RunFolder(file.parent).is_in_table
+
+
 def _study_of_file(
     file: str | PathLike[str], sections: Mapping[str, Any], overrides: Sequence[str] | Mapping[str, Any], short: bool
 ) -> Study:
     """Load a scenario file. `sections` replace those of the file, and `overrides` take precedence over both."""
     if sections:
         overrides = {**sections, **parse_overrides(overrides)}
+    if _is_scenario_of_trial(Path(file)):
+        trial = Result(Path(file).parent)
+        return load_study(trial.settings, overrides=overrides, short=short, base=trial.base)
     return load_study(file, overrides=overrides, short=short, base=_base_of(located(file)))
 
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.components import user_code
 from fedsim.errors import Unavailable, few
-from fedsim.results.folder import RUN, RunFolder
+from fedsim.results.folder import RunFolder
 from fedsim.results.result import STUDY, StudyResult
 from fedsim.study.pending import reset_run
 from fedsim.study.plan import say
@@ -17,24 +17,24 @@ if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
 
 
-def reset_outdated_runs(runs: Sequence[Scenario], root: Path) -> None:
+def reset_outdated_runs(runs: Sequence[Scenario], root: Path, known: Container[str] = ()) -> None:
     """Tell the user which files have changed since an earlier sweep in `root`, and remove outdated results.
 
-    Call this before the folders are written. There are two kinds of files:
+    Call this before the folders are written. It skips the `known` folders. There are two kinds of files:
 
     - Files that the scenario names or imports are hashed into the name of a run's folder. After a change, the run gets
       a new folder, so nothing is removed.
     - Files that custom code loads in other ways are not in this hash. After a change, the run's results are removed.
     """
     # Only runs that use the user's files or code can be outdated.
-    runs = [run for run in runs if run.named_files or run.modules or run.needs_script]
-    if not runs or not (root / STUDY).exists():
+    new_runs = [run for run in runs if run.folder not in known and (run.named_files or run.modules or run.needs_script)]
+    if not new_runs or not (root / STUDY).exists():
         return
     facts_in_old_folders = _facts_of_replaced_runs(runs, root)
     changed_files_by_run: list[Sequence[str]] = []
-    for run in runs:
+    for run in new_runs:
         folder = root / run.folder
-        has_new_folder = not (folder / RUN).exists()
+        has_new_folder = not RunFolder(folder).has_run
         if has_new_folder:
             # A named file may have changed. The run's old folder, if any, has the old hashes in its `run.json`.
             old_facts = facts_in_old_folders.get((run.variant, run.seed), {})

@@ -11,7 +11,7 @@ import shutil
 import time
 from collections import OrderedDict
 from collections.abc import Container, Iterable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from enum import IntEnum
 from itertools import chain
@@ -22,11 +22,10 @@ import numpy as np
 
 from fedsim.columns import has_reached
 from fedsim.components import user_code
-from fedsim.components.parse import read_yaml
 from fedsim.errors import Diverged, InputError, Unavailable
 from fedsim.parallel.collectives import connected
-from fedsim.results.folder import RUN, SCENARIO, RunFolder, from_json, to_json
-from fedsim.results.result import Result
+from fedsim.results.folder import RUN, SCENARIO, RunFolder, from_json, to_json, write_pending_trials
+from fedsim.results.result import Result, saved_source
 from fedsim.study.outcomes import has_failed_by_own_fault, is_machine_fault, note_failure
 from fedsim.system.locks import LOCK, MARKER, alone, holding
 
@@ -149,11 +148,31 @@ def claim(folder: Path, until: Until | None = None) -> Iterator[State]:
     """Lock the folder of a run for this job, if it is free, and yield its state on all ranks."""
     transport = connected()
     # Only rank 0 takes the lock. The `Journal` of a run locks the folder, too, and with `lends` uses this lock.
-    with holding(folder, lends=True) if transport.rank == 0 else nullcontext(False) as got_lock:
+    with _locking(folder) if transport.rank == 0 else nullcontext(False) as got_lock:
         state = State.HELD_BY_OTHER
         if got_lock:
             state = State.ENDED if has_ended(folder, until) else State.ACQUIRED
         yield State(int(transport.broadcast(np.array([state], np.uint8))[0]))
+
+
+@contextmanager
+def _locking(folder: Path) -> Iterator[bool]:
+    """Try to lock the folder of a run. A trial in the table has one for this purpose, until it has ended."""
+    files = RunFolder(folder)
+    got_lock = False
+    with ExitStack() as stack:
+        if not files.is_in_table:
+            yield stack.enter_context(holding(folder, lends=True))
+            return
+        with suppress(FileNotFoundError):  # Another command has just removed the folder.
+            folder.mkdir(exist_ok=True)
+            got_lock = stack.enter_context(holding(folder, lends=True))
+        yield got_lock
+    # Two commands may now lock different files of the same name. But both find that the trial has ended.
+    if got_lock and files.is_in_table and has_ended(folder):
+        with suppress(OSError):
+            (folder / LOCK).unlink(missing_ok=True)
+            folder.rmdir()
 
 
 class Waiting(Generic[T]):
@@ -237,8 +256,10 @@ def prune(folder: Path, until: Until) -> None:
 
     A run that has already ended or failed is left as it is.
     """
+    if is_settled(folder):
+        return
+    files = RunFolder.create(folder)
     with alone(folder):
-        files = RunFolder(folder)
         if not is_settled(folder):
             facts = files.read_run()
             cost, amount = until
@@ -260,6 +281,9 @@ def reopen(folder: Path, until: Until | None) -> None:
 
 def reset_run(scenario: Scenario, folder: Path) -> None:
     """Remove the results of a run of a sweep, unless another command simulates it."""
+    if RunFolder(folder).is_in_table:
+        write_pending_trials([scenario], folder.parent)
+        return
     with holding(folder) as got_lock:
         if not got_lock:
             return
@@ -303,8 +327,9 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
     """
     from fedsim.scenario.load import load_study
 
-    facts = RunFolder(folder).read_run()
-    study = load_study(folder / SCENARIO, overrides=objects or {}, base=Result(folder).base)
+    run = Result(folder)
+    facts = run.facts
+    study = load_study(saved_source(run), overrides=objects or {}, base=run.base)
     # The study has set these fields, which are only stored in `run.json`.
     scenario = replace(
         study.runs[0],
@@ -326,8 +351,7 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
 
     # An earlier version of fedsim may have started the run. If this version only adds defaults to the sections, the
     # check ignores them, and the run continues with them under its old digest.
-    written, _ = read_yaml(folder / SCENARIO)
-    sections = {name: written.get(name, section) for name, section in scenario.sections.items()}
+    sections = {name: run.settings.get(name, section) for name, section in scenario.sections.items()}
     as_written = replace(scenario, sections=sections)
     compared_files = _files_to_compare(scenario, facts)
     if as_written.digest() == facts.get("scenario_digest"):

@@ -31,18 +31,18 @@ from fedsim.results.ownership import (
     refuse_objects,
     refuse_unsafe_folder,
 )
-from fedsim.results.result import STUDY, Result, StudyResult, load
+from fedsim.results.result import STUDY, Result, StudyResult, load, saved_source
 from fedsim.runtime.play import Progress
 from fedsim.scenario.load import Study, load_study
 from fedsim.scenario.overrides import as_plain_data, parse_overrides
-from fedsim.scenario.shipped import located
 from fedsim.study.driver import end_study, final_row_reporter, run_study, simulate, write_digests
 from fedsim.study.extend import extend_run, finish_swaps, longer_scenario, mention_unfinished_extension
 from fedsim.study.folder import attach_folder_to_errors, readable_everywhere, refuse_unwritable, usable_folder
-from fedsim.study.loading import study_of
+from fedsim.study.loading import found, study_of
 from fedsim.study.pending import has_ended, read_pending_run
 from fedsim.study.plan import ANNOUNCED, announce, announce_notes
 from fedsim.study.rank_agreement import on_root, refuse_disagreement
+from fedsim.study.recompute import recompute, scenario_of_trial
 from fedsim.study.retime import try_retime
 from fedsim.study.single_run import run_one
 from fedsim.study.sweep import continue_sweep, run_sweep
@@ -73,7 +73,8 @@ def run(
     Args:
         scenario: a scenario file, or a dictionary of sections, which may be Python objects. It can also be a folder of
             finished runs, together with overrides. If these only change the cluster, fedsim computes the new times
-            without repeating the runs.
+            without repeating the runs. The `folder` of a trial in `trials.jsonl` needs no overrides: it is computed
+            again, with all its files.
         overrides: texts such as `"algorithm.gamma=0.1"`, or a dictionary of dotted keys.
         short: whether to run the short version that the scenario defines under `short`.
         folder: folder for the results, which must not contain other results. The default is `runs/NAME`, with a number
@@ -93,13 +94,20 @@ def run(
     named_sections = {"topology": topology, "problem": problem, "algorithm": algorithm}
     sections |= {name: value for name, value in named_sections.items() if value is not None}
     if isinstance(scenario, str | PathLike):
-        scenario = located(scenario)
+        scenario = found(scenario)
+    is_trial = isinstance(scenario, Path) and RunFolder(scenario).is_in_table
 
     with ExitStack() as stack:
         # Load the study. From a folder of results, it may take over the `earlier` runs.
-        if isinstance(scenario, Path) and scenario.is_dir():
+        if isinstance(scenario, Path) and (is_trial or scenario.is_dir()):
             changes = {**sections, **parse_overrides(overrides)}
             stack.enter_context(_restricting_custom_code(scenario, changes))
+            if is_trial and not (changes or short):
+                trial = Result(scenario)
+                again = scenario_of_trial(trial)
+                root = Path(on_root(lambda: str(usable_folder(folder, again.name, again))))
+                with attach_folder_to_errors(root, removes_if_rejected=not folder):
+                    return recompute(trial, again, root, progress)
             study, earlier = _changed_study(scenario, changes, short)
         else:
             study, earlier = study_of(scenario, sections, overrides, short), {}
@@ -228,7 +236,7 @@ def _changed_study(folder: Path, overrides: dict[str, Any], short: bool) -> tupl
     for result in results.runs:
         facts = result.facts
         refuse_objects(result.folder, facts)
-        changed = load_study(result.folder / SCENARIO, overrides=overrides, short=short, base=result.base)
+        changed = load_study(saved_source(result), overrides=overrides, short=short, base=result.base)
         if len(changed.runs) != 1 or changed.is_sweep:
             raise InputError(
                 f"{folder}: finished runs cannot get new seeds or sweeps. Run the original scenario with them"
@@ -247,7 +255,7 @@ def _changed_study(folder: Path, overrides: dict[str, Any], short: bool) -> tupl
     # be the one for tuning, such as `validation_accuracy`, while reports show `test_accuracy`.
     stored = results.facts.get("select") or results.facts.get("question") or {}
     question = {key: stored[key] for key in ("metric", "best", "at", "to", "cost") if key in stored}
-    if (stated := stated_question([results])) and stated.metric:
+    if question and (stated := stated_question([results])) and stated.metric:
         question["metric"] = stated.metric
     reported = results.facts.get("reported") or ""
     study = Study(runs[0].name, tuple(runs), runs[0].claim, reported=reported, question=question)

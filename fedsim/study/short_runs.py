@@ -55,26 +55,28 @@ class ShortRuns:
             scenarios = {str(folder): runs[folder] for folder in members}
             with closing(Family(list(scenarios), self._object_cache, scenarios)) as family:
                 for folder in members:
-                    needs_workers = self._workers_save_time(len(runs) - len(simulated))
+                    needs_workers = self._workers_save_time(len(runs) - len(simulated), runs[folder].is_tuning)
                     if needs_workers or not self._try(family, runs[folder], folder, until):
                         return simulated
                     simulated.add(folder)
                     ended(folder)
         return simulated
 
-    def _workers_save_time(self, n_waiting: int) -> bool:
+    def _workers_save_time(self, n_waiting: int, is_tuning: bool) -> bool:
         """Return whether workers would save more seconds than they need for their start."""
         seconds = self._seconds_of_runs[1:]  # The first run also loads code.
         if not seconds:
             return False
         # A search reveals its runs batch by batch. It is assumed to continue for as long as it has lasted.
-        remaining = max(fmean(seconds) * n_waiting, sum(seconds))
+        remaining = max(fmean(seconds) * n_waiting, sum(seconds) if is_tuning else 0.0)
         return remaining - remaining / min(free_cores(), n_waiting) > START_SECONDS
 
     def _try(self, family: Family, run: Scenario, folder: Path, until: Until | None) -> bool:
         """Simulate a run if it is short, and return whether it has a result."""
         # An earlier attempt may have killed its process. If that happens to a worker, the study continues.
-        if run.engine["device"] != "cpu" or RunFolder(folder).read_run()["status"] != "waiting":
+        files = RunFolder(folder)
+        was_tried = files.read_run()["status"] != "waiting" or (folder.exists() and files.is_in_table)
+        if was_tried or run.engine["device"] != "cpu":
             return False
         trim(self._object_cache)
         started = time.perf_counter() - COMPILATION.seconds

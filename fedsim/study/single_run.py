@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.errors import InputError, RunError
-from fedsim.results.folder import RUN, RunFolder
+from fedsim.results.folder import RunFolder
 from fedsim.runtime.build import prepare
 from fedsim.runtime.parameters import Started, as_started
 from fedsim.runtime.play import Progress, play
@@ -32,7 +32,7 @@ def _mark_pending_if_not_started(scenario: Scenario, folder: Path) -> None:
 
     Such a run lacked something on this machine, such as space in TMPDIR.
     """
-    if not (folder / RUN).exists():
+    if not RunFolder(folder).has_run:
         with suppress(OSError):
             RunFolder.create(folder).write_pending(scenario)
 

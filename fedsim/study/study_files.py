@@ -5,30 +5,31 @@ Only rank 0 calls these functions. Each of them locks the study's folder, becaus
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.results.comparison.tuning import Choice, as_facts
-from fedsim.results.folder import RUN, SCENARIO, from_json, to_json, write_facts
+from fedsim.results.folder import RUN, SCENARIO, RunFolder, from_json, to_json, write_facts, write_pending_trials
 from fedsim.results.result import STUDY, TUNING, StudyResult
 from fedsim.scenario.grid import as_written
 from fedsim.study.folder import refuse_results, write_study_digest
 from fedsim.study.outdated import reset_outdated_runs
 from fedsim.study.pending import write_pending_run
 from fedsim.study.plan import study_notes
-from fedsim.system.locks import alone
+from fedsim.system.locks import alone, can_lock
 
 if TYPE_CHECKING:
     from fedsim.scenario.load import Study
     from fedsim.scenario.scenario import Scenario
 
 
-def create_folders(study: Study, root: Path) -> None:
+def create_folders(study: Study, root: Path, known: Container[str] = ()) -> None:
     """Create the folder of every run, and then the study's file, so that the file only names existing folders.
 
-    With `select`, these are the tuning runs, which form a study of their own in a subfolder.
+    With `select`, these are the tuning runs, which form a study of their own in a subfolder. They get rows in its table
+    instead of folders. `known` has the names of those that this command has created already.
     """
     root.mkdir(parents=True, exist_ok=True)
     with alone(root):
@@ -41,7 +42,7 @@ def create_folders(study: Study, root: Path) -> None:
             return
 
         (root / TUNING).mkdir(exist_ok=True)
-        _write_pending_runs(study.tuning, root / TUNING)
+        _write_pending_runs(study.tuning, root / TUNING, known=known)
         facts = {"name": f"{study.name}, tuning", "claim": "", "runs": [run.folder for run in study.tuning]}
         if study.reported:
             facts["reported"] = study.reported
@@ -66,19 +67,26 @@ def write_digests(root: Path, tuning: Sequence[Scenario] = ()) -> None:
         write_study_digest(StudyResult(root), [root / TUNING / run.folder for run in tuning])
 
 
-def _write_pending_runs(runs: Sequence[Scenario], root: Path, keep: bool = True) -> None:
+def _write_pending_runs(runs: Sequence[Scenario], root: Path, keep: bool = True, known: Container[str] = ()) -> None:
     """Create the folders of runs. If `keep` is true, folders that exist already keep their results.
 
     Sweeps can keep results, because the name of each folder has a hash of the run's settings.
     """
     if keep:
         # The hash misses further files that custom code loads while it runs. Reset the runs in which these changed.
-        reset_outdated_runs(runs, root)
-    for run in runs:
+        reset_outdated_runs(runs, root, known)
+    new_trials = []
+    for run in (run for run in runs if run.folder not in known):
         folder = root / run.folder
-        is_reused = keep and (folder / RUN).exists() and (folder / SCENARIO).exists()
-        if not is_reused:
+        has_facts = (folder / RUN).exists()
+        if keep and ((folder / SCENARIO).exists() if has_facts else RunFolder(folder).is_in_table):
+            continue
+        # Without locks, the lines of several processes could overwrite each other.
+        if run.is_tuning and not has_facts and can_lock(root):
+            new_trials.append(run)
+        else:
             write_pending_run(run, folder)
+    write_pending_trials(new_trials, root)
 
 
 def _write_study(study: Study, root: Path, runs: Sequence[Scenario], choices: Sequence[Choice]) -> None:

@@ -17,6 +17,7 @@ from fedsim.results.comparison.curves import outcome_summary
 from fedsim.results.folder import RUN
 from fedsim.results.ownership import guarded, is_own, named_by_user, refuse_unsafe_folder
 from fedsim.results.result import STUDY, StudyResult, load
+from fedsim.results.trials import TABLE, offsets_in
 from fedsim.scenario.load import Study, load_study
 from fedsim.scenario.overrides import parse_overrides
 from fedsim.study.driver import numbered, run_study
@@ -174,7 +175,10 @@ def _restricting_copied_code(study: Study, folder: Path) -> AbstractContextManag
 def _copied_folders(root: Path) -> list[Path]:
     """Return the folders of results in `root` that were copied from elsewhere, or that another user has created."""
     # A study counts as a whole. Without a `study.json`, each run below `root` counts separately.
-    folders = [root] if (root / STUDY).exists() else [file.parent for file in root.rglob(RUN)]
+    folders = [root]
+    if not (root / STUDY).exists():
+        trials = [table.parent / name for table in root.rglob(TABLE) for name in offsets_in(table.parent)]
+        folders = [*(file.parent for file in root.rglob(RUN)), *trials]
     return [folder for folder in folders if not is_own(load(folder))]
 
 

@@ -17,7 +17,7 @@ from fedsim.components.trust import RESTRICTIONS_VARIABLE
 from fedsim.errors import Stopped
 from fedsim.parallel.machine import prepare
 from fedsim.parallel.signals import stopped_on_sigterm
-from fedsim.results.folder import RUN, RunFolder
+from fedsim.results.folder import RunFolder
 from fedsim.runtime.build import trim
 from fedsim.runtime.user_hooks import HOOKS_ENV_VARIABLE
 from fedsim.study.pending import State, Until, claim, simulate_claimed
@@ -60,7 +60,7 @@ def advance(task: Task) -> str:
     """Simulate the runs of a task in this worker. Return the reason if this worker is unsuitable, or an empty text."""
     if task.version != __version__:
         return f"a worker on {platform.node()} has fedsim {__version__}. Install {task.version} there"
-    if not Path(task.folders[0], RUN).exists():
+    if not RunFolder(Path(task.folders[0])).has_run:
         return f"a worker on {platform.node()} cannot read {task.folders[0]}. Choose a folder on a shared disk"
     with _ONE_AT_A_TIME, suppress(Stopped), stopped_on_sigterm("stopped"):
         # submitit announces the time limit with SIGUSR2. As SIGTERM, it makes the run save a checkpoint and stop.

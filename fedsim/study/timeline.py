@@ -96,7 +96,7 @@ def _spans_of_rounds(run: Result, scenario: Scenario, end: float | None) -> tupl
         run_seconds = run.last("cluster_seconds")
         return [Span("computing", fastest_node, start=0.0, stop=run_seconds)], run_seconds if end is None else end
 
-    if not (run.folder / ACTIVITY).exists():
+    if not (run.complete_folder / ACTIVITY).exists():
         raise InputError(
             f"{run.folder}: there is no {ACTIVITY}. Only finished runs on a cluster have it, unless they are very large"
         )

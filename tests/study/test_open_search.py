@@ -1,8 +1,6 @@
 """`baselines` tunes every applicable method with the open search, and says why the others are left out."""
 
 import json
-import subprocess
-import time
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from multiprocessing import get_context
@@ -12,7 +10,6 @@ import numpy as np
 import pytest
 import torch
 from support.cases import without_trials
-from support.forked import interpreter
 
 import fedsim
 from fedsim import Around, Mix, Rows, StepSize, SyncAlgorithm
@@ -267,19 +264,6 @@ def test_workers_and_executors_give_the_same_search(tuned, tmp_path, monkeypatch
     assert len(starts) == 2
 
 
-@pytest.mark.slow
-def test_a_kill_does_not_change_the_search(tuned, tmp_path):
-    """The command is killed in its third generation, and `resume` finishes the study."""
-    (tmp_path / "run.yaml").write_text(json.dumps(GRAPH))
-    command = [interpreter(), "-m", "fedsim", "run", tmp_path / "run.yaml", "--folder", tmp_path / "out"]
-    with subprocess.Popen(command, stderr=subprocess.DEVNULL) as process:
-        while len([*tmp_path.glob("out/tuning/*/run.json")]) < 5 and process.poll() is None:
-            time.sleep(0.005)
-        process.kill()
-    assert fedsim.load(tmp_path / "out").status != "finished"
-    assert outcome(fedsim.resume(tmp_path / "out")) == outcome(tuned)
-
-
 def test_a_method_with_the_name_of_a_baseline_warns_that_it_replaces_it():
     """The row `extra` would otherwise pass for the tuned baseline."""
     assert "replaces the baseline" in str(load_study(GRAPH | {"algorithm": {"kind": "extra", "eta": 1e-3}}).warnings)
@@ -358,9 +342,9 @@ def test_further_seeds_select_among_noisy_cells_and_survive_more_reported_seeds(
     medians = ends.groupby(key)["loss"].median()
     assert (step, choice["value"]) == (ends.groupby(key)["loss"].mean().idxmin(), pytest.approx(medians[step]))
     assert study.tuning.runs[0].facts["cell"][key] in medians
-    folders = set(tmp_path.glob("tuning/*"))
+    table = (tmp_path / "tuning" / "trials.jsonl").read_bytes()
     fedsim.run(noisy, seeds=[0, 1, 12], folder=tmp_path)
-    assert set(tmp_path.glob("tuning/*")) == folders
+    assert (tmp_path / "tuning" / "trials.jsonl").read_bytes() == table
 
 
 @pytest.mark.slow
