@@ -6,7 +6,7 @@ import math
 import textwrap
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -127,7 +127,7 @@ def _draw_panel(
     no_answer = Quartiles(math.nan, math.nan, math.nan)
     for name, look in looks.items():
         # Equal answers would hide each other if all lines were solid.
-        line = look.line | {"linestyle": STYLES[look.index % len(STYLES)]}
+        line: dict[str, Any] = look.line | {"linestyle": STYLES[look.index % len(STYLES)]}
         answers = [spread if isinstance(spread := of_value.get(name), Quartiles) else no_answer for of_value in spreads]
         lower, median, upper = np.transpose(answers)
         axis.plot(values, median, **line)
@@ -139,7 +139,7 @@ def _draw_panel(
         for place, name in enumerate(missing):
             shift = _DODGE_POINTS * (place - (len(missing) - 1) / 2)
             in_band = offset_copy(axis.get_xaxis_transform(), axis.get_figure(), x=shift, units="points")  # pyright: ignore[reportArgumentType]
-            style = looks[name].line | {"linestyle": "none"}
+            style: dict[str, Any] = looks[name].line | {"linestyle": "none"}
             axis.plot([value], [np.mean(MISSED_BAND)], transform=in_band, clip_on=False, **style)
 
     if values[0] > 0 and values[-1] >= LOG_SPAN * values[0]:
