@@ -76,8 +76,8 @@ def bytes_per_arc(topology: dict[str, object]) -> tuple[int, float]:
     _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     arcs = len(prepared.topology.directions)
-    # torch allocates its own memory. A checkpoint has every stored tensor, in base 64.
-    return arcs, (peak + 0.75 * runner.save()["mailboxes"].size) / arcs
+    # torch allocates its own memory. A checkpoint has every stored tensor once.
+    return arcs, (peak + runner.save()["mailboxes"].size) / arcs
 
 
 def main() -> None:

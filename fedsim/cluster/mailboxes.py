@@ -31,7 +31,7 @@ from fedsim.engine.runner import Runner
 from fedsim.engine.states import is_finite
 from fedsim.engine.streams import pair
 from fedsim.errors import Diverged, RunError
-from fedsim.system.encoding import as_bytes, from_bytes
+from fedsim.system.encoding import as_bytes, packed, unpacked
 from fedsim.system.kernels import njit
 from fedsim.topology.topology import edge_numbers
 
@@ -389,11 +389,11 @@ class Mailboxes(Runner):
             "arcs": None if self._arcs is None else self._arcs.save(),
             "counts": self._totals.as_dict(),
         }
-        return {"mailboxes": as_bytes(content), **self.limits.save()}
+        return {"mailboxes": packed(content), **self.limits.save()}
 
     def load(self, saved: dict[str, NDArray]) -> None:
         """Restore a checkpoint. The absences only depend on the time, so they are not part of it."""
-        content = from_bytes(saved["mailboxes"])
+        content = unpacked(saved["mailboxes"])
         for name in _SAVED_ATTRIBUTES:
             setattr(self, f"_{name}", content["runner"][name])
         classes = [type(state) for state in self.states]

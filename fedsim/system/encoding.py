@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from base64 import b64decode, b64encode
 from collections import Counter, OrderedDict, deque
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from itertools import chain
 from types import SimpleNamespace
 from typing import Any
@@ -69,6 +69,39 @@ def from_bytes(array: NDArray[np.uint8]) -> Any:
     return decoded(json.loads(array.tobytes()), objects={})
 
 
+def packed(value: Any) -> NDArray[np.uint8]:
+    """Return a value with large tensors as an array: a line of JSON, and then the bytes of each tensor.
+
+    A tensor that occurs in several places is stored once, and `unpacked` shares it among these places again.
+    """
+    tensors = {id(tensor): tensor for tensor in _tensors_in(value)}
+    kinds = [(str(t.dtype).removeprefix("torch."), t.shape, t.device.type, t.nbytes) for t in tensors.values()]
+    paths = {identity: str(k) for k, identity in enumerate(tensors)}
+    line = json.dumps([kinds, encoded(value, paths)]) + "\n"
+    return np.concatenate([np.frombuffer(line.encode(), np.uint8), *map(tensor_bytes, tensors.values())])
+
+
+def unpacked(array: NDArray[np.uint8]) -> Any:
+    """Return the value that `packed` has stored."""
+    offset = int(np.argmax(array == ord("\n"))) + 1
+    kinds, data = json.loads(array[:offset].tobytes())
+    tensors = {}
+    for k, (dtype, shape, device, size) in enumerate(kinds):
+        tensors[str(k)] = _tensor_of_bytes(array[offset : offset + size].data, shape, getattr(torch, dtype)).to(device)
+        offset += size
+    return decoded(data, tensors)
+
+
+def _tensors_in(value: Any) -> Iterator[torch.Tensor]:
+    if isinstance(value, torch.Tensor):
+        yield value
+    elif isinstance(value, Mapping):
+        yield from _tensors_in(list(value.values()))
+    elif isinstance(value, list | tuple | deque):
+        for item in value:
+            yield from _tensors_in(item)
+
+
 def encoded(value: Any, paths: dict[int, str]) -> Any:
     """Return a value as JSON data: itself if JSON has its type, and otherwise a list that begins with a tag.
 
@@ -125,7 +158,7 @@ def _encoded_container(value: Any, paths: dict[int, str]) -> Any:
     raise TypeError(container_type.__name__)
 
 
-def _tensor_of_bytes(raw: bytes, shape: list[int], dtype: torch.dtype) -> torch.Tensor:
+def _tensor_of_bytes(raw: bytes | memoryview, shape: list[int], dtype: torch.dtype) -> torch.Tensor:
     """Return a new tensor of this shape and type whose memory holds the bytes `raw`."""
     tensor = torch.empty(shape, dtype=dtype)
     flat = tensor.view(-1)

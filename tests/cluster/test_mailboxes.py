@@ -457,3 +457,29 @@ def test_check_says_that_processes_do_not_help():
     assert facts["spread"]["rows"] == [4, 4]
     assert "neither time nor memory" in facts["spread"]["verdict"]
     assert facts["cluster"]["horizon_seconds"] == 10
+
+
+def test_a_checkpoint_has_the_bytes_of_each_tensor_once():
+    """SWIFT's model is also with every receiver. Each node owns at most three models and two gradients."""
+    sections = {"topology": {"kind": "complete", "n": 6}, "problem": QUADRATIC | {"dim": 200}, **cluster()}
+    runner = finished({"kind": "swift", "eta": 0.01}, 3, **sections)
+    assert runner.save()["mailboxes"].size < 6 * (5 + 1) * 200 * 8
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("cost", "rival", "has_note"),
+    [
+        ("communications", {"kind": "gradient_tracking", "eta": 0.02}, True),
+        ("communications_per_node", {"kind": "gossip_sgd", "step": 0.02}, True),
+        ("communications", {"kind": "asy_sonata", "eta": 0.02}, False),
+        ("messages", {"kind": "gradient_tracking", "eta": 0.02}, False),
+    ],
+)
+def test_an_answer_says_if_communications_have_different_numbers_of_messages(tmp_path, cost, rival, has_note):
+    """The cost would otherwise charge a method with mailboxes twice as much for the same messages."""
+    swift = {"kind": "swift", "eta": 0.02}
+    variants = {"one-way": {"algorithm": swift}, "rival": {"algorithm": rival}}
+    select = {"to": "distance=1e-9", "cost": cost}
+    study = fedsim.run(scenario(swift, 3, RING, variants=variants, select=select), folder=tmp_path)
+    assert ("A communication of one-way is one message" in str(fedsim.answer(study))) == has_note
