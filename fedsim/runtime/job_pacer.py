@@ -13,7 +13,7 @@ import numpy as np
 from fedsim.parallel.collectives import meetings_of, totals_of_ranks
 from fedsim.parallel.machine import COMPILATION
 from fedsim.runtime import shutdown
-from fedsim.runtime.shutdown import CHECKPOINT, LIVE_PIECE_SECONDS, MOST_GROWTH, SIGNAL, Pacer
+from fedsim.runtime.shutdown import CHECKPOINT, LEAST_PIECE_SHARE, LIVE_PIECE_SECONDS, MOST_GROWTH, SIGNAL, Pacer
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -60,7 +60,8 @@ class JobPacer(Pacer):
         runner = self._runner
         self._resumed_at = perf_counter()
         self._compiled_before = COMPILATION.seconds
-        self._length = self._length or min((until - runner.now) * FIRST_PIECE_SHARE, 1.0)
+        if not self._length:
+            self._length = max(min((until - runner.now) * FIRST_PIECE_SHARE, 1.0), runner.now * LEAST_PIECE_SHARE)
         while True:
             before = runner.now
             is_meeting_due = self._run_piece(min(until, before + self._length))

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 PIECE_SECONDS = 0.4  # seconds of simulation between two checks for signals and checkpoints
 FIRST_PIECE_SHARE = 1 / 64  # share of the simulated time to the first stop after which the first check is made
+# A first piece has at least this share of the time, because a checkpoint may be only a rounding error before a stop.
+LEAST_PIECE_SHARE = 1e-9
 # Seconds between two checks in live runs, which must pause for each. Schedulers usually wait 30 s before killing a job.
 LIVE_PIECE_SECONDS = 10.0
 # The length of a piece changes at most by these factors, since one measurement of the speed may be an outlier.
@@ -90,7 +92,7 @@ class Pacer:
         started = clock = perf_counter()
         now = runner.now
         if not self._length:  # The first piece is short, since the speed is not known yet.
-            self._length = (until - now) * FIRST_PIECE_SHARE
+            self._length = max((until - now) * FIRST_PIECE_SHARE, now * LEAST_PIECE_SHARE)
 
         pause = None
         while now < until and not pause:

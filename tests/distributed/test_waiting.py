@@ -1,6 +1,7 @@
 """Between observations, the ranks of a real job only wait for their neighbours. This file is also the job's script."""
 
 import json
+import math
 import os
 import signal
 import subprocess
@@ -15,8 +16,10 @@ from support.launching import command, needs_mpi
 
 import fedsim
 from fedsim.errors import Stopped
+from fedsim.parallel import meetings
 from fedsim.parallel.collectives import connected
 from fedsim.runtime.job_pacer import JobPacer
+from fedsim.runtime.play import Simulation
 
 N = 4
 PAUSE = 3  # the round in which node 0 waits for the other end of the path
@@ -84,6 +87,20 @@ def outcome(folder, algorithm, **sections):
     return result.digest, result.facts["totals"]
 
 
+def resumed_just_before_an_observation(folder):
+    """Return the times of a run that is resumed from its checkpoint at 0.3, which is less than 3 * 0.1."""
+
+    def interrupt(simulation, save=Simulation._save):
+        save(simulation)
+        raise Stopped
+
+    sections = {"schedule": {"horizon": 2}, "record": {"every": 0.1}, "checkpoint": {"every": 0.3}}
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Simulation, "_save", interrupt)
+        outcome(folder, {"kind": "dadao"}, **sections)
+    return fedsim.resume(folder).metrics["time"].tolist()
+
+
 def run_all():
     """Run each case. Return its outcome, and the collectives that this rank has made within its pieces."""
     transport = connected()
@@ -101,15 +118,17 @@ def run_all():
 
     cases = {event: (Pausing(event), {}) for event in ("none", "route", "signal", "overflow", "differs", "differed")}
     cases["dadao"] = {"kind": "dadao"}, {}
-    cases["saved dadao"] = {"kind": "dadao"}, {"checkpoint": {"minutes": 1e-4}}
+    cases["saved dadao"] = {"kind": "dadao"}, {"checkpoint": {"minutes": 1e-12}}
     cases["seconds"] = Pausing("seconds"), {"schedule": {"horizon": 10**7}, "record": {"every": 10**7}}
     cases["seconds"][1]["stop"] = {"seconds": 1}
     cases["default"] = {"kind": "extra"}, {"record": {}}
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(JobPacer, "advance", advance)
+        patch.setattr(meetings, "MOST_LAG_SECONDS", math.inf)  # A rank that compiles would cause a meeting.
         for name, (algorithm, sections) in cases.items():
             calls.clear()
             results[name] = *outcome(name, algorithm, **sections), len(calls)
+    results["resumed"] = resumed_just_before_an_observation("resumed")
     return results
 
 
@@ -172,6 +191,12 @@ def test_the_clock_of_rank_0_calls_meetings(job):
     last = fedsim.load(folder / "seconds").metrics.iloc[-1]
     assert last["wall_seconds"] >= 1
     assert last["round"] < 10**7
+
+
+def test_a_run_resumes_from_a_checkpoint_that_is_a_rounding_error_before_an_observation(job, tmp_path):
+    """A share of that distance would be too short to advance the time, in a job and in one process."""
+    _, results, _ = job
+    assert results["resumed"] == resumed_just_before_an_observation(tmp_path) == [k * 0.1 for k in range(21)]
 
 
 def test_the_job_says_once_that_it_observes_every_round(job):

@@ -78,10 +78,11 @@ def test_all_ranks_get_the_same_agreements_after_the_same_pieces(seed):
 
     def body(rank):
         needs_meeting = False
+        of_calls = random.Random(seed * size + rank)
         for piece in range(n_pieces):
             job.dawdle()
             job.mix(rank)
-            if piece < n_pieces - 2 * size and job.random.random() < 0.04:
+            if piece < n_pieces - 2 * size and of_calls.random() < 0.04:
                 needs_meeting = True
                 calls.append(piece)
             job.ranks[rank].pace = job.random.random()
