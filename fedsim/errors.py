@@ -82,6 +82,10 @@ class Diverged(RunError):
     facts: dict[str, Any] | None = None
 
 
+class DivergedAlone(Diverged):
+    """The run diverges, and this rank cannot continue until the others learn of it. So the whole job must end."""
+
+
 def folder_of(error: BaseException) -> Path | None:
     """Return the folder of the run that an error or an interruption has ended, if fedsim has noted it."""
     return vars(error).get("folder")

@@ -22,7 +22,7 @@ import numpy as np
 
 from fedsim.columns import has_reached
 from fedsim.components import user_code
-from fedsim.errors import Diverged, InputError, Unavailable
+from fedsim.errors import Diverged, DivergedAlone, InputError, Unavailable
 from fedsim.parallel.collectives import connected
 from fedsim.results.folder import RUN, SCENARIO, RunFolder, from_json, to_json, write_pending_trials
 from fedsim.results.result import Result, saved_source
@@ -109,6 +109,8 @@ def simulate_claimed(
             run_one(
                 run, folder, shared, progress, again=True, until=until, siblings=siblings, most_seconds=most_seconds
             )
+        except DivergedAlone:
+            raise
         except caught as error:
             return error
         return None

@@ -163,6 +163,34 @@ def test_a_run_that_diverges_on_several_ranks_is_called_so(here):
     assert fedsim.load(here / "out").runs[0].outcome == "diverged"
 
 
+FRAGILE = """
+
+@dataclass(frozen=True)
+class Fragile(Slow):
+    async def round(self, s, k, f, rng):
+        if not s.x.isfinite().all():
+            raise ValueError("not finite")
+        x = await Mix(s.x)
+        if k == 20 and f.n == 3 and 2 in f.nodes:
+            time.sleep(self.nap)  # The other ranks start the next round.
+            x = x + float("inf")
+        return State(x)
+"""
+
+
+@slow
+@needs_mpi
+def test_a_rank_that_fails_on_its_diverged_values_does_not_start_the_next_run_alone(here):
+    """The other ranks are still in the next round, and would wait for it until the timeout."""
+    (here / "own.py").write_text(OWN + FRAGILE)
+    study = {"algorithm": {"kind": "own.py:Fragile"}, "sweep": {"algorithm.nap": [0.5, 0.6]}}
+    (here / "s.yaml").write_text(json.dumps(SLOW | study | {"record": {"every": 100}, "engine": {"timeout": 30}}))
+    done = launch("mpi", 3, "run", "s.yaml", "--folder", "out", cwd=here)
+    assert "x of node 2 is no longer finite after round 21" in done.stdout + done.stderr
+    assert "wait for each other" not in done.stderr
+    assert any(run.outcome == "diverged" for run in fedsim.load(here / "out").runs)
+
+
 @slow
 @pytest.mark.long
 def test_a_script_whose_ranks_end_apart_is_no_failure(here):

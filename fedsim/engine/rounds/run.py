@@ -45,7 +45,7 @@ from fedsim.engine.row_blocks import Models, RowBlocks, as_tensor
 from fedsim.engine.runner import Runner, Unchecked
 from fedsim.engine.sampling import check
 from fedsim.engine.streams import START, Streams
-from fedsim.errors import Diverged
+from fedsim.errors import Diverged, DivergedAlone
 from fedsim.parallel.collectives import reduce_counts
 from fedsim.parallel.layout import Layout
 from fedsim.system.moment import Moment
@@ -194,7 +194,7 @@ class Rounds(Runner):
             except Exception:
                 # A method may fail on values that are not finite. This rank then cannot wait for the others.
                 if self._divergence:
-                    raise Diverged(self._divergence) from None
+                    raise DivergedAlone(self._divergence) from None
                 raise
             counts_by_round.setdefault(self._round, self.counts.as_dict())
             try:
