@@ -13,6 +13,7 @@ from fedsim.runtime.job_pacer import JobPacer
 from fedsim.runtime.observing.framing import Framer
 from fedsim.runtime.observing.gauge import Gauge, observer_of
 from fedsim.runtime.previews.rank_costs import costs_by_rank, notes_on_waiting, rank_cost_lines
+from fedsim.runtime.previews.state_memory import models_size
 from fedsim.topology.topology import Topology
 
 DIM = 10_000
@@ -159,4 +160,4 @@ COMPUTE = {"compute": {"gradient_seconds": 0.1}, "links": {"upload": 100}}
 def test_check_names_the_setting_for_which_all_ranks_wait(sections, key):
     p = prepared_run(SCENARIO | sections)
     assert [note.partition(":")[0] for note in notes_on_waiting(p)] == ([key] if key else [])
-    assert ("wait for each other" in rank_cost_lines(costs_by_rank(p, 4))[-1]) == bool(key)
+    assert ("wait for each other" in rank_cost_lines(costs_by_rank(p, 4, models_size(p)))[-1]) == bool(key)
