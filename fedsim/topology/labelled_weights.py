@@ -25,7 +25,7 @@ def in_order_of_nodes(matrix: Any, rows: Labels, columns: Labels, topology: Topo
     A side without names has the order of the other one.
 
     Raises:
-        InputError: the labels are neither.
+        InputError: the labels are neither, or only one side may be a plain numbering.
     """
     named_sides = [
         (labels, nodes) for labels in (rows, columns) if labels and (nodes := nodes_of(labels, topology)) is not None
@@ -43,6 +43,12 @@ def in_order_of_nodes(matrix: Any, rows: Labels, columns: Labels, topology: Topo
         return matrix, []
 
     orders = [np.argsort(nodes) for _, nodes in named_sides]
+    # pandas and R number a side that has no labels, but a sorted side looks the same.
+    if (orders[0] != orders[-1]).any() and any(_is_numbering(labels) for labels, _ in named_sides):
+        raise InputError(
+            f"its rows have the labels {few(named_sides[0][0])}, and its columns {few(named_sides[1][0])}, so one side"
+            " may have names or positions. Give both sides the same labels in the same order"
+        )
     labels, nodes = named_sides[0]
     may_be_positions = _is_numbering(sorted(labels, key=lambda label: (len(label), label)))
     notes = []

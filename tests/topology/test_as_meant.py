@@ -54,6 +54,24 @@ def test_the_names_of_columns_give_the_ends(header, row, note, tmp_path):
     assert [note in guess for guess in guesses] == ([True] if note else [])
 
 
+@pytest.mark.parametrize(
+    ("header", "row", "n"),
+    [
+        ("user,friend,from_country,to_country", "{u},{v},C{a},C{b}", 5),
+        ("host,peer,start_state,end_state", "H{u},H{v},S{b},S0", 5),
+        ("hour,minute,from_country,to_country", "{k},{v},C{a},C{b}", 2),
+    ],
+)
+def test_a_pair_that_describes_the_first_columns_does_not_replace_them(header, row, n, tmp_path):
+    """Users stay the nodes if a table adds their countries. Unrelated numbers in the first columns are no nodes."""
+    edges = [(1, 2), (2, 3), (3, 4), (4, 5), (5, 1), (1, 3)]
+    lines = [row.format(u=u, v=v, a=u % 2, b=v % 2, k=k) for k, (u, v) in enumerate(edges)]
+    (tmp_path / "t.csv").write_text("\n".join([header, *lines]))
+    topology = build({"file": "t.csv"}, tmp_path)
+    assert topology.n == n
+    assert any("for the ends" in note for note in topology.notes)
+
+
 def test_a_network_says_which_ends_it_has_guessed(tmp_path):
     """`cluster.network` reads its file as a topology does."""
     write_table(tmp_path, "city,neighbour,carrier,rtt_ms", "{u},{v},{a},1{k}")
@@ -103,6 +121,15 @@ def test_frames_and_sparse_matrices_mix_as_their_numbers_say(mixing, has_note, t
     assert any("matched with the names" in note for note in result.facts["notes"]) == has_note
     if "matrix" in mixing:
         assert fedsim.resume(tmp_path, overrides={"schedule.horizon": 2}, topology=GRAPH).last("round") == 2
+
+
+@pytest.mark.parametrize("side", ["index", "columns"])
+def test_a_default_numbering_is_not_taken_for_names_in_another_order(side, tmp_path):
+    """If only one side of a frame has got the names 2, 0, 3, 1, the 0, 1, 2, 3 of the other one may be positions."""
+    names = [2, 0, 3, 1]
+    pd.DataFrame(WEIGHTS, **{side: names}).to_csv(tmp_path / "w.csv")
+    with pytest.raises(fedsim.InputError, match="Give both sides the same labels"):
+        build_mixing({"file": "w.csv"}, Topology.from_networkx(nx.complete_graph(names)), tmp_path)
 
 
 def test_a_frame_with_a_wrong_name_is_refused():

@@ -297,11 +297,22 @@ class _Columns:
 
         # In `user, friend, score_1, score_2`, the pair only describes the edge. Nodes usually occur at both ends.
         if self.is_text(best[0]) and best in paired_columns(self._names, accepts_counters=False):
-            is_best = True
+            is_best = not self._refines(by_order, best)
         else:
             is_as_readable = self.is_text(best[0]) or not self.is_text(by_order[0])
             is_best = is_as_readable and self._share_values(best) and not self._share_values(by_order)
         return [*pairs, by_order] if is_best else [by_order, *pairs]
+
+    def _refines(self, pair: tuple[int, int], other: tuple[int, int]) -> bool:
+        """Return whether a pair has the nodes that the other one describes, as in `user, friend, from_city, to_city`.
+
+        It has more values, which occur at both ends. If they are numbers, each always comes with the same description.
+        """
+        if not self._share_values(pair) or self._n_nodes(pair) <= self._n_nodes(other):
+            return False
+        full_rows = [cells for cells in self._rows if len(cells) > max(*pair, *other)]
+        described = {(cells[pair[side]], cells[other[side]]) for cells in full_rows for side in (0, 1)}
+        return self.is_text(pair[0]) or len(described) == len(dict(described))
 
     def _may_be_ends(self, pair: tuple[int, int]) -> bool:
         ends = [(cells[pair[0]], cells[pair[1]]) for cells in self._rows if len(cells) > max(pair)]
