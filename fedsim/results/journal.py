@@ -26,6 +26,7 @@ DIVERGENCE_FACTORS = {"distance": 1e6, "loss": 10}
 # Below this value, a run may start at the minimiser. Even a stable method leaves it, and then levels off or returns.
 NEAR_MINIMISER = 1e-6
 GROWTH_FROM_MINIMISER = 1e3  # factor in the second half of such a run that shows its divergence
+UNOBSERVED_FIRST_HALF = 1e3  # stands for the largest value in the first half, if that has no observation
 LOCK_WAIT_SECONDS = 1.0  # seconds to wait for a process that only checks the lock of a folder
 LONG_TRIAL_SECONDS = 5.0  # From then on, a trial has a folder, whose metrics can be watched and whose model is kept.
 
@@ -165,7 +166,7 @@ class Journal:
             limit = factor * abs(initial)
             if 0 < abs(initial) < NEAR_MINIMISER:
                 first_half = map(abs, self._recorder.of_first_half(name))
-                limit = max(limit, GROWTH_FROM_MINIMISER * max(first_half, default=math.inf))
+                limit = max(limit, GROWTH_FROM_MINIMISER * max(first_half, default=UNOBSERVED_FIRST_HALF))
             # A metric that starts at 0 has no scale to compare with.
             if limit > 0 and final > limit and math.isfinite(final):
                 return [f"{name} grew from {initial:.3g} to {final:.3g}: the run diverges{self._scaling_hint}"]

@@ -80,7 +80,13 @@ def test_a_black_box_gets_the_round_and_a_generator_that_follows_the_seed(tmp_pa
 
 @pytest.mark.parametrize(
     ("method", "eta", "every", "diverges"),
-    [("gradient_tracking", 0.1, 1, False), ("dgd", 0.1, 1, False), ("dgd", 0.001, 50, False), ("dgd", 2.3, 1, True)],
+    [
+        ("gradient_tracking", 0.1, 1, False),
+        ("dgd", 0.1, 1, False),
+        ("dgd", 0.001, 50, False),
+        ("dgd", 2.3, 1, True),
+        ("dgd", 2.3, 50, True),
+    ],
 )
 def test_a_start_at_the_minimiser_is_no_divergence(method, eta, every, diverges, tmp_path):
     """Stable methods leave the minimiser, and return or level off. An unstable step size still gets its note."""
