@@ -30,6 +30,13 @@ def test_a_single_run_prints_its_notes_before_its_first_row(tmp_path, capsys):
     assert "the run records 1e+12 rows" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("stop", [{"distance": 1e-8}, {"gradients": 1000}])
+def test_a_huge_horizon_behind_a_target_or_a_budget_gets_no_note(stop):
+    """Such a run ends long before its horizon, and rare observations would make it miss its target."""
+    (facts,) = fedsim.check(ENDLESS | {"stop": stop})
+    assert not any("horizon" in note for note in facts["warnings"])
+
+
 def test_few_rows_get_no_note():
     """The number of rows counts, and a limit of rounds in `stop` reduces it."""
     for changes in ({"schedule": {"horizon": 1e9}, "record": {"every": 1e6}}, {"stop": {"round": 1000}}):

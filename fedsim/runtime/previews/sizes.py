@@ -22,10 +22,10 @@ def notes_on_size(p: Prepared) -> list[str]:
     if horizon >= ENDLESS_ROUNDS and not stop:
         notes.append(f"schedule.horizon: a run of {horizon:g} does not end in days. Set a lower horizon, or stop")
     rows = horizon / float(p.scenario.record.get("every", 1.0))
-    if rows > MANY_ROWS and "spacing" not in p.scenario.record:
-        condition = ", unless stop ends it earlier" if stop.keys() - set(CLOCKS) else ""
+    # With a target or a budget, a huge horizon only means "until then".
+    if rows > MANY_ROWS and "spacing" not in p.scenario.record and stop.keys() <= set(CLOCKS):
         notes.append(
-            f"record.every: the run records {rows:.2g} rows of more than 100 bytes each{condition}. Set"
+            f"record.every: the run records {rows:.2g} rows of more than 100 bytes each. Set"
             f" record.every={horizon / 1000:g} for a thousand rows, or a lower schedule.horizon"
         )
     return notes
