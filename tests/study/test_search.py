@@ -45,9 +45,9 @@ def in_this_process():
     from fedsim.study.pending import simulate_folder
     from fedsim.study.worker_pool import free_cores, play_all
 
-    def play(folders, ended, until, families):
+    def play(folders, ended, until):
         if free_cores() > 1:
-            return play_all(folders, ended, until, families)
+            return play_all(folders, ended, until)
         for folder in folders:
             simulate_folder(folder, until=until)
             ended(folder)
