@@ -25,7 +25,6 @@ from fedsim.runtime.previews.rank_costs import notes_on_waiting
 from fedsim.runtime.previews.sizes import notes_on_size
 from fedsim.runtime.previews.state_memory import (
     fills_memory,
-    models_size,
     notes_on_state,
     refuse_large_state,
     state_size,
@@ -62,7 +61,7 @@ def map_variants(study: Study, make: Callable[[Prepared], T], shared: dict[str, 
             prepared = prepare(first_run, shared)
             # The observer and the runner are only built because this checks their settings.
             observer_of(prepared)
-            if not fills_memory(prepared, models_size(prepared)):
+            if not fills_memory(prepared, state_size(prepared)):
                 prepared.runner()
             results.append(make(prepared))
     errors.raise_if_any()

@@ -12,6 +12,7 @@ from scipy import sparse
 from support.launching import cli
 
 import fedsim
+from fedsim.system.memory import memory
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs a cap on memory")]
 TRACKING = {
@@ -106,6 +107,17 @@ def test_too_wide_a_model_is_named():
     wide = fedsim.Formula(lambda node, x: x @ x, 10_000, {"x": 10**6})
     with capped(), pytest.raises(fedsim.InputError, match=r"problem: the state of \w+ takes 320 GB"):
         fedsim.check(TRACKING | {"topology": {"kind": "ring", "n": 10_000}}, problem=wide)
+
+
+def test_check_does_not_create_the_models_of_a_state_that_is_too_large():
+    """The models alone would fit into the memory. `--ranks`, which the refusal advises, must work."""
+    with capped():
+        dim = int(0.49 * memory()) // 8000
+        scenario = TRACKING | {"topology": {"kind": "ring", "n": 1000}}
+        wide = fedsim.Formula(lambda node, x: x @ x, 1000, {"x": dim})
+        with pytest.raises(fedsim.InputError, match="problem: the state of gradient_tracking takes"):
+            fedsim.check(scenario, problem=wide)
+        assert fedsim.check(scenario, problem=wide, ranks=100)[0]["spread"]["memory"][0] == 10 * 4 * 8 * dim
 
 
 @pytest.mark.parametrize(
