@@ -86,6 +86,7 @@ docs: $(VENV)/.docs
 
 bench: $(VENV)/.test
 	$(BIN)/python -m benchmarks.whole_studies
+	$(BIN)/python -m benchmarks.tuned_studies
 	$(BIN)/python -m benchmarks.large_models
 	$(BIN)/python -m benchmarks.paper_sizes
 	$(BIN)/python -m benchmarks

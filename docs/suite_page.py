@@ -34,6 +34,9 @@ Numbers are medians and quartiles on seeds that the tuning has not seen. The oth
 dual gradient is the exact solution of a local problem, and costs many gradients. A dagger, †, means that the search had
 not settled, or that random cells in wider ranges gained more than a quarter. If a method misses the target, this
 gain refers to its final value. `make suite` computes everything again.
+
+The values were tuned with version 0.6.0, without `schedule.ratio` and `select.budget`. So asynchronous methods may do
+better than shown, and a method that misses a target within the horizon may still reach it at a low cost.
 """
 
 # What follows from each task, and what does not. Read these again after `make suite`.
