@@ -63,7 +63,8 @@ def _is_live(run: Result) -> bool:
 
 def _scenarios_of_runs(result: Result | StudyResult) -> list[tuple[str, str]]:
     """Return the relative path and the text of the saved scenarios of the first `MAX_SHOWN_SCENARIOS` runs."""
-    saved = [run for run in result.runs[:MAX_SHOWN_SCENARIOS] if (run.folder / SCENARIO).exists()]
+    shown = result.runs[:MAX_SHOWN_SCENARIOS]
+    saved = [run for run in shown if (run.folder / SCENARIO).exists() or RunFolder(run.folder).is_in_table]
     return [(str(run.folder.relative_to(result.folder) / SCENARIO), run.scenario) for run in saved]
 
 

@@ -126,6 +126,14 @@ def test_commands_accept_the_tuning_and_its_trials(tmp_path):
     assert slower.runs[1].last("cluster_seconds") > 6 > trial.last("cluster_seconds")
 
 
+def test_the_page_of_a_tuning_shows_the_scenarios_of_its_rows(tmp_path):
+    """They stand where the files of folders would."""
+    tuning = fedsim.sweep(GRID, folder=tmp_path / "study").tuning
+    page = write(tuning.folder).read_text(encoding="utf-8")
+    assert [f"{trial.folder.name}/scenario.yaml" in page for trial in tuning.runs] == [True, True]
+    assert "eta: 0.05" in page
+
+
 @pytest.mark.parametrize("reason", ["checkpoint", "privacy", "hook", "length", "retiming"])
 def test_some_trials_keep_their_folders(reason, tmp_path, monkeypatch):
     """These folders have the model. A trial that turns out long also has its earlier rows there."""
