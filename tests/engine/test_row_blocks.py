@@ -146,7 +146,7 @@ def test_sums_of_blocks_follow_the_tree():
     for _ in range(20):
         sizes = generator.integers(1, 12, 6).tolist()
         blocks = [repeated(shared, m) if m % 3 else torch.from_numpy(generator.normal(size=(m, 5))) for m in sizes]
-        layout = SimpleNamespace(n=sum(sizes), ranges=[0, sum(sizes)], lo=0, rank=0, size=1)
+        layout = SimpleNamespace(n=sum(sizes), lo=0, hi=sum(sizes), size=1)
         np.testing.assert_array_equal(RowBlocks(blocks).total(layout), tree_sum(torch.cat(blocks)))
 
 

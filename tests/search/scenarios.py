@@ -83,6 +83,7 @@ VALUES = {
 NOT_DRAWN = {
     *("L", "chi1", "chi2", "multipliers"),  # promises of the user
     "secure_noise",  # It cannot be repeated.
+    "record.spacing",  # It moves the observations, which the properties compare.
     *("workers", "command", "app", "config", "node_config"),  # They start processes, or need Flower.
     *("file", "corpus", "column", "partition.records", "matrix"),  # They only say how the input is given.
     *(
