@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
@@ -17,15 +18,26 @@ if TYPE_CHECKING:
     from fedsim.runtime.play import Progress
     from fedsim.scenario.scenario import Scenario
 
-# A table cannot hold a script's objects. They may be large, so only those of the latest study stay in memory.
-_trials_with_objects: dict[Path, Scenario] = {}
+
+class _Trials(dict[str, "Scenario"]):
+    """The trials of a study that have a script's objects, which a table cannot hold, by the names of their folders."""
 
 
-def remember_objects(trials: Iterable[Scenario], tuning_folder: Path) -> None:
-    """Keep the trials that have a script's objects, in place of those of an earlier study."""
-    _trials_with_objects.clear()
-    parent = tuning_folder.resolve()
-    _trials_with_objects.update({parent / run.folder: run for run in trials if run.needs_script})
+# The objects may be large. So they only stay for the latest study, and for those whose results the script still has.
+_trials_by_folder = weakref.WeakValueDictionary[Path, _Trials]()
+_latest: list[_Trials] = []
+
+
+def forget_latest_objects() -> None:
+    """Free the objects of the latest study, unless the script still has its result."""
+    _latest.clear()
+
+
+def remember_objects(trials: Iterable[Scenario], tuning_folder: Path, result: object) -> None:
+    """Keep the trials that have a script's objects, at least for as long as the `result` of their study exists."""
+    kept = _trials_by_folder[tuning_folder.resolve()] = _Trials({run.folder: run for run in trials if run.needs_script})
+    _latest[:] = [kept]
+    weakref.finalize(result, len, kept)  # It refers to its argument until the result is freed.
 
 
 def scenario_of_trial(trial: Result) -> Scenario:
@@ -35,7 +47,8 @@ def scenario_of_trial(trial: Result) -> Scenario:
         InputError: the trial needs objects that this process lacks, or code from a folder that is not trusted.
         Unavailable: its files have changed.
     """
-    if scenario := _trials_with_objects.get(trial.folder.resolve()):
+    folder = trial.folder.resolve()
+    if scenario := _trials_by_folder.get(folder.parent, _Trials()).get(folder.name):
         return scenario
     if trial.facts.get("objects"):
         raise InputError(

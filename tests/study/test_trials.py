@@ -1,5 +1,6 @@
 """Short tuning runs are rows of one table, and have the results that they would have in folders."""
 
+import gc
 import json
 import shutil
 import subprocess
@@ -15,7 +16,7 @@ from fedsim.report.page import write
 from fedsim.results import journal
 from fedsim.results.folder import RunFolder
 from fedsim.runtime.user_hooks import hooks
-from fedsim.study import driver, recompute, study_files
+from fedsim.study import driver, study_files
 from fedsim.study.pending import simulate_folder
 from fedsim.study.timeline import timeline
 
@@ -85,14 +86,18 @@ def test_rows_have_the_results_of_folders(kind, tmp_path, monkeypatch):
 
 
 def test_a_model_with_another_digest_or_without_its_objects_is_refused(tmp_path):
-    """Repeating the call of a study provides its objects again."""
+    """The objects stay while the result of their study exists. Repeating its call provides them again."""
     trial = fedsim.sweep(GRID, folder=tmp_path / "file").tuning.runs[0]
     RunFolder(trial.folder).write_run(trial.facts | {"digest": "0" * 64})
     with pytest.raises(fedsim.InputError, match="digest differs"):
         fedsim.load(trial.folder).model()
 
-    trial = fedsim.sweep(GRID | KINDS["object"], folder=tmp_path / "object").tuning.runs[0]
-    recompute.remember_objects((), tmp_path)
+    study = fedsim.sweep(GRID | KINDS["object"], folder=tmp_path / "object")
+    trial = study.tuning.runs[0]
+    fedsim.sweep(GRID, folder=tmp_path / "file")
+    assert replace(trial).model().shape == (3,)
+    del study
+    gc.collect()
     with pytest.raises(fedsim.InputError, match="repeat the study's call"):
         trial.model()
     fedsim.sweep(GRID | KINDS["object"], folder=tmp_path / "object")
