@@ -53,6 +53,8 @@ def schema() -> dict[str, Any]:
     properties["problem"] = _problem_schema(definitions)
     properties["algorithm"] = _algorithm_schema(definitions)
 
+    methods = [{"required": ["algorithm"]}, {"required": ["baselines"]}]
+    ends = [{"required": ["schedule"]}, {"required": ["select"], "properties": {"select": {"required": ["budget"]}}}]
     assert set(properties) == set(TOP_LEVEL_KEYS), set(properties) ^ set(TOP_LEVEL_KEYS)
     return {
         "$schema": "https://json-schema.org/draft/2020-12/schema",
@@ -60,9 +62,9 @@ def schema() -> dict[str, Any]:
         "type": "object",
         "properties": {name: properties[name] for name in TOP_LEVEL_KEYS},
         "required": ["topology", "problem"],
-        # Unless the problem is a Flower app, which is also the algorithm, a schedule and a method are required.
+        # Unless the problem is a Flower app, which is also the algorithm, a method and an end are required.
         "if": {"properties": {"problem": {"properties": {"kind": {"const": apps.APP_KIND}}}}},
-        "else": {"required": ["schedule"], "anyOf": [{"required": ["algorithm"]}, {"required": ["baselines"]}]},
+        "else": {"allOf": [{"anyOf": methods}, {"anyOf": ends}]},
         "additionalProperties": False,
         "$defs": definitions,
     }

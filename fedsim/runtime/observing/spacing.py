@@ -38,12 +38,12 @@ class Spacing:
     def resume(self, folder: Path, n_observed: int) -> None:
         """Continue after the first `n_observed` rows in the folder."""
 
-        def last_row() -> list[float]:
-            metrics = read_metrics(folder)
-            return [metrics[name][n_observed - 1].as_py() for name in (self._prepared.kind.time_column, self._cost)]
+        def last_row() -> dict[str, float]:
+            return read_metrics(folder).slice(n_observed - 1, 1).to_pylist()[0]
 
-        self.last_observed, spent = compute_on_root(last_row, self._prepared.layout.transport)
-        self._level = self._level_of(spent)
+        row = compute_on_root(last_row, self._prepared.layout.transport)
+        self.last_observed = float(row[self._prepared.kind.time_column])
+        self._level = self._level_of(row[self._cost])
 
     def is_due(self, now: float, is_at_horizon: bool) -> bool:
         """Return whether the runner, which has advanced to the round or time `now` if it could, is observed there.
