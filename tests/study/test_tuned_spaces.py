@@ -13,15 +13,16 @@ TO_TARGET = {"to": "distance=1e-4", "cost": "communications"}
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("topology", "baselines"),
+    ("topology", "baselines", "trials"),
     [
-        ({"kind": "torus", "rows": 4, "columns": 4}, ["led"]),
-        (nx.cycle_graph(8, nx.DiGraph), ["extra", "exact_diffusion", "nids", "led", "proxskip", "lead"]),
+        ({"kind": "torus", "rows": 4, "columns": 4}, ["led"], 1),
+        (nx.cycle_graph(8, nx.DiGraph), ["extra", "exact_diffusion", "nids", "proxskip", "lead"], 1),
+        (nx.cycle_graph(8, nx.DiGraph), ["led"], 64),  # Its stable steps are a narrow range next to the first one.
     ],
 )
-def test_lazy_weights_keep_tuned_methods_from_diverging(tmp_path, topology, baselines):
+def test_lazy_weights_keep_tuned_methods_from_diverging(tmp_path, topology, baselines, trials):
     """These methods diverge on these graphs with every step size, unless the search gives them lazy weights."""
-    sections = {"select": TO_TARGET | {"trials": 1}, "schedule": {"horizon": 150}, "record": {"every": 150}}
+    sections = {"select": TO_TARGET | {"trials": trials}, "schedule": {"horizon": 150}, "record": {"every": 150}}
     study = fedsim.run(topology=topology, problem=PROBLEM, baselines=baselines, **sections, folder=tmp_path / "out")
     assert all(run.last("distance") < 0.1 * run.column("distance")[0] for run in study.runs)
 
