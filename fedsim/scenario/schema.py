@@ -54,7 +54,7 @@ def schema() -> dict[str, Any]:
     properties["algorithm"] = _algorithm_schema(definitions)
 
     methods = [{"required": ["algorithm"]}, {"required": ["baselines"]}]
-    ends = [{"required": ["schedule"]}, {"required": ["select"], "properties": {"select": {"required": ["budget"]}}}]
+    has_budget = {"required": ["select"], "properties": {"select": {"required": ["budget"]}}}
     assert set(properties) == set(TOP_LEVEL_KEYS), set(properties) ^ set(TOP_LEVEL_KEYS)
     return {
         "$schema": "https://json-schema.org/draft/2020-12/schema",
@@ -64,7 +64,7 @@ def schema() -> dict[str, Any]:
         "required": ["topology", "problem"],
         # Unless the problem is a Flower app, which is also the algorithm, a method and an end are required.
         "if": {"properties": {"problem": {"properties": {"kind": {"const": apps.APP_KIND}}}}},
-        "else": {"allOf": [{"anyOf": methods}, {"anyOf": ends}]},
+        "else": {"anyOf": methods, "if": has_budget, "else": {"required": ["schedule"]}},
         "additionalProperties": False,
         "$defs": definitions,
     }
