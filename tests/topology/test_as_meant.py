@@ -7,7 +7,7 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
-from scipy import sparse
+from scipy import linalg, sparse
 
 import fedsim
 from fedsim.topology.build import build
@@ -157,7 +157,7 @@ def exact_weights(kind):
         return exact_weights("rows").T
     shares = rng.dirichlet(np.ones(3))
     blocks = [sum(share * np.eye(n)[rng.permutation(n)] for share in shares) for n in (40, 7)]
-    return sparse.block_diag(blocks).toarray()
+    return linalg.block_diag(*blocks)
 
 
 @pytest.mark.parametrize("rounded", [lambda W: W.astype(np.float32), lambda W: W.round(6)], ids=["float32", "digits"])
