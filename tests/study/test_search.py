@@ -206,7 +206,7 @@ def test_dask_gives_the_same_search_although_a_worker_is_killed(searched, tmp_pa
 IN_ONE_PROCESS = """
 import json, sys, fedsim, fedsim.study.driver as driver
 from fedsim.study.pending import simulate_folder
-driver.play_all = lambda folders, ended, until, _: [simulate_folder(folder, until=until) for folder in folders]
+driver.play_all = lambda folders, ended, until: [simulate_folder(folder, until=until) for folder in folders]
 fedsim.sweep(json.loads(sys.argv[1]), folder=sys.argv[2])
 """
 
