@@ -26,7 +26,7 @@ AREAS = {
     "algorithms": (["algorithms/*.py"], ["tests/algorithms"]),
     "privacy": (
         ["privacy/*.py", "engine/features/guard.py", "engine/features/leaks.py"],
-        ["tests/privacy", "tests/engine/features"],
+        ["tests/privacy", "tests/engine/features", "tests/algorithms/test_diff2.py"],
     ),
     "counts": (
         ["engine/costs.py", "engine/oracle.py", "engine/network/answers.py", "engine/limits.py"],

@@ -2,11 +2,14 @@
 
 from pathlib import Path
 
+import numpy as np
 import torch
 
+import fedsim
 from fedsim.engine.features.guard import Guard
 from fedsim.parallel.layout import Layout
 from fedsim.privacy.noise_multipliers import multipliers
+from fedsim.problems.analytic.shared_curvature import SharedCurvature
 from fedsim.problems.build import build
 from support.runs import prepared_run, started_runner
 
@@ -15,6 +18,9 @@ NETWORK = {
     "data": {"kind": "breast_cancer", "normalise": "columns"}, "partition": {"kind": "round_robin"},
 }  # fmt: skip
 LOGISTIC = {"kind": "logistic", "l2": 0.01, "data": {"kind": "breast_cancer", "normalise": "both"}}
+GD = {"kind": "diff2_gd", "eta": 0.25, "restart_period": 5}
+CLIPPED = {**GD, "clip_grad": 0.5, "clip_diff": 0.3}
+BVR = {**CLIPPED, "kind": "diff2_bvr_l_sgd", "clip_local": 0.3, "local_steps": 3, "batch_rate": 0.5}
 
 
 def problem(section, n=5):
@@ -56,3 +62,31 @@ def played(p, rounds, block="auto", seed=0, taps=(), guard=None):
 def answer(player):
     """Return the server's point `[dim]`."""
     return player.outputs()[0]
+
+
+def gd(p, rounds, eta, steps=1):
+    """Return plain gradient descent on the whole objective, written out."""
+    x = p.start(np.arange(1))[0] if p.start(np.arange(1)) is not None else torch.zeros(p.dim, dtype=torch.float64)
+    nodes = np.arange(p.n)
+    for _ in range(rounds * steps):
+        g = p.gradient(x.expand(p.n, -1).contiguous(), nodes)
+        x = x - eta * g.mean(dim=0)
+    return x
+
+
+class Silent(SharedCurvature):
+    """Records without gradient data: `slope` is a constant drift, so that only noise and rho are seen."""
+
+    def __init__(self, n, records, dim):
+        super().__init__(n, records, dim, 0)
+        for part in self.parts:
+            part.zero_()
+        self._means.zero_()
+
+    def slope(self, w):
+        return torch.zeros_like(w)
+
+
+def run(tmp_path, name, algorithm=CLIPPED, privacy=None, **more):
+    content = scenario(algorithm, privacy={"epsilon": 2.0, **(privacy or {})}, **more)
+    return fedsim.run(content, folder=tmp_path / name)
