@@ -1,4 +1,4 @@
-"""Recent methods against loops in NumPy that follow their formulas. No option has a neutral value.
+"""Methods on the public interface against loops in NumPy that follow their formulas. No option has a neutral value.
 
 `test_common_round.py` has the loops of methods with local training. Only random numbers come from fedsim.
 """
@@ -8,7 +8,7 @@ from itertools import permutations
 import numpy as np
 import pytest
 import torch
-from support.recent_cases import FEATURES, LOGISTIC, NUMBERS, RING, SERVER, W, vertical
+from support.public_interface_cases import FEATURES, LOGISTIC, NUMBERS, RING, SERVER, W, vertical
 
 import fedsim
 from fedsim import Formula

@@ -1,6 +1,6 @@
 """Small runs of the methods that use the public interface only, with stored values and bytes.
 
-`algorithms/test_recent_loops.py` has their reference programs.
+`algorithms/test_public_interface_loops.py` has their reference programs.
 All have 6 nodes. Node i has 8 records j with the features `w(i, j, k) = sin((i + 1)(j + 2)(k + 3))`, k < 4.
 """
 

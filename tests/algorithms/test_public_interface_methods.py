@@ -9,7 +9,7 @@ import pytest
 import torch
 from support.common_problem import CENTRES, TRUTH, H, player
 from support.launching import needs_mpi, run_helper
-from support.recent_cases import CASES, MIXED, ON_PROCESSES
+from support.public_interface_cases import CASES, MIXED, ON_PROCESSES
 
 import fedsim
 from fedsim.algorithms.cbo import CBO
@@ -105,7 +105,7 @@ def test_four_processes_give_the_digests_of_one(tmp_path):
     """Some of them have no participating client in a round."""
     digests = []
     for kind, size in (("local", 1), ("mpi", 4)):
-        run_helper(kind, size, "recent_cases", tmp_path / kind)
+        run_helper(kind, size, "public_interface_cases", tmp_path / kind)
         digests.append({name: fedsim.load(tmp_path / kind / name).digest for name in ON_PROCESSES})
     assert digests[0] == digests[1]
 
