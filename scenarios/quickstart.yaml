@@ -2,8 +2,8 @@
 name: quickstart
 claim: >-
   DADAO, an asynchronous method, trains a logistic regression on a geometric graph of 50 nodes. SDP-optimal gossip rates
-  reach the same precision as uniform rates with far fewer communications (59 % fewer to 1e-10), and with a few per cent
-  more gradients.
+  reach a squared distance of 1e-10 with 59 % fewer communications than uniform rates, and with 34 % fewer than rates
+  from the degrees, which need no solver. They take 7 % more gradients.
 seed: 0
 topology: {file: geometric-50.yaml}
 problem:
@@ -18,5 +18,6 @@ record: {every: 1.0}
 seeds: 3
 variants:
   uniform rates: {rates.kind: uniform}
+  degree rates: {rates.kind: degree}
   SDP rates: {rates.kind: sdp}
 short: {stop.distance: 0.01, seeds: 1}
