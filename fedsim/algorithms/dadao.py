@@ -27,7 +27,8 @@ class DADAO(DynamicsAlgorithm):
     """Accelerated asynchronous optimisation, in which gradients and gossip have separate clocks and rates.
 
     Use it for smooth and strongly convex problems if nodes should not wait for each other. It minimises `sum_i f_i(x)`,
-    where every `f_i` is `mu`-strongly convex and `L`-smooth.
+    where every `f_i` is `mu`-strongly convex and `L`-smooth. The rates of the edges are uniform by default. With
+    `rates: {kind: sdp}`, fedsim computes those that need the fewest communications.
 
     Node i stores six vectors. Between events they follow the linear flow
 
@@ -64,8 +65,7 @@ class DADAO(DynamicsAlgorithm):
         batch: sampling of records for stochastic gradients, such as `{size: 8}`. By default, gradients use all records.
         equalise_speeds: whether to apply the rule for unequal speeds. By default (`auto`), it applies if the speeds of
             the nodes differ, or if stragglers make `E[T^2]` larger than `4 E[T]^2`.
-        nu, eta, eta_t, alpha, alpha_t, theta, gamma, gamma_t, delta, delta_t, beta, beta_t: constant of the method. By
-            default (`auto`), it follows from the formulas above.
+        nu, eta, eta_t, alpha, alpha_t, theta, gamma, gamma_t, delta, delta_t, beta, beta_t: constant of the formulas.
 
     Reference: Nabli & Oyallon, *Decentralized Asynchronous Optimization with DADAO allows Decoupling and Acceleration*,
     JMLR 26(207), 2025: eq. (3), Algorithm 2, Lemma 12, Theorem 4. An earlier version is *DADAO: Decoupled Accelerated
