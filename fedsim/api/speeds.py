@@ -62,7 +62,7 @@ class Speeds:
 
 @dataclass(frozen=True)
 class SpeedRule:
-    """How a method treats unequal speeds.
+    """A method's rule for unequal speeds.
 
     Attributes:
         is_on: the method's key `equalise_speeds`. `auto` applies the rule if speeds differ or stragglers need it.

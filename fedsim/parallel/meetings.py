@@ -72,7 +72,7 @@ class Meetings:
         self._leads: deque[tuple[float, int]] = deque()  # the time, and the largest `n_quiet` of any rank then
 
     def finish_piece(self, needs_meeting: bool) -> Agreement | None:
-        """End the current piece, and return what all ranks have agreed to do after it.
+        """End the current piece, and return the agreement of all ranks that takes effect after it, if any.
 
         If this rank `needs_meeting`, one takes place after this piece or a later one.
         """

@@ -1,6 +1,6 @@
 """Simulates the runs of a sweep in this process, for as long as the imports of new workers would cost more.
 
-Nobody knows in advance how long a run takes. So the first run that takes long is discarded, and workers repeat it.
+The duration of a run is not known in advance. So the first run that takes long is discarded, and workers repeat it.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """The network of rows on an accelerator: the same requests, counts and order of sums, in torch.
 
-With `engine.device: cuda`, the rows of a synchronous algorithm are on the device of their process. Quantisation, random
-draws, private algorithms and events stay on the CPU. Rows are sent between devices by NCCL if every process has its own
-device, and otherwise through the hosts' memory. Mixing is one Triton kernel (or several torch operations without
-Triton), which adds float32 values in float64, as the CPU does.
+With `engine.device: cuda`, the rows of a synchronous algorithm are on the device of their process. Random draws, custom
+compressors, private algorithms and events stay on the CPU. Rows are sent between devices by NCCL if every process has
+its own device, and otherwise through the hosts' memory. Mixing is one Triton kernel (or several torch operations
+without Triton), which adds float32 values in float64, as the CPU does.
 
 Results are not reproducible bit for bit here, so `fedsim verify` refuses a device. They agree with those of the CPU to
 the rounding of the state's type, since products and sums may be fused, and global sums of float32 are not taken in

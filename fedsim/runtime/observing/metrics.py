@@ -414,7 +414,7 @@ class Observer(Formulas):
         return self._summary(name, self._scores.training_accuracies(models.rows, models.predictions))
 
     def _summary(self, name: _Name, values: torch.Tensor) -> float | None:
-        """Return what the suffix of the name selects from the values `[rows]` of this rank's nodes."""
+        """Return the summary or the node's value that the suffix names, given the values `[rows]` of this rank."""
         counted = np.arange(self._layout.n) == int(name.suffix) if name.suffix.isdigit() else ~self._is_uncounted
         return self._scores.summary(name.metric, name.suffix, values, counted)
 

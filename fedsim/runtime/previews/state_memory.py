@@ -109,7 +109,7 @@ def _start_of_one_node(algorithm: SyncAlgorithm, p: Prepared) -> Any:
 
 
 def _own_message(request: Request) -> Any:
-    """Return what a node has sent, for the requests whose result has the shape of its message."""
+    """Return the node's own message, for the requests whose result has the shape of its message."""
     if isinstance(request, Spend):
         return None
     if not isinstance(request, Mix | Sum | Mean | Attacked | Release | Perturb):
