@@ -17,7 +17,7 @@ from fedsim.components.factory import keys_of
 from fedsim.problems.parameters import PERCEPTRONS
 from fedsim.scenario.sections import CLASS_BY_SECTION
 from fedsim.scenario.selection import Select
-from fedsim.topology.generators import BUILT_IN_GENERATORS, generator_of_kind, keys_of_kind
+from fedsim.topology.generators import BUILT_IN_GENERATORS, Beside, generator_of_kind, keys_of_kind
 from fedsim.topology.sections import GraphFile, Mixing, Rates
 
 ROOT = Path(__file__).parent.parent
@@ -47,9 +47,8 @@ compressor Q. In the formulas, `d` is the number of compressed numbers:
 
 - `delta`, if Q is contractive: `E ||v - Q(v)||^2 <= (1 - delta) ||v||^2`. Larger is better.
 - `omega`, if Q is unbiased: `E Q(v) = v` and `E ||v - Q(v)||^2 <= omega ||v||^2`. Smaller is better."""
-TOPOLOGIES = """Values of `topology.kind`, with their keys. All kinds also have the optional keys `name`, for the name
-of the graph in tables and figures, and `order`, for the [distribution of the nodes](keys.md#topology-from-a-file) over
-processes.
+TOPOLOGIES = """Values of `topology.kind`, with their keys. All kinds also have the optional keys `name`, `order` and
+`spanning_tree`, which are [those of graph files](keys.md#topology-from-a-file).
 
 You can also use every generator of [networkx](https://networkx.org/documentation/stable/reference/generators.html) by
 its name, or read a [graph file](../guide/graphs.md)."""
@@ -173,7 +172,7 @@ def topology_page() -> str:
     """Return the reference of the graphs that fedsim generates. Their keys are explained by the description."""
     lines = ["# Topologies", "", TOPOLOGIES, "", row("kind", "keys", "description"), "|---|---|---|"]
     for kind in (*BUILT_IN_GENERATORS, "server"):
-        keys = [key for key in keys_of_section(keys_of_kind(kind)) if key.name not in ("name", "order")]
+        keys = [key for key in keys_of_section(keys_of_kind(kind)) if key.name not in vars(Beside())]
         texts = [f"`{key.name}: {key.default}`" if key.default else f"`{key.name}`" for key in keys]
         lines.append(row(f"`{kind}`", ", ".join(texts), summary(generator_of_kind(kind))))
     return "\n".join([*lines, ""])

@@ -75,10 +75,10 @@ def read(options: GraphFile, base: Path, is_order_given: bool = False) -> Topolo
 
 
 def _refuse_keys_unsupported_in_yaml(path: Path, options: GraphFile) -> None:
-    """Raise an error if any option except `file`, `name` and `order` differs from its default."""
-    with_other_keys_at_defaults = GraphFile(file=options.file, name=options.name, order=options.order)
-    if options != with_other_keys_at_defaults:
-        raise InputError(f"topology {path.name!r}: graph files in YAML only support the keys file, name and order")
+    """Raise an error if an option that only concerns other formats differs from its default."""
+    if options != GraphFile(options.file, options.name, options.order, spanning_tree=options.spanning_tree):
+        keys = "file, name, order and spanning_tree"
+        raise InputError(f"topology {path.name!r}: graph files in YAML only support the keys {keys}")
 
 
 def listed(path: Path) -> ListedGraph:
