@@ -38,6 +38,7 @@ WORK = {
 }
 WITHOUT_NODE_CLOCKS = ("continuized", "randomised_gossip", "accelerated_gossip")
 RATIO = "schedule.ratio"
+MAIN_METHODS = ("dadao", "dproxsgt", "cdproxsgt", "fzoos", "fzoos_gossip", "diff2_gd", "diff2_gossip", "router_replay")
 PERSONALISED = ("fedavg_ft", "ditto", "pfedme", "fedper", "fedbn", "fedrep", "fedproto", "ifca", "local_only")
 ROBUST = ("clipped_gossip", "fltrust", "median_sgd")
 

@@ -76,7 +76,11 @@ def _keys_of_study() -> dict[str, Any]:
     section = {"type": "object", "additionalProperties": False}
     all_except = {**section, "properties": {"except": methods}, "required": ["except"]}
     cells = {"type": "object", "additionalProperties": {"type": "object"}}
-    stored = {**section, "properties": {"tuned": cells, "unsettled": methods, "except": methods}, "required": ["tuned"]}
+    names = {"type": "array", "items": {"type": "string"}}  # They may be those of variants.
+    of_panel = {"report": {"type": "object"}, "values": cells, "unsettled": names}
+    panels = {"type": "array", "items": {**section, "properties": of_panel, "required": ["report", "values"]}}
+    of_store = {"tuned": {"anyOf": [cells, panels]}, "unsettled": names, "except": names, "task": {"type": "string"}}
+    stored = {**section, "properties": of_store, "required": ["tuned"]}
     any_section = "|".join(key for key in TOP_LEVEL_KEYS if key not in STUDY_ONLY_KEYS)
     overrides = {"type": "object", "propertyNames": {"pattern": rf"^({any_section})(\..+)?$"}}
 

@@ -73,6 +73,7 @@ def open_search(
     assert select
     assert select.trials
     searches = {variant: _VariantSearch(axes) for variant, axes in study.axes.items()}
+    tuned = searches.keys() - study.baselines.get("stored", ())
     step_key_by_variant = step_keys_to_reduce(study)
     choices: dict[str | None, Choice] = {}  # of the variants whose search has ended
 
@@ -106,7 +107,9 @@ def open_search(
                 best = replace(best, edges=[*best.edges, UNSETTLED_CAVEAT])
             choices[variant] = best
             on_unused_trials(select.n_cells_tried(search.axes) - len(search.history))
-            say("tuned", f"{len(choices)} of {len(searches)}: {name} in {best.cells} cells: {_as_text(best.cell)}")
+            if variant in tuned:
+                progress = f"{len(tuned.intersection(choices))} of {len(tuned)}"
+                say("tuned", f"{progress}: {name} in {best.cells} cells: {_as_text(best.cell)}")
         if not cells:
             break
 

@@ -216,17 +216,20 @@ def announce_notes(notes: Sequence[str]) -> None:
 def plan_lines(study: Study) -> Iterator[tuple[str, str]]:
     """Yield pairs (label, line) that say what a study will run. An empty label continues the previous one."""
     n_seeds = len({run.seed for run in study.runs})
+    stored = study.baselines.get("stored", ())
+    axes_by_variant = {variant: axes for variant, axes in study.axes.items() if variant not in stored}
     if study.select is None:
-        yield "plan", f"{len(study.runs)} runs, with {n_seeds} {_seed_word(n_seeds)}"
+        yield "plan", f"{len(study.runs)} runs, with {_counted(n_seeds, 'seed')}"
     else:
         n_cells = max(map(study.select.n_cells_tried, study.axes.values()))
-        n_tuning_seeds = len({run.seed for run in study.tuning})
-        effort = f"at most {n_cells} cells each on {n_tuning_seeds} {_seed_word(n_tuning_seeds)}"
+        effort = f"at most {n_cells} cells each on {_counted(len({run.seed for run in study.tuning}), 'seed')}"
+        steps = [f"tune {_counted(len(axes_by_variant), 'variant')} with {effort}"] if axes_by_variant else []
+        steps += [f"take the stored values of {_counted(len(stored), 'variant')}"] if stored else []
         yield "question", str(Question.of(study.select))
-        yield "plan", f"tune {len(study.axes)} variants with {effort}, and report {n_seeds} other {_seed_word(n_seeds)}"
+        yield "plan", f"{', '.join(steps)}, and report {_counted(n_seeds, 'other seed')}"
 
     # Each variant gets a line with its swept keys. One without such keys is only listed if the study tunes.
-    swept = [(variant or study.name, axes) for variant, axes in study.axes.items() if axes or study.select]
+    swept = [(variant or study.name, axes) for variant, axes in axes_by_variant.items() if axes or study.select]
     for name, axes in swept[:MOST_LISTED_VARIANTS]:
         keys = ", ".join(f"{key.removeprefix('algorithm.')} {_axis_as_text(axis)}" for key, axis in axes.items())
         yield "", f"{name}: {keys or 'nothing to tune'}"
@@ -236,8 +239,8 @@ def plan_lines(study: Study) -> Iterator[tuple[str, str]]:
         yield "left out", f"{', '.join(names)}: {reason}"
 
 
-def _seed_word(count: int) -> str:
-    return "seeds" if count > 1 else "seed"
+def _counted(count: int, noun: str) -> str:
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def _axis_as_text(axis: Axis) -> str:

@@ -102,7 +102,7 @@ def _write_study(study: Study, root: Path, runs: Sequence[Scenario], choices: Se
     if notes := study_notes(study):
         facts["notes"] = notes
     if study.baselines:
-        facts["baselines"] = {key: study.baselines[key] for key in ("own", "left_out")}
+        facts["baselines"] = {key: study.baselines[key] for key in ("own", "left_out", "stored")}
 
     if study.select:
         seeds = {run.seed for run in study.tuning}.difference(study.confirmation_seeds)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from fedsim.algorithms.spaces import MAIN_METHODS
 from fedsim.results.comparison.choices import question_of, variants_of_user
 from fedsim.results.comparison.curves import broke_off, known_values
 from fedsim.results.comparison.question import RELATIVE_COST_MARGIN, RELATIVE_VALUE_MARGIN, Question
@@ -20,7 +21,8 @@ def copies_among(
 ) -> dict[str, str]:
     """Map each baseline that has the curves of another one on every seed to this original.
 
-    The original is the one with the fewest tuned keys, or else the first. A user's method is neither of the two.
+    The original is one of the `MAIN_METHODS`, or else the one with the fewest tuned keys, or else the first. A main
+    method is never a copy, and a user's method is neither of the two.
     """
     if len(results) != 1 or "baselines" not in results[0].facts:
         return {}
@@ -37,9 +39,10 @@ def copies_among(
     # Final values do not depend on the cost, so a small overhead, such as that of FedNova, makes no rival.
     cost = question.cost or question_of(results[0]).cost
     margins.setdefault(cost, RELATIVE_COST_MARGIN if question.is_final else RELATIVE_VALUE_MARGIN)
-    originals: list[str] = []
+    originals = [name for name, (run, *_) in baselines.items() if run.settings["algorithm"].get("kind") in MAIN_METHODS]
+    others = [name for name in baselines if name not in originals]
     copies = {}
-    for name in sorted(baselines, key=lambda name: len(baselines[name][0].facts.get("cell", ()))):
+    for name in sorted(others, key=lambda name: len(baselines[name][0].facts.get("cell", ()))):
         original = next((other for other in originals if _agree(baselines[other], baselines[name], margins)), None)
         if original is None:
             originals.append(name)

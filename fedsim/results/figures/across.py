@@ -13,7 +13,7 @@ import numpy as np
 from fedsim.columns import column_of
 from fedsim.errors import InputError, did_you_mean
 from fedsim.results.comparison.across import changes_of_winner, numeric_series
-from fedsim.results.comparison.caveats import edge_notes, without_edge_mark
+from fedsim.results.comparison.caveats import edge_notes, is_challenger, without_edge_mark
 from fedsim.results.comparison.choices import question_of
 from fedsim.results.comparison.conclusion import judged_panels, question_notes, verdicts
 from fedsim.results.comparison.curves import Quartiles, Spread, has_log_axis, observed
@@ -68,7 +68,9 @@ def draw_across(
         for title, panel in standings.items()
     }
     names = dict.fromkeys(name for of_view in spreads.values() for name in of_view)
-    looks = {name: Look(index) for index, name in enumerate(names)}
+    variants = [(name, each.runs) for panel in standings.values() for name, each in panel.variants.items()]
+    challengers = {without_edge_mark(name) for name, runs in variants if is_challenger(result, runs)}
+    looks = {name: Look(index, name in challengers) for index, name in enumerate(names)}
     all_spreads = [spread for of_view in spreads.values() for spread in of_view.values()]
     answers = [value for spread in all_spreads if isinstance(spread, Quartiles) for value in spread]
     has_misses = any(isinstance(spread, str) for spread in all_spreads)

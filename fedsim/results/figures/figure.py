@@ -24,6 +24,14 @@ COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#0
 CLASS_COLOURS = (*COLOURS, "#999999", "#DDCC77", "#332288", "#88CCAA")
 STYLES = ("-", "--", "-.", ":")
 MARKERS = ("o", "s", "^", "D", "v", "P", "X", "*")
+OUTSTANDING_LINE = {
+    "linewidth": 2.8,
+    "marker": "*",
+    "markersize": 10,
+    "markeredgecolor": "black",
+    "markeredgewidth": 0.6,
+    "zorder": 3,
+}
 FORMATS = (".png", ".svg", ".pdf")
 FONTS: Any = {"pdf.fonttype": 42, "ps.fonttype": 42, "svg.fonttype": "none"}  # Journals reject Type 3 fonts.
 SCREEN_STYLE: Any = {
@@ -80,6 +88,7 @@ class Look:
     """The line style of a variant in all panels. The first 32 styles are different, also in black and white."""
 
     index: int
+    stands_out: bool = False
 
     @property
     def colour(self) -> str:
@@ -100,6 +109,7 @@ class Look:
             "marker": MARKERS[(self.index + marker_shift * turn) % len(MARKERS)],
             "markerfacecolor": "white" if turn % 2 else self.colour,
             "linestyle": STYLES[turn % len(STYLES)],
+            **(OUTSTANDING_LINE if self.stands_out else {}),
         }
 
 

@@ -9,8 +9,8 @@ from support.written_results import study
 import fedsim
 from fedsim.results.comparison.caveats import edge_notes
 from fedsim.results.comparison.tables import as_markdown, lines_of, written
-from fedsim.scenario.baselines import ON_STORED_VALUES
 from fedsim.scenario.grid import UNSETTLED_CAVEAT
+from fedsim.scenario.stored_baselines import ON_STORED_VALUES
 
 render = MarkdownIt().enable(["table", "strikethrough"]).render
 NAMES = [

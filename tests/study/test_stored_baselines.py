@@ -1,0 +1,110 @@
+"""`baselines.tuned` with panels, with variants as rivals, and with the hash of its task."""
+
+import pytest
+
+import fedsim
+from fedsim.scenario.load import load_study
+from fedsim.scenario.stored_baselines import ON_CHANGED_TASK, ON_STORED_VALUES
+
+ON_TREE = "extra on a tree"
+PANELS = [
+    {"report": {"topology.n": 4}, "values": {"nids": {"algorithm.eta": 0.04}, ON_TREE: {"algorithm.eta": 0.03}}},
+    {
+        "report": {"topology.n": 5},
+        "values": {"nids": {"algorithm.eta": 0.05}, ON_TREE: {"algorithm.eta": 0.02}},
+        "unsettled": ["nids"],
+    },
+]
+UNHASHED = {
+    "topology": {"kind": "ring"},
+    "problem": {"kind": "quadratic", "dim": 2, "condition": 10},
+    "report": {"topology.n": [4, 5]},
+    "variants": {ON_TREE: {"algorithm.kind": "extra", "topology.spanning_tree": True}},
+    "select": {"metric": "distance", "trials": 2},
+    "schedule": {"horizon": 6},
+    "baselines": {"tuned": PANELS},
+}
+MINE = "algorithm.kind=dlm"
+
+
+@pytest.fixture(scope="module")
+def task():
+    return UNHASHED | {"baselines": {"tuned": PANELS, "task": load_study(UNHASHED).baselines["task"]}}
+
+
+@pytest.mark.slow
+def test_each_panel_has_its_values_and_only_the_users_method_is_tuned(task, tmp_path, capsys):
+    """The output names no baseline, the user's line stands out in both figures, and a resumed study is the same."""
+    study = fedsim.run(task, overrides=[MINE], folder=tmp_path)
+    choices = {choice["variant"]: choice for choice in study.facts["select"]["choices"]}
+    steps = {run.variant: run.settings["algorithm"]["eta"] for run in study.runs if "dlm" not in run.variant}
+    assert steps == {f"{ON_TREE}, n = 4": 0.03, f"{ON_TREE}, n = 5": 0.02, "nids, n = 4": 0.04, "nids, n = 5": 0.05}
+    assert [name for name in choices if choices[name]["cells"] > 1] == ["dlm, n = 4", "dlm, n = 5"]
+    assert [name for name in steps if choices[name]["edges"]] == ["nids, n = 5"]
+    printed = capsys.readouterr().err
+    assert "2 of 2: dlm" in printed
+    assert not any(word in printed for word in ("nids", ON_TREE, "warning"))
+    for across in (None, "topology.n"):
+        (legend,) = fedsim.plot(study, across=across).figure.legends
+        markers = {
+            text.get_text(): line.get_marker() for text, line in zip(legend.texts, legend.legend_handles, strict=True)
+        }
+        assert [name for name in markers if markers[name] == "*"] == ["dlm"]
+    resumed = fedsim.resume(tmp_path)
+    assert (resumed.digest, resumed.facts.get("notes")) == (study.digest, None)
+
+
+def test_a_value_without_a_panel_is_tuned(task):
+    """The other value keeps its panel, and the rival that is a variant is still no method of the user."""
+    study = load_study(task, overrides=["report.topology.n=5,6"])
+    assert study.baselines["stored"] == [f"{ON_TREE}, n = 5", "nids, n = 5"]
+    assert isinstance(study.axes["nids, n = 6"]["algorithm.eta"], fedsim.Around)
+    assert not study.baselines["own"]
+
+
+@pytest.mark.parametrize(
+    ("changes", "warnings"),
+    [
+        ([MINE, "algorithm.penalty=2", "sweep.algorithm.eta=0.1,0.2", "seeds=2", "select.trials=9"], []),
+        ([MINE, "sweep.algorithm.penalty=1,2", "record.every=2", f"baselines.except=[{ON_TREE}]"], []),
+        (["problem.condition=20"], [ON_CHANGED_TASK]),
+        ([MINE, "algorithm.batch.size=1", "problem={kind: least_squares, data: {kind: diabetes}}"], [ON_CHANGED_TASK]),
+        (["select.metric=loss"], [ON_CHANGED_TASK]),
+        (["report.problem.dim=3", "baselines.tuned={nids: {algorithm.eta: 0.1}}"], [ON_CHANGED_TASK]),
+    ],
+)
+def test_only_a_changed_task_gets_a_warning(task, changes, warnings):
+    """The user's method, the effort and the observations are no part of the task."""
+    study = load_study(task, overrides=changes)
+    assert [warning for warning in study.warnings if "baselines" in warning] == warnings
+
+
+def test_a_changed_rival_and_a_missing_hash_get_a_warning(task):
+    """Without the hash, fedsim cannot know the task of the values."""
+    assert ON_CHANGED_TASK in load_study(task | {"variants": {ON_TREE: {"algorithm.kind": "extra"}}}).warnings
+    assert ON_STORED_VALUES in load_study(UNHASHED).warnings
+
+
+@pytest.mark.parametrize(
+    ("section", "message"),
+    [
+        ({"tuned": [{"values": {"nids": {"algorithm.eta": 0.1}}}]}, "Give methods with dotted keys"),
+        ({"tuned": PANELS, "unsettled": ["nids"]}, "Give methods with dotted keys"),
+        ({"tuned": [PANELS[0] | {"values": {"extra on a ring": {}}}]}, "'extra on a ring' is not a method"),
+    ],
+)
+def test_invalid_panels_are_refused(section, message):
+    """A panel needs its reported values, has its own daggers, and names methods or variants."""
+    with pytest.raises(fedsim.InputError, match=message):
+        load_study(UNHASHED | {"baselines": section})
+
+
+@pytest.mark.slow
+def test_a_main_method_is_never_a_copy(tmp_path):
+    """Without a composite term, DProxSGT is gradient tracking, which comes first here."""
+    cell = {"algorithm.eta": 0.03, "algorithm.order": "atc"}
+    changes = {"report": None, "variants": None, "topology": {"kind": "ring", "n": 4}}
+    scenario = UNHASHED | changes | {"baselines": {"tuned": {"gradient_tracking": cell, "dproxsgt": cell}}}
+    (view,) = fedsim.answer(fedsim.run(scenario, folder=tmp_path)).views
+    copies = {name: standing.same_as for name, standing in view.standings.variants.items()}
+    assert copies == {"dproxsgt": None, "gradient_tracking": "dproxsgt"}
