@@ -3,6 +3,7 @@
 import contextlib
 from dataclasses import dataclass
 
+import numpy as np
 import pytest
 import torch
 from golden.cases import CASES, LOGISTIC, RING, SERVER
@@ -101,6 +102,22 @@ def test_a_divergence_on_a_tape_is_reported_in_its_own_round(taped_rounds, tmp_p
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("error", [NeedsValues, TypeError])
+def test_a_run_continues_with_equal_bits_after_a_round_that_cannot_be_recorded(taped_rounds, monkeypatch, error):
+    """The half-recorded round leaves no trace in the states, the minibatches or the counts."""
+    answer = tape._Recorder.answer
+
+    def answer_early_rounds(recorder, requests):
+        if recorder._oracle.rng.step == 17:
+            raise error
+        return answer(recorder, requests)
+
+    monkeypatch.setattr(tape._Recorder, "answer", answer_early_rounds)
+    algorithm = {"kind": "gradient_tracking", "eta": 0.07, "batch": {"size": 3}}
+    assert taped_rounds({**BASE, "algorithm": algorithm}) == 17 - 4
+
+
+@pytest.mark.slow
 def test_another_state_ends_the_tapes():
     """If the engine replaces the state, the rounds that were computed ahead are discarded."""
     runner = prepared_run({**BASE, "algorithm": {"kind": "dgd", "eta": 0.07}}).runner()
@@ -172,6 +189,8 @@ def test_the_code_of_users_is_never_taped(taped_rounds):
         lambda v: v.__iadd__(v),
         lambda v: v == 0,
         lambda v: v.sum(),
+        lambda v: getattr(v, "is_cpu", None),
+        np.asarray,
         bool,
     ],
 )

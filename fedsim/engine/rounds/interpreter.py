@@ -6,8 +6,6 @@ a width. The rows of all n nodes lie one after another at their place.
 
 from __future__ import annotations
 
-import math
-
 import numpy as np
 
 from fedsim.api.pointers import GRADIENT, doubles_at, function_at
@@ -20,14 +18,13 @@ COPY = 8  # from rows of the length `c` to rows of the length `b`
 REPEAT = 9  # the single column of `a`
 GRADIENTS = 10  # A minibatch has `width` records, from `indices[b]` on, with weights at the place `c`.
 MIX = 11  # The matrix begins at `offsets[b]`.
-CHECK = 12  # clears `is_finite[b]` if a number of `a` is not finite
 N_INTEGERS = 6
 
 _gradient_at = function_at(GRADIENT)
 
 
 @njit(cache=True, error_model="numpy")
-def interpret(operations, numbers, indices, memory, n, dim, objective, matrices, is_finite):  # pragma: no cover
+def interpret(operations, numbers, indices, memory, n, dim, objective, matrices):  # pragma: no cover
     """Execute `operations [count, 6]` in their order.
 
     Args:
@@ -59,16 +56,11 @@ def interpret(operations, numbers, indices, memory, n, dim, objective, matrices,
                 point = memory[a + row * dim : a + (row + 1) * dim]
                 slope = memory[out + row * dim : out + (row + 1) * dim]
                 gradient(row, point, batch, shares, reals, ints, scratch, slope)
-        elif code == MIX:
+        else:
             for row in range(n):
                 row_offsets[row] = 8 * row * width
             mixed = memory[out : out + n * width].reshape(n, width)
             mix_rows(b, offsets, columns, weights, base + 8 * a, row_offsets, mixed)
-        else:
-            n_finite = 0
-            for k in range(n * width):
-                n_finite += abs(x[k]) < math.inf
-            is_finite[b] &= n_finite == n * width
 
 
 @njit(inline="always")

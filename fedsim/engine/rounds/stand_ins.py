@@ -43,7 +43,8 @@ class Tape:
             return value
         if not isinstance(value, torch.Tensor) or value.dtype is not torch.float64 or value.ndim > 2:
             raise NeedsValues
-        return self.stored(np.atleast_2d(value.numpy()))
+        array = value.numpy()
+        return self.stored(array if array.ndim == 2 else array.reshape(1, -1))
 
     def stored(self, array: NDArray) -> StandIn:
         """Return the stand-in of a copy of an array with 1 or n rows."""
@@ -121,7 +122,7 @@ class StandIn:
     __truediv__ = _operator(DIVIDE)
     __rtruediv__ = _operator(DIVIDE, is_reflected=True)
     # Python would silently replace `a += b` by `a = a + b`, and `==` by `is`. It would take every stand-in for true.
-    __iadd__ = __isub__ = __imul__ = __itruediv__ = __eq__ = __ne__ = __bool__ = __getattr__ = _refuse
+    __iadd__ = __isub__ = __imul__ = __itruediv__ = __eq__ = __ne__ = __bool__ = __array__ = _refuse
 
     def __neg__(self) -> StandIn:
         return self * -1.0
@@ -191,6 +192,11 @@ class StandIn:
             return args[0].double()
         raise NeedsValues
 
+
+# All other attributes of a tensor are refused. A `__getattr__` would slow down every access to those above.
+for _name in dir(torch.Tensor):
+    if not (_name.startswith("__") or hasattr(StandIn, _name)):
+        setattr(StandIn, _name, property(_refuse))
 
 _OPERATORS: dict[Any, Callable[[StandIn, Any], StandIn]] = {
     function: getattr(StandIn, f"__{special}__")

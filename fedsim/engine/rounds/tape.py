@@ -29,7 +29,7 @@ from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine import states
 from fedsim.engine.oracle import BlockOracle
 from fedsim.engine.rounds.coroutines import Player
-from fedsim.engine.rounds.interpreter import CHECK, GRADIENTS, MIX, N_INTEGERS, interpret
+from fedsim.engine.rounds.interpreter import GRADIENTS, MIX, N_INTEGERS, interpret
 from fedsim.engine.rounds.stand_ins import NeedsValues, StandIn, Tape
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 FEATURES = {"traffic", "budget", "clock"}
 SMALL = 1 << 12  # parameters of all nodes, above which the calls of torch matter too little
 N_PLAIN_ROUNDS = 4  # A shorter run would gain nothing.
-MOST_ROUNDS = 16  # rounds of one tape
+MOST_ROUNDS = 32  # rounds of one tape
 MOST_SECONDS = 0.002  # to compute a tape of several rounds, which is also the most that a run discards
 MOST_NUMBERS = 1 << 19  # in the memory of a tape
 
@@ -131,15 +131,6 @@ class TapedRounds:
         return played
 
 
-class _Recorded(NamedTuple):
-    """A round on a tape. `places` has the place and the width of each field that is a stand-in."""
-
-    state: Any
-    places: dict[str, tuple[int, int]]
-    draws: int
-    work: list[Callable[[], None]]
-
-
 class _Recorder:
     """Records rounds and executes them. For the method, it is the network."""
 
@@ -149,7 +140,8 @@ class _Recorder:
         self._oracle.real = run.oracles[0]
         self._player = Player(replace(run, network=self), run.oracles[0].streams)
         self._n_rounds = 2  # of the next tape
-        self._memory = np.empty(0)
+        # For each stand-in in the states of a tape: the fields of its state, its name, its place and its width.
+        self._unfilled: list[tuple[dict[str, Any], str, int, int]] = []
         self._matrices = np.zeros(0, np.int64), np.zeros(0, np.int64), np.zeros(0)
         self._first_row_of: dict[Plan, int] = {}
         self._objective: tuple[int, NDArray, NDArray, NDArray] | None = None
@@ -161,11 +153,12 @@ class _Recorder:
         oracle.batches = []
         oracle.n_indices = 0
         oracle.draws = oracle.real.draws
+        self._unfilled = []
         rounds = []
         try:
             state = _with_stand_ins(state, tape)
             while len(rounds) < self._n_rounds and tape.size < MOST_NUMBERS // 2:
-                rounds.append(self._record(k + len(rounds), state, len(rounds)))
+                rounds.append(self._record(k + len(rounds), state))
                 state = states.shallow_copy(rounds[-1].state)  # A round may delete the fields of its input.
         except (NeedsValues, Exception):  # If the method has a fault, the run meets it when it computes this round.
             pass
@@ -175,28 +168,31 @@ class _Recorder:
             return []
 
         started = perf_counter()
-        are_finite = self._execute(tape, len(rounds))
+        memory = self._execute(tape)
         fitting = int(len(rounds) * MOST_SECONDS / max(perf_counter() - started, 1e-6))
         self._n_rounds = max(1, min(fitting, 4 * len(rounds), MOST_ROUNDS))
-        return [self._played(*pair) for pair in zip(rounds, are_finite, strict=False)]
+        for fields, name, place, width in self._unfilled:
+            fields[name] = torch.from_numpy(memory[place : place + tape.n * width].reshape(tape.n, width))
+        return rounds if np.isfinite(memory).all() else [played._replace(is_finite=False) for played in rounds]
 
-    def _record(self, k: int, state: Any, number: int) -> _Recorded:
-        """Append round k to the tape, on which it has this number."""
+    def _record(self, k: int, state: Any) -> Played:
+        """Append round k to the tape. The result still has stand-ins, and assumes that their numbers are finite."""
         oracle = self._oracle
         oracle.work = []
         self._run.network.at_round(k)
         algorithm = self._player.for_round(k)
         [state] = self._player.play(k, lambda s, f, rng: algorithm.round(s, k, f, rng), [state], [oracle])
-        places = {}
-        for name, value, is_per_node in states.parts_of(state):
-            if type(value) is StandIn:
-                if not is_per_node:
+        fields = vars(state)
+        has_tensors = False
+        for name, is_per_node in states.state_fields(type(state)).items():
+            value = fields[name]
+            if type(value) is StandIn and is_per_node:
+                self._unfilled.append((fields, name, value.place, value.width))
+            elif value is not None and not isinstance(value, int | float):
+                if not isinstance(value, torch.Tensor):
                     raise NeedsValues
-                places[name] = value.place, value.width
-                oracle.tape.operations += CHECK, 0, value.place, number, 0, value.width
-            elif not (value is None or isinstance(value, int | float | torch.Tensor)):
-                raise NeedsValues
-        return _Recorded(state, places, oracle.draws, oracle.work)
+                has_tensors = True
+        return Played(state, not has_tensors, oracle.draws, oracle.work)
 
     def answer(self, requests: list[Any]) -> list[Any]:
         """Record a plain `Mix`. The parts of a tuple are one message, whose columns have no effect on each other."""
@@ -208,12 +204,14 @@ class _Recorder:
         plan = network.plan_of(request.matrix)
         first_row = self._first_row_of[plan] if plan in self._first_row_of else self._add_matrix(plan)
         answers = []
+        width = 0
         for part in request.v if type(request.v) is tuple else [request.v]:
             if type(part) is not StandIn:
                 raise NeedsValues
             answers.append(StandIn(tape, part.width))
             tape.operations += MIX, answers[-1].place, part.place, first_row, 0, part.width
-        self._oracle.work.append(partial(network.count_rows, plan, 8 * sum(part.width for part in answers)))
+            width += part.width
+        self._oracle.work.append(partial(network.count_rows, plan, 8 * width))
         return [tuple(answers) if type(request.v) is tuple else answers[0]]
 
     def _add_matrix(self, plan: Plan) -> int:
@@ -228,35 +226,22 @@ class _Recorder:
         )
         return len(offsets)
 
-    def _execute(self, tape: Tape, n_rounds: int) -> list[bool]:
-        """Compute a tape, and return for each round whether its stand-ins are finite."""
+    def _execute(self, tape: Tape) -> NDArray[np.float64]:
+        """Compute a tape, and return its memory."""
         problem = self._run.problem
         if self._objective is None:
             compiled = problem.compiled(self._run.layout.nodes)
             assert compiled is not None
             address = address_of(compiled.gradient, GRADIENT)
             self._objective = address, compiled.reals, compiled.ints, np.empty(compiled.scratch)
-        if len(self._memory) < tape.size:
-            self._memory = np.empty(tape.size)
+        memory = np.empty(tape.size)
         for place, values in tape.given:
-            self._memory[place : place + len(values)] = values
+            memory[place : place + len(values)] = values
         operations = np.array(tape.operations, np.int64).reshape(-1, N_INTEGERS)
         numbers = np.array(tape.numbers, np.float64)
         indices = np.concatenate([np.zeros(0, np.int64), *self._oracle.batches])
-        is_finite = np.ones(n_rounds + 1, bool)  # The tape may end with a part of a round that has failed.
-        interpret(
-            operations, numbers, indices, self._memory, tape.n, problem.dim, self._objective, self._matrices, is_finite
-        )
-        return is_finite.tolist()
-
-    def _played(self, recorded: _Recorded, is_finite: bool) -> Played:
-        """Replace the stand-ins of a round's state by tensors."""
-        n = self._run.layout.n
-        fields = vars(recorded.state)
-        has_other_tensors = any(isinstance(fields[name], torch.Tensor) for name in fields.keys() - recorded.places)
-        for name, (place, width) in recorded.places.items():
-            fields[name] = torch.from_numpy(self._memory[place : place + n * width].reshape(n, width).copy())
-        return Played(recorded.state, is_finite and not has_other_tensors, recorded.draws, recorded.work)
+        interpret(operations, numbers, indices, memory, tape.n, problem.dim, self._objective, self._matrices)
+        return memory
 
 
 def _with_stand_ins(state: Any, tape: Tape) -> Any:
