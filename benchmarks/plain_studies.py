@@ -6,6 +6,7 @@ tuned methods.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -86,7 +87,10 @@ def logistic(X: Array, y: Array, n: int, l2: float) -> tuple[Gradient, Array]:
 
 @dataclass
 class Task:
-    """A problem on a graph, with the target of its squared distance, which is observed in `every` round."""
+    """A problem on a graph, with the target of its squared distance, which is observed in `every` round.
+
+    With a `spacing`, it is only observed once the communications of the ring have passed a further power of that.
+    """
 
     gradient: Gradient
     optimum: Array
@@ -94,20 +98,29 @@ class Task:
     horizon: int
     target: float
     every: int = 1
+    spacing: float | None = None
+    budget: float = np.inf  # exchanges
 
     def exchanges(self, method: Method, cell: Cell, cap: float = np.inf) -> float:
         """Return the exchanges of one run up to the target. It ends early at the `cap`, as fedsim's trials do."""
         start = np.zeros((len(self.W), len(self.optimum)))
         rounds = method(self.gradient, self.W, start, *(cell if isinstance(cell, tuple) else [cell]))
+        cap = min(cap, self.budget)
         spent = 0
+        level = None
         for k, (x, count) in zip(range(1, self.horizon + 1), rounds, strict=False):
             spent += count
-            if k % self.every == 0:
-                distance = ((x - self.optimum) ** 2).sum() / len(x)
-                if distance <= self.target:
-                    return spent
-                if not distance < 1e100 or spent >= cap:
-                    break
+            if k % self.every and spent < cap:
+                continue
+            if self.spacing and spent < cap:
+                earlier, level = level, math.floor(math.log(len(x) * spent, self.spacing))
+                if level == earlier:
+                    continue
+            distance = ((x - self.optimum) ** 2).sum() / len(x)
+            if distance <= self.target:
+                return spent
+            if not distance < 1e100 or spent >= cap:
+                break
         return np.inf
 
     def best(self, method: Method, cells: Sequence[Cell]) -> Cell:
@@ -132,7 +145,7 @@ README_FINALISTS = {
 }
 FIRST = [0.01, 0.04, 0.0025, 0.02, 0.0283, 0.0238, 0.0141, 0.0218]
 SUITE_CELLS = {
-    extra: [0.01, 0.04, 0.0025, 0.02, 0.000625, 0.16, 0.0141, 0.005, 0.0119, 0.00707, 0.0109, 0.0114, 0.0116],
+    extra: [0.01, 0.04, 0.0025, 0.02, 0.0141, 0.005, 0.0119, 0.00707, 0.0109, 0.0114, 0.0116],
     nids: [*FIRST, 0.0168, 0.0209, 0.0213],
     tracking: [(eta, "atc") for eta in (*FIRST, 0.0228, 0.0233)]
     + [(eta, "semi_atc") for eta in (0.0228, 0.0456, 0.0114, 0.00285, 0.0161, 0.0192, 0.0209, 0.0218, 0.0213)]
@@ -158,14 +171,17 @@ def readme(_folder: Path) -> list[float]:
 
 
 def suite(_folder: Path) -> list[float]:
-    """Tune three methods on a quadratic problem, and report three runs of each."""
+    """Tune three methods on a quadratic problem, try a further seed, and report three runs of each."""
     a = np.array([[1] * 8, [19, 1, 1, 67, 16, 12, 74, 1], [100, 63, 58, 91, 99, 87, 64, 91]], float).T.copy()
     b = (
         np.array([[-13, 3, 14, 24, 19, 1, 0, 15], [8, 5, 20, 3, 11, 5, 8, 12], [-2, 7, 9, 14, 3, 12, 8, 14]]).T.copy()
         / 10
     )
-    task = Task(lambda x: a * (x - b), (a * b).sum(0) / a.sum(0), RING, 300, 1e-4, every=2)
+    optimum = (a * b).sum(0) / a.sum(0)
+    task = Task(lambda x: a * (x - b), optimum, RING, 20000, 1e-4, every=2, spacing=1.01, budget=1500)
     best = {method: task.best(method, cells) for method, cells in SUITE_CELLS.items()}
+    for method, cell in best.items():
+        task.exchanges(method, cell)
     return [8 * np.median([task.exchanges(method, cell) for _ in range(3)]) for method, cell in best.items()]
 
 
