@@ -14,11 +14,6 @@ from numba import types
 from numba.core.types import CompileResultWAP
 from numba.extending import intrinsic
 
-_reals = types.Array(types.float64, 1, "C")
-_ints = types.Array(types.int64, 1, "C")
-GRADIENT = types.void(types.int64, _reals, _ints, _reals, _reals, _ints, _reals, _reals)
-"""(slot, x, indices, weights, reals, ints, scratch, out): see `fedsim.api.problem.CompiledObjective`."""
-
 
 def function_at(signature: Any) -> Any:
     """Return `convert`, with which compiled code turns an address into a callable function of this signature.

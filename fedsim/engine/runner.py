@@ -41,6 +41,8 @@ class Runner(Protocol):
         reason: why the run ends, if that is more than the name of a limit.
         seconds_per_unit: seconds of real time in one unit of time; None: time is simulated.
         start_seconds: real time of the work that `open` has done before the first round.
+        shared_seconds: correction of the measured time if a sweep computes several runs together. It is this run's
+            share of the joint work, minus the time that this run has actually used for it.
         ends_alone: whether the run usually ends before its horizon, so that its remaining time is unknown.
     """
 
@@ -49,6 +51,7 @@ class Runner(Protocol):
     reason: str | None = None
     seconds_per_unit: float | None = None
     start_seconds: float = 0.0
+    shared_seconds: float = 0.0
     ends_alone: bool = False
 
     @property

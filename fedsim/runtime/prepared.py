@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from fedsim.api.speeds import Pacing
     from fedsim.cluster.events import GossipTime
     from fedsim.cluster.platform import Platform
+    from fedsim.engine.rounds.stack import Siblings
     from fedsim.engine.runner import Runner
     from fedsim.scenario.scenario import Scenario
     from fedsim.topology.rates.build import Rates
@@ -76,6 +77,7 @@ class Prepared:
     platform: Platform | None = None
     gossip: GossipTime | None = None
     pacing: Pacing | None = None  # of gossip on simulated clocks
+    siblings: Siblings | None = None
     noise_seed: int | None = None  # of a private run that is resumed
     findings: dict[str, str | None] = field(default_factory=dict)  # of the checks of custom classes in this study
     most_seconds: float = math.inf  # real time after which the run is discarded

@@ -140,7 +140,7 @@ def _rounds_runner(p: Prepared, x0: torch.Tensor) -> Runner:
         stop=p.scenario.stop,
         links=gpu_links,
         features=features,
-        is_timed=p.scenario.is_timed or "seconds" in (p.scenario.stop or {}),
+        siblings=p.siblings,  # other runs of a sweep, with which rounds may be computed together
     )
 
 

@@ -88,6 +88,7 @@ class Pacer:
         runner = self._runner
         is_live = runner.seconds_per_unit is not None
         compiled_before = COMPILATION.seconds
+        shared_before = runner.shared_seconds
         started = clock = perf_counter()
         now = runner.now
         if not self._length:  # The first piece is short, since the speed is not known yet.
@@ -111,10 +112,13 @@ class Pacer:
                 break
 
         compiling = COMPILATION.seconds - compiled_before
-        self.seconds += max(clock - started - compiling, 0.0)
+        self.seconds += max(clock - started - compiling + runner.shared_seconds - shared_before, 0.0)
         if is_live:
             runner.write_trace(self._folder)
-        return None if pause == TIME_UP else pause
+        if pause != TIME_UP:
+            return pause
+        # The share of a sweep's joint work may be less than the time that this run has used for it.
+        return self.advance(until) if self.seconds < self._seconds_limit and now < until else None
 
     def _end_piece(self, seconds_of_run: float) -> str | None:
         """Set the length of the next piece, and return the reason to pause, if there is one."""

@@ -167,7 +167,6 @@ class RunBuilder:
             if target > 0 and (goal_metric in CONDITIONS or score_in(goal_metric)):
                 stop = {goal_metric: target, **stop}
 
-        run = replace(run, is_timed=select.compares_seconds)
         shortened = {**run.sections, "stop": stop} if stop else dict(run.sections)
         tuning_run = replace(run, sections=shortened, tuned_on=metric, is_tuning=True)
         _check_tuning_run(tuning_run, select, errors)

@@ -64,7 +64,6 @@ class Scenario:
         score_functions: the Python functions in `record.scores`.
         cell: in a sweep, the values of the swept keys.
         is_tuning: whether this run only serves to select a cell.
-        is_timed: whether its study compares real seconds.
         provided: Python objects that replace sections.
         given: these sections as the script has passed them.
         sources: hashes of the files behind the names `file.py:Class` in the sections.
@@ -101,7 +100,6 @@ class Scenario:
     warnings: tuple[str, ...] = ()
     reported_as: Mapping[str, Any] = field(default_factory=dict)
     tuned_on: str = ""
-    is_timed: bool = False
     score_functions: Mapping[str, Any] = field(default_factory=dict)
     original_digest: str | None = None
     pairs_by_name: bool = True
@@ -191,8 +189,6 @@ class Scenario:
             entries |= {"of": self.parent_variant, "cell": dict(self.cell)}
         if self.is_tuning:
             entries["is_tuning"] = True
-        if self.is_timed:
-            entries["is_timed"] = True
         if self.objects:
             # Python objects have no section that could show the default weights of the nodes.
             entries |= {"objects": list(self.objects), "weights": self.weights}

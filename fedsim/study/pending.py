@@ -10,10 +10,11 @@ import math
 import shutil
 import time
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from enum import IntEnum
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
@@ -29,6 +30,7 @@ from fedsim.study.outcomes import has_failed_by_own_fault, is_machine_fault, not
 from fedsim.system.locks import LOCK, MARKER, alone, holding
 
 if TYPE_CHECKING:
+    from fedsim.engine.rounds.stack import Siblings
     from fedsim.runtime.play import Progress
     from fedsim.scenario.scenario import Scenario
 
@@ -56,6 +58,7 @@ def simulate_folder(
     errors: list[Exception] | None = None,
     until: Until | None = None,
     objects: Mapping[str, Any] | None = None,
+    siblings: Siblings | None = None,
     most_seconds: float = math.inf,
 ) -> State:
     """Simulate or continue the run of a folder, unless it has ended or another command has locked it.
@@ -71,6 +74,7 @@ def simulate_folder(
         errors: receives the error of a failed run, unless it diverged.
         until: the budget at which the run pauses.
         objects: without `scenario`, the Python objects of the run.
+        siblings: similar runs of a sweep, whose rounds may be computed together with those of this run.
         most_seconds: as for `run_one`.
 
     Returns:
@@ -78,7 +82,7 @@ def simulate_folder(
     """
     with claim(folder, until) as state:
         if state is State.ACQUIRED:
-            simulate_claimed(folder, scenario, shared, progress, errors, until, objects, most_seconds)
+            simulate_claimed(folder, scenario, shared, progress, errors, until, objects, siblings, most_seconds)
     return state
 
 
@@ -90,6 +94,7 @@ def simulate_claimed(
     errors: list[Exception] | None = None,
     until: Until | None = None,
     objects: Mapping[str, Any] | None = None,
+    siblings: Siblings | None = None,
     most_seconds: float = math.inf,
 ) -> None:
     """Do the work of `simulate_folder` in a folder that `claim` has acquired."""
@@ -101,7 +106,9 @@ def simulate_claimed(
         caught = Exception if connected().size == 1 else (Diverged, InputError)
         try:
             run = scenario or read_run_of_study(folder, objects)
-            run_one(run, folder, shared, progress, again=True, until=until, most_seconds=most_seconds)
+            run_one(
+                run, folder, shared, progress, again=True, until=until, siblings=siblings, most_seconds=most_seconds
+            )
         except DivergedAlone:
             raise
         except caught as error:
@@ -183,15 +190,25 @@ class Waiting(Generic[T]):
     def __iter__(self) -> Iterator[T]:
         return iter(self._runs)
 
-    def take(self) -> T:
+    def __contains__(self, run: T) -> bool:
+        return run in self._runs
+
+    def take(self, preferred: Iterable[T] = (), avoided: Container[T] = ()) -> T:
         """Remove and return the next run. Afterwards, tell `requeue_if_held` whether another command has locked it.
 
-        If all runs were locked, this call first sleeps briefly.
+        It is a `preferred` run if possible, or else one that is not `avoided`. If all runs were locked, this call first
+        sleeps briefly.
         """
         if self._n_locked_in_a_row >= len(self._runs):
             time.sleep(PAUSE_SECONDS)
             self._n_locked_in_a_row = 0
-        run, _ = self._runs.popitem(last=False)
+        if self._n_locked_in_a_row:
+            # After a locked run, the queue is taken in strict order, so that every run is tried before the next pause.
+            run = next(iter(self._runs))
+        else:
+            not_avoided = (run for run in self._runs if run not in avoided)
+            run = next(run for run in chain(preferred, not_avoided, self._runs) if run in self._runs)
+        del self._runs[run]
         return run
 
     def requeue_if_held(self, run: T, state: State) -> None:
@@ -325,7 +342,6 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
         reported_as=facts.get("reported_as", {}),
         is_tuning=facts.get("is_tuning", False),
         tuned_on=facts.get("tuned_on", ""),
-        is_timed=facts.get("is_timed", False),
         # The default weights of the nodes depend on all variants. They are usually saved in the section `problem`, but
         # a Python object may have replaced that section.
         weights=facts.get("weights", study.runs[0].weights),

@@ -247,7 +247,6 @@ def _changed_study(folder: Path, overrides: dict[str, Any], short: bool) -> tupl
                 variant=facts["variant"],
                 reported_as=facts.get("reported_as", {}),
                 tuned_on=facts.get("tuned_on", ""),
-                is_timed=facts.get("is_timed", False),
                 folder=result.folder.name,
             )
         )

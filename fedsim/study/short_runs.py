@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
+from contextlib import closing
 from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
@@ -17,7 +18,8 @@ from fedsim.results.folder import RunFolder
 from fedsim.runtime.build import trim
 from fedsim.runtime.shutdown import NotShort
 from fedsim.study.forks import may_fork
-from fedsim.study.pending import State, Until, is_settled, simulate_folder
+from fedsim.study.pending import State, Until, is_settled
+from fedsim.study.siblings import Family, families
 
 if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
@@ -47,12 +49,17 @@ class ShortRuns:
         return simulated
 
     def _simulate_while_short(self, runs: Mapping[Path, Scenario], ended: Ended, until: Until | None) -> set[Path]:
+        family_of = families(((run, folder) for folder, run in runs.items()), workers=1)
         simulated: set[Path] = set()
-        for folder, run in runs.items():
-            if self._workers_save_time(len(runs) - len(simulated), run.is_tuning) or not self._try(run, folder, until):
-                break
-            simulated.add(folder)
-            ended(folder)
+        for members in dict.fromkeys(tuple(family_of.get(folder, [folder])) for folder in runs):
+            scenarios = {str(folder): runs[folder] for folder in members}
+            with closing(Family(list(scenarios), self._object_cache, scenarios)) as family:
+                for folder in members:
+                    needs_workers = self._workers_save_time(len(runs) - len(simulated), runs[folder].is_tuning)
+                    if needs_workers or not self._try(family, runs[folder], folder, until):
+                        return simulated
+                    simulated.add(folder)
+                    ended(folder)
         return simulated
 
     def _workers_save_time(self, n_waiting: int, is_tuning: bool) -> bool:
@@ -64,7 +71,7 @@ class ShortRuns:
         remaining = max(fmean(seconds) * n_waiting, sum(seconds) if is_tuning else 0.0)
         return remaining - remaining / min(free_cores(), n_waiting) > START_SECONDS
 
-    def _try(self, run: Scenario, folder: Path, until: Until | None) -> bool:
+    def _try(self, family: Family, run: Scenario, folder: Path, until: Until | None) -> bool:
         """Simulate a run if it is short, and return whether it has a result."""
         # An earlier attempt may have killed its process. If that happens to a worker, the study continues.
         files = RunFolder(folder)
@@ -74,7 +81,7 @@ class ShortRuns:
         trim(self._object_cache)
         started = time.perf_counter() - COMPILATION.seconds
         try:
-            state = simulate_folder(folder, run, self._object_cache, until=until, most_seconds=SHORT_SECONDS)
+            state = family.simulate(str(folder), until, SHORT_SECONDS)
         except NotShort:
             return False
         self._seconds_of_runs.append(time.perf_counter() - COMPILATION.seconds - started)

@@ -20,6 +20,7 @@ from fedsim.scenario.validate import is_too_large
 from fedsim.study.variants import notes, notes_at_start
 
 if TYPE_CHECKING:
+    from fedsim.engine.rounds.stack import Siblings
     from fedsim.results.result import Result
     from fedsim.scenario.scenario import Scenario
 
@@ -43,6 +44,7 @@ def run_one(
     progress: Progress | None = None,
     again: bool = False,
     until: tuple[str, float] | None = None,
+    siblings: Siblings | None = None,
     announce: Callable[[Sequence[str]], None] | None = None,
     most_seconds: float = math.inf,
 ) -> Result:
@@ -55,6 +57,7 @@ def run_one(
         progress: called after every observation.
         again: continue from the last checkpoint in the folder, if there is one.
         until: a cost and its amount, at which the run pauses.
+        siblings: the cells of a sweep with which the run may share its rounds.
         announce: gets the notes on the run before it starts, unless the memory is too small for its state. A study
             has checked this already.
         most_seconds: real time after which the run is discarded.
@@ -63,7 +66,7 @@ def run_one(
         NotShort: there is such a limit, and the run exceeds it, is large, or must not be discarded.
         RunError: the run needs more memory than this machine has, or fails otherwise.
     """
-    prepared = replace(prepare(scenario, shared), most_seconds=most_seconds)
+    prepared = replace(prepare(scenario, shared), siblings=siblings, most_seconds=most_seconds)
     is_small = prepared.topology.n * prepared.problem.dim * prepared.problem.dtype.itemsize <= MOST_BYTES_OF_SHORT_RUN
     if most_seconds < math.inf and not (is_small and prepared.is_repeatable):
         raise NotShort

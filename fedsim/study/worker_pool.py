@@ -8,9 +8,10 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import astuple
+from itertools import chain
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import IO, Any, NamedTuple
@@ -22,8 +23,9 @@ from fedsim.results.folder import RunFolder
 from fedsim.results.result import Result
 from fedsim.runtime.build import trim
 from fedsim.study.forks import Fork, may_fork
-from fedsim.study.pending import State, Until, Waiting, claim, is_settled, simulate_folder
+from fedsim.study.pending import State, Until, Waiting, claim, is_settled
 from fedsim.study.shipment import Shipment, shipped
+from fedsim.study.siblings import Family
 from fedsim.system.processes import GROUP, pipes_to_parent
 
 LONG_WAIT_SECONDS = 20.0
@@ -31,12 +33,14 @@ LONG_WAIT_SECONDS = 20.0
 
 Worker = subprocess.Popen[bytes] | Fork
 Ended = Callable[[Path], None]
+Families = Mapping[Path, Sequence[Path]]
 
 
 def play_all(
     folders: Sequence[Path],
     ended: Ended | None = None,
     until: Until | None = None,
+    families: Families | None = None,
     pool: Pool | None = None,
 ) -> None:
     """Simulate the pending runs in these folders, up to `until`. The `run.json` of each run contains its outcome.
@@ -48,6 +52,8 @@ def play_all(
         folders: the folders of the runs.
         ended: function that is called with the folder of each run that has ended.
         until: the budget at which the runs pause, if any.
+        families: for each run, the similar runs whose rounds can be computed together with it. A worker that does so
+            gets the other runs of this family next.
         pool: workers to use and to keep for the next call (default: new ones). They are only stopped if a run must be
             repeated.
 
@@ -55,14 +61,14 @@ def play_all(
         Stopped: this process has received SIGTERM.
         RunError: the workers of some runs were killed twice. The other runs have ended.
     """
-    lost = _attempt_runs(folders, ended, until, pool)
+    lost = _attempt_runs(folders, ended, until, families or {}, pool)
     if not lost:
         return
     if pool:
         # Stop the idle workers, because the repetition may need their memory.
         pool.close()
         pool.idle.clear()
-    lost = _attempt_runs(lost, ended, until, pool=None, is_repetition=True)
+    lost = _attempt_runs(lost, ended, until, families={}, pool=None, is_repetition=True)
     killed = [folder for folder in lost if RunFolder(folder).read_run()["status"] == "killed"]
     if killed:
         raise RunError(
@@ -83,6 +89,7 @@ def _attempt_runs(
     folders: Sequence[Path],
     ended: Ended | None,
     until: Until | None,
+    families: Families,
     pool: Pool | None,
     is_repetition: bool = False,
 ) -> list[Path]:
@@ -99,6 +106,7 @@ def _attempt_runs(
 
     waiting = Waiting(folders)
     busy: dict[Worker, Path] = {}
+    reserved: dict[Worker, Sequence[Path]] = {}  # the family of each worker
     answers: SimpleQueue[_Answer] = SimpleQueue()
     lost = []
     with (
@@ -112,17 +120,19 @@ def _attempt_runs(
                 # Send a run to each idle worker. A thread waits for its answer.
                 while waiting and pool.idle:
                     worker = pool.idle.pop()
-                    busy[worker] = waiting.take()
-                    request = _Request(str(busy[worker]), until, astuple(code))
+                    busy[worker] = _take_run(worker, waiting, families, reserved)
+                    request = _Request(str(busy[worker]), until, list(map(str, reserved[worker])), astuple(code))
                     threading.Thread(target=_ask, args=(worker, request, answers), daemon=True).start()
                 try:
                     # The wait has a timeout, because Windows handles Ctrl-C only between waits.
-                    worker, state = answers.get(timeout=1.0)
+                    worker, state, computes_runs_together = answers.get(timeout=1.0)
                 except Empty:
                     continue
 
                 # The worker becomes idle again, or is replaced if it has died.
                 folder = busy.pop(worker)
+                if not computes_runs_together:
+                    del reserved[worker]
                 if worker.returncode is not None:
                     _note_death(folder, worker.returncode)
                     worker = pool.start_worker(gpus)
@@ -140,6 +150,29 @@ def _attempt_runs(
                 _stop(worker)
             raise
     return lost
+
+
+def _take_run(
+    worker: Worker, waiting: Waiting[Path], families: Families, reserved: dict[Worker, Sequence[Path]]
+) -> Path:
+    """Take the next run for a worker, and reserve its family: the runs that the worker may compute together.
+
+    In order of preference, the worker gets:
+
+    1. a run of its own family, which it keeps;
+    2. a run that is not reserved, whose waiting relatives become its new family;
+    3. a run that another worker has reserved, which it simulates alone.
+    """
+    own_family = reserved.pop(worker, ())
+    reserved_by_others = set(chain.from_iterable(reserved.values()))
+    folder = waiting.take(preferred=own_family, avoided=reserved_by_others)
+    if folder in reserved_by_others:
+        reserved[worker] = [folder]
+    elif folder in own_family:
+        reserved[worker] = own_family
+    else:
+        reserved[worker] = [folder, *(other for other in families.get(folder, ()) if other in waiting)]
+    return folder
 
 
 def _note_death(folder: Path, exit_code: int) -> None:
@@ -224,14 +257,16 @@ class _Request(NamedTuple):
 
     folder: str
     until: Any  # None, or a cost and its amount at which the run pauses
+    similar_folders: list[str]  # the runs that the worker may compute together
     code_file_and_hash: Sequence[str]  # the user's code
 
 
 class _Answer(NamedTuple):
-    """A worker's reply, whose state it prints as an integer."""
+    """A worker's reply, which it prints as two integers. If it computes runs together, it keeps their family."""
 
     worker: Worker
     state: State
+    computes_runs_together: bool
 
 
 def _ask(worker: Worker, request: _Request, answers: SimpleQueue[_Answer]) -> None:
@@ -245,8 +280,12 @@ def _ask(worker: Worker, request: _Request, answers: SimpleQueue[_Answer]) -> No
     line = worker.stdout.readline()
     if not line:
         worker.wait()  # The worker has died. This sets its `returncode`.
-    # It may have died before or after the end of its run. With `ACQUIRED`, the folder is checked for a result.
-    answers.put(_Answer(worker, State(int(line)) if line.strip() else State.ACQUIRED))
+    if line.strip():
+        state, computes_runs_together = map(int, line.split())
+        answers.put(_Answer(worker, State(state), bool(computes_runs_together)))
+    else:
+        # It may have died before or after the end of its run. With `ACQUIRED`, the folder is checked for a result.
+        answers.put(_Answer(worker, State.ACQUIRED, computes_runs_together=False))
 
 
 def main() -> None:
@@ -255,17 +294,21 @@ def main() -> None:
     # load libraries while a thread reads the original.
     requests, answers = pipes_to_parent()
     cached_objects = dict[str, Any]()
+    family = Family([], cached_objects)  # empty until the first request
     prepare()
     for line in _lines_of_parent(requests):
         trim(cached_objects)
         request = _Request(*json.loads(line))
+        if request.similar_folders != family.folders:
+            family.close()
+            family = Family(request.similar_folders, cached_objects)
         until = request.until and tuple(request.until)  # JSON has turned it into a list.
         try:
             with Shipment(*request.code_file_and_hash).opened():
-                state = simulate_folder(Path(request.folder), shared=cached_objects, until=until)
+                state = family.simulate(request.folder, until)
         except Stopped:
             return
-        answers.write(b"%d\n" % state)
+        answers.write(b"%d %d\n" % (state, family.computes_runs_together))
         answers.flush()
 
 

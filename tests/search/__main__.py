@@ -77,7 +77,7 @@ def main():
 
 def summary():
     outcomes = "finished", "rejected", "diverged"
-    outcomes += "extended", "timed again", "at a limit", "in several processes", "faults"
+    outcomes += "stacked", "extended", "timed again", "at a limit", "in several processes", "faults"
     return f"{SEEN['run']} scenarios were run: {', '.join(f'{SEEN[name]} {name}' for name in outcomes)}."
 
 

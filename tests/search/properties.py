@@ -25,9 +25,12 @@ import fedsim
 from fedsim.columns import COUNTS, column_of, recorded_as
 from fedsim.data.source import Source
 from fedsim.engine.limits import BUDGET_NAMES
+from fedsim.engine.rounds.stack import Siblings
 from fedsim.problems.networks.proof import why_unproved
+from fedsim.runtime.build import prepare
 from fedsim.scenario.load import load_study
 from fedsim.study.check import describe
+from fedsim.study.single_run import run_one
 from fedsim.study.variants import map_variants
 
 LINEAR = ("least_squares", "ridge", "logistic", "nonconvex_logistic", "multinomial")
@@ -146,6 +149,20 @@ def interrupted(scenario, folder):
     return place
 
 
+def run_as_cell(scenario, folder):
+    """Run a scenario as the second cell of a sweep over its step size. Small cells compute their rounds together."""
+    (loaded,), shared = load_study(copy.deepcopy(scenario)).runs, {}
+    algorithm = prepare(loaded, shared).algorithm
+    steps = {name: 0.7 * v for name, v in vars(algorithm).items() if name in ("eta", "step") and isinstance(v, float)}
+    siblings = Siblings(lambda: [algorithm.derived(**steps), algorithm])
+    siblings.cell = 1
+    result = run_one(loaded, Path(tempfile.mkdtemp(dir=folder)) / "run", shared, siblings=siblings)
+    if siblings.stack:
+        siblings.stack.close()
+    SEEN["stacked"] += "stacked_cells" in result.facts
+    return result
+
+
 def saved(result):
     """Return the contents of the files with models, clients, queries and frames."""
     contents = {(file.name, ""): file.read_bytes() for file in result.folder.glob("*.npy")}
@@ -179,21 +196,21 @@ def does_not_depend_on_the_engine(scenario, result, folder):
 
 
 def does_not_depend_on_observations(scenario, result, folder):
-    """Rare observations give the same final state and the same last row."""
+    """Rare observations, in a sweep, give the same final state and the same last row."""
     # A condition on a metric is only checked in observations.
     if any(column_of(recorded_as(name)).kind == "metric" for name in scenario.get("stop", {})):
         return
     columns = table(result)
     rarely = changed(scenario, {"record.intervals": None, "record.every": 5, "engine.frames": False})
     try:
-        rare = fedsim.run(rarely, folder=Path(tempfile.mkdtemp(dir=folder)) / "run")
+        cell = run_as_cell(rarely, folder)
     except fedsim.Diverged as error:
         # So is the limit of 1e100, which a metric may exceed at a time that the first run has not observed.
         enormous = re.match(r"\S+ is -?[\d.]+e\+\d{3} (after round|at time) (\S+) ", str(error))
         if not enormous or float(enormous[2]) in (columns.get("round") or columns["time"]):
             raise
     else:
-        assert_same((result.digest, columns), rare, "record.every=5", slice(-1, None))
+        assert_same((result.digest, columns), cell, "record.every=5, in a sweep", slice(-1, None))
 
 
 def ends_at_a_limit_that_it_reaches(scenario, result, folder):

@@ -60,7 +60,7 @@ class Inline:
 
 @pytest.fixture(autouse=True)
 def in_this_process(monkeypatch, tmp_path):
-    def play(folders, ended, until):
+    def play(folders, ended, until, families):
         for folder in folders:
             simulate_folder(folder, until=until)
             ended(folder)

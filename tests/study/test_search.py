@@ -45,9 +45,9 @@ def in_this_process():
     from fedsim.study.pending import simulate_folder
     from fedsim.study.worker_pool import free_cores, play_all
 
-    def play(folders, ended, until):
+    def play(folders, ended, until, families):
         if free_cores() > 1:
-            return play_all(folders, ended, until)
+            return play_all(folders, ended, until, families)
         for folder in folders:
             simulate_folder(folder, until=until)
             ended(folder)
@@ -206,7 +206,7 @@ def test_dask_gives_the_same_search_although_a_worker_is_killed(searched, tmp_pa
 IN_ONE_PROCESS = """
 import json, sys, fedsim, fedsim.study.driver as driver
 from fedsim.study.pending import simulate_folder
-driver.play_all = lambda folders, ended, until: [simulate_folder(folder, until=until) for folder in folders]
+driver.play_all = lambda folders, ended, until, _: [simulate_folder(folder, until=until) for folder in folders]
 fedsim.sweep(json.loads(sys.argv[1]), folder=sys.argv[2])
 """
 

@@ -46,9 +46,9 @@ TUNED = BASE | {
 def one_worker():
     """A worker takes seconds to import: this process is the one; the tests that are about several ask for them."""
 
-    def play(folders, ended, until):
+    def play(folders, ended, until, families):
         if free_cores() > 1:
-            return play_all(folders, ended, until)
+            return play_all(folders, ended, until, families)
         shared = {}
         for folder in folders:
             simulate_folder(folder, shared=shared, until=until)

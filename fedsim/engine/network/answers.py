@@ -77,8 +77,6 @@ class LocalNetwork:
         here: bool `[n]` by node number, nodes that participate in this round; None: all of them.
         late: bool `[n]` by node number, clients that have missed this round's deadline; None: no deadline has passed.
         at_round: given k, makes requests use the matrices of round k.
-        plan_of: returns the plan of a matrix in this round.
-        repeats_matrices: whether the matrices repeat with a period, so that each is only computed once.
         hooks: the features that receive requests or messages.
         routes_anywhere: whether `Route` may connect nodes that have no edge.
         joins_parts: whether the parts of a message are joined before the features see it. Otherwise, one of them does.
@@ -93,8 +91,6 @@ class LocalNetwork:
         self._counts = counts
         self._plans = Plans(layout, matrices)
         self.at_round = self._plans.at_round
-        self.plan_of = self._plans.of
-        self.repeats_matrices = self._plans.repeats
         self._cohort: Cohort | None = None
         # The offset in bytes of each row, for the latest length of a row, which most requests repeat.
         self._stride = 0
@@ -314,14 +310,11 @@ class LocalNetwork:
     def _charge_edges(self, requests: list[Any], values: list[torch.Tensor], plan: Plan) -> None:
         """Count one message for every pair of neighbours and direction, and report the messages to the features."""
         row_bytes = values[0].nbytes // values[0].shape[0]
-        self.count_rows(plan, row_bytes, None if isinstance(requests[0].v, torch.Tensor) else lengths(requests))
-
-    def count_rows(self, plan: Plan, row_bytes: int, sizes: NDArray[np.int64] | None = None) -> None:
-        """Count an exchange of rows with `row_bytes` bytes. Compressed ones have the `sizes` of their packets."""
         sent_bytes = dense_bytes = plan.n_messages * row_bytes
-        if sizes is None:
+        if isinstance(requests[0].v, torch.Tensor):
             sizes = same_size(row_bytes)
         else:
+            sizes = lengths(requests)
             sent_bytes = int(plan.n_receivers @ sizes)
             for compressed in self.hooks.compressed:
                 compressed(sent_bytes, dense_bytes)

@@ -122,7 +122,6 @@ class Plans:
         self._period = self._matrices_by_name["W"].period if "W" in given else 1
         self._round = 0
         self.changes_within_round = "W" in given and self._matrices_by_name["W"].of_exchange is not None
-        self.repeats = self._period is not None and not self.changes_within_round
         self._exchange = -1  # the number of the round's latest exchange
         # A key is the name of a matrix, with the round within its period, or with the mask of participants as bytes.
         self._plans_of_run: dict[tuple[str, int | bytes], Plan] = {}

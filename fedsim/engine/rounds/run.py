@@ -39,8 +39,8 @@ from fedsim.engine.rounds.clients import Clients
 from fedsim.engine.rounds.coroutines import Player
 from fedsim.engine.rounds.outputs import Outputs
 from fedsim.engine.rounds.rules import CheckedPlayer
+from fedsim.engine.rounds.stack import Siblings, StackedCell, is_stackable
 from fedsim.engine.rounds.state_blocks import fields_in_blocks
-from fedsim.engine.rounds.tape import TapedRounds, can_use_tape
 from fedsim.engine.row_blocks import Models, RowBlocks, as_tensor
 from fedsim.engine.runner import Runner, Unchecked
 from fedsim.engine.sampling import check
@@ -72,7 +72,7 @@ class Rounds(Runner):
         stop: the scenario's conditions, with the bounds of all nodes together.
         links: connections between the devices of all processes; None: the rows are on the CPU.
         features: features that the scenario asks for. Features that the problem or `stop` needs join by themselves.
-        is_timed: whether real seconds decide something. All methods then compute their rounds in the same way.
+        siblings: other cells of a sweep, with which this run may share its rounds (see `stack.py`).
         oracle: the class through which blocks compute.
 
     Attributes:
@@ -93,7 +93,7 @@ class Rounds(Runner):
         stop: Mapping[str, float] | None = None,
         links: Links | None = None,
         features: Iterable[Feature] = (),
-        is_timed: bool = False,
+        siblings: Siblings | None = None,
         oracle: type[BlockOracle] = BlockOracle,
     ) -> None:
         self.counts = Counts()
@@ -134,9 +134,9 @@ class Rounds(Runner):
         self._features = Features(self._run, features)
         self._hooks = self._features.hooks
         self._outputs = Outputs(self._run, self._features, self._streams)
-        is_plain = block == "auto" and len(self._blocks) == 1 and links is None and oracle is BlockOracle
-        may_use_tape = is_plain and not is_timed and can_use_tape(self._run, self._features.names)
-        self._tape = TapedRounds(self._run) if may_use_tape else None
+        self._cell = None
+        if siblings and block == "auto" and links is None and is_stackable(self._run, self._features.names):
+            self._cell = StackedCell(siblings, self._run, matrices, seed)
 
         self._states: list[Any] = []  # one for each block
         self._round = 0
@@ -234,8 +234,14 @@ class Rounds(Runner):
         # Without a reference here, the round can free the old states.
         old_states = self._states if hooks.check_bounds else None
         try:
-            with self._features.playing(k) if hooks.playing else _NO_CONTEXT:
-                self._is_checked = self._play_round(k)
+            if self._cell and (copied := self._cell.copy_round(k, self._states[0])):
+                self._states = [copied.state]
+                self._is_checked = copied.is_finite
+                self.shared_seconds += copied.seconds
+            else:
+                with self._features.playing(k) if hooks.playing else _NO_CONTEXT:
+                    self._play_round(k)
+                self._is_checked = False
         except Spent as interruption:
             # The costs of the unfinished round stay counted, unless they exceed another limit.
             self._features.call("discard_steps")
@@ -256,23 +262,16 @@ class Rounds(Runner):
         for end_round in hooks.end_round:
             end_round()
 
-    def _play_round(self, k: int) -> bool:
-        """Run round k with the nodes that are available. The others keep their state.
-
-        Returns:
-            Whether the new states are known to be finite.
-        """
+    def _play_round(self, k: int) -> None:
+        """Run round k with the nodes that are available. The others keep their state."""
         hooks = self._hooks
-        present = self._features.present() if hooks.present else None
-        if self._tape and present is None and (played := self._tape.take(k, self._states[0])):
-            self._states = [played.state]
-            return played.is_finite
         algorithm = self.player.for_round(k)
+        present = self._features.present() if hooks.present else None
         # A feature that answers requests may interrupt the round, as the privacy guard does.
         needs_old_state = present is not None or bool(hooks.check_bounds or hooks.answer)
         if self._clients:
             self._states = [self._clients.round(algorithm, self._states[0], k, present, needs_old_state)]
-            return False
+            return
 
         # The algorithm may delete fields of its input, and `play` empties the list, so that old tensors are freed.
         old_states = self._states
@@ -291,7 +290,6 @@ class Rounds(Runner):
             blocks = zip(self._states, old_states, self._nodes_by_block, strict=True)
             self._states = [states.with_absent_nodes_unchanged(new, old, present[nodes]) for new, old, nodes in blocks]
             self.player.watch_replaced(self._states)
-        return False
 
     def _set_present_nodes(self, is_present: NDArray[np.bool_] | None) -> None:
         """Let only some nodes compute and communicate, bool `[n]`; None: all of them."""
@@ -388,7 +386,8 @@ class Rounds(Runner):
         return self.feature("traffic").total()
 
     def facts(self) -> dict[str, Any]:
-        return self._features.merged("facts")
+        of_stack = {"stacked_cells": self._cell.n_cells} if self._cell and self._cell.n_cells else {}
+        return self._features.merged("facts") | of_stack
 
     local_facts = facts
 
