@@ -54,7 +54,7 @@ REDIRECTS = {
     "watching": "hooks.html",
     "your-own": "own-method.html",
 }
-ALGORITHMS = """
+PAGES_OF_FOLDER = """
 ```{toctree}
 :hidden:
 :glob:
@@ -65,9 +65,9 @@ ALGORITHMS = """
 
 
 def complete_navigation(app, name, source):
-    """Add the pages of all algorithms to the navigation."""
-    if name == "algorithms/README":
-        source[0] += ALGORITHMS
+    """Add the pages of all algorithms and tasks to the navigation."""
+    if name in ("algorithms/README", "suite/README"):
+        source[0] += PAGES_OF_FOLDER
 
 
 def link_from_docs(app, path, name, content):

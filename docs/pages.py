@@ -9,7 +9,7 @@ from pathlib import Path
 
 from algorithm_pages import common_page, index, page
 from reference_pages import references
-from suite_page import page as suite_page
+from suite_page import pages as suite_pages
 
 from fedsim.components import registry
 
@@ -18,7 +18,8 @@ DOCS = Path(__file__).parent
 
 def pages() -> dict[Path, str]:
     """Return the text of every generated page by its file."""
-    texts = {"algorithms/README": index(), "reference/algorithm-keys": common_page(), "suite/README": suite_page()}
+    texts = {"algorithms/README": index(), "reference/algorithm-keys": common_page()}
+    texts |= {f"suite/{name}": text for name, text in suite_pages().items()}
     texts |= {f"algorithms/{kind}": page(kind) for kind in registry.kinds("algorithm")}
     texts |= {f"reference/{name}": text for name, text in references().items()}
     return {DOCS / f"{name}.md": text for name, text in texts.items()}

@@ -117,8 +117,8 @@ def test_generated_pages_are_current(monkeypatch):
     texts = importlib.import_module("pages").pages()
     for file, text in texts.items():
         assert file.read_text() == text, file
-    generated = [*(ROOT / "docs" / "algorithms").glob("*.md"), *(ROOT / "docs" / "reference").glob("*.md")]
-    assert {*texts} == {*generated, DOCS / "suite" / "README.md"} - {*WRITTEN}
+    generated = {file for folder in ("algorithms", "reference", "suite") for file in (DOCS / folder).glob("*.md")}
+    assert {*texts} == generated - {*WRITTEN}
 
 
 def faulty_rows(text):

@@ -10,10 +10,11 @@ import fedsim
 from fedsim.runtime.build import prepare
 from fedsim.runtime.observing.gauge import observations
 from fedsim.scenario.load import load_study
+from fedsim.scenario.stored_baselines import is_store
 
 ROOT = Path(__file__).parents[1]
 SCENARIOS = {file.stem: yaml.safe_load(file.read_text()) for file in sorted(ROOT.glob("scenarios/suite/*.yaml"))}
-STORED = [task for task, scenario in SCENARIOS.items() if scenario["baselines"] != "all"]
+STORED = [task for task, scenario in SCENARIOS.items() if is_store(scenario["baselines"])]
 # Other processors round differently. Networks, surrogates and methods that never settle amplify this.
 COST_TOLERANCE = 1.1
 VALUE_TOLERANCE = 1.3
@@ -38,12 +39,14 @@ def test_no_baseline_has_become_worse(task):
     """The first seed gives the stored cost or value. After an intended change, run `make suite TASKS=...`."""
     facts = json.loads((ROOT / "docs" / "suite" / f"{task}.json").read_text())
     study = load_study(f"suite/{task}", overrides={"seeds": 1})
-    assert {run.variant for run in study.runs} == facts["rows"].keys()
+    rows = {row["variant"]: row for panel in facts["panels"] for row in panel["rows"].values()}
+    assert {run.variant for run in study.runs} == rows.keys()
+    assert not study.warnings
     select = study.select
     metric = select.compared_metric.replace("validation_", "test_")
     objects, worse = {}, {}
     for run in study.runs:
-        answer, final = facts["rows"][run.variant]["replay"]
+        answer, final = rows[run.variant]["replay"]
         if final is None:  # It has diverged.
             continue
         prepared = prepare(run, objects)

@@ -9,45 +9,48 @@ problem:
   l2: 0.1
   data: {kind: breast_cancer, normalise: columns}
   partition: {kind: sorted}
-select: {to: distance=1e-4, cost: communications, seeds: [100]}
-schedule: {horizon: 150}
+select: {to: distance=1e-4, cost: communications, budget: 10000, seeds: [100]}
+schedule: {horizon: 20000}  # for methods that need one
 record: {metrics: [distance]}
 seeds: 3
 short: {baselines: [nids], select.trials: 1, seeds: 1, schedule.horizon: 4}
 baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
-  # the command.
+  # the command, or a list of methods.
   tuned:
-    dadao: {problem.L: 0.664, problem.mu: 0.1, algorithm.init: local}
-    a2cid2: {algorithm.step: 0.143, algorithm.momentum: 0.0}
-    gossip_sgd: {algorithm.step: 0.0304, algorithm.momentum: 0.765}
+    dadao: {problem.L: 0.199, problem.mu: 0.197, algorithm.init: local, algorithm.equalise_speeds: true, schedule.ratio: 3.36}
+    a2cid2: {algorithm.step: 0.0257, algorithm.momentum: 0.0, algorithm.equalise_speeds: true, schedule.ratio: 3.67}
+    gossip_sgd: {algorithm.step: 0.00169, algorithm.momentum: 0.741, algorithm.equalise_speeds: true, schedule.ratio: 12.9}
+    asy_sonata: {algorithm.eta: 1.07}
+    swift: {algorithm.eta: 0.0589}
     continuized: {problem.L: 0.451, problem.mu: 0.168}
     msda: {problem.L: 2.39, problem.mu: 0.149}
     opapc: {problem.L: 0.295, problem.mu: 0.0786}
-    adom_plus: {problem.L: 1.84, problem.mu: 0.024, algorithm.multi_consensus: true}
-    dproxsgt: {algorithm.eta: 0.194, algorithm.order: atc}
-    cdproxsgt: {algorithm.eta: 0.157, algorithm.gamma_x: 0.959, algorithm.gamma_y: 0.8}
-    gradient_tracking: {algorithm.eta: 0.194, algorithm.order: atc}
-    prox_gt_sa: {algorithm.eta: 0.548, algorithm.gossip: 3, algorithm.order: atc}
-    deepstorm: {algorithm.eta: 0.191, algorithm.beta: 0.867}
-    decentralized_sgd: {algorithm.eta: 0.0851, algorithm.order: step_first}
+    adom_plus: {problem.L: 5.31, problem.mu: 0.00323, algorithm.multi_consensus: false}
+    dproxsgt: {algorithm.eta: 0.19, algorithm.order: semi_atc}
+    cdproxsgt: {algorithm.eta: 0.145, algorithm.gamma_x: 1.0, algorithm.gamma_y: 0.729}
+    gradient_tracking: {algorithm.eta: 0.19, algorithm.order: semi_atc}
+    prox_gt_sa: {algorithm.eta: 0.185, algorithm.gossip: 1, algorithm.order: semi_atc}
+    deepstorm: {algorithm.eta: 0.187, algorithm.beta: 0.819}
+    decentralized_sgd: {algorithm.eta: 0.0365, algorithm.order: step_first}
     extra: {algorithm.eta: 0.638}
     exact_diffusion: {algorithm.eta: 0.922, algorithm.lazy: false}
     nids: {algorithm.eta: 0.922, algorithm.lazy: false}
-    led: {algorithm.eta: 0.492, algorithm.local_steps: 2}
+    led: {algorithm.eta: 0.481, algorithm.local_steps: 2, mixing.lazy: false}
     proxskip: {algorithm.eta: 0.711, algorithm.probability: 1.0}
-    k_gt: {algorithm.eta: 0.187, algorithm.local_steps: 1}
+    k_gt: {algorithm.eta: 0.182, algorithm.local_steps: 1}
     admm: {algorithm.penalty: 0.14}
     dlm: {algorithm.eta: 0.544, algorithm.penalty: 0.185}
     lt_admm: {algorithm.eta: 0.507, algorithm.penalty: 0.34, algorithm.local_steps: 2}
-    decentlam: {algorithm.eta: 0.0113, algorithm.momentum: 0.929}
-    qg_dsgdm: {algorithm.eta: 0.0246, algorithm.momentum: 0.793}
+    decentlam: {algorithm.eta: 0.00606, algorithm.momentum: 0.95}
+    qg_dsgdm: {algorithm.eta: 0.00828, algorithm.momentum: 0.851}
     lead: {algorithm.eta: 0.714, algorithm.gamma: 1.0, algorithm.alpha: 0.495}
-    sgp: {algorithm.eta: 0.0851}
+    sgp: {algorithm.eta: 0.0365}
     push_diging: {algorithm.eta: 0.19}
     ab: {algorithm.eta: 0.198}
-    choco_sgd: {algorithm.eta: 0.0828, algorithm.gamma: 1.0}
-    beer: {algorithm.eta: 0.172, algorithm.gamma: 0.862}
-    dfedavg: {algorithm.eta: 0.0847, algorithm.local_steps: 1, algorithm.momentum: 0.088}
-    extragradient: {algorithm.eta: 0.0869}
-  unsettled: [opapc, prox_gt_sa, lt_admm]
+    choco_sgd: {algorithm.eta: 0.0367, algorithm.gamma: 1.0}
+    beer: {algorithm.eta: 0.149, algorithm.gamma: 0.841}
+    dfedavg: {algorithm.eta: 0.0365, algorithm.local_steps: 1, algorithm.momentum: 0.0}
+    extragradient: {algorithm.eta: 0.0365}
+  unsettled: [a2cid2, opapc, lt_admm]
+  task: xd95b6dada1

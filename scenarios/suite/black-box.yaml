@@ -13,8 +13,9 @@ seeds: 5
 short: {baselines: [fedzo_gossip], select.trials: 1, seeds: 1, schedule.horizon: 4}
 baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
-  # the command.
+  # the command, or a list of methods.
   tuned:
     fzoos_gossip: {algorithm.optimiser.step: 0.0351}
     fedzo_gossip: {algorithm.optimiser.step: 0.0617}
   unsettled: []
+  task: x7f48489388

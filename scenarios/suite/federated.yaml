@@ -17,7 +17,7 @@ seeds: 5
 short: {baselines: [fedavg], select.trials: 1, seeds: 1, schedule.horizon: 4}
 baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
-  # the command.
+  # the command, or a list of methods.
   tuned:
     fedavg: {algorithm.optimiser.step: 1.6}
     fedprox: {algorithm.optimiser.step: 2.29, algorithm.gamma: 0.00341}
@@ -31,3 +31,4 @@ baselines:
     fedavgm: {algorithm.optimiser.step: 0.667, algorithm.server.step: 2.25, algorithm.server.momentum: 0.339}
     fedadam: {algorithm.optimiser.step: 0.397, algorithm.server.step: 0.0613}
   unsettled: []
+  task: x2f0b868d52

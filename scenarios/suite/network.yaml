@@ -18,7 +18,7 @@ seeds: 5
 short: {baselines: [decentralized_sgd], select.trials: 1, seeds: 1, schedule.horizon: 4}
 baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
-  # the command.
+  # the command, or a list of methods.
   tuned:
     dadao: {problem.L: 0.375, problem.mu: 0.00231, algorithm.init: local}
     a2cid2: {algorithm.step: 1.4, algorithm.momentum: 0.522}
@@ -48,3 +48,4 @@ baselines:
     dfedavg: {algorithm.eta: 2.12, algorithm.momentum: 0.646}
     extragradient: {algorithm.eta: 0.336}
   unsettled: [proxskip, lt_admm]
+  task: x894bc265f7

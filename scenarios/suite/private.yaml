@@ -13,8 +13,9 @@ seeds: 5
 short: {baselines: [diff2_gossip], select.trials: 1, seeds: 1, schedule.horizon: 4}
 baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
-  # the command.
+  # the command, or a list of methods.
   tuned:
     diff2_gossip: {algorithm.eta: 1.2, algorithm.clip_grad: 0.437, algorithm.clip_diff: 0.285, algorithm.restart_period: 9}
     dp_gossip: {algorithm.eta: 7.47, algorithm.clip_grad: 0.0787}
   unsettled: [diff2_gossip, dp_gossip]
+  task: x9bfc02c19c

@@ -11,23 +11,24 @@ problem:
   partition: {kind: sorted}
   composite: {kind: l1, weight: 0.02}
 algorithm: {compress: {kind: top_k, ratio: 0.2}}
-select: {to: distance=1e-5, cost: bytes, seeds: [100]}
-schedule: {horizon: 250}
+select: {to: distance=1e-5, cost: bytes, budget: 3.0e+6, seeds: [100]}
+schedule: {horizon: 20000}  # for methods that need one
 record: {metrics: [distance]}
 seeds: 3
 short: {baselines: [cdproxsgt], select.trials: 1, seeds: 1, schedule.horizon: 4}
 baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
-  # the command.
+  # the command, or a list of methods.
   tuned:
     dproxsgt: {algorithm.eta: 1.36, algorithm.order: atc}
     cdproxsgt: {algorithm.eta: 1.02, algorithm.gamma_x: 1.0, algorithm.gamma_y: 0.523}
     prox_gt_sa: {algorithm.eta: 1.36, algorithm.gossip: 1, algorithm.order: atc}
     deepstorm: {algorithm.eta: 1.26, algorithm.beta: 0.867}
-    decentralized_sgd: {algorithm.eta: 0.149, algorithm.order: step_first}
+    decentralized_sgd: {algorithm.eta: 0.0627, algorithm.order: step_first}
     extra: {algorithm.eta: 1.02}
     exact_diffusion: {algorithm.eta: 1.8, algorithm.lazy: true}
     nids: {algorithm.eta: 2.28, algorithm.lazy: true}
-    choco_sgd: {algorithm.eta: 0.147, algorithm.gamma: 0.942}
-    extragradient: {algorithm.eta: 0.146}
+    choco_sgd: {algorithm.eta: 0.0196, algorithm.gamma: 0.942}
+    extragradient: {algorithm.eta: 0.0613}
   unsettled: []
+  task: xa2269a328b

@@ -1,0 +1,67 @@
+"""What follows from the results of the suite, and what does not. Read these texts again after `make suite`."""
+
+# The situation, the method to take, and the task that shows it.
+ADVICE = [
+    ("Messages are expensive, and the graph is dense", "DADAO with SDP rates", "density"),
+    ("Messages are expensive, and the graph is sparse", "LED on a spanning tree", "density"),
+    ("Links are thin, and the latency is at most about the time to send a model", "compressed DProxSGT", "latency"),
+    ("Links are thin, and the latency is longer", "DProxSGT without compression", "latency"),
+    ("Every message must be private, and the problem is convex", "private D-SGD; DIFF2 is not clearly better", "epsilon"),
+    ("The same for a non-convex problem", "DIFF2 has the lower median, but the lead is not proven", "private"),
+    ("Only function values are known, on a graph", "FZooS", "black-box"),
+    ("The problem is ill-conditioned, and messages are expensive", "LED, OPAPC or the continuized method", "quadratic"),
+    ("Gradients are expensive", "OPAPC", "logistic"),
+    ("The graph has a bottleneck", "exact diffusion, NIDS, or the continuized method if local problems are cheap", "barbell"),
+    ("The same, with an asynchronous method", "the continuized method or DADAO, with SDP rates", "barbell-sdp"),
+    ("The objective has an l1 term, and bytes are expensive", "compressed DProxSGT", "sparse"),
+    ("A neural network is trained on a graph, with few bytes", "ProxSkip, LEAD or CHOCO-SGD", "network"),
+    ("A server has clients with very different data", "FedDyn or DiLoCo", "federated"),
+]
+
+LESSONS = {
+    "density": """The SDP's rates save 14 to 35 % of the communications of the free `degree` rates, and 25 to 63 % of
+        those of uniform rates, which plain `dadao` has. They gain most on sparse graphs. But there, LED on a spanning
+        tree needs still fewer communications. DADAO with SDP rates wins on the two densest graphs, and always needs more
+        gradients than any synchronous rival. The problem is well-conditioned, so acceleration has little to gain.
+
+        The rivals are OPAPC and LED, which communicate least on `quadratic` among the methods with plain gradients. A
+        synchronous method pays for every edge in every round, so both also run on a tree.""",
+    "latency": """Compressed DProxSGT sends little more than a third of the bytes of DProxSGT, but needs 3.4 times its
+        communications, each of which waits for the latency. So compression pays until the latency is about twice the
+        time to send a model.
+
+        The rivals are the exact methods with a proximal step that lead on `sparse`, and EXTRA as their usual
+        baseline. None of them compresses: LEAD and BEER have no proximal step, and CHOCO-SGD is not exact. The
+        compressor, top-k with a fifth of the numbers, is not tuned.""",
+    "epsilon": """**DIFF2 has no clear win on this task.** On the graph, it has the lowest median at epsilon 3, but the highest
+        at epsilon 1, and it sends twice the bytes of `dp_gossip`. The noise between seeds is as large as most
+        differences, and it also misleads the tuning. DIFF2's gain in theory is for non-convex problems and many rounds,
+        as in [`private`](private.md), whereas this problem is convex and has 100 rounds.
+
+        The rivals are private D-SGD, which is the only other private method on a graph, and the baselines of the
+        DIFF2 paper with a server. These epsilons do not cover the tuning.""",
+    "quadratic": """Acceleration and local steps both save more than half of the communications of NIDS, and OPAPC needs
+        by far the fewest gradients. Its curve oscillates, and may leave the target again. On this small ring, the step
+        size limits many methods more than the graph does, so they tie near 1,630. DADAO's strength, that no node
+        waits, counts in [`stragglers`](stragglers.md).""",
+    "logistic": """Several gossip steps for each gradient pay off here. OPAPC needs little more than half the gradients
+        of NIDS, with similar communications. Dual methods are left out, because gradients do not count their work.""",
+    "barbell": """The continuized method communicates least, but solves two local problems for each exchange. With plain
+        gradients, take exact diffusion or NIDS. Gradient tracking needs almost five times their communications.""",
+    "barbell-sdp": """These rates about halve the communications of DADAO and of the continuized method. The gain comes
+        from the bottleneck: on a ring, uniform rates are already optimal. The search has failed for A2CiD2, since a
+        random cell with a much smaller step and 16 times the gradients reaches the target.""",
+    "sparse": """Compression saves two thirds of the bytes of DProxSGT. The lead over exact diffusion, which does not
+        compress, is small, and costs almost four times the communications. So it may vanish if latency matters.""",
+    "network": """Compression and rare communication both beat plain gossip at this budget. ProxSkip tunes how often it
+        communicates, whereas other methods have at most two local steps. The theory of LEAD does not cover top-k. This
+        is the training loss of the mean model, which says nothing about generalisation.""",
+    "federated": """FedDyn and a server with momentum improve on FedAvg, whereas FedProx and MOON hardly do. EF21 and
+        DIANA have no local steps, so a comparison after equally many rounds does not suit them. Twelve rounds only
+        show the early phase of a training.""",
+    "private": """DIFF2 has the lower median at the same epsilon, with twice the traffic, but five seeds do not prove a
+        difference. All records have the same curvature, which favours it. This epsilon does not cover the tuning.""",
+    "black-box": """FZooS gets much further with the same queries. It sends hundreds of times more bytes, and fits
+        Gaussian processes, so it suits expensive functions. Only the step sizes are tuned, and a smooth quadratic is
+        easy for a surrogate.""",
+}
