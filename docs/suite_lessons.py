@@ -8,6 +8,7 @@ ADVICE = [
     ("Links are thin, and the latency is longer", "DProxSGT without compression", "latency"),
     ("Every message must be private, and the problem is convex", "private D-SGD; DIFF2 is not clearly better", "epsilon"),
     ("The same for a non-convex problem", "DIFF2 has the lower median, but the lead is not proven", "private"),
+    ("Only slow function values are known, with a server", "`fd_sgd`, and then FZooS", "query-time"),
     ("Only function values are known, on a graph", "FZooS", "black-box"),
     ("The problem is ill-conditioned, and messages are expensive", "LED, OPAPC or the continuized method", "quadratic"),
     ("Gradients are expensive", "OPAPC", "logistic"),
@@ -40,6 +41,13 @@ LESSONS = {
 
         The rivals are private D-SGD, which is the only other private method on a graph, and the baselines of the
         DIFF2 paper with a server. These epsilons do not cover the tuning.""",
+    "query-time": """**FZooS wins nowhere on this task.** It needs less than a third of the queries of SCAFFOLD, and a tenth of
+        those of FedZO, so it gains on these rivals of its paper as queries become slower. But `fd_sgd`, which takes one
+        step with finite differences in each round, needs still fewer. This quadratic is well-conditioned, which suits it.
+
+        Only the step sizes and SCAFFOLD's option are tuned, and the other three methods have ten local steps. The
+        seconds leave out the time in which FZooS fits its Gaussian processes. It has 1,000 features instead of 10,000,
+        which makes the task affordable.""",
     "quadratic": """Acceleration and local steps both save more than half of the communications of NIDS, and OPAPC needs
         by far the fewest gradients. Its curve oscillates, and may leave the target again. On this small ring, the step
         size limits many methods more than the graph does, so they tie near 1,630. DADAO's strength, that no node
