@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -66,9 +66,17 @@ class Variant:
 
 
 def variants_of(
-    content: Mapping[str, Any], overrides: Mapping[str, Any], short: bool, errors: ValidationErrors, base: Path
+    content: Mapping[str, Any],
+    overrides: Mapping[str, Any],
+    short: bool,
+    errors: ValidationErrors,
+    base: Path,
+    rivals: Collection[str] = (),
 ) -> list[Variant]:
-    """Return the variants of a scenario. Without valid ones, there is a single variant with the name None."""
+    """Return the variants of a scenario. Without valid ones, there is a single variant with the name None.
+
+    The section `algorithm` and its overrides describe the user's method, so they do not apply to the `rivals`.
+    """
     written = content.get("variants") or {None: {}}
     if not isinstance(written, Mapping) or not all(isinstance(changes, Mapping | None) for changes in written.values()):
         errors.add(("variants",), "this is not a set of variants. Give each variant a name and dotted overrides")
@@ -91,13 +99,20 @@ def variants_of(
     for written_name, changes in written.items():
         name = None if written_name is None else printable(str(written_name))
         changes = changes or {}
-        variant = Variant(name, common, errors.origin)
+        sections, own_overrides = common, overrides
+        if name in rivals:
+            sections, own_overrides = _without_algorithm(common), _without_algorithm(overrides)
+        variant = Variant(name, sections, errors.origin)
         variant = variant.with_overrides(changes, ("variants", str(written_name)), errors, base)
         # These warnings only concern the variant's own changes, so they are found before the others apply.
         warnings = tuple(warnings_on_sweep_losses(str(name), changes, common.get("sweep"), variant.sections, base))
         if short:
             variant = variant.with_overrides(short_changes, ("short",), errors, base)
-        variant = variant.with_overrides(overrides, ("override",), errors, base)
+        variant = variant.with_overrides(own_overrides, ("override",), errors, base)
         narrow_axes(variant.sections, overrides, base)
         variants.append(replace(variant, warnings=warnings))
     return variants
+
+
+def _without_algorithm(values: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in values.items() if str(key).partition(".")[0] != "algorithm"}
