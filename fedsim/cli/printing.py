@@ -122,12 +122,11 @@ def _note_lines(result: Any, further: Iterable[str]) -> list[str]:
     """Return the notes of a result that this command has not printed yet, and then its privacy guarantee."""
     from fedsim.privacy.statement import statement
     from fedsim.results.compare import identical_seed_notes
-    from fedsim.results.comparison.curves import variants
     from fedsim.results.comparison.notes import notes_of, overlap_notes
     from fedsim.results.versions import notes_on_versions
     from fedsim.study.plan import ANNOUNCED
 
-    notes = [*notes_of(result), *overlap_notes(result), *identical_seed_notes(variants(result))]
+    notes = [*notes_of(result), *overlap_notes(result), *identical_seed_notes(result)]
     notes += [*notes_on_versions(result.runs), *_stale_notes(result), *further]
     lines = [labelled("note", note, sys.stdout) for note in dict.fromkeys(notes) if note not in ANNOUNCED]
     return lines + [wrapped(line, sys.stdout) for line in statement(result.facts)]

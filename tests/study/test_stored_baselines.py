@@ -3,6 +3,7 @@
 import pytest
 
 import fedsim
+from fedsim.results.compare import identical_seed_notes
 from fedsim.scenario.load import load_study
 from fedsim.scenario.stored_baselines import ON_CHANGED_TASK, ON_STORED_VALUES
 
@@ -79,6 +80,34 @@ def test_only_a_changed_task_gets_a_warning(task, changes, warnings):
     assert [warning for warning in study.warnings if "baselines" in warning] == warnings
 
 
+@pytest.mark.parametrize("changes", [[], ["baselines=[nids]"]])
+def test_the_algorithm_of_a_copied_task_is_the_users_method(task, changes):
+    """The variants of the file are only rivals, and get none of its keys."""
+    study = load_study(task | {"algorithm": {"kind": "dlm", "penalty": 2}}, overrides=changes)
+    assert study.baselines["own"][:2] == ["dlm, n = 4", "dlm, n = 5"]
+    assert not [warning for warning in study.warnings if not warning.startswith("dlm:")]
+
+
+def test_an_override_of_the_algorithm_leaves_the_rivals_alone(task):
+    """It changes the user's variant, and a rival never runs another method under its name."""
+    variants = {**task["variants"], "mine": {"algorithm.kind": "dlm"}}
+    study = load_study(task | {"variants": variants}, overrides=["algorithm.kind=exact_diffusion"])
+    kinds = {run.variant: run.sections["algorithm"]["kind"] for run in study.runs}
+    assert (kinds["mine, n = 4"], kinds[f"{ON_TREE}, n = 4"]) == ("exact_diffusion", "extra")
+
+
+def test_a_common_key_reaches_the_rivals_that_have_it(task):
+    """If only the user's method has it, the task is unchanged."""
+    changes = ["algorithm.kind=choco_sgd", "algorithm.compress={kind: top_k, ratio: 0.5}"]
+    assert ON_CHANGED_TASK not in load_study(task, overrides=changes).warnings
+    compressing = task | {
+        "algorithm": {"compress": {"kind": "top_k", "ratio": 1.0}},
+        "variants": {ON_TREE: {"algorithm.kind": "choco_sgd"}},
+    }
+    study = load_study(compressing, overrides=["algorithm.compress.ratio=0.5"])
+    assert {run.sections["algorithm"]["compress"]["ratio"] for run in study.runs if ON_TREE in run.variant} == {0.5}
+
+
 def test_a_changed_rival_and_a_missing_hash_get_a_warning(task):
     """Without the hash, fedsim cannot know the task of the values."""
     assert ON_CHANGED_TASK in load_study(task | {"variants": {ON_TREE: {"algorithm.kind": "extra"}}}).warnings
@@ -89,6 +118,7 @@ def test_a_changed_rival_and_a_missing_hash_get_a_warning(task):
     ("section", "message"),
     [
         ({"tuned": [{"values": {"nids": {"algorithm.eta": 0.1}}}]}, "Give methods with dotted keys"),
+        ({"tuned": PANELS, "except": "nids"}, "baselines.except: got 'nids'. Use a list"),
         ({"tuned": PANELS, "unsettled": ["nids"]}, "Give methods with dotted keys"),
         ({"tuned": [PANELS[0] | {"values": {"extra on a ring": {}}}]}, "'extra on a ring' is not a method"),
     ],
@@ -97,6 +127,15 @@ def test_invalid_panels_are_refused(section, message):
     """A panel needs its reported values, has its own daggers, and names methods or variants."""
     with pytest.raises(fedsim.InputError, match=message):
         load_study(UNHASHED | {"baselines": section})
+
+
+@pytest.mark.slow
+def test_the_note_on_identical_seeds_names_no_stored_baseline(task, tmp_path):
+    """Only the user's method is news."""
+    study = fedsim.run(task, overrides=[MINE, "seeds=2", "report.topology.n=4", "select.trials=1"], folder=tmp_path)
+    assert identical_seed_notes(study) == [
+        "dlm, n = 4: its 2 seeds gave identical runs, since nothing in them is random"
+    ]
 
 
 @pytest.mark.slow
