@@ -76,7 +76,7 @@ def check(
         of_runs = {warning for run in study.runs for warning in run.warnings}
         announce(study, prints_plan=True, omitted=of_runs)
     refuse_mixtures((run.variant or run.folder, run.privacy) for run in (*study.tuning, *study.runs))
-    baselines = study.baselines.get("kinds", {})
+    baselines = {*study.baselines.get("kinds", ()), *study.baselines.get("stored", ())}
     return map_variants(
         study, lambda p: describe(p, precision, ranks, p.scenario.parent_variant in baselines), shared={}
     )
