@@ -6,6 +6,7 @@ import fedsim
 from fedsim.results.compare import identical_seed_notes
 from fedsim.scenario.load import load_study
 from fedsim.scenario.stored_baselines import ON_CHANGED_TASK, ON_STORED_VALUES
+from fedsim.study.check import check, study_as_text
 
 ON_TREE = "extra on a tree"
 PANELS = [
@@ -106,6 +107,23 @@ def test_a_common_key_reaches_the_rivals_that_have_it(task):
     }
     study = load_study(compressing, overrides=["algorithm.compress.ratio=0.5"])
     assert {run.sections["algorithm"]["compress"]["ratio"] for run in study.runs if ON_TREE in run.variant} == {0.5}
+
+
+def test_another_cost_needs_another_budget(task):
+    """A budget of communications would silently become one of bytes."""
+    budgeted = task | {"select": {"to": "distance=1e-4", "cost": "communications", "budget": 500}}
+    warning = "select.budget: 500 was meant for communications, and now limits bytes. Set select.budget, too"
+    assert warning in load_study(budgeted, overrides=["select.cost=bytes"]).warnings
+    assert warning not in load_study(budgeted, overrides=["select.cost=bytes", "select.budget=9000"]).warnings
+
+
+@pytest.mark.slow
+def test_the_check_only_describes_the_users_method(task):
+    """A rival that is a variant is counted among the baselines."""
+    text = study_as_text(check(task, overrides=[MINE, "report.topology.n=4"]))
+    assert "variant dlm" in text
+    assert f"variant {ON_TREE}" not in text
+    assert "baselines: 2 more can run" in text
 
 
 def test_a_changed_rival_and_a_missing_hash_get_a_warning(task):
