@@ -4,12 +4,12 @@
 ADVICE = [
     ("Messages are expensive, and the graph is dense", "DADAO with SDP rates", "density"),
     ("Messages are expensive, and the graph is sparse", "LED on a spanning tree", "density"),
-    ("Links are thin, and the latency is at most about the time to send a model", "compressed DProxSGT", "latency"),
+    ("Links are thin, and the latency is below twice the time to send a model", "compressed DProxSGT", "latency"),
     ("Links are thin, and the latency is longer", "DProxSGT without compression", "latency"),
     ("Every message must be private, and the problem is convex", "private D-SGD; DIFF2 is not clearly better", "epsilon"),
     ("The same for a non-convex problem", "DIFF2 has the lower median, but the lead is not proven", "private"),
     ("Only slow function values are known, with a server", "`fd_sgd`, and then FZooS", "query-time"),
-    ("Only function values are known, on a graph", "FZooS", "black-box"),
+    ("Only function values are known, on a graph", "FZooS, whose only rival there is FedZO", "black-box"),
     ("The problem is ill-conditioned, and messages are expensive", "LED, OPAPC or the continuized method", "quadratic"),
     ("Gradients are expensive", "OPAPC", "logistic"),
     ("The graph has a bottleneck", "exact diffusion, NIDS, or the continuized method if local problems are cheap", "barbell"),
@@ -41,7 +41,8 @@ LESSONS = {
 
         The rivals are private D-SGD, which is the only other private method on a graph, and the baselines of the
         DIFF2 paper with a server. These epsilons do not cover the tuning.""",
-    "query-time": """**FZooS wins nowhere on this task.** It needs less than a third of the queries of SCAFFOLD, and a tenth of
+    "query-time": """The key `gradient_seconds` is the time of a query. With fast queries, SCAFFOLD has the lowest median.
+        **FZooS wins nowhere on this task.** It needs less than a third of the queries of SCAFFOLD, and a tenth of
         those of FedZO, so it gains on these rivals of its paper as queries become slower. But `fd_sgd`, which takes one
         step with finite differences in each round, needs still fewer. This quadratic is well-conditioned, which suits it.
 

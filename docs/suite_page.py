@@ -1,4 +1,4 @@
-"""Writes "Which method when" and a page for each task, from the results that `make suite` has stored in `docs/suite`."""
+"""Writes "Which method when" and a page for each task, from the results that `make suite` has stored."""
 
 from __future__ import annotations
 
@@ -30,25 +30,28 @@ The tasks need no download, and their baselines are already tuned. This command 
 fedsim run suite/quadratic algorithm.kind=mine.py:Mine
 ```
 
-Your class gets the task's `batch`, `participants`, `local_steps` and `compress` if it has these keys. If a task varies a
-key, your method is tuned for each value. `report.cluster.loss=0.3` takes only one value of `suite/lost-messages`.
+Your class gets the task's `batch`, `participants`, `local_steps` and `compress` if it has these keys. If it requires one
+that the task lacks, [give it to your method alone](../guide/studies.md#stored-baselines). Tasks with an l1 term need a
+proximal step. If a task varies a key, your method is tuned for each value, and `report.cluster.loss=0.3` takes only one
+value of `suite/lost-messages`.
 
-The stored values only hold for their task, so fedsim warns if you change the graph, the problem or the question. Then add
-`baselines=all` or a list such as `baselines=[dadao,opapc]`, which tunes these methods and the task's `variants` again.
+The stored values only hold for their task, so fedsim warns if you change the graph, the problem or the question. Then
+add `baselines=all` or a list such as `baselines=[dadao,opapc]`, which tunes these methods and the task's `variants`
+again.
 
 ## How the numbers were made
 
 Every method was tuned with the same effort, at most 64 cells for each value of the varied key, and had the same budget.
-The tasks and budgets were fixed before the tuning. Tuned steps often exceed those that theory permits. Accelerated methods
-are tuned by the L and mu that they assume. `make suite` computes everything again.
+No task was adjusted to make a method win. Tuned steps often exceed those that theory permits. Accelerated methods are
+tuned by the L and mu that they assume. `make suite` computes everything again.
 
 Numbers are medians and quartiles on seeds that the tuning has not seen. The other costs are those up to the answer. A
 dual gradient is the exact solution of a local problem, and costs many gradients. A dagger, †, means that the search had
 not settled.
 
-Tasks with at most ten nodes have every method that applies. There, random cells in wider ranges have challenged the
-tuning of the leaders. A gain of more than a quarter also gives a dagger. If a method misses the target, this gain refers
-to its final value. The larger tasks have selected rivals, and no such challenge.
+Eight tasks have selected rivals, and their pages give the reasons. The others have at most ten nodes, and every method
+that applies. There, random cells in wider ranges have challenged the tuning of the leaders, and a gain of more than a
+quarter also gives a dagger. If a method misses the target, this gain refers to its final value.
 """
 
 
