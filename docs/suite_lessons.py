@@ -2,6 +2,7 @@
 
 # The situation, the method to take, and the task that shows it.
 ADVICE = [
+    ("The times of gradients vary, on 64 nodes", "OPAPC; DADAO is as fast if they vary moderately", "stragglers"),
     ("Messages are expensive, and the graph is dense", "DADAO with SDP rates", "density"),
     ("Messages are expensive, and the graph is sparse", "LED on a spanning tree", "density"),
     ("Links are thin, and the latency is below twice the time to send a model", "compressed DProxSGT", "latency"),
@@ -20,6 +21,15 @@ ADVICE = [
 ]
 
 LESSONS = {
+    "stragglers": """The key is the spread, the standard deviation of the logarithm of a gradient's time.
+        **DADAO has no clear win on this task.** It ties with OPAPC at the spreads 0.5 and 1, with four to six times its
+        communications, and is slower at the others. OPAPC needs only nine gradients on each node, so its nodes seldom
+        wait. DADAO does win on [a grid, with a more precise target](../guide/dadao.md#when-to-take-another-method). Its
+        tuned `schedule.ratio` is below 1, so these values may diverge on other data.
+
+        The synchronous rivals are the accelerated OPAPC, and NIDS and LED, which send one model in a round. ASY-SONATA
+        is the only other asynchronous method with plain gradients that converges to the minimiser. A2CiD2, gossip SGD
+        and SWIFT are left out, because they only reach a neighbourhood of it, as on [`quadratic`](quadratic.md).""",
     "density": """The SDP's rates save 14 to 35 % of the communications of the free `degree` rates, and 25 to 63 % of
         those of uniform rates, which plain `dadao` has. They gain most on sparse graphs. But there, LED on a spanning
         tree needs still fewer communications. DADAO with SDP rates wins on the two densest graphs, and always needs more
@@ -51,8 +61,8 @@ LESSONS = {
         which makes the task affordable.""",
     "quadratic": """Acceleration and local steps both save more than half of the communications of NIDS, and OPAPC needs
         by far the fewest gradients. Its curve oscillates, and may leave the target again. On this small ring, the step
-        size limits many methods more than the graph does, so they tie near 1,630. DADAO's strength, that no node
-        waits, counts in [`stragglers`](stragglers.md).""",
+        size limits many methods more than the graph does, so they tie near 1,630. DADAO never waits for a slow
+        node, which only counts in [`stragglers`](stragglers.md).""",
     "logistic": """Several gossip steps for each gradient pay off here. OPAPC needs little more than half the gradients
         of NIDS, with similar communications. Dual methods are left out, because gradients do not count their work.""",
     "barbell": """The continuized method communicates least, but solves two local problems for each exchange. With plain
