@@ -4,6 +4,7 @@ import pytest
 
 import fedsim
 from fedsim.results.compare import identical_seed_notes
+from fedsim.results.plots import best_of
 from fedsim.scenario.load import load_study
 from fedsim.scenario.stored_baselines import ON_CHANGED_TASK, ON_STORED_VALUES
 from fedsim.study.check import check, study_as_text
@@ -165,3 +166,16 @@ def test_a_main_method_is_never_a_copy(tmp_path):
     (view,) = fedsim.answer(fedsim.run(scenario, folder=tmp_path)).views
     copies = {name: standing.same_as for name, standing in view.standings.variants.items()}
     assert copies == {"dproxsgt": None, "gradient_tracking": "dproxsgt"}
+
+
+@pytest.mark.slow
+def test_a_copy_in_one_panel_keeps_its_whole_line(tmp_path):
+    """The figure across a key would otherwise have a gap."""
+    cells = [{"algorithm.eta": eta, "algorithm.order": "atc"} for eta in (0.03, 0.01)]
+    panels = [
+        {"report": {"topology.n": n}, "values": {"gradient_tracking": cell, "dproxsgt": cells[0]}}
+        for n, cell in zip((4, 5), cells, strict=True)
+    ]
+    study = fedsim.run(UNHASHED | {"variants": None, "baselines": {"tuned": panels}}, folder=tmp_path)
+    assert fedsim.answer(study).views[0].standings.variants["gradient_tracking"].same_as == "dproxsgt"
+    assert len(best_of(study).runs) == 4
