@@ -3,6 +3,8 @@
 # The situation, the method to take, and the task that shows it.
 ADVICE = [
     ("The times of gradients vary, on 64 nodes", "OPAPC; DADAO is as fast if they vary moderately", "stragglers"),
+    ("They vary moderately, on 196 nodes", "DADAO", "stragglers-196"),
+    ("Links lose messages", "DADAO", "lost-messages"),
     ("Messages are expensive, and the graph is dense", "DADAO with SDP rates", "density"),
     ("Messages are expensive, and the graph is sparse", "LED on a spanning tree", "density"),
     ("Links are thin, and the latency is below twice the time to send a model", "compressed DProxSGT", "latency"),
@@ -11,6 +13,7 @@ ADVICE = [
     ("The same for a non-convex problem", "DIFF2 has the lower median, but the lead is not proven", "private"),
     ("Only slow function values are known, with a server", "`fd_sgd`, and then FZooS", "query-time"),
     ("Only function values are known, on a graph", "FZooS, whose only rival there is FedZO", "black-box"),
+    ("Hosts balance their experts", "a global sum, or else gossip on a well-connected graph", "experts"),
     ("The problem is ill-conditioned, and messages are expensive", "LED, OPAPC or the continuized method", "quadratic"),
     ("Gradients are expensive", "OPAPC", "logistic"),
     ("The graph has a bottleneck", "exact diffusion, NIDS, or the continuized method if local problems are cheap", "barbell"),
@@ -30,6 +33,24 @@ LESSONS = {
         The synchronous rivals are the accelerated OPAPC, and NIDS and LED, which send one model in a round. ASY-SONATA
         is the only other asynchronous method with plain gradients that converges to the minimiser. A2CiD2, gossip SGD
         and SWIFT are left out, because they only reach a neighbourhood of it, as on [`quadratic`](quadratic.md).""",
+    "stragglers-196": """DADAO wins on this larger graph, with 3.4 times the communications of OPAPC. A synchronous round
+        waits for the slowest of more nodes. DADAO's tuned values may diverge on other data, as in
+        [`stragglers`](stragglers.md). The rivals are those of that task, except for ASY-SONATA, which was slowest
+        there and takes long to simulate.""",
+    "lost-messages": """DADAO is fastest at every share, and losses hardly slow it down, because its tuning then lets it gossip
+        more. It is slower without losses than with them only because that search had not settled. DProxSGT and
+        Push-DIGing need 2.6 times as long if 60 % of the exchanges fail. In this model, a failed exchange fails in both
+        directions, except for the one-way messages of ASY-SONATA.
+
+        The rivals are exact methods that accept failing links. DProxSGT stands for gradient tracking, which it equals
+        here. OPAPC, NIDS and LED need fixed graphs, so they are missing, although they may be faster without losses.""",
+    "experts": """The key is the number of hosts. **Gossip never beats the global sum,** and sends 2 to 11 times its bytes.
+        It is about as good on up to 16 hosts. On 64, an exponential graph still keeps the score of the optimum, whereas a
+        ring loses 1.4 % of it within these 150 steps. Local loads can balance the experts, too, but they lose up to 4 %
+        of the score, which MaxVio does not show. Their bytes are those of the sum that the metrics need.
+
+        All variants use the sign rule of the paper with a tuned rate, so that only the source of the loads differs. To
+        try another rule, add `algorithm.kind=router_replay algorithm.bias_sync=gossip algorithm.bias_rule=prop`.""",
     "density": """The SDP's rates save 14 to 35 % of the communications of the free `degree` rates, and 25 to 63 % of
         those of uniform rates, which plain `dadao` has. They gain most on sparse graphs. But there, LED on a spanning
         tree needs still fewer communications. DADAO with SDP rates wins on the two densest graphs, and always needs more
