@@ -9,17 +9,29 @@ ADVICE = [
     ("Messages are expensive, and the graph is sparse", "LED on a spanning tree", "density"),
     ("Links are thin, and the latency is below twice the time to send a model", "compressed DProxSGT", "latency"),
     ("Links are thin, and the latency is longer", "DProxSGT without compression", "latency"),
-    ("Every message must be private, and the problem is convex", "private D-SGD; DIFF2 is not clearly better", "epsilon"),
+    (
+        "Every message must be private, and the problem is convex",
+        "private D-SGD; DIFF2 is not clearly better",
+        "epsilon",
+    ),
     ("The same for a non-convex problem", "DIFF2 has the lower median, but the lead is not proven", "private"),
     ("Only slow function values are known, with a server", "`fd_sgd`, and then FZooS", "query-time"),
     ("Only function values are known, on a graph", "FZooS, whose only rival there is FedZO", "black-box"),
     ("Hosts balance their experts", "a global sum, or else gossip on a well-connected graph", "experts"),
     ("The problem is ill-conditioned, and messages are expensive", "LED, OPAPC or the continuized method", "quadratic"),
     ("Gradients are expensive", "OPAPC", "logistic"),
-    ("The graph has a bottleneck", "exact diffusion, NIDS, or the continuized method if local problems are cheap", "barbell"),
+    (
+        "The graph has a bottleneck",
+        "exact diffusion, NIDS, or the continuized method if local problems are cheap",
+        "barbell",
+    ),
     ("The same, with an asynchronous method", "the continuized method or DADAO, with SDP rates", "barbell-sdp"),
     ("The objective has an l1 term, and bytes are expensive", "compressed DProxSGT", "sparse"),
-    ("A neural network is trained on a graph, with few bytes", "ProxSkip, LEAD or CHOCO-SGD", "network"),
+    (
+        "A neural network is trained on a graph, with few bytes",
+        "DADAO, A2CiD2 or ProxSkip; LEAD or CHOCO-SGD for fewer gradients",
+        "network",
+    ),
     ("A server has clients with very different data", "FedDyn or DiLoCo", "federated"),
 ]
 
@@ -93,9 +105,10 @@ LESSONS = {
         random cell with a much smaller step and 16 times the gradients reaches the target.""",
     "sparse": """Compression saves two thirds of the bytes of DProxSGT. The lead over exact diffusion, which does not
         compress, is small, and costs almost four times the communications. So it may vanish if latency matters.""",
-    "network": """Compression and rare communication both beat plain gossip at this budget. ProxSkip tunes how often it
-        communicates, whereas other methods have at most two local steps. The theory of LEAD does not cover top-k. This
-        is the training loss of the mean model, which says nothing about generalisation.""",
+    "network": """Compression and rare communication both beat plain gossip at this budget. The asynchronous leaders and
+        ProxSkip tune how often they communicate, and use three to five times the gradients of LEAD and CHOCO-SGD. Other
+        methods have at most two local steps. The theory of DADAO does not cover networks, and that of LEAD does not
+        cover top-k. This is the training loss of the mean model, which says nothing about generalisation.""",
     "federated": """FedDyn and a server with momentum improve on FedAvg, whereas FedProx and MOON hardly do. EF21 and
         DIANA have no local steps, so a comparison after equally many rounds does not suit them. Twelve rounds only
         show the early phase of a training.""",

@@ -20,9 +20,11 @@ baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
   # the command, or a list of methods.
   tuned:
-    dadao: {problem.L: 0.375, problem.mu: 0.00231, algorithm.init: local}
-    a2cid2: {algorithm.step: 1.4, algorithm.momentum: 0.522}
-    gossip_sgd: {algorithm.step: 1.69, algorithm.momentum: 0.366}
+    dadao: {problem.L: 0.0126, problem.mu: 0.000582, algorithm.init: local, algorithm.equalise_speeds: true, schedule.ratio: 16.0}
+    a2cid2: {algorithm.step: 0.171, algorithm.momentum: 0.945, algorithm.equalise_speeds: true, schedule.ratio: 16.0}
+    gossip_sgd: {algorithm.step: 0.336, algorithm.momentum: 0.899, algorithm.equalise_speeds: true, schedule.ratio: 16.0}
+    asy_sonata: {algorithm.eta: 6.4}
+    swift: {algorithm.eta: 2.26}
     dproxsgt: {algorithm.eta: 3.2, algorithm.order: atc}
     cdproxsgt: {algorithm.eta: 2.44, algorithm.gamma_x: 0.66, algorithm.gamma_y: 0.66}
     gradient_tracking: {algorithm.eta: 3.2, algorithm.order: atc}
@@ -32,7 +34,7 @@ baselines:
     extra: {algorithm.eta: 1.13}
     exact_diffusion: {algorithm.eta: 1.99, algorithm.lazy: false}
     nids: {algorithm.eta: 2.81, algorithm.lazy: false}
-    led: {algorithm.eta: 1.67}
+    led: {algorithm.eta: 1.64, mixing.lazy: false}
     proxskip: {algorithm.eta: 0.703, algorithm.probability: 0.0625}
     k_gt: {algorithm.eta: 1.67}
     dlm: {algorithm.eta: 1.46, algorithm.penalty: 0.108}
@@ -47,5 +49,5 @@ baselines:
     beer: {algorithm.eta: 1.9, algorithm.gamma: 0.5}
     dfedavg: {algorithm.eta: 2.12, algorithm.momentum: 0.646}
     extragradient: {algorithm.eta: 0.336}
-  unsettled: [proxskip, lt_admm]
+  unsettled: [dadao, a2cid2, gossip_sgd, proxskip, lt_admm]
   task: x894bc265f7
