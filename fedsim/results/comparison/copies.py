@@ -39,7 +39,8 @@ def copies_among(
     # Final values do not depend on the cost, so a small overhead, such as that of FedNova, makes no rival.
     cost = question.cost or question_of(results[0]).cost
     margins.setdefault(cost, RELATIVE_COST_MARGIN if question.is_final else RELATIVE_VALUE_MARGIN)
-    originals = [name for name, (run, *_) in baselines.items() if run.settings["algorithm"].get("kind") in MAIN_METHODS]
+    kinds = {name: runs[0].settings.get("algorithm", {}).get("kind") for name, runs in baselines.items()}
+    originals = [name for name in baselines if kinds[name] in MAIN_METHODS]
     others = [name for name in baselines if name not in originals]
     copies = {}
     for name in sorted(others, key=lambda name: len(baselines[name][0].facts.get("cell", ()))):
