@@ -3,7 +3,7 @@
 name: suite-density
 claim: >-
   Least squares on 50 random points in the unit square, which have an edge if their distance is at most the radius.
-topology: {kind: random_geometric, n: 50, seed: 0}
+topology: {kind: random_geometric, n: 50, radius: 0.25, seed: 0}
 problem: {kind: least_squares, data: {kind: dadao_regression}}
 report: {topology.radius: [0.25, 0.35, 0.5, 0.8]}
 select: {to: relative_error=0.003, cost: communications, budget: 2.0e+5, seeds: [100]}
@@ -65,4 +65,4 @@ baselines:
         opapc: {problem.L: 0.822, problem.mu: 0.779}
         led: {algorithm.eta: 0.398, algorithm.local_steps: 1, mixing.lazy: false}
       unsettled: []
-  task: x9393609f65
+  task: x1bdb1e7a95

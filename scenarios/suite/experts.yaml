@@ -3,7 +3,7 @@
 name: suite-experts
 claim: >-
   Hosts with different favourite experts route one batch of 2,048 tokens to 16 experts.
-topology: {kind: ring}
+topology: {kind: ring, n: 4}
 problem: {kind: router_scores, tokens: 2048, moe_num_experts: 16, moe_top_k: 2, shard: favourite}
 report: {topology.n: [4, 16, 64]}
 select: {metric: maxvio, seeds: [100]}
@@ -48,4 +48,4 @@ baselines:
         gossip on an exponential graph: {algorithm.bias_update_rate: 0.00336}
         local loads: {algorithm.bias_update_rate: 0.00271}
       unsettled: []
-  task: x126da9c7c4
+  task: x97867a76cf
