@@ -16,7 +16,7 @@ from fedsim.report.parts import setting_text
 from fedsim.report.sweeps import cell_runs, label_of, method_of
 from fedsim.results.answer import Answer
 from fedsim.results.comparison.caveats import without_edge_mark
-from fedsim.results.comparison.choices import variants_of_user
+from fedsim.results.comparison.choices import is_challenger, variants_of_user
 from fedsim.results.comparison.curves import (
     Quartiles,
     Spread,
@@ -83,6 +83,7 @@ def page_data(answer: Answer, swept: StudyResult | None, select: dict[str, Any])
             variant = {"name": name, "look": colour_numbers[method]}
             variant |= _table_row(answer.question, view.level, variant_runs, its_metrics, its_costs)
             variant["method"] = method
+            variant["standsOut"] = is_challenger(answer.result, variant_runs)
             variant["sameAs"] = view.standings.variants[name].same_as
             variant["curves"] = {
                 metric: {

@@ -22,6 +22,7 @@ const HEAT = [
 ];
 const FONT = getComputedStyle(document.body).fontFamily;
 const PANELS = 3;
+const STARS = 8; // on a curve that stands out
 const EVEN = 0.7; // If every edge has this share of the largest traffic, the traffic counts as even.
 
 const $ = (id) => document.getElementById(id);
@@ -38,7 +39,12 @@ const decode = (text, Type) => new Type(Uint8Array.from(atob(text), (letter) => 
 const listed = (place) => Array.from(decode(data.pool[place], Float64Array));
 const label = (column) => data.columns[column].label;
 const colourOf = (item) => COLOURS[item.look] ?? GREY;
-const lookOf = (item) => ({ colour: colourOf(item), dash: DASHES[item.look % 4], marker: MARKERS[item.look % 4] });
+const lookOf = (item) => ({
+  colour: colourOf(item),
+  dash: DASHES[item.look % 4],
+  marker: item.standsOut ? "star" : MARKERS[item.look % 4],
+  width: item.standsOut ? 4.4 : 2.6,
+});
 const view = () => data.views.find((one) => one.title === $("view").value) ?? data.views[0];
 const isTicked = (variant) => state.ticked.get(variant.name) ?? (variant.look < COLOURS.length && !variant.sameAs);
 const ticked = () => view()?.variants.filter(isTicked) ?? [];
@@ -122,7 +128,7 @@ function styleAxis(axis, grid, { title, ticks, names }) {
 // Draws layers of the form [glyph, rows, properties]. If the axes are the same, only the rows are replaced, so that the
 // figure keeps its zoom.
 function plot(id, x, y, layers) {
-  const names = ["x", "y", "colour", "fill", "dash", "marker", "size", "tip"];
+  const names = ["x", "y", "colour", "fill", "dash", "marker", "size", "width", "tip"];
   const columns = (rows) => Object.fromEntries(names.map((name) => [name, rows.map((row) => row[name] ?? 0)]));
   const key = JSON.stringify([x, y]);
   const before = state.figures[id];
@@ -170,7 +176,7 @@ function drawCurves() {
   const curveOf = (variant) => variant.curves[metric]?.[cost];
   const lineOf = (variant) => {
     const [x, low, y, high] = curveOf(variant).line.map(listed);
-    return { ...lookOf(variant), name: variant.name, x, low, y, high };
+    return { ...lookOf(variant), name: variant.name, standsOut: variant.standsOut, x, low, y, high };
   };
   const drawn = view().variants.filter((variant) => curveOf(variant)?.line);
   const lines = drawn.filter(isTicked).map(lineOf).reverse();
@@ -208,7 +214,11 @@ function drawCurves() {
     const tip = `${line.name}: ${number(line.y[k])} at ${number(line.x[k])}`;
     return { x: line.x[k], y: line.y[k], colour: line.colour, fill: line.colour, marker: line.marker, size, tip };
   };
-  const points = lines.flatMap((line) => line.x.map((_, k) => point(line, k, line.x.length < 25 ? 6 : 0.5)));
+  const sizeOf = (line, k) => {
+    if (line.standsOut) return k % Math.ceil(line.x.length / STARS) ? 0.5 : 16;
+    return line.x.length < 25 ? 6 : 0.5;
+  };
+  const points = lines.flatMap((line) => line.x.map((_, k) => point(line, k, sizeOf(line, k))));
   const crosses = broken.flatMap((line) => {
     const last = line.y.findLastIndex((value) => value <= y.range[1]);
     return last < 0 ? [] : [{ ...point(line, last, 13), marker: "x" }];
@@ -225,7 +235,7 @@ function drawCurves() {
     [
       "multi_line",
       lines,
-      { line_color: field("colour"), line_dash: field("dash"), line_width: 2.6, line_join: "round" },
+      { line_color: field("colour"), line_dash: field("dash"), line_width: field("width"), line_join: "round" },
     ],
     ["scatter", crosses, { ...POINTS, line_width: 2.5 }],
     ["scatter", points, POINTS],

@@ -106,6 +106,20 @@ def test_menus_table_and_slider_show_the_recorded_numbers(browser, study):
 
 
 @pytest.mark.slow
+def test_the_users_method_stands_out_among_baselines(browser, study, tmp_path):
+    """Only its curve has stars, in the page and in the figure. A study without baselines has none."""
+    ranked = RING | {"name": "ranked", "baselines": ["nids"], "select": {"metric": "distance", "trials": 2}}
+    for result, expected in (fedsim.run(ranked, folder=tmp_path), {"decentralized_sgd"}), (study, set()):
+        with opened(browser, write(result).resolve().as_uri()) as page:
+            points = page.evaluate(DRAWN)["curves"]
+        stars = [tip for tip, marker in zip(points["tip"], points["marker"], strict=True) if marker == "star"]
+        assert {tip.partition(":")[0].removesuffix("†") for tip in stars} == expected
+        (legend,) = fedsim.plot(result, notes=False).figure.legends
+        entries = zip(legend.texts, legend.legend_handles, strict=True)
+        assert {text.get_text() for text, line in entries if line.get_marker() == "*"} == expected
+
+
+@pytest.mark.slow
 @pytest.mark.long
 def test_clients_and_tuning_fit_a_phone(browser, study, tmp_path):
     """At 390 pixels nothing is wider than the screen, also with all details open."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedsim.scenario.grid import UNSETTLED_CAVEAT
@@ -28,12 +27,6 @@ def stored_baselines(result: Result | StudyResult) -> set[str | None]:
     # Before version 0.7.0, only this note marks them.
     noted = {run.variant for run in result.runs if ON_STORED_VALUES in run.facts.get("notes", ())}
     return noted.union(result.facts.get("baselines", {}).get("stored", ()))
-
-
-def is_challenger(result: Result | StudyResult, runs: Sequence[Result]) -> bool:
-    """Return whether these are the runs of a user's method that is ranked among baselines with stored values."""
-    baselines = result.facts.get("baselines", {})
-    return bool(baselines.get("stored")) and any(run.variant in baselines["own"] for run in runs)
 
 
 def without_edge_mark(name: str) -> str:

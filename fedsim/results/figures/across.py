@@ -13,8 +13,8 @@ import numpy as np
 from fedsim.columns import column_of
 from fedsim.errors import InputError, did_you_mean
 from fedsim.results.comparison.across import changes_of_winner, numeric_series
-from fedsim.results.comparison.caveats import edge_notes, is_challenger, without_edge_mark
-from fedsim.results.comparison.choices import question_of
+from fedsim.results.comparison.caveats import edge_notes, without_edge_mark
+from fedsim.results.comparison.choices import is_challenger, question_of
 from fedsim.results.comparison.conclusion import judged_panels, question_notes, verdicts
 from fedsim.results.comparison.curves import Quartiles, Spread, has_log_axis, observed
 from fedsim.results.comparison.grouping import exact_text
