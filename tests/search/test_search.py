@@ -38,6 +38,7 @@ def test_random_scenarios_have_all_properties(number):
 @needs_mpi
 @pytest.mark.parametrize("size", [2, 3])
 @pytest.mark.long
+@pytest.mark.timeout(900)  # In a new checkout, these methods also compile their kernels.
 def test_random_scenarios_do_not_depend_on_the_processes(size):
     """All other methods have these properties, too, and give the same digests and metrics under mpirun."""
     outcomes = [outcome for number in NUMBERS[IN_CI + size % 2 :: 2] if (outcome := explore(number, shrinks=False))]
