@@ -87,6 +87,19 @@ def test_a_search_of_an_earlier_version_has_its_page(version, saved):
     assert "Selected cells" in write(study.folder).read_text(encoding="utf-8")
 
 
+@pytest.mark.parametrize("version", [version for version in VERSIONS if (FORMATS / version / "tuned").exists()])
+def test_the_table_of_trials_of_an_earlier_version_is_read(version, saved):
+    """The selected step is that of the trial which reached the target with the fewest communications."""
+    study = fedsim.load(saved(version, "tuned"))
+    trials = study.tuning.runs
+    assert len(trials) == 4  # three cells, and the best one on a second seed
+    assert not any(trial.folder.exists() for trial in trials)
+    reached = [trial for trial in trials if trial.last("distance") <= 1e-3]
+    best = min(reached, key=lambda trial: trial.last("communications"))
+    assert study.runs[0].settings["algorithm"]["eta"] == best.settings["algorithm"]["eta"]
+    assert "Selected cells" in write(study.folder).read_text(encoding="utf-8")
+
+
 def test_reading_a_missing_run_creates_no_folder(tmp_path):
     """A misspelt name leaves nothing behind."""
     with pytest.raises(fedsim.InputError, match=r"there is no run\.json"):

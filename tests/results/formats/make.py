@@ -21,6 +21,8 @@ RIDGE = {"kind": "ridge", "l2": 0.5, "data": {"kind": "synthetic_regression", "s
 CLASSES = {"kind": "synthetic_classification", "samples": 12, "dim": 4, "classes": 3}
 NETWORK = {"kind": "module", "model": "mlp", "hidden": [3], "data": {**CLASSES, "samples": 16}}
 LOCAL_STEPS = {"local_steps": 2, "batch": {"size": 4}, "optimiser": {"kind": "sgd", "step": 0.05}}
+# Messages are still on their way when the run is interrupted.
+UNEQUAL = {"compute": {"gradient_seconds": 0.1, "speed": [1, 2, 0.5, 1, 1]}, "links": {"upload": 1, "latency": 0.2}}
 RUNS = {
     "rounds": {
         "topology": {"kind": "ring", "n": 5},
@@ -33,6 +35,20 @@ RUNS = {
         "problem": RIDGE,
         "algorithm": {"kind": "dadao"},
         "schedule": {"kind": "poisson", "horizon": 12},
+    },
+    "unequal": {
+        "topology": {"kind": "ring", "n": 5},
+        "problem": RIDGE,
+        "algorithm": {"kind": "dadao"},
+        "schedule": {"horizon": 12},
+        "cluster": UNEQUAL,
+    },
+    "mailboxes": {
+        "topology": {"kind": "ring", "n": 5},
+        "problem": RIDGE,
+        "algorithm": {"kind": "asy_sonata", "eta": 0.02},
+        "schedule": {"horizon": 12},
+        "cluster": {**UNEQUAL, "loss": 0.2},
     },
     "clients": {
         "topology": {"kind": "server", "n": 8},
@@ -77,6 +93,14 @@ SEARCH = {
     "sweep": {"algorithm.eta": {"log_uniform": [0.001, 0.05]}},
     "select": {"metric": "loss", "seeds": 1, "trials": 4, "halving": {"round": [4]}},
 }
+# Its tuning runs are rows of a table, and have no folders.
+TUNED = {
+    "name": "tuned",
+    "topology": {"kind": "ring", "n": 5},
+    "problem": RIDGE,
+    "baselines": ["nids"],
+    "select": {"to": "distance=1e-3", "cost": "communications", "budget": 200, "trials": 3},
+}
 
 
 def interrupt(run, now, horizon, row):
@@ -115,6 +139,7 @@ def main(root: Path) -> None:
     fedsim.run(STUDY, folder=root / "study")
     fedsim.sweep(SWEEP, folder=root / "sweep")
     fedsim.sweep(SEARCH, folder=root / "search")
+    fedsim.sweep(TUNED, folder=root / "tuned")
     (root / "expected.json").write_text(json.dumps(expected, indent=1) + "\n")
 
 
