@@ -75,6 +75,14 @@ def test_one_command_tunes_only_the_method_of_the_user(tmp_path, monkeypatch):
     assert "baselines=all" in str(study)
 
 
+def test_a_missing_class_names_the_folder_in_which_it_was_sought(tmp_path, monkeypatch):
+    """For a task of the suite, this is the working directory."""
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(fedsim.InputError) as refusal:
+        load_study("suite/quadratic", overrides=["algorithm.kind=mine.py:Mine"])
+    assert f"there is no such file in {tmp_path}." in str(refusal.value)
+
+
 @pytest.mark.slow
 def test_a_method_without_the_minibatches_of_a_task_gets_a_warning():
     """Its gradients would have no noise."""

@@ -60,7 +60,10 @@ def load(module: str, base: Path) -> ModuleType:
     if file is None:
         return importlib.import_module(module)
     if not exists(file):
-        raise InputError(f"{file}: there is no such file. fedsim looks for custom classes in the scenario's folder")
+        raise InputError(
+            f"{module}: there is no such file in {file.absolute().parent}. The path of a custom class starts at the"
+            " folder of your scenario file, and at the working directory if you have none"
+        )
 
     # A file runs as a new module, whose name is unique to its path.
     path_hash = hashlib.sha256(str(file.resolve()).encode()).hexdigest()[:8]
