@@ -20,6 +20,8 @@ OTHERS = (
     "fedsim report quickstart",
     "fedsim run scenarios/when-dadao-wins.yaml --folder when-dadao-wins",
     "fedsim plot when-dadao-wins --across cluster.compute.straggler.lognormal --out when-dadao-wins.png",
+    "fedsim run scenarios/clusters.yaml --folder clusters",
+    "fedsim plot clusters --metric test_accuracy --against cluster_seconds --out clusters.png",
     "fedsim plot clients --metric partition --out partition.png",
     "fedsim plot quickstart --width text --out paper.png",
 )
