@@ -4,7 +4,7 @@ import json
 import re
 
 import pytest
-from golden.cases import CASES
+from golden.cases import CASES, tolerance
 from golden.compare import difference
 from golden.play import play
 
@@ -29,11 +29,11 @@ def played(tmp_path_factory):
 
 @pytest.mark.timeout(1800)  # it compiles every kernel where a checkout is new
 def test_numbers_are_those_of_the_repository(played, request):
-    """No algorithm's counts have moved, nor its metrics by more than 1e-9 (1e-3 in single precision)."""
+    """No algorithm's counts have moved, nor its metrics by more than their precision explains."""
     golden = json.loads((request.path.parent / "golden" / "golden.json").read_text())
     moved = []
     for name, outcome in played[1].items():
-        text = difference(golden["cases"].get(name, {"counts": {}}), outcome, rounded=True)
+        text = difference(golden["cases"].get(name, {"counts": {}}), outcome, tolerance(name))
         moved += [f"{name}: {text}"] if text else []
     hint = "if that is meant, run `python -m tests.golden --update`"
     assert not moved, "\n".join(moved) + f"\nagainst numbers made with {golden['made with']}; {hint}"

@@ -15,7 +15,7 @@ from pathlib import Path
 from textwrap import shorten
 from typing import Any
 
-from .cases import CASES, ON_TWO_RANKS
+from .cases import CASES, ON_TWO_RANKS, tolerance
 from .commits import git, outcomes, processor, tree_of
 from .compare import difference
 from .random_cases import random_cases
@@ -82,7 +82,7 @@ def _update() -> int:
     old = json.loads(GOLDEN.read_text())["cases"] if GOLDEN.exists() else {}
     new = outcomes(tree_of(None), {1: CASES})
     for name, outcome in new.items():
-        text = difference(old[name], outcome, rounded=True) if name in old else "new"
+        text = difference(old[name], outcome, tolerance(name)) if name in old else "new"
         if text:
             print(f"{name}: {text}")
     if not all("digest" in outcome for outcome in new.values()):

@@ -34,6 +34,7 @@ LANGUAGE = {
     "validation": 2,
     "moe_num_experts": 10,
     "d_model": 12,
+    "dtype": "float32",
 }
 SCORES = {"kind": "router_scores", "tokens": 47, "fresh": True, "layers": 2}
 
@@ -61,6 +62,19 @@ LOCAL = {"local_steps": 3, "optimiser": {"kind": "sgd", "step": 0.05}}
 CLIPPED = {"eta": 0.2, "clip_grad": 0.5}
 CORRECTED = {**CLIPPED, "restart_period": 3, "clip_diff": 0.4}
 PRIVATE = {"epsilon": 2.0, "delta": 1e-5, "relation": "zero_out"}
+
+
+def tolerance(name: str) -> dict[str, float]:
+    """Return by how much the metrics of a case may differ between processors, as arguments of `math.isclose`."""
+    case = CASES[name]
+    problem = (case[0] if isinstance(case, list) else case)["problem"]
+    if problem.get("dtype") == "float32":
+        return {"rel_tol": 1e-3, "abs_tol": 1e-9}
+    # torch samples the first weights of this model in single precision, before fedsim converts them. Their last bit,
+    # which is 1e-7 of their size, depends on whether the processor fuses a multiplication with an addition.
+    if problem.get("model") == NORMED["model"]:
+        return {"rel_tol": 1e-6, "abs_tol": 1e-18}
+    return {"rel_tol": 1e-9, "abs_tol": 1e-18}
 
 
 def _case(topology: Section, problem: Section, algorithm: Section, **sections: Section) -> Section:

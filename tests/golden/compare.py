@@ -5,24 +5,25 @@ from __future__ import annotations
 import math
 import operator
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 Outcome = Mapping[str, Any]
 
 
-def difference(old: Outcome, new: Outcome, rounded: bool = False) -> str:
+def difference(old: Outcome, new: Outcome, tolerance: Mapping[str, float] | None = None) -> str:
     """Say which parts of `old` (digest, state, counts, ...) differ in `new`, in what, and which agree; "": all do.
 
     A count that one side does not know is 0 there; metrics that only `new` has are no difference.
 
     Args:
         old, new: what `play` returned; of `old` some parts will do.
-        rounded: metrics may differ by 1e-9, or 1e-3 in single precision, as they do between machines.
+        tolerance: the arguments of `math.isclose` for the metrics. By default, they must be equal.
     """
     trouble = new.get("refused") or new.get("failed")
     if trouble:
         return f"does not play: {trouble}"
-    same = _close(new) if rounded else operator.eq
+    same = partial(math.isclose, **tolerance) if tolerance else operator.eq
     differ, agree = [], []
     for part, before in old.items():
         names = _different(part, before, new.get(part, {}), same)
@@ -47,9 +48,3 @@ def _different(part: str, old: Any, new: Any, same: Any) -> list[str]:
     else:
         pairs = {name: (value, new.get(name, math.nan)) for name, value in old.items()}
     return [f"{name} {a} -> {b}" for name, (a, b) in pairs.items() if not same(a, b)]
-
-
-def _close(outcome: Outcome) -> Any:
-    single = any(array.startswith("float32") for array in outcome["state"].values())
-    relative, absolute = (1e-3, 1e-9) if single else (1e-9, 1e-18)
-    return lambda a, b: math.isclose(a, b, rel_tol=relative, abs_tol=absolute)
