@@ -6,25 +6,27 @@ with a `run.json` takes precedence over a row.
 
 from __future__ import annotations
 
+import base64
 import hashlib
 import json
 import math
 import os
 import re
 import sys
+import tempfile
 import zipfile
 import zlib
 from collections.abc import Container, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.components.trust import is_distrusting
+from fedsim.components.trust import distrusting, is_distrusting
 from fedsim.errors import InputError, shell_word
 from fedsim.files import REPLIES, TEMPORARY_SUFFIX, patiently, sha256_of, temporary, whole
 from fedsim.results import growing_arrays, trials
-from fedsim.results.recorder import read_metrics, rows_hash_of, table_of
+from fedsim.results.recorder import metrics_hash, read_metrics, rows_hash_of, table_of, write_metrics
 from fedsim.system.memory import without_garbage_collection
 
 if TYPE_CHECKING:
@@ -48,6 +50,8 @@ CLIENTS = "clients.npz"  # final metrics of each client on its own held-out reco
 FRAMES = "frames.npz"  # errors of nodes and traffic of edges
 PAGE = "report.html"
 KEYS_OF_NAMES = ("name", "variant", "folder", "claim", "names", "classes", "header")
+FILES_IN_ROW = (*MODELS, CLIENTS, FRAMES, "queries.parquet", "activity.npz")  # the files that a trial's row can hold
+MOST_BYTES_IN_ROW = 1 << 15  # size of these files above which a trial gets a folder, since every reader scans the table
 WRITTEN = (  # what runs and studies write into their folder
     *(RUN, SCENARIO, CHECKPOINT, *MODELS, "study.json", "ledger.jsonl", "metrics.arrows", "metrics.parquet"),
     *("queries.parquet", "activity.npz", REPLIES, CLIENTS, FRAMES, "trace", "plots"),
@@ -76,7 +80,7 @@ class RunFolder:
 
     @property
     def is_in_table(self) -> bool:
-        """Whether the run is a row in the table of trials. The folder then only exists to hold the run's lock."""
+        """Whether the run is a row in the table of trials. The folder then only exists while the run is active."""
         return self.path.name in trials.offsets_in(self.path.parent) and not (self.path / RUN).exists()
 
     def _row(self) -> trials.Row | None:
@@ -125,17 +129,45 @@ class RunFolder:
         if temporary_file.exists() and (self.path / RUN).exists() and not scenario_file.exists():
             os.replace(temporary_file, scenario_file)
 
-    def write_run(self, facts: dict[str, Any], columns: dict[str, list[Any]] | None = None) -> None:
-        """Write `run.json`: status, versions, machine, seed, digest, constants, totals.
-
-        In the table, the run also gets these `columns` of metrics. By default, it keeps its earlier ones.
-        """
+    def write_run(self, facts: dict[str, Any]) -> None:
+        """Write `run.json`: status, versions, machine, seed, digest, constants, totals."""
         if row := self._row():
-            head = _head_of_trial(self.path, facts, json.loads(row.head)["scenario"])
-            metrics = row.metrics if columns is None else _on_one_line(to_json(columns))
-            trials.append(self.path.parent, [trials.Row(head, metrics)])
+            head = _head_of_trial(self.path, **json.loads(row.head) | {"facts": facts})
+            trials.append(self.path.parent, [trials.Row(head, row.metrics)])
         else:
             write_facts(self.path / RUN, facts)
+
+    def _files_for_row(self) -> list[Path]:
+        return sorted(file for file in self.path.iterdir() if file.name in FILES_IN_ROW)
+
+    @property
+    def fits_into_row(self) -> bool:
+        """Whether the files that a trial has written are small enough for `pack`."""
+        return sum(file.stat().st_size for file in self._files_for_row()) <= MOST_BYTES_IN_ROW
+
+    def pack(self, facts: dict[str, Any], columns: dict[str, list[Any]]) -> None:
+        """Write the row of a trial that has ended, with these `columns` of metrics, and move its files into it."""
+        files = {}
+        for file in self._files_for_row():
+            files[file.name] = base64.b64encode(file.read_bytes()).decode()
+            patiently(file.unlink)
+        head = _head_of_trial(self.path, facts, scenario=self.scenario_in_table(), files=files)
+        trials.append(self.path.parent, [trials.Row(head, _on_one_line(to_json(columns)))])
+
+    def unpack(self, destination: Path) -> bool:
+        """Write a trial's row as an ordinary folder. Return False if it has no files, as in version 0.7.0."""
+        row = self._row()
+        head = json.loads(row.head) if row else {}
+        if "files" not in head:
+            return False
+        RunFolder.create(destination).write_scenario(head["scenario"])
+        for name in head["files"].keys() & FILES_IN_ROW:
+            (destination / name).write_bytes(base64.b64decode(head["files"][name]))
+        write_metrics(destination, self.read_metrics(sha256=None))
+        facts = self.read_run()
+        with nullcontext() if is_original(self.path.parent, facts) else distrusting(self.path):
+            write_facts(destination / RUN, facts | metrics_hash(destination))
+        return True
 
     def read_run(self) -> dict[str, Any]:
         """Return the contents of `run.json`.
@@ -279,7 +311,9 @@ class RunFolder:
 
 def write_pending_trials(scenarios: Sequence[Scenario], study_folder: Path) -> None:
     """Add runs that have not started to the table of trials, as `RunFolder.write_pending` does for a folder."""
-    heads = [_head_of_trial(study_folder / run.folder, _pending_facts(run), run.to_yaml()) for run in scenarios]
+    heads = [
+        _head_of_trial(study_folder / run.folder, _pending_facts(run), scenario=run.to_yaml()) for run in scenarios
+    ]
     if heads:  # `study.json` will list these runs, so they must be on the disk first.
         trials.append(study_folder, map(trials.Row, heads), waits_for_disk=True)
 
@@ -288,8 +322,8 @@ def _pending_facts(scenario: Scenario) -> dict[str, Any]:
     return {"status": "waiting", **scenario.identity(), **scenario.resume_fingerprints()}
 
 
-def _head_of_trial(folder: Path, facts: Mapping[str, Any], scenario: str) -> str:
-    head = {"name": folder.name, "facts": {**facts, "inode": _inode_of(folder.parent)}, "scenario": scenario}
+def _head_of_trial(folder: Path, facts: Mapping[str, Any], **entries: Any) -> str:
+    head = {"name": folder.name, "facts": {**facts, "inode": _inode_of(folder.parent)}, **entries}
     return _on_one_line(to_json(head))
 
 
@@ -346,6 +380,20 @@ def _inode_of(folder: Path) -> int | None:
     # A folder is trusted to run code if its inode equals the recorded one. While fedsim works on an untrusted copy,
     # neither it nor the folders made from its scenarios may become trusted.
     return None if is_distrusting() else folder.stat().st_ino
+
+
+def is_original(folder: Path, facts: Mapping[str, Any]) -> bool:
+    """Return whether this user has written these facts into the folder, and it is not a copy."""
+    folder_stat = folder.stat()
+    try:
+        # A new file shows which owner this user's files get here. Some file systems give root's files to another user.
+        with tempfile.TemporaryFile(dir=folder) as file:
+            owner_of_new_files = os.fstat(file.fileno()).st_uid
+    except OSError:
+        return False
+    belongs_to_user = folder_stat.st_uid == owner_of_new_files
+    # `run.json` or `study.json` records the inode number of the folder in which it was written. A copy gets a new one.
+    return belongs_to_user and facts.get("inode") == folder_stat.st_ino
 
 
 def read_facts(file: Path, needed: Sequence[str]) -> dict[str, Any]:

@@ -28,7 +28,7 @@ NEAR_MINIMISER = 1e-6
 GROWTH_FROM_MINIMISER = 1e3  # factor in the second half of such a run that shows its divergence
 UNOBSERVED_FIRST_HALF = 1e3  # stands for the largest value in the first half, if that has no observation
 LOCK_WAIT_SECONDS = 1.0  # seconds to wait for a process that only checks the lock of a folder
-LONG_TRIAL_SECONDS = 5.0  # From then on, a trial has a folder, whose metrics can be watched and whose model is kept.
+LONG_TRIAL_SECONDS = 5.0  # From then on, a trial has a folder, whose metrics can be watched.
 
 
 class InUse(InputError):
@@ -43,10 +43,11 @@ class Journal:
         scenario: the scenario of the run.
         again: whether to continue an interrupted run, whose files are kept.
         inputs: hashes of inputs that affect the results but are not in the folder. Checkpoints are only valid for them.
-        needs_folder: whether a trial leaves the table at once. Otherwise, it does so at a checkpoint, or if it is long.
+        needs_folder: whether a trial leaves the table at once. Otherwise, it does so at a checkpoint, or if it is long
+            or large.
 
     Attributes:
-        is_in_table: whether the run writes no files, and appends its facts and metrics to the table when it ends.
+        is_in_table: whether the run appends its facts, its metrics and its files to the table when it ends.
     """
 
     def __init__(
@@ -186,6 +187,8 @@ class Journal:
         with self._reporting_write_errors():
             try:
                 if self._recorder is not None:
+                    if self.is_in_table and not self._files.fits_into_row:
+                        self._leave_table()
                     self._recorder.close()
                     facts = {**facts, **metrics_hash(self._files.path)}
             finally:
@@ -197,7 +200,7 @@ class Journal:
             self._ended = True
             try:
                 if self.is_in_table:
-                    self._files.write_run(facts, self._recorder.columns() if self._recorder else {})
+                    self._files.pack(facts, self._recorder.columns() if self._recorder else {})
                     return
                 self._files.write_run(facts)
                 if facts["status"] == "finished" and self._drops_checkpoints:

@@ -11,8 +11,6 @@ A folder also lacks the sections that were given as Python objects. The last fun
 
 from __future__ import annotations
 
-import os
-import tempfile
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from itertools import chain
@@ -21,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.components.trust import Code, distrust_error, distrust_message, distrusting
 from fedsim.errors import InputError
-from fedsim.results.folder import RunFolder, write_facts
+from fedsim.results.folder import RunFolder, is_original, write_facts
 from fedsim.results.result import STUDY, Result, StudyResult, load, saved_source
 
 if TYPE_CHECKING:
@@ -31,17 +29,7 @@ if TYPE_CHECKING:
 def is_own(result: Result | StudyResult) -> bool:
     """Return whether this user created the folder, and it is not a copy."""
     folder = result.folder.parent if RunFolder(result.folder).is_in_table else result.folder
-    folder_stat = folder.stat()
-    try:
-        # A new file shows which owner this user's files get here. Some file systems give root's files to another user.
-        with tempfile.TemporaryFile(dir=folder) as file:
-            owner_of_new_files = os.fstat(file.fileno()).st_uid
-    except OSError:
-        return False
-    belongs_to_user = folder_stat.st_uid == owner_of_new_files
-    # `run.json` or `study.json` records the inode number of the folder in which it was written. A copy gets a new one.
-    is_original = result.facts.get("inode") == folder_stat.st_ino
-    return is_original and belongs_to_user
+    return is_original(folder, result.facts)
 
 
 def guarded(folder: str | Path, allowed: Iterable[Code] = (), is_trusted: bool | None = None) -> AbstractContextManager:

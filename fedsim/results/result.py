@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
+import atexit
 import glob
 import math
 import os
 import platform
 import shutil
 import tempfile
-import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -24,7 +24,7 @@ from fedsim.components.parse import read_written_yaml
 from fedsim.errors import InputError, printable
 from fedsim.results.ending import Ending
 from fedsim.results.folder import EXTENSION, RUN, SCENARIO, RunFolder, read_facts
-from fedsim.results.trials import offsets_in
+from fedsim.results.trials import offsets_in, row_of
 from fedsim.system.locks import is_abandoned
 
 if TYPE_CHECKING:
@@ -214,17 +214,15 @@ class Result(_Folder):
     def complete_folder(self) -> Path:
         """The folder with all files of the run, such as its models. Usually, this is `folder`.
 
-        A short tuning run is only a row of `trials.jsonl`. It is computed again, in a temporary folder that lasts as
-        long as this object.
+        A short tuning run is only a row of `trials.jsonl`. It gets a temporary folder that lasts until the process
+        ends. A row of version 0.7.0 has no files, so it is computed again.
 
         Raises:
-            InputError: that has given another digest, or needs Python objects that this process lacks.
+            InputError: that has given another digest, or needs Python objects.
         """
         if self.status != "finished" or not RunFolder(self.folder).is_in_table:
             return self.folder
-        temporary = tempfile.mkdtemp(prefix="fedsim-")
-        weakref.finalize(self, shutil.rmtree, temporary, ignore_errors=True)
-        return fedsim.run(self.folder, folder=Path(temporary, self.folder.name)).folder
+        return _folder_of_trial(self.folder.resolve(), hash(row_of(self.folder)))
 
     @cached_property
     def queries(self) -> pd.DataFrame:
@@ -325,7 +323,7 @@ class Result(_Folder):
         """
         from fedsim.results.models import read_model
 
-        return read_model(self.complete_folder, which)
+        return read_model(self.complete_folder, which, trained_in=self.folder)
 
     @property
     def classes(self) -> list[str]:
@@ -468,6 +466,17 @@ Folder = str | os.PathLike[str]
 def horizon_of(run: Result) -> float:
     """Return the `schedule.horizon` of a run whose folder contains its scenario."""
     return run.settings["schedule"].get("horizon", math.inf)
+
+
+@cache
+def _folder_of_trial(trial: Path, _hash_of_row: int) -> Path:
+    """Return a temporary folder with the files of a trial. If its row has changed, this is a new one."""
+    folder = Path(tempfile.mkdtemp(prefix="fedsim-"), trial.name)
+    owner = os.getpid()  # A forked process inherits the functions of `atexit`.
+    atexit.register(lambda: os.getpid() == owner and shutil.rmtree(folder.parent, ignore_errors=True))
+    if not RunFolder(trial).unpack(folder):
+        fedsim.run(trial, folder=folder)
+    return folder
 
 
 def saved_source(run: Result) -> Path | dict[str, Any]:

@@ -1,7 +1,7 @@
 """The table that stands in for the folders of a study's short tuning runs, its trials.
 
-Every line is a JSON object with the `name`, `facts`, `scenario` and `metrics` of a trial, and with a hash. Lines are
-only appended, and the last intact one of a name is valid. So a killed process loses at most the line that it writes.
+Every line is a JSON object with the `name`, `facts`, `scenario`, `files` and `metrics` of a trial, and with a hash.
+Lines are only appended, and the last intact one of a name is valid. So a killed process loses at most one line.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Row(NamedTuple):
     """Two JSON objects, each on one line. Most readers need not parse the long second one.
 
     Attributes:
-        head: has the keys `name`, `facts` and `scenario`, in this order.
+        head: has the keys `name`, `facts` and `scenario`, in this order, and `files` if the trial has ended.
         metrics: has a list for each column.
     """
 

@@ -59,6 +59,7 @@ def repeat_for_reported_values(variants: list[Variant], errors: ValidationErrors
                 name_in_file=variant.variant,
                 reported_title=title,
                 reported=values,
+                reported_titles={key: title_by_key[key] for key in keys_in_name},
             )
         )
     return repeated

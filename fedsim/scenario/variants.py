@@ -30,6 +30,7 @@ class Variant:
         name_in_file: its name in the file, if there is a reported axis.
         reported_title: the reported value as text, which is the title of panels and columns.
         reported: the reported keys with their values.
+        reported_titles: the parts of `reported_title` by their keys.
         baseline: its name in `baselines`, if it is one.
         warnings: sentences about settings that it has lost.
         common_key_names: the keys of its algorithm that all methods of a study with baselines have in common.
@@ -41,6 +42,7 @@ class Variant:
     name_in_file: str | None = None
     reported_title: str = ""
     reported: Mapping[str, Any] = field(default_factory=dict)
+    reported_titles: Mapping[str, str] = field(default_factory=dict)
     baseline: str = ""
     warnings: tuple[str, ...] = ()
     common_key_names: tuple[str, ...] = ()

@@ -42,7 +42,7 @@ from fedsim.study.loading import found, study_of
 from fedsim.study.pending import has_ended, read_pending_run
 from fedsim.study.plan import ANNOUNCED, announce, announce_notes
 from fedsim.study.rank_agreement import on_root, refuse_disagreement
-from fedsim.study.recompute import recompute, scenario_of_trial
+from fedsim.study.recompute import recompute
 from fedsim.study.retime import try_retime
 from fedsim.study.single_run import run_one
 from fedsim.study.sweep import continue_sweep, run_sweep
@@ -74,7 +74,7 @@ def run(
         scenario: a scenario file, or a dictionary of sections, which may be Python objects. It can also be a folder of
             finished runs, together with overrides. If these only change the cluster, fedsim computes the new times
             without repeating the runs. The `folder` of a trial in `trials.jsonl` needs no overrides: it is computed
-            again, with all its files.
+            again, or copied if it had Python objects.
         overrides: texts such as `"algorithm.gamma=0.1"`, or a dictionary of dotted keys.
         short: whether to run the short version that the scenario defines under `short`.
         folder: folder for the results, which must not contain other results. The default is `runs/NAME`, with a number
@@ -104,10 +104,9 @@ def run(
             stack.enter_context(_restricting_custom_code(scenario, changes))
             if is_trial and not (changes or short):
                 trial = Result(scenario)
-                again = scenario_of_trial(trial)
-                root = Path(on_root(lambda: str(usable_folder(folder, again.name, again))))
+                root = Path(on_root(lambda: str(usable_folder(folder, trial.facts["name"]))))
                 with attach_folder_to_errors(root, removes_if_rejected=not folder):
-                    return recompute(trial, again, root, progress)
+                    return recompute(trial, root, progress)
             study, earlier = _changed_study(scenario, changes, short)
         else:
             study, earlier = study_of(scenario, sections, overrides, short), {}

@@ -4,10 +4,10 @@ import gc
 import json
 import shutil
 import subprocess
-from dataclasses import replace
 
 import numpy as np
 import pytest
+import torch
 from support.forked import interpreter
 
 import fedsim
@@ -15,6 +15,8 @@ from fedsim.algorithms.sgd import DecentralizedSGD
 from fedsim.report.page import write
 from fedsim.results import journal
 from fedsim.results.folder import RunFolder
+from fedsim.results.ownership import is_own
+from fedsim.results.trials import append, row_of
 from fedsim.runtime.user_hooks import hooks
 from fedsim.study import driver, study_files
 from fedsim.study.pending import simulate_folder
@@ -70,7 +72,7 @@ def outcome(study):
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_rows_have_the_results_of_folders(kind, tmp_path, monkeypatch):
-    """A disk without locks has folders. The model of a row is computed again."""
+    """A disk without locks has folders."""
     rows = fedsim.sweep(GRID | KINDS[kind], folder=tmp_path / "rows")
     trial = rows.tuning.runs[0]
     model = trial.model()
@@ -85,36 +87,62 @@ def test_rows_have_the_results_of_folders(kind, tmp_path, monkeypatch):
         assert trial.clients.equals(folders.tuning.runs[0].clients)
 
 
-def test_a_model_with_another_digest_or_without_its_objects_is_refused(tmp_path):
-    """The objects stay while the result of their study exists. Repeating its call provides them again."""
-    trial = fedsim.sweep(GRID, folder=tmp_path / "file").tuning.runs[0]
+def test_a_trial_keeps_its_model_without_its_objects_and_its_process(tmp_path):
+    """With the identity as curvature, six steps of 0.05 from 0 take the mean to (1 - 0.95^6) times the mean centre."""
+    problem = {"kind": "quadratic", "centres": [[1.0], [2.0], [4.0], [9.0]]}
+    fedsim.sweep(GRID | KINDS["object"] | {"problem": problem}, folder=tmp_path / "study")
+    reader = "import sys, fedsim; run = fedsim.load(sys.argv[1]).tuning.runs[1]; print(run.model()[0])"
+    printed = subprocess.check_output([interpreter(), "-c", reader, tmp_path / "study"])
+    assert float(printed) == pytest.approx(4 * (1 - 0.95**6))
+    trial = fedsim.load(tmp_path / "study").tuning.runs[1]
+    assert fedsim.run(trial.folder, folder=tmp_path / "copy").model()[0] == float(printed)
+
+
+def test_the_complete_folder_outlasts_its_result_and_is_an_ordinary_run(tmp_path):
+    """A trial has one such folder, however often the script asks."""
+    study = fedsim.sweep(GRID, folder=tmp_path / "study")
+    folder = study.tuning.runs[0].complete_folder
+    gc.collect()
+    assert fedsim.load(folder).metrics.equals(study.tuning.runs[0].metrics)
+    assert folder == study.tuning.runs[0].complete_folder
+
+
+def test_the_model_of_a_trial_has_the_class_of_the_script(tmp_path):
+    """It can compute outputs, unlike the bare tensors."""
+    records = torch.arange(16.0).reshape(8, 2) / 16, torch.arange(8) % 2
+    study = fedsim.sweep(GRID | {"problem": fedsim.Network(torch.nn.Linear(2, 2), records)}, folder=tmp_path)
+    assert not folders_of_trials(study)
+    assert isinstance(study.tuning.runs[0].model(), torch.nn.Linear)
+
+
+def test_a_row_without_files_is_computed_again_and_must_have_its_digest(tmp_path):
+    """Version 0.7.0 wrote such rows."""
+    trial = fedsim.sweep(GRID, folder=tmp_path).tuning.runs[0]
+    model = trial.model()
+    row = row_of(trial.folder)
+    head = {key: value for key, value in json.loads(row.head).items() if key != "files"}
+    append(trial.folder.parent, [row._replace(head=json.dumps(head))])
+    np.testing.assert_array_equal(fedsim.load(trial.folder).model(), model)
     RunFolder(trial.folder).write_run(trial.facts | {"digest": "0" * 64})
     with pytest.raises(fedsim.InputError, match="digest differs"):
         fedsim.load(trial.folder).model()
 
-    study = fedsim.sweep(GRID | KINDS["object"], folder=tmp_path / "object")
-    trial = study.tuning.runs[0]
-    fedsim.sweep(GRID, folder=tmp_path / "file")
-    assert replace(trial).model().shape == (3,)
-    del study
-    gc.collect()
-    with pytest.raises(fedsim.InputError, match="repeat the study's call"):
-        trial.model()
-    fedsim.sweep(GRID | KINDS["object"], folder=tmp_path / "object")
-    assert replace(trial).model().shape == (3,)
 
-
-def test_the_code_of_a_copied_trial_needs_trust(tmp_path, monkeypatch):
-    """The original runs its code."""
+def test_the_code_of_a_copied_trial_needs_trust_but_its_model_does_not(tmp_path, monkeypatch):
+    """The complete folder is trusted if the study is."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "mine.py").write_text("from fedsim.algorithms.sgd import DecentralizedSGD as Mine\n")
-    study = fedsim.sweep(GRID, algorithm={"kind": "mine.py:Mine"}, folder="original")
-    model = study.tuning.runs[0].model()
+    original = fedsim.sweep(GRID, algorithm={"kind": "mine.py:Mine"}, folder="original").tuning.runs[0]
     shutil.copytree("original", "copy")
+    copy = fedsim.load("copy").tuning.runs[0]
+    np.testing.assert_array_equal(copy.model(), original.model())
+    assert [is_own(fedsim.load(run.complete_folder)) for run in (original, copy)] == [True, False]
     with pytest.raises(fedsim.InputError, match="--trust"):
-        fedsim.load("copy").tuning.runs[0].model()
+        fedsim.run(copy.folder)
     fedsim.resume("copy", trust=True)
-    np.testing.assert_array_equal(fedsim.load("copy").tuning.runs[0].model(), model)
+    assert fedsim.run(copy.folder).digest == original.digest
+    (tmp_path / "mine.py").unlink()
+    np.testing.assert_array_equal(fedsim.load(copy.folder).model(), original.model())
 
 
 def test_commands_accept_the_tuning_and_its_trials(tmp_path):
@@ -139,13 +167,14 @@ def test_the_page_of_a_tuning_shows_the_scenarios_of_its_rows(tmp_path):
     assert "eta: 0.05" in page
 
 
-@pytest.mark.parametrize("reason", ["checkpoint", "privacy", "hook", "length", "retiming"])
+@pytest.mark.parametrize("reason", ["checkpoint", "privacy", "hook", "length", "size", "retiming"])
 def test_some_trials_keep_their_folders(reason, tmp_path, monkeypatch):
     """These folders have the model. A trial that turns out long also has its earlier rows there."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "hook.py").write_text("def hook(*_): pass\n")
     private = {"kind": "diff2_gd", "restart_period": 2, "clip_grad": 1.0, "clip_diff": 1.0}
     changes = {
+        "size": {"problem": {"kind": "quadratic", "centres": [[1.0] * 5000] * 4}},
         "checkpoint": {"checkpoint": {"every": 3}},
         "privacy": FEDERATED | {"algorithm": private, "privacy": {"epsilon": 3, "delta": 1e-5, "trust": "local"}},
         "retiming": {"cluster": CLUSTER, "sweep": {"algorithm.eta": [0.05], "cluster.links.latency": [0.1, 0.2]}},
