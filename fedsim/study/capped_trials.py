@@ -1,6 +1,6 @@
 """Ends a trial of the open search at the lowest cost with which its method has reached the target so far.
 
-Such a trial cannot be selected. But the simplex also needs the order of the worse cells, so its curve is extrapolated.
+Such a trial cannot be selected. But the search also learns from the worse cells, so its curve is extrapolated.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ from fedsim.study.capped_trials import cap_of_rival, capped, cost_to_beat, score
 from fedsim.study.confirmation import finalists, further_seeds, mean_score, spare_cost
 from fedsim.study.plan import STEP_SAFETY_FACTOR, say, step_keys_to_reduce
 from fedsim.study.rank_agreement import on_root
-from fedsim.study.walk import next_cell
+from fedsim.study.surrogate_search import next_cell
 
 if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
@@ -96,7 +96,7 @@ def open_search(
         for variant, search in searches.items():
             if variant in choices:
                 continue
-            cell = next_cell(search.axes, search.history, lambda score: question.compares_costs and score[0] == 0)
+            cell = _proposal(question, search)
             if cell is not None and len(search.history) < select.trials:
                 cells[variant] = cell
                 continue
@@ -147,6 +147,19 @@ def open_search(
     chosen_cells = {variant: [choice.cell] for variant, choice in choices.items()}
     reported_runs = load_study(**study.source, cells=chosen_cells).runs
     return replace(study_so_far(), runs=reported_runs), [choices[variant] for variant in searches]
+
+
+def _proposal(question: Question, search: _VariantSearch) -> Cell | None:
+    """Return the next cell of a search. Rank 0 decides, because the linear algebra may differ between hosts."""
+    lists = {key: axis for key, axis in search.axes.items() if isinstance(axis, tuple)}
+
+    # A list may have Python objects, which cannot be sent.
+    def with_indices() -> Cell | None:
+        cell = next_cell(search.axes, search.history, lambda score: question.compares_costs and score[0] == 0)
+        return cell and cell | {key: axis.index(cell[key]) for key, axis in lists.items()}
+
+    sent = on_root(with_indices)
+    return sent and {key: lists[key][sent[key]] if key in lists else sent[key] for key in search.axes}
 
 
 def _tuning_runs(study: Study, cells: Mapping[str | None, Cell]) -> Iterator[Scenario]:

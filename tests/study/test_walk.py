@@ -6,14 +6,14 @@ import pytest
 
 from fedsim import Around, InputError
 from fedsim.scenario.grid import Range
-from fedsim.study.walk import next_cell
+from fedsim.study.surrogate_search import LINE_TRIALS, next_cell
 
 
 def searched(axes, score, trials=64):
     """Return the cells of a search, the best one first."""
     history = []
     while len(history) < trials and (cell := next_cell(axes, history)) is not None:
-        history.append((cell, score(**cell)))
+        history.append((cell, [score(**cell)]))
     assert len({repr(cell) for cell, _ in history}) == len(history)
     return [cell for cell, _ in sorted(history, key=lambda pair: pair[1])]
 
@@ -51,12 +51,39 @@ def test_numbers_counts_and_choices_are_tuned_together():
     assert all(type(cell["steps"]) is int and 1 <= cell["steps"] <= 16 and 0 <= cell["momentum"] < 1 for cell in cells)
 
 
-def test_a_method_begins_with_the_whole_search_of_the_one_that_it_contains():
-    """While the step size is searched, a penalty has its neutral value."""
-    plain = searched({"eta": Around(0.1)}, lambda eta: abs(eta - 0.7))
+@pytest.mark.slow
+@pytest.mark.parametrize("best", [0.0, 12.0])
+def test_a_method_is_no_worse_than_the_one_that_it_contains(best):
+    """A penalty is neutral during the line search. Later trials keep it so, or move it far above its start."""
     axes = {"eta": Around(0.1), "gamma": Around(1.0, neutral=0.0)}
-    cells = searched(axes, lambda eta, gamma: abs(eta - 0.7) + gamma, trials=len(plain))
-    assert cells == [cell | {"gamma": 0.0} for cell in plain]
+
+    def error(eta, gamma):
+        return 1 + math.log(eta / 0.7) ** 2 + abs(math.sqrt(gamma) - math.sqrt(best))
+
+    assert {cell["gamma"] for cell in searched(axes, error, LINE_TRIALS)} == {0}
+    assert error(**searched(axes, error)[0]) < 1.03
+
+
+@pytest.mark.slow
+def test_a_narrow_valley_is_followed_next_to_diverged_and_maximised_values():
+    """The best step falls as the other number grows, which is best at 60 times its start. Scores may be negative."""
+
+    def score(eta, ratio):
+        across = math.log2(eta * ratio / 0.3)
+        return math.inf if across > 1 else across**2 + 0.05 * math.log2(ratio / 60) ** 2 - 1
+
+    assert score(**searched({"eta": Around(0.1), "ratio": Around(1.0)}, score)[0]) < -0.97
+
+
+@pytest.mark.slow
+def test_several_ranges_and_counts_keep_their_limits():
+    """A search ends if no cell is left, or if all have failed."""
+    axes = {"shift": Range("uniform", -1.0, 1.0), "size": Range("integers", -3, 4), "fixed": ("a",)}
+    best = searched(axes, lambda shift, size, fixed: abs(shift + 0.4) - size)[0]
+    assert best == {"shift": pytest.approx(-0.4, abs=0.03), "size": 4, "fixed": "a"}
+    counts = {"a": Around(1, high=2), "b": Around(2, high=3)}
+    assert len(searched(counts, lambda a, b: a + b)) == 6
+    assert len(searched({"a": Around(0.1), "b": Around(0.1)}, lambda a, b: math.inf)) < 30
 
 
 def test_ranges_keep_their_limits_and_long_lists_are_tried_completely():
