@@ -8,7 +8,7 @@ from dataclasses import MISSING, fields, is_dataclass
 from functools import lru_cache
 from typing import Any, get_args, get_type_hints
 
-from fedsim.api.algorithm import DynamicsAlgorithm, EventAlgorithm
+from fedsim.api.algorithm import DynamicsAlgorithm, EventAlgorithm, Sampling
 from fedsim.api.search import Around, Scales, Space
 from fedsim.api.step_sizes import StepSize
 from fedsim.errors import InputError
@@ -66,8 +66,18 @@ def _tuned_options_by_kind(scales: Scales) -> dict[str, Space]:
     of_asynchronous_sgd = {"momentum": momentum, "equalise_speeds": [True, False]}
     probe_distance = Around(0.01)
     # Adam moves every coordinate by about its step size, whatever the scale of the problem.
-    of_zeroth_order_methods = {"optimiser.step": Around(0.01)}
+    of_local_adam = {"optimiser.step": Around(0.01), "local_steps": Around(2, high=32)}
+    # The numbers of queries start low, so that even a small budget allows some rounds.
+    directions = Around(min(scales.dim, 8), high=min(max(2 * scales.dim, 32), 512))
+    of_estimator = {"estimator.directions": directions, "estimator.smoothing": probe_distance}
+    of_fedzo = of_local_adam | of_estimator
+    of_fzoos = of_local_adam | {
+        "active": Around(2, high=16),
+        "server_active": Around(5, high=64),
+        "radius": probe_distance,
+    }
     clipping_radii = {"clip_grad": around_one, "clip_diff": Around(scales.L)}
+    of_diff2 = clipping_radii | {"restart_period": Around(8, low=1)}
     # A method may diverge with every step size unless its weights are lazy, so these come first.
     lazy_weights = {"mixing.lazy": [True, False]}
     # The complex eigenvalues of a directed graph can make the corrections of these exact methods unstable. Only large
@@ -131,19 +141,25 @@ def _tuned_options_by_kind(scales: Scales) -> dict[str, Space]:
         "fedasync": {"mixing": half_up_to_one, "staleness": Around(0.5)},
         "fedbuff": {"server_step": around_one, "buffer": Around(4, low=1), "staleness": Around(0.5)},
         "dp_srm": clipping_radii | {"momentum": Around(0.1, high=1.0)},
-        "diff2_gd": clipping_radii,
-        "diff2_gossip": clipping_radii | {"restart_period": Around(8, low=1)},
+        "diff2_gd": of_diff2,
+        "diff2_gossip": of_diff2,
         "dp_gossip": {"clip_grad": around_one},
-        "diff2_bvr_l_sgd": clipping_radii | {"clip_local": Around(scales.L)},
+        "diff2_bvr_l_sgd": of_diff2 | {"clip_local": Around(scales.L)},
         "dp_fedavg": {"clip_model": around_one, "server_eta": around_one},
-        "fzoos": of_zeroth_order_methods,
-        "fedzo": of_zeroth_order_methods,
-        "fzoos_gossip": of_zeroth_order_methods,
-        "fedzo_gossip": of_zeroth_order_methods,
-        "fedprox_zo": of_zeroth_order_methods | {"gamma": proximal_strength},
-        "scaffold_zo": of_zeroth_order_methods | {"option": [2, 1]},
-        "decomfl": {"mu": probe_distance},
-        "zo_rank_sgd": {"eta": Around(0.1), "mu": probe_distance, "m": [10], "k": [5]},
+        "fzoos": of_fzoos,
+        "fedzo": of_fedzo,
+        "fzoos_gossip": of_fzoos,
+        "fedzo_gossip": of_fedzo,
+        "fedprox_zo": of_fedzo | {"gamma": proximal_strength},
+        "scaffold_zo": of_fedzo | {"option": [2, 1]},
+        "fd_sgd": of_estimator,
+        "decomfl": {"mu": probe_distance, "directions": directions, "local_steps": small_count},
+        "zo_rank_sgd": {
+            "eta": Around(0.1),
+            "mu": probe_distance,
+            "m": Around(10, low=2, high=64),
+            "k": Around(5, high=64),
+        },
         "cbo": {"sigma": Around(2.0), "alpha": Around(30.0), "dt": Around(0.1, high=1.0)},
     }
 
@@ -241,6 +257,27 @@ def _optimiser_has_step(cls: type) -> bool:
     """Return whether a method has the key `optimiser`, and one of the classes that it accepts has the key `step`."""
     optimisers = filter(is_dataclass, _types_of(cls, "optimiser"))
     return any("step" in keys_of(optimiser) for optimiser in optimisers)
+
+
+def takes_schedule(cls: type, key: str) -> bool:
+    """Return whether a dotted key of a class has the type `StepSize`."""
+    outer, _, inner = key.partition(".")
+    if not inner:
+        return key in _step_fields(cls)
+    return any(takes_schedule(part, inner) for part in _types_of(cls, outer) if isinstance(part, type))
+
+
+def kinds_without(cls: type, key: str) -> list[str]:
+    """Return the kinds of a part that lack a nested key, such as `["exact"]` for `estimator.directions`."""
+    outer, _, inner = key.partition(".")
+    parts = [part for part in _types_of(cls, outer) if inner and "kind" in keys_of(part)]
+    lacking = [part for part in parts if inner.partition(".")[0] not in keys_of(part)]
+    return [kind for part in lacking for kind in get_args(_hints(part)["kind"])]
+
+
+def batch_keys(cls: type) -> list[str]:
+    """Return the keys with which a method samples minibatches."""
+    return [key for key in keys_of(cls) if Sampling in _types_of(cls, key)]
 
 
 def is_real(cls: type, key: str) -> bool:

@@ -58,12 +58,14 @@ class Scales:
         mu: smallest constant of strong convexity, or L / 10,000.
         laplacian: smallest positive and largest eigenvalue of the graph's Laplacian, or 1 and 1.
         directed: whether some edges of the graph have only one direction.
+        dim: number of parameters of the model, or 1.
     """
 
     L: float = 10.0
     mu: float = 1e-3
     laplacian: tuple[float, float] = (1.0, 1.0)
     directed: bool = False
+    dim: int = 1
 
     @property
     def penalty(self) -> float:

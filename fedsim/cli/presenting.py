@@ -204,6 +204,8 @@ def compare(
         text = tables.as_json(frame) if as_json else client_tables.written(frame, text_format)
     else:
         frame = fedsim.results.compare.compare(folders, to=to, at=at, reference=reference, columns=columns, pivot=pivot)
+        if as_json and "outcomes" in frame.attrs:
+            frame["outcome"] = frame.attrs["outcomes"]
         text = tables.as_json(frame) if as_json else tables.written(frame, text_format)  # type: ignore[arg-type]
 
     # A table for a paper has no room for its notes.

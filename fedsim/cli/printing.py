@@ -25,7 +25,12 @@ def print_result(result: Any, as_json: bool, with_figures: bool) -> None:
     if not is_rank_zero():
         return
     if as_json:
-        print(to_json(result.summary()))
+        summary = result.summary()
+        if len({run.variant for run in result.runs}) > 1:
+            from fedsim.results.answer import answer
+
+            summary["answer"] = answer(result).summary()
+        print(to_json(summary))
         return
     from fedsim.parallel.collectives import connected
 
@@ -41,6 +46,8 @@ def print_result(result: Any, as_json: bool, with_figures: bool) -> None:
     n_processes = connected().size
     if n_processes > 1 and "algorithm" in result.facts:
         print(f"{result.facts['algorithm']} on {n_processes} processes, digest {result.digest}")
+        if job := result.facts.get("job"):
+            print(f"the run took {job['seconds']:,.1f} s, {100 * job['observation_share']:.0f} % for observations")
     if is_sweep or len(result.runs) > 1:
         _print_answer(result, n_lines_below=sum(line.count("\n") + 1 for line in lines_below))
     elif sys.stdout.isatty():

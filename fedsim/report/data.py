@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from fedsim.columns import CLOCKS, COSTS, MAIN, column_of
 from fedsim.report.parts import setting_text
-from fedsim.report.sweeps import cell_runs, label_of, method_of
+from fedsim.report.sweeps import all_choices, cell_runs, label_of, method_of
 from fedsim.results.answer import Answer
 from fedsim.results.comparison.caveats import without_edge_mark
 from fedsim.results.comparison.choices import is_challenger, variants_of_user
@@ -295,7 +295,7 @@ def _tuning_data(
     """
     criterion = Question.stored(select) if select else page_question.about_final_value()
     # "cell" has the values of the reported runs. If those of the best tuning run differ, "tuned" has them.
-    chosen = [(choice["variant"], choice.get("tuned", choice["cell"])) for choice in select.get("choices", ())]
+    chosen = [(choice["variant"], choice.get("tuned", choice["cell"])) for choice in all_choices(select)]
 
     cells = []
     for variant_number, (variant, runs_by_cell) in enumerate(cell_runs(swept).items()):

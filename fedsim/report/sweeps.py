@@ -56,8 +56,13 @@ def choices(study: StudyResult) -> tuple[Table | None, list[str]]:
     if not selections:
         return None, [*lines, "No cell has been selected yet, because the tuning has not finished."]
     columns = ["variant", "cell", "value on tuning seeds", "cells", "failed runs", "at the edge"]
-    rows = [_choice_row(choice, select["metric"]) for choice in selections]
+    rows = [_choice_row(choice, select["metric"]) for choice in all_choices(select)]
     return Table("Selected cells", columns, rows), lines
+
+
+def all_choices(select: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the choice of every tuning. With `select.per_seed`, a variant has several."""
+    return [each for choice in select.get("choices", ()) for each in choice.get("per_seed", [choice])]
 
 
 def _criterion_line(select: dict[str, Any]) -> str:
@@ -70,6 +75,10 @@ def _criterion_line(select: dict[str, Any]) -> str:
     if further:
         seeds += f", {', '.join(map(str, further))}"
         line += f" With noise, the mean on the last {len(further)} tuning seeds decided among the best cells."
+    if select.get("per_seed"):
+        return (
+            f"{line} The first tuning used the seeds {seeds}. Further tunings, and the results above, have other seeds."
+        )
     return f"{line} Only the tuning seeds {seeds} were used; the results above come from other seeds."
 
 
@@ -98,7 +107,7 @@ def _choice_row(choice: dict[str, Any], metric: str) -> list[str]:
     n_tried_cells = choice["cells"]
     criterion = choice.get("judged", metric)  # the metric, or the cost to reach a target
     return [
-        choice["variant"] + dagger,
+        choice["variant"] + dagger + (f", seed {choice['seed']}" if "seed" in choice else ""),
         setting_text(selected_cell),
         f"{criterion}: {text_of(float(choice['value']))}",
         str(n_tried_cells),

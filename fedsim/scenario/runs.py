@@ -97,6 +97,8 @@ class RunBuilder:
             # The sections may lack these, as for `lr`, or for a key of a Python object.
             if numbers := {key: value for key, value in variant.reported.items() if type(value) in (int, float)}:
                 reported_as["numbers"] = numbers
+            if len(variant.reported_titles) > 1:
+                reported_as["titles"] = dict(variant.reported_titles)
         warnings = tuple(self._warnings(plan, changed, cell, run))
         run = replace(run, parent_variant=plan.name, cell=cell, reported_as=reported_as, warnings=warnings)
         return run, changed.sections

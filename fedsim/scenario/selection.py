@@ -24,6 +24,7 @@ KNOWN_COSTS = f"{', '.join(_TOTALS)}, or a count per node, such as communication
 SPACED_COSTS = tuple(cost for cost in _TOTALS if cost not in ("seconds", "epsilon"))  # valid for a `budget`
 DEFAULT_TRIALS = 64  # cells of each variant in an open search, by default
 SEARCH_ONLY_KEYS = ("trials", "generation", "sampler", "halving", "search_seed")
+PER_SEED_KEY = "select.per_seed"
 OF_COLUMN = "column "  # prefix of a direction that belongs to one metric, and not to a score of predictions
 
 
@@ -60,6 +61,9 @@ class Select:
             `sobol` spreads all cells evenly.
         halving: budgets at which only the best third of a generation continues, such as `{round: [3, 9]}`.
         search_seed: seed of the sampler. It is the same for all variants.
+        per_seed: `true`, or a list of methods, which then get a separate tuning for each reported seed. The comparison
+            then covers the luck of the tuning. Each tuning has other seeds, and the open search shifts its starts by
+            factors from 1/3 to 3. Stored baselines are tuned again.
     """
 
     seeds: Count | list[NonNegativeInt] = 1
@@ -75,6 +79,7 @@ class Select:
     halving: dict[str, list[Positive]] | None = None
     search_seed: Annotated[int, Field(ge=0, lt=2**32)] = 0
     budget: Positive | None = None
+    per_seed: bool | list[str] = False
 
     # The directions of custom scores, which `with_scores` sets. `ClassVar` keeps them from being a key of this section.
     _directions: ClassVar[Mapping[str, str | None]] = {}

@@ -15,7 +15,7 @@ ON_STORED_VALUES = "the baselines have stored values. If you have changed the ta
 ON_CHANGED_TASK = "the baselines were tuned for another task. Tune them again with baselines=all, or list some of them"
 # These keys do not change which values are best.
 _NOT_OF_TASK = ("name", "claim", "seeds", "baselines", "record", "keep", "checkpoint", "engine", "short")
-_EFFORT = ("trials", "seeds")  # keys of `select`
+_EFFORT = ("trials", "seeds", "per_seed")  # keys of `select`
 
 
 class Stored(NamedTuple):
@@ -68,7 +68,7 @@ def stored_names(section: Any) -> list[str]:
 
 def stored_for(variant: Variant) -> Stored | None:
     """Return the stored values of a baseline for its reported values, or None if it must be tuned."""
-    if not variant.baseline or not is_store(variant.sections.get("baselines")):
+    if not variant.baseline or variant.is_tuned_per_seed or not is_store(variant.sections.get("baselines")):
         return None
     for panel in _panels(variant.sections["baselines"]):
         if panel.get("report", variant.reported) == variant.reported and variant.baseline in panel["values"]:

@@ -14,11 +14,12 @@ from typing import Any
 from fedsim.algorithms.spaces import is_real, step_key
 from fedsim.api.search import Around
 from fedsim.components.factory import make
-from fedsim.errors import quoted
+from fedsim.errors import did_you_mean, few, quoted
 from fedsim.scenario.grid import Axes, Axis, Range, axes_of, count_cells, count_values
 from fedsim.scenario.learning_rate import algorithm_class, resolve_lr_key
 from fedsim.scenario.reported import UNSWEEPABLE_KEYS
 from fedsim.scenario.selection import DEFAULT_TRIALS, MOST_RUNS, SEARCH_ONLY_KEYS, Select, tuning_seeds
+from fedsim.scenario.tunings import Tuning, tunings_of
 from fedsim.scenario.validate import ValidationErrors
 from fedsim.scenario.variants import Variant
 
@@ -35,7 +36,7 @@ class VariantPlan:
         axes: the swept values.
         select: how one of its cells is selected.
         seeds: seeds of the reported runs.
-        tuning_seeds: seeds of the runs that cells are selected by.
+        tunings: the selections of a cell, with their seeds.
         skipped_lr_keys: the axes of the step size, if the method has none.
         budget: the cost and the amount of `select.budget`. It also applies if there is nothing to select.
     """
@@ -44,7 +45,7 @@ class VariantPlan:
     axes: Axes
     select: Select | None
     seeds: Sequence[int]
-    tuning_seeds: Sequence[int]
+    tunings: Sequence[Tuning]
     skipped_lr_keys: Sequence[str]
     budget: tuple[str, float] | None
 
@@ -52,6 +53,10 @@ class VariantPlan:
     def name(self) -> str | None:
         """The name of the variant. The only variant of a scenario may have none."""
         return self.variant.variant
+
+    @property
+    def tuning_seeds(self) -> list[int]:
+        return [seed for tuning in self.tunings for seed in tuning.seeds]
 
     @property
     def n_cells(self) -> int:
@@ -90,12 +95,13 @@ def plan_of(variant: Variant, uses_builtin_search: bool, errors: ValidationError
         axes = {}
 
     seeds = _read_seeds(sections, variant_errors)
-    seeds_for_tuning = []
+    tunings = []
     if select:
         with errors.at("select", "seeds"):
-            seeds_for_tuning = tuning_seeds(select, seeds)
+            per_seed = variant.is_tuned_per_seed and count_cells(axes) > 1
+            tunings = tunings_of(variant.variant, tuning_seeds(select, seeds), seeds, per_seed)
     budget = (str(select.cost), select.budget) if select and select.budget else None
-    return VariantPlan(variant, axes, select, seeds, seeds_for_tuning, skipped_lr_keys, budget)
+    return VariantPlan(variant, axes, select, seeds, tunings, skipped_lr_keys, budget)
 
 
 def read_axes(sections: Mapping[str, Any], errors: ValidationErrors) -> Axes:
@@ -192,6 +198,21 @@ def check_tuning_is_fair(plans: Sequence[VariantPlan], uses_builtin_search: bool
         each = ", ".join(f"{name}: {count}" for name, count in counts.items())
         advice = "Give all the same number, or a reason in select.unequal"
         errors.add(("select",), f"the variants have different numbers of cells ({each}). {advice}")
+
+
+def check_per_seed(plans: Sequence[VariantPlan], is_tuned: bool, errors: ValidationErrors) -> None:
+    """Add an error if `select.per_seed` has no effect, or names an unknown method."""
+    per_seed = plans[0].select and plans[0].select.per_seed
+    errors = replace(errors, origin=plans[0].variant.origin)
+    if per_seed and not is_tuned:
+        errors.add(("select", "per_seed"), "this study tunes nothing. Remove the key, or add baselines or a sweep")
+    methods = [*dict.fromkeys(filter(None, (plan.variant.method_name for plan in plans)))]
+    for name in per_seed if isinstance(per_seed, list) else ():
+        if name not in methods:
+            advice = f"Use true, or a list of {few(methods)}" if methods else "Use true"
+            errors.add(
+                ("select", "per_seed"), f"the study has no method {name!r}{did_you_mean(name, methods)}. {advice}"
+            )
 
 
 def refuse_long_study(plans: Sequence[VariantPlan], errors: ValidationErrors) -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.errors import printable, quoted
+from fedsim.scenario.learning_rate import with_decays_as_schedules
 from fedsim.scenario.overrides import (
     STUDY_ONLY_KEYS,
     apply_in_place,
@@ -52,6 +53,13 @@ class Variant:
         """The name without a reported value: `fedavg` for the variant `fedavg, n = 8`."""
         return self.name_in_file or self.variant
 
+    @property
+    def is_tuned_per_seed(self) -> bool:
+        """Whether `select.per_seed` covers this method."""
+        select = self.sections.get("select")
+        methods = select.get("per_seed") if isinstance(select, Mapping) else None
+        return methods is True or (isinstance(methods, list) and self.method_name in methods)
+
     def with_overrides(
         self, changes: Mapping[str, Any], block: tuple[str, ...], errors: ValidationErrors, base: Path
     ) -> Variant:
@@ -62,7 +70,7 @@ class Variant:
         """
         sections = dict(self.sections)
         origin = self.origin
-        if changes:
+        if changes := with_decays_as_schedules(changes):
             origin = apply_in_place(sections, changes, block, replace(errors, origin=origin), base).origin
         return replace(self, sections=sections, origin=origin)
 

@@ -3,23 +3,15 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
-from itertools import count, islice
+from collections.abc import Sequence
 from statistics import fmean
 
 from fedsim.scenario.grid import Cell
+from fedsim.scenario.tunings import MOST_FINALISTS
 
-N_BEST_CELLS = 4
+N_BEST_CELLS = MOST_FINALISTS - 1  # The start is a finalist, too.
 LEAST_DIFFERENCE = 0.15  # relative difference in some number from which two cells are distinct
-LEAST_SEEDS = 4
 MARGIN = 1e-6  # relative difference of two sums that rounding errors cannot explain
-
-
-def further_seeds(tuning: Collection[int], reported: Collection[int]) -> list[int]:
-    """Return the unused seeds after those of the search: at least `LEAST_SEEDS`, and as many as it had."""
-    later = (seed % 2**64 for seed in count(max(tuning) + 1))
-    unused = (seed for seed in later if seed not in reported and seed not in tuning)
-    return list(islice(unused, max(LEAST_SEEDS, len(tuning))))
 
 
 def finalists(selected: Cell, history: Sequence[tuple[Cell, list[float]]]) -> list[Cell]:

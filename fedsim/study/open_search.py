@@ -1,4 +1,4 @@
-"""Tunes all variants with the open search, in generations of one cell for each variant.
+"""Tunes all variants with the open search, in generations of one cell for each tuning.
 
 Every cell depends only on the recorded metrics of the earlier ones. The result is therefore the same for any number of
 workers, and a restarted search finds its cells again in the folders of its runs.
@@ -13,16 +13,28 @@ from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+
+from fedsim.api.search import Around
 from fedsim.errors import InputError, RunError
 from fedsim.results.comparison.curves import broke_off
 from fedsim.results.comparison.question import Question
 from fedsim.results.comparison.tuning import Choice, choose, score_of
 from fedsim.results.result import Result
-from fedsim.scenario.grid import UNSETTLED_CAVEAT, Axes, Cell, count_values, edge_descriptions, value_as_text
+from fedsim.scenario.grid import (
+    UNSETTLED_CAVEAT,
+    Axes,
+    Cell,
+    count_values,
+    edge_descriptions,
+    probe_cells,
+    value_as_text,
+)
 from fedsim.scenario.load import Study, load_study
 from fedsim.scenario.run_folders import with_folders
 from fedsim.study.capped_trials import cap_of_rival, capped, cost_to_beat, score_of_capped
-from fedsim.study.confirmation import finalists, further_seeds, mean_score, spare_cost
+from fedsim.study.confirmation import finalists, mean_score, spare_cost
+from fedsim.study.octaves import scale_of
 from fedsim.study.plan import STEP_SAFETY_FACTOR, say, step_keys_to_reduce
 from fedsim.study.rank_agreement import on_root
 from fedsim.study.surrogate_search import next_cell
@@ -30,15 +42,17 @@ from fedsim.study.surrogate_search import next_cell
 if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
     from fedsim.scenario.selection import Select
+    from fedsim.scenario.tunings import Tuning
 
 # If the last quarter of an unfinished search has gained this much, more trials may find a better cell.
 NOTABLE_GAIN = 0.05
+LARGEST_SHIFT = 3.0  # factor between the start of a further tuning and that of the first one
 INVALID_SCORE = [math.inf] * 3  # score of a cell with a value that the method rejects
 
 
 @dataclass
-class _VariantSearch:
-    """The search of one variant: its cells with their scores, their runs, and the cost at which trials end."""
+class _Search:
+    """The search of one tuning: its cells with their scores, their runs, and the cost at which trials end."""
 
     axes: Axes
     history: list[tuple[Cell, list[float]]] = field(default_factory=list)
@@ -52,7 +66,7 @@ def open_search(
     create_folders: Callable[[Study], None],
     simulate_runs: Callable[[Sequence[Scenario]], object],
     on_unused_trials: Callable[[int], None],
-) -> tuple[Study, list[Choice]]:
+) -> tuple[Study, dict[Tuning, Choice]]:
     """Tune every variant with fedsim's own search, which is called open because it needs no fixed ranges.
 
     It tries one cell (combination of values) after another, until it has converged or has tried `select.trials` cells.
@@ -63,93 +77,118 @@ def open_search(
         folder: folder of the tuning runs.
         create_folders: creates the folders of a study's tuning runs, on rank 0.
         simulate_runs: simulates runs to their end.
-        on_unused_trials: told how many trials a variant has saved by converging early, for the display of progress.
+        on_unused_trials: told how many trials a search has saved by converging early, for the display of progress.
 
     Returns:
-        The tuned study, and each variant's choice of a cell. The study has all runs of the search in its field
+        The tuned study, and each tuning's choice of a cell. The study has all runs of the search in its field
         `tuning`, and the runs of the chosen cells in its field `runs`.
     """
     select = study.select
     assert select
     assert select.trials
-    searches = {variant: _VariantSearch(axes) for variant, axes in study.axes.items()}
-    tuned = searches.keys() - study.baselines.get("stored", ())
-    step_key_by_variant = step_keys_to_reduce(study)
-    choices: dict[str | None, Choice] = {}  # of the variants whose search has ended
-
     question = Question.of(select)
-    seeds = further_seeds({run.seed for run in study.tuning}, {run.seed for run in study.runs})
+    searches = {tuning: _Search(_shifted_axes(study, tuning)) for tuning in study.tunings}
+    search_by_seed = {
+        (each.variant, seed): searches[each] for each in searches for seed in each.seeds + each.confirming
+    }
+    tuned = {tuning for tuning in searches if tuning.variant not in study.baselines.get("stored", ())}
+    choices: dict[Tuning, Choice] = {}  # of the searches that have ended
+
+    def search_of(run: Scenario) -> _Search:
+        return search_by_seed[run.parent_variant, run.seed]
 
     def study_so_far() -> Study:
-        tuning = tuple(run for search in searches.values() for run in search.runs)
-        return replace(study, tuning=tuning, confirmation_seeds=seeds)
+        return replace(study, tuning=tuple(run for search in searches.values() for run in search.runs))
 
     def simulate(runs: Sequence[Scenario]) -> None:
         for run in runs:
-            searches[run.parent_variant].runs.append(run)
+            search_of(run).runs.append(run)
         on_root(partial(create_folders, study_so_far()))
         simulate_runs(runs)
 
+    def title(tuning: Tuning) -> str:
+        name = tuning.variant or study.name
+        return f"{name} for seed {tuning.reported[0]}" if tuning.number else name
+
     while True:
-        # Each variant proposes its next cell, or ends here if it has converged or has no trials left.
+        # Each search proposes its next cell, or ends here if it has converged or has no trials left.
         cells = {}
-        for variant, search in searches.items():
-            if variant in choices:
+        for tuning, search in searches.items():
+            if tuning in choices:
                 continue
             cell = _proposal(question, search)
             if cell is not None and len(search.history) < select.trials:
-                cells[variant] = cell
+                cells[tuning] = cell
                 continue
             # Only rank 0 reads the results. It sends the choice to the others as plain data.
-            name = variant or study.name
+            name = tuning.variant or study.name
             best = Choice(**on_root(partial(_choice_fields, select, name, search, folder, has_converged=cell is None)))
-            if variant in study.baselines.get("unsettled", ()):
+            if tuning.variant in study.baselines.get("unsettled", ()):
                 best = replace(best, edges=[*best.edges, UNSETTLED_CAVEAT])
-            choices[variant] = best
+            choices[tuning] = best
             on_unused_trials(select.n_cells_tried(search.axes) - len(search.history))
-            if variant in tuned:
+            if tuning in tuned:
                 progress = f"{len(tuned.intersection(choices))} of {len(tuned)}"
-                say("tuned", f"{progress}: {name} in {best.cells} cells: {_as_text(best.cell)}")
+                say("tuned", f"{progress}: {title(tuning)} in {best.cells} cells: {_as_text(best.cell)}")
         if not cells:
             break
 
         # The proposed cells are simulated together, and their scores extend the histories.
-        trials = [capped(question, run, searches[run.parent_variant].cap) for run in _tuning_runs(study, cells)]
-        new_runs = with_folders(trials, study.name, sweep=True)
+        proposed = _tuning_runs(study, {tuning: [cell] for tuning, cell in cells.items()})
+        new_runs = with_folders([capped(question, run, search_of(run).cap) for run in proposed], study.name, sweep=True)
         simulate(new_runs)
-        for variant, cell in cells.items():
-            search = searches[variant]
-            runs = [run for run in new_runs if run.parent_variant == variant]
+        for tuning, cell in cells.items():
+            search = searches[tuning]
+            runs = [run for run in new_runs if search_of(run) is search]
             score, search.cap = on_root(partial(_score_and_cap, select, folder, runs, search.cap))
             search.history.append((cell, score))
 
     # One run of the selected cell shows whether its result depends on the seed. If so, the finalists compete.
-    rivals = {variant: finalists(choices[variant].cell, search.history) for variant, search in searches.items()}
-    rivals = {variant: cells for variant, cells in rivals.items() if len(cells) > 1}
+    rivals = {tuning: finalists(choices[tuning].cell, search.history) for tuning, search in searches.items()}
+    rivals = {tuning: cells for tuning, cells in rivals.items() if len(cells) > 1}
     if rivals:
-        further_runs = load_study(**study.source, cells=rivals, tuning_seeds=seeds).tuning
-        runs_of = {variant: [run for run in further_runs if run.parent_variant == variant] for variant in rivals}
+        further_runs = [*_tuning_runs(study, {each._replace(seeds=each.confirming): rivals[each] for each in rivals})]
+        runs_of = {tuning: [run for run in further_runs if search_of(run) is searches[tuning]] for tuning in rivals}
         simulate([runs[0] for runs in runs_of.values()])
         noisy = [
-            variant
-            for variant in rivals
-            if on_root(partial(_depends_on_seed, choices[variant].cell, searches[variant].runs, folder))
+            tuning
+            for tuning in rivals
+            if on_root(partial(_depends_on_seed, choices[tuning].cell, searches[tuning].runs, folder))
         ]
-        unbeaten = _race(question, [runs_of[variant] for variant in noisy], len(seeds), folder, simulate)
-        for variant in noisy:
-            runs = [run for run in unbeaten if run.parent_variant == variant]
-            confirm = partial(_confirmed_fields, select, choices[variant], searches[variant], runs, folder)
-            choices[variant] = best = Choice(**on_root(confirm))
-            say("selected", f"{best.variant} on {len(seeds)} further seeds: {_as_text(best.cell)}")
-    choices = {variant: _with_smaller_step(best, step_key_by_variant.get(variant)) for variant, best in choices.items()}
+        n_seeds = len(study.tunings[0].confirming)
+        unbeaten = _race(question, [runs_of[tuning] for tuning in noisy], n_seeds, folder, simulate)
+        for tuning in noisy:
+            runs = [run for run in unbeaten if search_of(run) is searches[tuning]]
+            confirm = partial(_confirmed_fields, select, choices[tuning], searches[tuning], runs, folder)
+            choices[tuning] = best = Choice(**on_root(confirm))
+            say("selected", f"{title(tuning)} on {n_seeds} further seeds: {_as_text(best.cell)}")
+    step_keys = step_keys_to_reduce(study)
+    choices = {tuning: _with_smaller_step(choices[tuning], step_keys.get(tuning.variant)) for tuning in searches}
 
     # A study creates its runs when it is loaded, so it is loaded again with the chosen cells.
-    chosen_cells = {variant: [choice.cell] for variant, choice in choices.items()}
-    reported_runs = load_study(**study.source, cells=chosen_cells).runs
-    return replace(study_so_far(), runs=reported_runs), [choices[variant] for variant in searches]
+    chosen = {tuning: choice.cell for tuning, choice in choices.items()}
+    by_variant = {variant: [chosen[each] for each in chosen if each.variant == variant] for variant in study.axes}
+    reported_runs = load_study(**study.source, cells=by_variant).selected_runs(chosen)
+    return replace(study_so_far(), runs=tuple(reported_runs)), choices
 
 
-def _proposal(question: Question, search: _VariantSearch) -> Cell | None:
+def _shifted_axes(study: Study, tuning: Tuning) -> Axes:
+    """Return the axes of a tuning. In further ones, each start moves by a random factor if the method allows it."""
+    axes = study.axes[tuning.variant]
+    if not tuning.number:
+        return axes
+    octaves = math.log2(LARGEST_SHIFT) * np.random.default_rng(tuning.seeds).uniform(-1, 1, len(axes))
+    for (key, axis), shift in zip(axes.items(), octaves.tolist(), strict=True):
+        if isinstance(axis, Around):
+            scale = scale_of(axis)
+            start = min(max(scale.value(scale.clipped(scale.start + shift)), axis.low), axis.high)
+            shifted = axes | {key: replace(axis, start=start)}
+            if any(_tuning_runs(study, {tuning: probe_cells(shifted)[:1]})):
+                axes = shifted
+    return axes
+
+
+def _proposal(question: Question, search: _Search) -> Cell | None:
     """Return the next cell of a search. Rank 0 decides, because the linear algebra may differ between hosts."""
     lists = {key: axis for key, axis in search.axes.items() if isinstance(axis, tuple)}
 
@@ -162,17 +201,18 @@ def _proposal(question: Question, search: _VariantSearch) -> Cell | None:
     return sent and {key: lists[key][sent[key]] if key in lists else sent[key] for key in search.axes}
 
 
-def _tuning_runs(study: Study, cells: Mapping[str | None, Cell]) -> Iterator[Scenario]:
-    """Yield the runs that try the next swept values (`cells`) of each variant, unless its method rejects them."""
-    proposals = {variant: [cell] for variant, cell in cells.items()}
-    try:
-        yield from load_study(**study.source, cells=proposals).tuning
-    except InputError:
-        if len(cells) <= 1:
-            return  # Its method has rejected the values, so they get no runs.
-        # The error does not say whose values were rejected, so each variant is loaded alone.
-        for variant, cell in cells.items():
-            yield from _tuning_runs(study, {variant: cell})
+def _tuning_runs(study: Study, cells: Mapping[Tuning, Sequence[Cell]]) -> Iterator[Scenario]:
+    """Yield the runs that try the cells of each tuning on its seeds, unless its method rejects them."""
+    for seeds in dict.fromkeys(tuning.seeds for tuning in cells):
+        group = [tuning for tuning in cells if tuning.seeds == seeds]
+        proposals = {tuning.variant: cells[tuning] for tuning in group}
+        try:
+            yield from load_study(**study.source, cells=proposals, tuning_seeds=seeds).tuning
+        except InputError:
+            # The error does not say whose values were rejected, so each variant is loaded alone.
+            if len(group) > 1:
+                for tuning in group:
+                    yield from _tuning_runs(study, {tuning: cells[tuning]})
 
 
 def _score_and_cap(select: Select, folder: Path, runs: Sequence[Scenario], cap: float) -> tuple[list[float], float]:
@@ -188,9 +228,7 @@ def _score_and_cap(select: Select, folder: Path, runs: Sequence[Scenario], cap: 
     return score, min(cap, cost_to_beat(question, results[0]))
 
 
-def _choice_fields(
-    select: Select, name: str, search: _VariantSearch, folder: Path, has_converged: bool
-) -> dict[str, Any]:
+def _choice_fields(select: Select, name: str, search: _Search, folder: Path, has_converged: bool) -> dict[str, Any]:
     """Return the `Choice` of a variant's best cell as plain data, with a caveat if its trials ran out too early."""
     runs = [(dict(run.cell), Result(folder / run.folder)) for run in search.runs]
     try:
@@ -223,32 +261,34 @@ def _depends_on_seed(cell: Cell, runs: Sequence[Scenario], folder: Path) -> bool
 
 def _race(
     question: Question,
-    runs_of_variants: Sequence[Sequence[Scenario]],
+    runs_of_searches: Sequence[Sequence[Scenario]],
     n_seeds: int,
     folder: Path,
     simulate: Callable[[Sequence[Scenario]], None],
 ) -> list[Scenario]:
-    """Simulate the finalists on the further seeds, and return the runs of those that may be the best of their variant.
+    """Simulate the finalists on the further seeds, and return the runs of those that may be the best of their search.
 
-    The runs of a variant are ordered by cell and then by seed. Its first cell, the leader, has its first run already.
+    The runs of a search are ordered by cell and then by seed. Its first cell, the leader, has its first run already.
     The others, its rivals, get one seed after another, and each of their runs ends once the rival has lost.
     """
     if not question.compares_costs:  # A last run could make up for any value of a metric.
-        simulate([run for runs in runs_of_variants for run in runs[1:]])
-        return [run for runs in runs_of_variants for run in runs]
-    leaders = {runs[0].parent_variant: runs[:n_seeds] for runs in runs_of_variants}
-    rivals = [list(runs[k : k + n_seeds]) for runs in runs_of_variants for k in range(n_seeds, len(runs), n_seeds)]
-    simulate([run for runs in leaders.values() for run in runs[1:]])
+        simulate([run for runs in runs_of_searches for run in runs[1:]])
+        return [run for runs in runs_of_searches for run in runs]
+    leaders = {(run.parent_variant, run.seed): run for runs in runs_of_searches for run in runs[:n_seeds]}
+    rivals = [list(runs[k : k + n_seeds]) for runs in runs_of_searches for k in range(n_seeds, len(runs), n_seeds)]
+    simulate([run for runs in runs_of_searches for run in runs[1:n_seeds]])
 
     @cache
     def score(run: Scenario) -> list[float]:
         return score_of(question, [Result(folder / run.folder)])
 
     def spare(rival: Sequence[Scenario], n_ended: int) -> float:
-        return spare_cost([*map(score, leaders[rival[0].parent_variant])], [*map(score, rival[:n_ended])])
+        return spare_cost(
+            [score(leaders[run.parent_variant, run.seed]) for run in rival], [*map(score, rival[:n_ended])]
+        )
 
     def cap(rival: Sequence[Scenario], k: int) -> float:
-        leader = Result(folder / leaders[rival[0].parent_variant][k].folder)
+        leader = Result(folder / leaders[rival[k].parent_variant, rival[k].seed].folder)
         return cap_of_rival(question, rival[k], leader, spare(rival, k))
 
     def was_observed_early(run: Scenario) -> bool:
@@ -270,11 +310,11 @@ def _race(
         if repeated:
             simulate(repeated)
         rivals = [rival for rival in rivals if on_root(partial(spare, rival, k + 1)) >= 0]
-    return [run for runs in (*leaders.values(), *rivals) for run in runs]
+    return [run for runs in (leaders.values(), *rivals) for run in runs]
 
 
 def _confirmed_fields(
-    select: Select, choice: Choice, search: _VariantSearch, further_runs: Sequence[Scenario], folder: Path
+    select: Select, choice: Choice, search: _Search, further_runs: Sequence[Scenario], folder: Path
 ) -> dict[str, Any]:
     """Return as plain data the `Choice` of the finalist that is best on the further seeds alone."""
     runs = [(dict(run.cell), Result(folder / run.folder)) for run in further_runs]
@@ -295,7 +335,7 @@ def _confirmed_fields(
     )
 
 
-def _needs_more_trials(search: _VariantSearch) -> bool:
+def _needs_more_trials(search: _Search) -> bool:
     """Return whether a search has not yet changed every key, or has clearly improved in its last quarter of trials.
 
     A score is `[metric]`, or, if there is a target, `[seeds that miss it, cost to reach it, metric]`. Scores compare

@@ -20,9 +20,10 @@ from fedsim.runtime.previews.rehearsal import rehearse
 from fedsim.runtime.setting import RunSetting
 from fedsim.scenario.baselines import by_reason, reason_without_location, refuse_left_out, scales_as_facts
 from fedsim.scenario.combinations import needs_server
-from fedsim.scenario.grid import Axis, Range, value_as_text
+from fedsim.scenario.grid import Axis, Range, count_cells, value_as_text
 from fedsim.scenario.learning_rate import LR
 from fedsim.scenario.load import Study, load_study
+from fedsim.scenario.tunings import ADVISED_SEEDS
 from fedsim.study.variants import check_question_is_recorded
 from fedsim.system.wrapping import labelled
 
@@ -92,7 +93,7 @@ def _scales_of(run: Scenario, object_cache: dict[str, Any]) -> Scales:
             if low > 0:
                 laplacian = low, high
     mu = setting.mu or L / _ASSUMED_CONDITION_NUMBER
-    return Scales(_rounded(L), _rounded(mu), laplacian, topology.one_way)
+    return Scales(_rounded(L), _rounded(mu), laplacian, topology.one_way, problem.dim)
 
 
 def _rounded(value: float) -> float:
@@ -183,11 +184,17 @@ def step_keys_to_reduce(study: Study) -> dict[str | None, str]:
 
 
 def study_notes(study: Study) -> list[str]:
-    """Return the warnings of a study, and a note if its tuned step sizes are reduced for seed-dependent data."""
+    """Return the warnings of a study, and the notes on its tuning."""
     notes = list(study.warnings)
     if study.uses_builtin_search and step_keys_to_reduce(study):
         notes.append(
             f"the data depend on the seed, so the reported runs have {STEP_SAFETY_FACTOR} times the tuned step sizes"
+        )
+    private = {run.parent_variant for run in study.tuning if run.privacy is not None}
+    if any(count_cells(study.axes[variant]) > 1 for variant in private) and len(study.tunings[0].seeds) == 1:
+        notes.append(
+            f"with one tuning seed, the selection follows the luck of the private noise. select.seeds: {ADVISED_SEEDS}"
+            " helps, whereas more trials do not, but each further run spends privacy"
         )
     return notes
 
@@ -222,8 +229,10 @@ def plan_lines(study: Study) -> Iterator[tuple[str, str]]:
         yield "plan", f"{len(study.runs)} runs, with {_counted(n_seeds, 'seed')}"
     else:
         n_cells = max(map(study.select.n_cells_tried, study.axes.values()))
-        effort = f"at most {n_cells} cells each on {_counted(len({run.seed for run in study.tuning}), 'seed')}"
+        effort = f"at most {n_cells} cells each on {_counted(len(study.tunings[0].seeds), 'seed')}"
         steps = [f"tune {_counted(len(axes_by_variant), 'variant')} with {effort}"] if axes_by_variant else []
+        repeated = [tuning.variant or study.name for tuning in study.tunings if tuning.number == 1]
+        steps += [f"repeat this for each reported seed of {few(repeated)}"] if repeated else []
         steps += [f"take the stored values of {_counted(len(stored), 'variant')}"] if stored else []
         yield "question", str(Question.of(study.select))
         yield "plan", f"{', '.join(steps)}, and report {_counted(n_seeds, 'other seed')}"

@@ -7,7 +7,7 @@ import os
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from os import PathLike
 from pathlib import Path
@@ -21,6 +21,7 @@ from fedsim.parallel.collectives import connected
 from fedsim.parallel.machine import free_cores
 from fedsim.parallel.machine import prepare as prepare_machine
 from fedsim.results.comparison.choices import stated_question
+from fedsim.results.comparison.origins import origins_of
 from fedsim.results.folder import PAGE, RUN, SCENARIO, RunFolder
 from fedsim.results.ownership import (
     adopt,
@@ -35,6 +36,7 @@ from fedsim.results.result import STUDY, Result, StudyResult, load, saved_source
 from fedsim.runtime.play import Progress
 from fedsim.scenario.load import Study, load_study
 from fedsim.scenario.overrides import as_plain_data, parse_overrides
+from fedsim.scenario.selection import PER_SEED_KEY
 from fedsim.study.driver import end_study, final_row_reporter, run_study, simulate, write_digests
 from fedsim.study.extend import extend_run, finish_swaps, longer_scenario, mention_unfinished_extension
 from fedsim.study.folder import attach_folder_to_errors, readable_everywhere, refuse_unwritable, usable_folder
@@ -150,7 +152,7 @@ def resume(
         progress: as for `run`.
         trust: whether to run custom code even if the folder was copied or belongs to another user.
         overrides: a larger `schedule.horizon`, which extends finished runs. The result is that of runs that had this
-            horizon from the start.
+            horizon from the start. A tuned study takes `select.per_seed` instead, which adds tunings.
         topology: the object that was passed to `run`, if any. Folders do not contain Python objects.
         problem: the same for the problem.
         algorithm: the same for the algorithm.
@@ -224,6 +226,10 @@ def _changed_study(folder: Path, overrides: dict[str, Any], short: bool) -> tupl
             f"{folder}: this folder contains results. To compute them for another cluster, add a "
             "setting such as cluster.file=phones; to continue, use `fedsim resume`"
         )
+    if key := next((key for key in overrides if key.partition(".")[0] == "select"), None):
+        raise InputError(
+            f"{key}: finished runs cannot get another question or tuning. Run the original scenario with it"
+        )
     refuse_unsafe_folder(folder, plays=True)
     results = load(folder)
     if not results.runs:
@@ -257,7 +263,8 @@ def _changed_study(folder: Path, overrides: dict[str, Any], short: bool) -> tupl
     if question and (stated := stated_question([results])) and stated.metric:
         question["metric"] = stated.metric
     reported = results.facts.get("reported") or ""
-    study = Study(runs[0].name, tuple(runs), runs[0].claim, reported=reported, question=question)
+    tuned = {variant: asdict(origin) for variant, origin in origins_of(results).items()}
+    study = Study(runs[0].name, tuple(runs), runs[0].claim, reported=reported, question=question, tuned=tuned)
     return study, {result.folder.name: result for result in results.runs}
 
 
@@ -297,12 +304,12 @@ def _resume(
         readable_everywhere(root, connected()) as readable,  # `root`, or a temporary copy if this rank cannot see it
     ):
         saved = _load_saved_runs(root, readable, changes, common_objects, variant_objects)
-        if changes:
+        arguments_to_load_sweep = saved.sweep_source(changes)  # None if the folder is no sweep
+        if changes and not arguments_to_load_sweep:
             return saved.extend(changes, progress)  # This reads further files from `readable`.
         on_root(lambda: mention_unfinished_extension(saved.results.runs, root))
         if saved.is_single_run and saved.results.status == "finished":
             return Result(root)
-        arguments_to_load_sweep = saved.sweep_source()  # None if the folder is no sweep
         pending_runs = [] if arguments_to_load_sweep else saved.pending()
     # Everything has been read from `readable`, so the simulation does not need the temporary copy.
     if arguments_to_load_sweep:
@@ -390,13 +397,16 @@ class _SavedRuns:
             raise Diverged("\n".join(divergences))
         return Result(self.root) if self.is_single_run else end_study(self.root, errors=())
 
-    def sweep_source(self) -> dict[str, Any] | None:
+    def sweep_source(self, changes: Mapping[str, Any]) -> dict[str, Any] | None:
         """Return the arguments with which a sweep is loaded again, or None if this is no sweep."""
         if isinstance(self.results, Result) or "source" not in self.results.facts:
             return None
         saved_arguments = self.results.facts["source"]
         # The base is the folder to which the scenario's file names are relative.
-        return saved_arguments | {"base": str(self.results.cells[0].base)}
+        return saved_arguments | {
+            "base": str(self.results.cells[0].base),
+            "overrides": {**saved_arguments["overrides"], **changes},
+        }
 
     def pending(self) -> list[tuple[Scenario, Path]]:
         """Return the scenario and the real folder of each run to continue. A single run counts even if it has ended."""
@@ -429,7 +439,7 @@ def _check_sweep_can_resume(results: Result | StudyResult, changes: Mapping[str,
     """Raise an error if the results are a sweep that should get a longer horizon, or that has Python objects."""
     if isinstance(results, Result) or "sweep" not in results.facts:
         return
-    if changes:
+    if changes.keys() - {PER_SEED_KEY}:
         raise InputError(
             f"{results.folder}: the runs of a sweep cannot be extended, since the best cell depends on the horizon."
             " Repeat the sweep with the new value"

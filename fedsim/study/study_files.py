@@ -5,15 +5,19 @@ Only rank 0 calls these functions. Each of them locks the study's folder, becaus
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Container, Mapping, Sequence
+from dataclasses import asdict
 from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedsim.algorithms.spaces import space_of
+from fedsim.api.search import Around, Scales
+from fedsim.results.comparison.origins import Tuned
 from fedsim.results.comparison.tuning import Choice, as_facts
 from fedsim.results.folder import RUN, SCENARIO, RunFolder, from_json, to_json, write_facts, write_pending_trials
 from fedsim.results.result import STUDY, TUNING, StudyResult
-from fedsim.scenario.grid import as_written
+from fedsim.scenario.grid import UNSETTLED_CAVEAT, Choices, Range, as_written, count_values
 from fedsim.study.folder import refuse_results, write_study_digest
 from fedsim.study.outdated import reset_outdated_runs
 from fedsim.study.pending import write_pending_run
@@ -23,6 +27,7 @@ from fedsim.system.locks import alone, can_lock
 if TYPE_CHECKING:
     from fedsim.scenario.load import Study
     from fedsim.scenario.scenario import Scenario
+    from fedsim.scenario.tunings import Tuning
 
 
 def create_folders(study: Study, root: Path, known: Container[str] = ()) -> None:
@@ -38,7 +43,7 @@ def create_folders(study: Study, root: Path, known: Container[str] = ()) -> None
             refuse_results(root)
         if not study.select:
             _write_pending_runs(study.runs, root, keep=study.is_sweep)
-            _write_study(study, root, study.runs, choices=[])
+            _write_study(study, root, study.runs, choices={})
             return
 
         (root / TUNING).mkdir(exist_ok=True)
@@ -49,10 +54,10 @@ def create_folders(study: Study, root: Path, known: Container[str] = ()) -> None
         write_facts(root / TUNING / STUDY, {**facts, "sweep": {"axes": _axes_as_written(study)}})
         # An existing file of the same scenario and overrides stays, and keeps its selection.
         if not (root / STUDY).exists() or StudyResult(root).facts.get("source") != from_json(to_json(study.source)):
-            _write_study(study, root, runs=[], choices=[])
+            _write_study(study, root, runs=[], choices={})
 
 
-def write_selection(study: Study, root: Path, runs: Sequence[Scenario], choices: Sequence[Choice]) -> None:
+def write_selection(study: Study, root: Path, runs: Sequence[Scenario], choices: Mapping[Tuning, Choice]) -> None:
     """Create the folders of the selected `runs`, and record the choices of the tuning."""
     with alone(root):
         _write_pending_runs(runs, root)
@@ -89,7 +94,7 @@ def _write_pending_runs(runs: Sequence[Scenario], root: Path, keep: bool = True,
     write_pending_trials(new_trials, root)
 
 
-def _write_study(study: Study, root: Path, runs: Sequence[Scenario], choices: Sequence[Choice]) -> None:
+def _write_study(study: Study, root: Path, runs: Sequence[Scenario], choices: Mapping[Tuning, Choice]) -> None:
     """Write `study.json`, which lists these runs and the choices of the tuning."""
     facts: dict[str, Any] = {"name": study.name, "claim": study.claim, "runs": [run.folder for run in runs]}
     if study.reported:
@@ -101,18 +106,47 @@ def _write_study(study: Study, root: Path, runs: Sequence[Scenario], choices: Se
         }
     if notes := study_notes(study):
         facts["notes"] = notes
+    if study.tuned:
+        facts["tuned"] = dict(study.tuned)
     if study.baselines:
         facts["baselines"] = {key: study.baselines[key] for key in ("own", "left_out", "stored")}
 
     if study.select:
-        seeds = {run.seed for run in study.tuning}.difference(study.confirmation_seeds)
-        facts["select"] = as_facts(study.select, sorted(seeds), choices)
+        facts["select"] = as_facts(study.select, sorted(study.tunings[0].seeds), choices)
+        run_of = {run.parent_variant or study.name: run for run in runs}
+        facts["tuned"] = {
+            choice["variant"]: asdict(_origin(study, run_of[choice["variant"]], choice))
+            for choice in facts["select"]["choices"]
+        }
         if study.select.trials and choices:
             searcher = "scipy" if study.uses_builtin_search else "optuna"
             facts["versions"] = {searcher: version(searcher)}
     elif study.question:  # A study that tunes nothing may still state what it compares.
         facts["question"] = dict(study.question)
     write_facts(root / STUDY, facts)
+
+
+def _origin(study: Study, run: Scenario, choice: Mapping[str, Any]) -> Tuned:
+    """Return how the study has chosen the values of a reported run."""
+    axes = study.axes[run.parent_variant]
+    varied = {key: axis for key, axis in axes.items() if count_values(axis) > 1}
+    searched = [key for key, axis in varied.items() if isinstance(axis, Around | Choices)]
+    keys = [key for key, axis in varied.items() if not isinstance(axis, Choices)]
+    if run.parent_variant in study.baselines.get("stored", ()):
+        searched = [key for key, axis in axes.items() if isinstance(axis, Choices)]
+        # Some alternatives, such as the options of SCAFFOLD, are named by numbers.
+        space = space_of(type(run.provided.algorithm or run.components["algorithm"]), Scales())
+        keys += [key for key in searched if not isinstance(space.get(key.removeprefix("algorithm.")), list | tuple)]
+    within = ""
+    if of_user := [axis for key, axis in varied.items() if key not in searched]:
+        within = "ranges" if any(isinstance(axis, Range) for axis in of_user) else "grids"
+    return Tuned(
+        by_search=bool(searched),
+        within=within,
+        several_numbers=sum(type(run.cell[key]) in (int, float) for key in keys) > 1,
+        unsettled=UNSETTLED_CAVEAT in choice["edges"],
+        per_seed="per_seed" in choice,
+    )
 
 
 def _axes_as_written(study: Study) -> dict[str, Any]:

@@ -29,8 +29,11 @@ class SweepProgress:
     def __init__(self, progress: Progress | None, study: Study, root: Path) -> None:
         self._progress = progress if connected().rank == 0 else None
         self._study = study
+        # The display shows the best cells of each variant's first tuning.
+        self._first_seeds = {seed for tuning in study.tunings if not tuning.number for seed in tuning.seeds}
+        competing = [run for run in study.tuning if run.seed in self._first_seeds] or study.runs
         # In a sweep, `run.variant` is the title of the cell, such as `fedavg, lr=0.1`.
-        titles_with_seeds = {(run.variant, run.seed) for run in study.tuning or study.runs}
+        titles_with_seeds = {(run.variant, run.seed) for run in competing}
         self._n_seeds_by_title = Counter(title for title, _ in titles_with_seeds)
         # The cells of a search are not known in advance, but all have the same seeds.
         self._n_seeds_of_search = max(self._n_seeds_by_title.values(), default=0)
@@ -38,8 +41,10 @@ class SweepProgress:
         self._tuning_seeds = {run.seed for run in study.tuning}
         self._total = len(study.runs)
         if study.select:
-            n_cells = sum(map(study.select.n_cells_tried, study.axes.values()))
-            self._total = n_cells * len(self._tuning_seeds) + count_final_runs(study)
+            n_trials = sum(
+                study.select.n_cells_tried(study.axes[each.variant]) * len(each.seeds) for each in study.tunings
+            )
+            self._total = n_trials + count_final_runs(study)
 
         # Without `select`, the first run with results supplies a default metric.
         self._question = Question.of(study.select) if study.select else None
@@ -62,7 +67,7 @@ class SweepProgress:
         is_tuning = run.folder.parent.name == TUNING
         if is_tuning and run.seed not in self._tuning_seeds:  # It confirms a cell, which was not foreseen.
             self._total += 1
-        elif run.status != "pruned" and (not self._study.select or is_tuning):
+        elif run.status != "pruned" and (not self._study.select or run.seed in self._first_seeds):
             self._compare_with_best(run)
 
         statuses = list(self._status_by_folder.values())

@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedsim.scenario.grid import UNSETTLED_CAVEAT
+from fedsim.scenario.selection import DEFAULT_TRIALS
 from fedsim.scenario.stored_baselines import ON_STORED_VALUES
+from fedsim.scenario.tunings import ADVISED_SEEDS
 
 if TYPE_CHECKING:
     from fedsim.results.result import Result, StudyResult
@@ -47,10 +49,7 @@ def edge_notes(result: Result | StudyResult) -> list[str]:
     for doubt, panel_titles in _panels_by_doubt(result).items():
         label = f"{doubt.method} ({'; '.join(panel_titles)})" if any(panel_titles) else doubt.method
         if doubt.is_unsettled:
-            advice = "better values than the stored ones may exist"
-            if not doubt.is_stored:
-                advice = "more select.trials may find a better cell"
-            unsettled_by_advice.setdefault(advice, []).append(label)
+            unsettled_by_advice.setdefault(doubt.advice, []).append(label)
         if doubt.edges:
             notes.append(f"{EDGE_MARK} {label}: {', '.join(doubt.edges)} of its {space}; the best may lie beyond")
     for advice, labels in unsettled_by_advice.items():
@@ -65,13 +64,13 @@ class _TuningDoubt(NamedTuple):
         method: the name of the method.
         edges: a text for each parameter whose selected value is at an end of those tried.
         is_unsettled: whether a search had not settled when it ended.
-        is_stored: whether the values come from an earlier tuning.
+        advice: what helps an unsettled search.
     """
 
     method: str
     edges: tuple[str, ...]
     is_unsettled: bool
-    is_stored: bool
+    advice: str
 
 
 def _panels_by_doubt(result: Result | StudyResult) -> dict[_TuningDoubt, list[str]]:
@@ -82,6 +81,8 @@ def _panels_by_doubt(result: Result | StudyResult) -> dict[_TuningDoubt, list[st
     run_by_variant = {run.variant: run for run in result.runs}
     stored = stored_baselines(result)
     panel_titles: dict[_TuningDoubt, list[str]] = {}
+    select = result.facts.get("select", {})
+    noisy = {choice["variant"] for choice in select.get("choices", ()) if choice.get("confirmed_on")}
     for variant, reasons in grid_edges_by_variant(result).items():
         # Without a run, or in a study without panels, the method is the variant itself.
         run = run_by_variant.get(variant)
@@ -90,7 +91,15 @@ def _panels_by_doubt(result: Result | StudyResult) -> dict[_TuningDoubt, list[st
         panel_title = reported_as["value"] if reported_as else ""
         # Each reason describes an edge of the grid, except for the fixed text that marks an unsettled search.
         edges = tuple(reason for reason in reasons if reason != UNSETTLED_CAVEAT)
-        doubt = _TuningDoubt(method, edges, is_unsettled=UNSETTLED_CAVEAT in reasons, is_stored=variant in stored)
+        advice = "more select.trials may find a better cell"
+        if variant in stored:
+            advice = "better values than the stored ones may exist"
+        elif variant in noisy:
+            seeds = (
+                f"select.seeds: {ADVISED_SEEDS}" if len(select["seeds"]) < ADVISED_SEEDS else "a higher select.seeds"
+            )
+            advice = f"with noise, {seeds} helps, but more than {DEFAULT_TRIALS} select.trials do not"
+        doubt = _TuningDoubt(method, edges, UNSETTLED_CAVEAT in reasons, advice)
         panel_titles.setdefault(doubt, []).append(panel_title)
     return panel_titles
 

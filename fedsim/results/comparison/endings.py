@@ -44,6 +44,16 @@ def ends_before(run: Result, cost: str, budget: float) -> bool:
     return ending.bound < total_budget and not math.isclose(ending.bound, total_budget)
 
 
+def has_no_round(run: Result, cost: str, budget: float | None) -> bool:
+    """Return whether the first round of a run exceeds a limit of its costs, or the budget of a comparison."""
+    if broke_off(run) or not run.has("round"):
+        return False
+    rounds = run.column("round")
+    if not rounds.any():
+        return run.ending.cause == "limit"
+    return budget is not None and run.has(cost) and bool((run.column(cost)[rounds <= 1] > budget).any())
+
+
 def has_budget(run: Result) -> bool:
     """Return whether a run's observations are spaced by a cost, as `select.budget` arranges."""
     return "spacing" in run.facts.get("record", ())

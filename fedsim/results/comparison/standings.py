@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from statistics import fmean, median, stdev
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 import numpy as np
 
@@ -15,6 +15,7 @@ from fedsim.columns import column_of
 from fedsim.results.comparison.curves import (
     Quartiles,
     Spread,
+    broke_off,
     has_log_axis,
     known_values,
     observed,
@@ -24,14 +25,18 @@ from fedsim.results.comparison.curves import (
 from fedsim.results.comparison.endings import (
     ends_before,
     has_diverged_extension,
+    has_no_round,
     limiting_key,
     may_have_drifted_late,
     runs_short_of_extension,
 )
+from fedsim.results.comparison.origins import FIXED, Tuned
 from fedsim.results.comparison.question import (
+    MARGIN_OF_SEVERAL_NUMBERS,
     RELATIVE_COST_MARGIN,
     RELATIVE_VALUE_MARGIN,
     SIGNIFICANCE_LEVEL,
+    UNSETTLED_FACTOR,
     WORK_COSTS,
     Question,
     Reading,
@@ -52,9 +57,20 @@ class Doubt(Enum):
     NO_COST = auto()  # It does not record the cost, as asynchronous methods have no rounds.
     CUT_SHORT = auto()  # A limit has ended a run too early.
     UNOBSERVED = auto()  # A run has no observation within the budget.
-    RARELY_OBSERVED = auto()  # It may only seem worse for lack of observations.
+    RARELY_OBSERVED = auto()  # It may only seem worse, or only seem to tie, for lack of observations.
+    NO_ROUND = auto()  # A run has completed no round within the budget.
+    UNEQUAL_TIME = auto()  # The same horizon or `time` has given it other simulated seconds than the best variant.
     DRIFTED_LATE = auto()  # It would be a leader, but its models have drifted apart, perhaps only after the budget.
     REFUTED = auto()  # It is only the best if a run stays as good as it ends, and a longer one has diverged.
+
+
+class Lead(NamedTuple):
+    """The mean advantage of the best variant in the paired test, with its 95 % interval: a ratio, or a difference."""
+
+    mean: float
+    low: float
+    high: float
+    is_ratio: bool
 
 
 @dataclass(frozen=True)
@@ -65,22 +81,29 @@ class Standing:
         rank: its place, from 1.
         readings: the answers of its runs.
         spread: their quartiles, or the reason why there are none.
-        state: `beaten` by a margin and a significant test, or for lack of any answer. Otherwise `tied` if its results
-            are similar to the best ones, as those of the best variant are, or else `open`.
+        state: `beaten` by a margin and a significant test, or for lack of any answer. It is only `behind` if the luck
+            of one tuning may explain this. Otherwise, it is `tied` if its results are similar to the best ones, as
+            those of the best variant are, or else `open`.
         p_value: of the two-sided paired t-test against the best variant, or NaN if there is no test.
         doubts: what makes the comparison unfair. A variant with a doubt is never beaten.
         early_limits: the keys of the scenario that have ended runs too early.
         same_as: the baseline of which this one is a copy. A copy follows its original, and is no rival.
+        tuned: how its values were chosen.
+        lead: that of the best variant over this one, if both have answers on all of several seeds.
+        is_imprecise: whether most of its costs are only known between observations that are far apart.
     """
 
     rank: int
     readings: tuple[Reading, ...]
     spread: Spread
-    state: Literal["beaten", "tied", "open"]
+    state: Literal["beaten", "behind", "tied", "open"]
     p_value: float
     doubts: frozenset[Doubt]
     early_limits: tuple[str, ...]
     same_as: str | None = None
+    tuned: Tuned = FIXED
+    lead: Lead | None = None
+    is_imprecise: bool = False
 
     @property
     def runs(self) -> list[Result]:
@@ -111,12 +134,26 @@ class Standings:
 
     @property
     def leaders(self) -> list[str]:
-        """The best variant and all that it does not clearly beat, provided that it has an answer on every seed."""
-        return [name for name in self.ranking if self.variants[name].state != "beaten"] if self.tied else []
+        """The best variant and all that are not clearly worse, provided that it has an answer on every seed."""
+        return [name for name in self.ranking if self.variants[name].state in ("tied", "open")] if self.tied else []
+
+    @property
+    def behind(self) -> list[str]:
+        """The variants that are clearly worse with these tuned values, but might not be after another tuning."""
+        return [name for name in self.ranking if self.variants[name].state == "behind"]
 
     @property
     def winner(self) -> str | None:
         """The variant that clearly beats all others, or None. One seed is never enough."""
+        return None if self.without_copies().behind else self._sole_leader
+
+    @property
+    def ahead(self) -> str | None:
+        """The variant that clearly leads with these tuned values, but is no winner, or None."""
+        return self._sole_leader if self.without_copies().behind else None
+
+    @property
+    def _sole_leader(self) -> str | None:
         rivals = self.without_copies()
         leaders = rivals.leaders
         has_evidence = len(rivals.variants) > 1 and len(leaders) == 1 and len(self.variants[leaders[0]].readings) > 1
@@ -137,12 +174,19 @@ class Standings:
         return replace(self, variants={new_name(name): standing for name, standing in self.variants.items()})
 
 
-def judge(question: Question, runs_by_variant: RunsByVariant, copies: Mapping[str, str] | None = None) -> Standings:
+def judge(
+    question: Question,
+    runs_by_variant: RunsByVariant,
+    copies: Mapping[str, str] | None = None,
+    origins: Mapping[str, Tuned] | None = None,
+) -> Standings:
     """Rank the variants, and decide for each one whether the best variant clearly beats it.
 
-    `copies` maps baselines to those whose results they have; see `copies_among`.
+    `copies` maps baselines to those whose results they have; see `copies_among`. `origins` says how the values of
+    each variant were chosen. By default, none was tuned.
     """
     copies = copies or {}
+    origins = origins or dict.fromkeys(runs_by_variant, FIXED)
     field = _Field(question, runs_by_variant, copies)
     best = field.ranking[0]
     early_limits = field.early_limits()
@@ -156,22 +200,45 @@ def judge(question: Question, runs_by_variant: RunsByVariant, copies: Mapping[st
     variants = {}
     for name, readings in field.readings.items():
         state, p_value = "open", math.nan
+        lead = None
         if is_complete[best]:
             has_answer = any(map(math.isfinite, field.answers[name]))
             advantages = _advantages(field.scores[best], field.scores[name])
             if name != best and has_answer:
                 p_value = _t_test(advantages)
+                lead = _lead(advantages, field.compares_ratios) if is_complete[name] else None
             is_close = abs(median(field.answers[name]) - best_median) <= margin * abs(best_median)
             is_worse = not has_answer or (not is_close and p_value < SIGNIFICANCE_LEVEL and fmean(advantages) > 0)
             if is_worse and can_beat and not doubts[name]:
-                state = "beaten"
+                state = "behind" if field.may_be_luck(name, origins) else "beaten"
             elif is_complete[name] and (is_close or _is_within_noise(advantages)):
                 state = "tied"
-        rank = field.ranking.index(name) + 1
         variants[name] = Standing(
-            rank, readings, spread_of(readings), state, p_value, doubts[name], early_limits[name], copies.get(name)
+            rank=field.ranking.index(name) + 1,
+            readings=readings,
+            spread=spread_of(readings),
+            state=state,
+            p_value=p_value,
+            doubts=doubts[name],
+            early_limits=early_limits[name],
+            same_as=copies.get(name),
+            tuned=origins[name],
+            lead=lead,
+            is_imprecise=sum(_is_imprecise(question, reading) for reading in readings) > len(readings) / 2,
         )
+
+    # Costs that are only known roughly may hide a difference.
+    rivals = Standings(question, variants).without_copies()
+    undecided = rivals.leaders if rivals.has_several_seeds else rivals.tied
+    for name in undecided:
+        if len(undecided) > 1 and variants[name].is_imprecise:
+            variants[name] = replace(variants[name], doubts=doubts[name] | {Doubt.RARELY_OBSERVED})
     return Standings(question, variants)
+
+
+def has_noise(readings: Sequence[Reading]) -> bool:
+    """Return whether the runs of a variant differ in their final states or their answers."""
+    return len({(reading.run.digest, reading.reason or reading.value) for reading in readings}) > 1
 
 
 def ranking(question: Question, runs_by_variant: RunsByVariant) -> list[str]:
@@ -197,7 +264,8 @@ class _Field:
             name: [_signed_answer(question, reading) for reading in readings]
             for name, readings in self.readings.items()
         }
-        scale = math.log if self._compares_ratios() else float
+        self.compares_ratios = self._compares_ratios()
+        scale = math.log if self.compares_ratios else float
         self.scores = {
             name: [(run.seed, scale(answer)) for run, answer in zip(runs, self.answers[name], strict=True)]
             for name, runs in runs_by_variant.items()
@@ -225,6 +293,26 @@ class _Field:
         final = self._question.about_final_value()
         final_values = [final.sign * final.value(run) for run in self._runs_by_variant[name]]
         return 1, median(math.inf if math.isnan(value) else value for value in final_values), 0
+
+    def may_be_luck(self, rival: str, origins: Mapping[str, Tuned]) -> bool:
+        """Return whether a single tuning may explain the lead that the test has confirmed over a rival.
+
+        A copy of the best method could be this far behind; `benchmarks/copies.py` measures how often it is further.
+        """
+        best = self.ranking[0]
+        pair = origins[best], origins[rival]
+        is_searched_once = any(origin.by_search and origin.once for origin in pair)
+        if not self._question.compares_costs:
+            is_noisy = has_noise(self.readings[best]) or has_noise(self.readings[rival])
+            return is_searched_once or (is_noisy and any(origin.once for origin in pair))
+        if origins[rival].unsettled and origins[rival].once:
+            factor = UNSETTLED_FACTOR
+        elif is_searched_once and any(origin.several_numbers for origin in pair):
+            factor = 1 + MARGIN_OF_SEVERAL_NUMBERS
+        else:
+            return False
+        least_cost = median(_least_cost(self._question, reading) for reading in self.readings[rival])
+        return least_cost <= factor * median(self.answers[best])
 
     def _cost_of_comparison(self) -> float:
         """Return the cost that runs must get to: the budget, the best variant's median cost to the target, or 0."""
@@ -282,6 +370,10 @@ class _Field:
                 Doubt.CUT_SHORT: bool(early_limits[name]),
                 Doubt.UNOBSERVED: is_unobserved,
                 Doubt.RARELY_OBSERVED: is_unobserved or (not is_best and n_with_gap > len(readings) / 2),
+                Doubt.NO_ROUND: any(has_no_round(run, question.cost, question.budget) for run in runs),
+                Doubt.UNEQUAL_TIME: _have_unequal_times(
+                    question, runs, observed(self._runs_by_variant[self.ranking[0]])
+                ),
                 Doubt.DRIFTED_LATE: name in drifted_leaders,
                 Doubt.REFUTED: is_best and any(map(self._is_refuted, readings)),
             }
@@ -324,6 +416,27 @@ def _is_measured_by(run: Result, cost: str) -> bool:
     return cost in units or not units
 
 
+def _have_unequal_times(question: Question, runs: Sequence[Result], others: Sequence[Result]) -> bool:
+    """Return whether a horizon, or the cost `time`, means other simulated seconds for two variants.
+
+    Two synchronous methods have equally many rounds, but each asynchronous method has its own unit of time.
+    """
+    pair = [[run for run in each if not broke_off(run) and run.has("cluster_seconds")] for each in (runs, others)]
+    both = [*pair[0], *pair[1]]
+    if not all(pair) or not any(run.has("time") for run in both):
+        return False
+    causes = {run.ending.cause for run in both}
+    if question.is_final and "horizon" in causes and "goal" not in causes:
+        seconds = [median(run.last("cluster_seconds") for run in each) for each in pair]
+    elif (
+        not question.is_final and question.cost == "time" and all(run.has("time") and run.last("time") for run in both)
+    ):
+        seconds = [median(run.last("cluster_seconds") / run.last("time") for run in each) for each in pair]
+    else:
+        return False
+    return max(seconds) > (1 + RELATIVE_COST_MARGIN) * min(seconds)
+
+
 def _signed_answer(question: Question, reading: Reading) -> float:
     """Return a run's answer, signed so that lower is better, or infinity if it has none.
 
@@ -350,19 +463,13 @@ def _has_gap_at(question: Question, reading: Reading, cost_of_comparison: float)
     run, row = reading.run, reading.row
     if row is None or cost_of_comparison == 0:
         return False
+    if question.compares_costs:
+        # For example, the best variant needs 100 rounds, and this run is short of the target in round 80, and next
+        # observed in round 160.
+        return _least_cost(question, reading) <= (1 + RELATIVE_COST_MARGIN) * cost_of_comparison < reading.value
+
     costs = run.column(question.cost)
     rows_with_value = np.flatnonzero(~np.isnan(run.column(question.metric)))
-
-    if question.compares_costs:
-        # The run may have reached the target in the round after its previous observation. For example, the best
-        # variant needs 100 rounds, and this run is short of the target in round 80, and next observed in round 160.
-        earlier_rows = rows_with_value[rows_with_value < row]
-        if not len(earlier_rows):
-            return False
-        earliest_cost = _cost_one_round_later(run, question.cost, earlier_rows[-1], row)
-        highest_tying_cost = (1 + RELATIVE_COST_MARGIN) * cost_of_comparison
-        return earliest_cost <= highest_tying_cost < float(costs[row])
-
     # The value is outdated if it comes from well before the budget, and another round would have fitted into it.
     # For example, the budget is 100 rounds, and the metric was observed in rounds 60 and 120.
     rows_within_budget = rows_with_value[rows_with_value <= row]
@@ -373,6 +480,21 @@ def _has_gap_at(question: Question, reading: Reading, cost_of_comparison: float)
     if float(costs[gap_start]) >= (1 - RELATIVE_COST_MARGIN) * cost_of_comparison:
         return False
     return _cost_one_round_later(run, question.cost, gap_start, rows_beyond_budget[0]) <= cost_of_comparison
+
+
+def _least_cost(question: Question, reading: Reading) -> float:
+    """Return a run's cost to the target if it has arrived just after it was last observed short of it."""
+    run, row = reading.run, reading.row
+    if row is None:
+        has_missed = reading.reason in ("not reached", "cut short") and run.last(question.cost) > 0
+        return run.last(question.cost) if has_missed else math.inf
+    earlier_rows = np.flatnonzero(~np.isnan(run.column(question.metric)[:row]))
+    return _cost_one_round_later(run, question.cost, earlier_rows[-1], row) if len(earlier_rows) else reading.value
+
+
+def _is_imprecise(question: Question, reading: Reading) -> bool:
+    has_cost = question.compares_costs and not reading.reason
+    return has_cost and reading.value > (1 + RELATIVE_COST_MARGIN) * _least_cost(question, reading)
 
 
 def _cost_one_round_later(run: Result, cost: str, row: int, later_row: int) -> float:
@@ -404,6 +526,20 @@ def _is_within_noise(differences: Sequence[float]) -> bool:
     """Return whether the mean of paired differences is at most their standard deviation."""
     noise = stdev(differences) if len(differences) > 1 else 0.0
     return bool(differences) and abs(fmean(differences)) <= noise
+
+
+def _lead(advantages: Sequence[float], are_logarithms: bool) -> Lead | None:
+    """Return the interval of the leads that `_t_test` would not reject."""
+    n = len(advantages)
+    if n < 2:
+        return None
+    from scipy.special import stdtrit as t_quantile
+
+    radius = t_quantile(n - 1, 1 - SIGNIFICANCE_LEVEL / 2) * stdev(advantages) / math.sqrt(n)
+    values = fmean(advantages) + np.array([0, -radius, radius])
+    with np.errstate(over="ignore"):
+        mean, low, high = (np.exp(values) if are_logarithms else values).tolist()
+    return Lead(mean, low, high, are_logarithms)
 
 
 def _t_test(differences: Sequence[float]) -> float:

@@ -112,10 +112,10 @@ def test_a_missing_cost_is_no_error_for_a_diverged_run(tmp_path):
 
 def test_the_stored_selection_has_the_keys_that_apply():
     """A grid has no sampler, and a metric has no target."""
-    grid = as_facts(Select(metric="loss"), [7], [])
+    grid = as_facts(Select(metric="loss"), [7], {})
     assert not {"to", "cost", "sampler", "trials"} & set(grid)
     assert grid["at"] == "end"
-    search = as_facts(Select(to="loss=0.5", cost="bytes", trials=9), [7], [])
+    search = as_facts(Select(to="loss=0.5", cost="bytes", trials=9), [7], {})
     assert (search["cost"], search["sampler"], search["seeds"]) == ("bytes", "tpe", [7])
 
 

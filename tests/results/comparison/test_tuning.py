@@ -24,7 +24,7 @@ def pick(folder, cells, metric="distance", **select):
             runs.append(({"algorithm.eta": eta}, Result(place)))
     wanted = Select(seeds=[7], **({"metric": metric} if "to" not in select else {}), **select)
     (choice,) = choose(wanted, {"A": runs}, {"A": {"algorithm.eta": tuple(cells)}})
-    assert as_facts(wanted, [7], [choice])["metric"] == metric
+    assert as_facts(wanted, [7], {})["metric"] == metric
     return choice
 
 
@@ -66,7 +66,7 @@ def test_runs_that_stop_at_a_goal_are_tuned_by_their_costs(tmp_path, metric, goa
 def test_the_precision_keeps_its_digits():
     """Tables read the precision from `study.json`. A rounded one may be below the optimal loss."""
     select = Select(seeds=[7], to="loss=0.325083391", cost="gradients")
-    assert as_facts(select, [7], [])["to"] == "loss=0.325083391"
+    assert as_facts(select, [7], {})["to"] == "loss=0.325083391"
 
 
 def test_a_cell_that_converges_on_more_seeds_wins_a_tie(tmp_path):

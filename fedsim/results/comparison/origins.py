@@ -1,0 +1,84 @@
+"""Records how a study has chosen the values of each variant, since this decides what a comparison can show."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Literal
+
+from fedsim.results.comparison.caveats import stored_baselines
+from fedsim.scenario.grid import UNSETTLED_CAVEAT
+
+if TYPE_CHECKING:
+    from fedsim.results.result import Result, StudyResult
+
+
+@dataclass(frozen=True)
+class Tuned:
+    """The origin of a variant's values. By default, the scenario has fixed all of them.
+
+    Attributes:
+        by_search: whether the open search has chosen some, in this study or for a stored baseline.
+        within: whether the user's grids or ranges have limited some.
+        several_numbers: whether more than one number was tuned.
+        unsettled: whether the search had not settled.
+        per_seed: whether each reported seed had a separate tuning.
+    """
+
+    by_search: bool = False
+    within: Literal["", "grids", "ranges"] = ""
+    several_numbers: bool = False
+    unsettled: bool = False
+    per_seed: bool = False
+
+    @property
+    def once(self) -> bool:
+        """Whether all reported seeds share the luck of one tuning, which a test on these seeds cannot see."""
+        return bool(self.by_search or self.within) and not self.per_seed
+
+
+FIXED = Tuned()
+_UNKNOWN = Tuned(by_search=True, several_numbers=True)
+
+
+def origins_among(
+    results: Sequence[Result | StudyResult], runs_by_variant: Mapping[str, Sequence[Result]]
+) -> dict[str, Tuned]:
+    """Return the origins of some variants of these results, by the names that tables show."""
+    by_folder = {}
+    for result in results:
+        origins = origins_of(result)
+        by_folder |= {run.folder: origins[run.variant] for run in result.runs}
+    return {name: by_folder[runs[0].folder] for name, runs in runs_by_variant.items()}
+
+
+def origins_of(result: Result | StudyResult) -> dict[str, Tuned]:
+    """Return the origin of each variant. If the details of a tuning are unknown, the strictest rule applies."""
+    recorded = result.facts.get("tuned", {})
+    choices = {choice["variant"]: choice for choice in result.facts.get("select", {}).get("choices", ())}
+    origins = {}
+    for variant, run in {run.variant: run for run in result.runs}.items():
+        if variant in recorded:
+            origins[variant] = Tuned(**recorded[variant])
+        elif variant in choices:
+            origins[variant] = _of_earlier_version(result, choices[variant])
+        else:
+            is_selected = run.facts.get("tuned_on") and not run.facts.get("is_tuning")
+            origins[variant] = _UNKNOWN if is_selected else FIXED
+    return origins
+
+
+def _of_earlier_version(result: Result | StudyResult, choice: Mapping[str, Any]) -> Tuned:
+    """Read the origin from the axes, which are all that versions before 0.8.0 have recorded."""
+    sweep = result.facts.get("sweep", {})
+    cell = choice.get("cell", {})
+    if choice["variant"] not in stored_baselines(result):
+        axes = sweep.get("axes", {}).get(choice["variant"], {})
+        constants = [key for key, axis in axes.items() if isinstance(axis, list) and len(axis) == 1]
+        cell = {key: value for key, value in cell.items() if key not in constants}
+    if not cell:
+        return FIXED
+    several_numbers = sum(type(value) in (int, float) for value in cell.values()) > 1
+    if sweep.get("open"):
+        return Tuned(by_search=True, several_numbers=several_numbers, unsettled=UNSETTLED_CAVEAT in choice["edges"])
+    return Tuned(within="ranges" if result.facts["select"].get("trials") else "grids", several_numbers=several_numbers)
