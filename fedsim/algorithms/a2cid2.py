@@ -32,11 +32,12 @@ class A2CiD2(AcceleratedGossip):
 
     Attributes:
         step: learning rate. It is required, because the paper has no value that suits every problem. A schedule counts
-            the gradients of each node separately.
+            the gradients of each node separately, or the time if speeds are equalised.
         momentum: heavy-ball factor in [0, 1). With 0, the nodes need no momentum buffer.
         batch: sampling of records for stochastic gradients, such as `{size: 8}`. By default, gradients use all records.
         equalise_speeds: whether each node multiplies its steps by its time per gradient over that of the slowest node.
-            By default, fast nodes take more steps, so the method minimises `sum_i r_i f_i` with the speeds `r_i`.
+            These times include absences. By default, fast nodes take more steps, so the method minimises
+            `sum_i r_i f_i` with the speeds `r_i`.
 
     Reference: Nabli, Belilovsky & Oyallon, *A2CiD2: Accelerating Asynchronous Communication in Decentralized Deep
     Learning*, NeurIPS 2023, eq. (4) and Prop. 3.6.
@@ -84,11 +85,12 @@ class GossipSGD(DynamicsAlgorithm):
     neighbourhood of the minimiser.
 
     Attributes:
-        step: learning rate. A schedule counts the gradients of each node separately.
+        step: learning rate. A schedule counts the gradients of each node, or the time if speeds are equalised.
         momentum: heavy-ball factor in [0, 1). With 0, the nodes need no momentum buffer.
         batch: sampling of records for stochastic gradients, such as `{size: 8}`. By default, gradients use all records.
         equalise_speeds: whether each node multiplies its steps by its time per gradient over that of the slowest node.
-            By default, fast nodes take more steps, so the method minimises `sum_i r_i f_i` with the speeds `r_i`.
+            These times include absences. By default, fast nodes take more steps, so the method minimises
+            `sum_i r_i f_i` with the speeds `r_i`.
 
     Reference: Lian, Zhang, Zhang & Liu, *Asynchronous Decentralized Parallel Stochastic Gradient Descent*, ICML 2018,
     in the continuous-time form of Nabli, Belilovsky & Oyallon, NeurIPS 2023 (their baseline).

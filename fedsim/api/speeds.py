@@ -10,6 +10,11 @@ Node i needs the time T for a gradient, with the mean `m_i`. A random moment fal
 The weights keep a proof for the slowest rate r. Its function V is convex along a jump J, so a node that is k times
 faster changes V at the rate `k r (V(v + J/k) - V(v)) <= r (V(v + J) - V(v))`. DADAO has such a proof for r = 1/4
 (`fedsim certify`), and can diverge for r = 1/8. For stragglers, the limit of 4 units is an estimate, and no proof.
+
+Without a flow, the weights decide which function is minimised. So `m_i` then includes the node's absences, and a
+schedule of the step size follows the time, which is the same for all nodes.
+
+Slow links lengthen the unit, too (`unit_for_links`). The rates and the method's constants then stay as planned.
 """
 
 from __future__ import annotations
@@ -24,7 +29,18 @@ Reals = NDArray[np.float64]
 
 LONGEST_GAP = 4.0  # units of time that a gradient may last in a method with a flow
 MEASURED_TOLERANCE = 2.0  # Measured times are never equal. They count as unequal if their ratio is larger than this.
+# A node may wait for answers for this share of the time. Near 1, its queue grows long, and DADAO can diverge.
+MOST_WAITING_SHARE = 0.8
 _ROUNDING = 1 + 1e-9
+
+
+def unit_for_links(starting_nodes: NDArray[np.int64], rates: Reals, round_trips: Reals) -> float:
+    """Return the shortest unit of time in which every node keeps up with the exchanges that it starts.
+
+    Simulated clusters, live runs and training loops share this rule. The arguments have an entry for each edge.
+    `round_trips` are the times of an offer and its answer, in which the starting node does no other exchange.
+    """
+    return float(np.bincount(starting_nodes, rates * round_trips).max(initial=0.0)) / MOST_WAITING_SHARE
 
 
 @dataclass(frozen=True, eq=False)
@@ -121,11 +137,13 @@ class Pacing:
         weights: `[n]`, the factor of each node's gradients, or None without the rule.
         unit: the length of the method's unit: in seconds on a cluster, and in the run's time on Poisson clocks. There,
             the flow and the gossip are slower by this factor, and the horizon keeps its meaning.
+        stretch: the factor by which slow links have lengthened the unit.
     """
 
     speeds: Speeds
     weights: Reals | None
     unit: float
+    stretch: float = 1.0
 
     @property
     def common_rate(self) -> float | None:

@@ -21,11 +21,12 @@ LOST_MESSAGE = purpose("lost message")
 
 
 class Transfer(NamedTuple):
-    """The seconds at which a message starts, at which its arc is free again, and at which its last byte arrives."""
+    """The seconds at which a message starts, its arc is free, and its first and last byte reach an idle receiver."""
 
     begin: float
     end: float
-    arrival: float
+    first_byte: float
+    last_byte: float
 
 
 class Arcs:
@@ -52,7 +53,7 @@ class Arcs:
         """Reserve the links for a message of `size` bytes that is sent at time t, by the rule of `gossip.py`.
 
         Each link carries one message at a time. The links of a route work in parallel, and the message has arrived
-        when the last one has finished.
+        when the last one has finished. The receiver's link is left to `download`.
         """
         upload, download, *site_links = self._paths[arc]
         latency = self._latencies[arc]
@@ -62,9 +63,18 @@ class Arcs:
         for link in site_links:
             free_at[link] = max(begin, free_at[link]) + size / self._speeds[link]
             end = max(end, free_at[link])
-        free_at[download] = max(begin + latency, free_at[download]) + size / self._speeds[download]
-        # A slow download also holds the arc. Otherwise, any number of messages could pile up in front of it.
-        return Transfer(begin, max(end, free_at[download] - latency), max(end + latency, free_at[download]))
+        end = max(end, begin + size / self._speeds[download])
+        return Transfer(begin, end, begin + latency, end + latency)
+
+    def download(self, arc: int, t: float, size: int) -> tuple[float, float]:
+        """Queue a message, whose first byte arrives at time t, at its receiver's link.
+
+        Returns:
+            The time at which the download ends, and the time from which a message over this arc would not wait for it.
+        """
+        _, link, *_ = self._paths[arc]
+        end = self._link_free_at[link] = max(t, self._link_free_at[link]) + size / self._speeds[link]
+        return end, end - self._latencies[arc]
 
     def loses_next(self, arc: int) -> bool:
         """Sample whether the next message of an arc gets lost. Each message is one step of the arc's Markov chain."""

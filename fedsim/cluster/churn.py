@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 Reals = NDArray[np.float64]
 Ints = NDArray[np.int64]
 CHURN = purpose("churn")
+FOLLOWED_PERIODS = 16  # repetitions of a table of times over which the pauses of a node are averaged
 
 
 class Spells(NamedTuple):
@@ -116,6 +117,41 @@ def availability(churn: Churn | Spells | None, n: int) -> Reals:
     shares = np.full(n, churn.up / (churn.up + churn.down))
     shares[_permanent_nodes(churn, n)] = 1.0
     return shares
+
+
+def mean_pauses(churn: Churn | Spells, seconds: Reals, chances: Reals) -> Reals:
+    """Return the mean time between a node's gradients in which it is absent, `[n]`.
+
+    This is less than its availability suggests, because a node that leaves first finishes its gradient. The gradient of
+    node i takes `seconds[i, k]` with the probability `chances[k]`. For a table of times, only the mean is used.
+    """
+    if isinstance(churn, Spells):
+        times_by_node = np.split(churn.times, churn.offsets[1:-1])
+        pairs = zip(times_by_node, (seconds * chances).sum(axis=1).tolist(), strict=True)
+        return np.array([_mean_pause_in_spells(times.tolist(), churn.period, mean) for times, mean in pairs])
+
+    assert churn.up
+    assert churn.down
+    # The node is available when it starts a gradient, and its Markov chain forgets this at the sum of its two rates.
+    forgotten = (-np.expm1(-seconds * (1 / churn.up + 1 / churn.down)) * chances).sum(axis=1)
+    chance_of_absence = (1 - availability(churn, len(seconds))) * forgotten
+    return chance_of_absence * churn.down
+
+
+def _mean_pause_in_spells(times: list[float], period: float, seconds: float) -> float:
+    """Follow a node whose gradients take `seconds` through some repetitions of its starts and ends of spells."""
+    t = times[0]
+    paused = n_gradients = 0
+    for repetition in range(FOLLOWED_PERIODS * math.ceil(seconds / period)):
+        offset = repetition * period
+        for end, next_start in zip(times[1::2], [*times[2::2], times[0] + period], strict=True):
+            n_in_spell = max(math.ceil((offset + end - t) / seconds), 0)
+            n_gradients += n_in_spell
+            t += n_in_spell * seconds
+            pause = max(offset + next_start - t, 0.0)
+            paused += pause
+            t += pause
+    return paused / n_gradients
 
 
 def _permanent_nodes(churn: Churn, n: int) -> Ints:

@@ -16,6 +16,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from fedsim.api.speeds import unit_for_links
 from fedsim.cluster.activity import COMPUTE, DOWN, NOTHING, UP, Step
 from fedsim.cluster.churn import availability
 from fedsim.cluster.clock import NodeClocks
@@ -46,6 +47,8 @@ MIN_TRIAL_TIME = 50.0
 MIN_EXCHANGES = 20
 # If a larger fraction of the planned exchanges is completed, the others are assumed to be still running.
 FULL_RATE_SHARE = 0.95
+# If a node of the trial waits for answers for more than this share of the time, the unit grows by the factor.
+OVERLOAD, FURTHER_STRETCH = 0.9, 1.25
 
 
 class ClusterEvents(Events):
@@ -375,6 +378,14 @@ class _Messages(NamedTuple):
         return self.part((self.sender == sender) & (self.receiver == receiver))
 
 
+class _Trial(NamedTuple):
+    """The planned and completed exchanges of each edge, and the largest share of the time for which a node waits."""
+
+    ticks: Ints
+    done: Ints
+    waiting_share: float
+
+
 @dataclass(frozen=True, eq=False)
 class GossipTime:
     """Speeds and rates of live gossip on a cluster. They do not depend on the values of the models.
@@ -386,6 +397,7 @@ class GossipTime:
         size: bytes of a message.
         rates: float64 `[m]`, planned exchanges of each edge per unit of time.
         seed: seed of all clocks.
+        reserves_downloads: see `Hosts`. The constants of a resumed run can depend on it.
     """
 
     platform: Platform
@@ -395,6 +407,7 @@ class GossipTime:
     size: int
     rates: Reals
     seed: int
+    reserves_downloads: bool = False
 
     def gossip(self, gradients: bool = True) -> Gossip:
         """Return a new simulation of the protocol, at its start. Without `gradients`, nodes only exchange messages."""
@@ -408,31 +421,52 @@ class GossipTime:
             start=starts(self.layout, ends),
             rates=self.rates,
             seed=self.seed,
+            reserves_downloads=self.reserves_downloads,
         )
 
     @cached_property
-    def trial_gossip(self) -> Gossip:
-        """A finished trial simulation, in which all nodes are available and only exchange messages.
-
-        Its counts show how many of the planned exchanges the links allow.
-        """
+    def _trial(self) -> _Trial:
+        """The result of a simulation in which all nodes are available and only exchange messages."""
+        n = self.layout.n
         without_absences = replace(self, platform=replace(self.platform, churn=None))
         gossip = without_absences.gossip(gradients=False)
         end = max(MIN_TRIAL_TIME, TRIAL_EXCHANGES / self.rates.sum())
-        # Each call advances the simulation by a chunk of events, and returns none at the end.
-        while len(gossip.until(end).time):
-            pass
+        waited = np.zeros(n)
+        while len((events := gossip.until(end)).time):
+            signs = (events.kind == ANSWER).astype(float) - (events.kind == OFFER)
+            waited += np.bincount(events.node, signs * events.time, n)
+        progress = gossip.progress
+        waited += end * progress.closed
+        return _Trial(progress.ticks, progress.done, float(waited.max() / end))
+
+    @cached_property
+    def stretched(self) -> GossipTime:
+        """This gossip with a unit in which the links carry its rates. If they already do, the unit is the same."""
+        hosts = replace(self, unit=1.0).gossip(gradients=False).hosts
+        senders, receivers = np.concatenate([hosts.ends, hosts.ends[:, ::-1]]).T
+        on_own_links = np.maximum(hosts.upload_duration[senders], hosts.download_duration[receivers])
+        # The padding of a path, -1, selects the appended 0.
+        between_sites = np.append(hosts.link_duration, 0.0)[hosts.path].max(axis=1, initial=0.0)
+        round_trips = (hosts.latency + np.maximum(on_own_links, between_sites)).reshape(2, -1).sum(axis=0)
+        # A failed exchange takes no time, but the links must also keep up between two bursts.
+        rates = self.rates * (1 - hosts.loss.failure_chance_if_good)
+        starters = hosts.ends[np.arange(len(rates)), hosts.starting_end]
+        unit = unit_for_links(starters, rates, round_trips)
+        gossip = self if unit <= self.unit else replace(self, unit=unit)
+        # Nodes also wait for busy partners and shared links.
+        while gossip._trial.waiting_share > OVERLOAD:
+            gossip = replace(gossip, unit=gossip.unit * FURTHER_STRETCH)
         return gossip
 
     @cached_property
     def possible(self) -> Reals:
         """The rates of exchanges that the cluster can achieve, float64 `[m]`.
 
-        Slow links and absent nodes both reduce the planned `rates`.
+        Losses, absent nodes, and a given unit that is too short for the links reduce the planned `rates`.
         """
         # Estimate the fraction of each edge's exchanges that the trial completes. An edge with too few of them gets the
         # fraction of all edges together. Both numerators are at least 1, so that no estimate is 0.
-        trial = self.trial_gossip.progress
+        trial = self._trial
         individual = (trial.done + 1) / np.maximum(trial.ticks, 1)
         pooled = max(int(trial.done.sum()), 1) / max(int(trial.ticks.sum()), 1)
         fraction = np.where(trial.ticks >= MIN_EXCHANGES, individual, pooled)

@@ -12,6 +12,7 @@ import heapq
 import math
 from collections import deque
 from collections.abc import Mapping
+from copy import deepcopy
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -43,8 +44,8 @@ if TYPE_CHECKING:
     from fedsim.parallel.layout import Layout
     from fedsim.topology.weights import Weights
 
-DEPARTURE, END_OF_CALL, FREED_ARC, ARRIVAL, WAKE = range(5)
-"""Kinds of events, in the order in which they happen at the same time."""
+FIRST_BYTE, DEPARTURE, END_OF_CALL, FREED_ARC, ARRIVAL, WAKE = range(-1, 5)
+"""Kinds of events, in the order in which they happen at the same time. Checkpoints store these numbers."""
 Letter = tuple[Any, int]
 """The content of a message, and the length of the longest chain of messages that ends with it."""
 ENCODED_STATE = "encoded state"  # the array of `final` with the hash of each node's whole state
@@ -137,6 +138,7 @@ class Mailboxes(Runner):
         # Only an arc that is transmitting has a queue, with the letters and sizes of its waiting messages.
         self._queues: dict[int, deque[tuple[Letter, int]]] = {}
         self._n_queued = [0] * n
+        self._held_until = [0.0] * len(self.ends)  # by arc, because its receiver's link is busy
 
         self.states: list[Any] = []
         with self.calls.running():
@@ -173,7 +175,14 @@ class Mailboxes(Runner):
             self.limits.end_at_seconds()
 
     def _play(self, end_seconds: float) -> None:
-        handlers = (self._depart, self._end_call, self._free_arc, self._arrive, self._wake)
+        handlers = {
+            FIRST_BYTE: self._download,
+            DEPARTURE: self._depart,
+            END_OF_CALL: self._end_call,
+            FREED_ARC: self._free_arc,
+            ARRIVAL: self._arrive,
+            WAKE: self._wake,
+        }
         events = self._events
         most_wakes_at_once = MOST_WAKES_AT_ONCE + MOST_WAKES_AT_ONCE_PER_ARC * len(self.ends)
         n_wakes_at_once = 0
@@ -293,6 +302,9 @@ class Mailboxes(Runner):
             self._n_queued[i] += 1
 
     def _free_arc(self, t: float, arc: int) -> None:
+        if self._held_until[arc] > t:
+            self._schedule(self._held_until[arc], FREED_ARC, arc)
+            return
         queue = self._queues[arc]
         if not queue:
             del self._queues[arc]
@@ -306,13 +318,24 @@ class Mailboxes(Runner):
     def _transmit(self, t: float, arc: int, letter: Letter, size: int) -> None:
         assert self._arcs is not None
         self._charge_message(arc, size)
-        i, j = self._ends_by_arc[arc]
+        i, _ = self._ends_by_arc[arc]
         transfer = self._arcs.transfer(arc, t, size)
         self._schedule(transfer.end, FREED_ARC, arc)
-        if not self._arcs.loses_next(arc):
-            self._schedule(transfer.arrival, ARRIVAL, i, j, letter)
+        arriving = None if self._arcs.loses_next(arc) else letter
+        self._schedule(transfer.first_byte, FIRST_BYTE, arc, arriving, size, transfer.last_byte)
         if self.watch:
             self.watch("communicating", np.array([i]), np.array([transfer.begin]), np.array([transfer.end]))
+
+    def _download(self, t: float, arc: int, letter: Letter | None, size: int, last_byte: float) -> None:
+        """Take the receiver's link for a message whose first byte arrives. A lost one has no letter."""
+        assert self._arcs is not None
+        downloaded_at, self._held_until[arc] = self._arcs.download(arc, t, size)
+        if letter is not None:
+            self._schedule(max(last_byte, downloaded_at), ARRIVAL, *self._ends_by_arc[arc], letter)
+        # A busy download holds the arc. Otherwise, any number of messages could pile up in front of it.
+        if self._held_until[arc] > t and arc not in self._queues:
+            self._queues[arc] = deque()
+            self._schedule(self._held_until[arc], FREED_ARC, arc)
 
     def _arrive(self, t: float, i: int, j: int, letter: Letter) -> None:
         if self._presence is not None and i != j and _available_at(self._presence, j, t) > t:
@@ -378,6 +401,15 @@ class Mailboxes(Runner):
             arrays[name] = torch.cat([getattr(state, name) for state in states]).numpy(force=True)
         return arrays
 
+    def fields_by_node(self) -> dict[str, Any]:
+        """Return a copy of every field of the states, in which entry i belongs to node i.
+
+        Numbers become a tensor `[n]`, equal tensors `[1, ...]` become one tensor `[n, ...]`, and the rest a list.
+        """
+        states = [deepcopy(self.calls.fields_of(state)) for state in self.states]
+        names = dict.fromkeys(name for state in states for name in state)
+        return {name: _stacked([state.get(name) for state in states]) for name in names}
+
     def save(self) -> dict[str, NDArray]:
         """Return the states, the unfinished calls, all messages, the clocks and the costs, as one encoded array."""
         fields_of = self.calls.fields_of
@@ -386,6 +418,7 @@ class Mailboxes(Runner):
             "states": [fields_of(state) for state in self.states],
             "unfinished": {i: (fields_of(state), *rest) for i, (state, *rest) in self._unfinished.items()},
             "calls": self.calls.save(),
+            "held_until": self._held_until,
             "arcs": None if self._arcs is None else self._arcs.save(),
             "counts": self._totals.as_dict(),
         }
@@ -403,6 +436,7 @@ class Mailboxes(Runner):
             for i, (fields, costs, ticks) in content["unfinished"].items()
         }
         self.calls.load(content["calls"])
+        self._held_until = content.get("held_until", self._held_until)  # Checkpoints of 0.7.0 lack it.
         if self._arcs is not None:
             self._arcs.load(content["arcs"])
         self._totals.restore(content["counts"])
@@ -414,6 +448,14 @@ _SAVED_ATTRIBUTES = (
     *("now", "events", "n_scheduled", "last_event_at"),
     *("idle", "waits", "n_ticks", "depths", "inboxes", "queues", "n_queued"),
 )
+
+
+def _stacked(values: list[Any]) -> Any:
+    if all(isinstance(value, int | float | np.number) for value in values):
+        numbers = np.array(values)
+        return values if numbers.dtype.hasobject else torch.from_numpy(numbers)
+    are_rows = all(isinstance(value, torch.Tensor) and value.shape[:1] == (1,) for value in values)
+    return torch.cat(values) if are_rows and len({(value.shape, value.dtype) for value in values}) == 1 else values
 
 
 @njit(cache=True)

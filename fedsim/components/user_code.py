@@ -131,14 +131,6 @@ def is_library(module: str, base: Path) -> bool:
     return not _spec_of_user_module(package if spec.origin else module, base, {})
 
 
-def own_file(module: str) -> Path | None:
-    """Return the file of an imported module, if it belongs to the user."""
-    file = getattr(sys.modules.get(module), "__dict__", {}).get("__file__")
-    if file and _is_user_module(module, file) and exists(Path(file)):
-        return Path(file)
-    return None
-
-
 # Pinned texts
 
 

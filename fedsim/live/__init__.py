@@ -10,7 +10,7 @@ A live run records a trace. Replaying it in one process gives the same result, b
 - The trace (`trace.py`) has an entry for each event of a node, in order: kind, time (the node's own, float64), edge,
   and number of the offer. There is no shared clock.
 - Time is real time since the start, divided by a recorded unit: the time of one gradient. The unit is longer if the
-  measured transport could not keep the gossip rates that the theory needs, since DADAO diverges below them. The run
+  links, on which real exchanges are timed, could not carry the rates, since DADAO diverges below them. The run
   reports the wanted and the achieved rates of each edge.
 
 Messages use TCP between the ranks with every launcher, since it was measured to be faster than MPI or gloo for this

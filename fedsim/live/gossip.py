@@ -11,6 +11,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable
+from itertools import islice
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 Ints = NDArray[np.int64]
 CANCEL_POLL_SECONDS = 0.25  # seconds between checks whether the rank's other thread has failed
 SHUTDOWN_POLL_SECONDS = 0.05  # the longest wait for a message once the time is up
+MOST_POSTPONED = 10  # due exchanges of a node that outlast a pause of the clocks. Further ones are dropped.
 
 
 def starts(layout: Layout, ends: Ints) -> Ints:
@@ -78,6 +80,7 @@ class Gossip:
         self._awaits_answer = np.zeros(layout.rows, bool)
         self._waiting_offers: list[deque[Frame]] = [deque() for _ in range(layout.rows)]
         self._due_edges: list[deque[int]] = [deque() for _ in range(layout.rows)]
+        self.postponed_edges: list[int] = []  # the exchanges that were still due when the time was up
         self._next_offer_number = np.zeros(len(ends), np.int64)
         # Completed exchanges of each edge. Only the rank of the edge's first node counts them, so none counts twice.
         self.n_exchanges_by_edge = np.zeros(len(ends), np.int64)
@@ -99,6 +102,9 @@ class Gossip:
         quiet_peers = set()
         next_tick = 0  # an index into `ticks`
         is_quiet = False
+        postponed, self.postponed_edges = self.postponed_edges, []
+        for edge in postponed:
+            self._tick(edge)
         while not self.is_cancelled:
             # Start the exchanges that are due. Ticks that become due meanwhile are left for the next pass, so that
             # other ranks get their answers first.
@@ -130,11 +136,12 @@ class Gossip:
                     self._receive_answer(frame)
 
     def _try_to_become_quiet(self) -> bool:
-        """Drop the exchanges that have not started yet. If none is in progress, tell the peers and return True.
+        """Postpone the exchanges that have not started. If none is in progress, tell the peers and return True.
 
         This rank is then quiet: it starts no more exchanges, and only answers those of others.
         """
         for queue in self._due_edges:
+            self.postponed_edges += islice(queue, MOST_POSTPONED)
             queue.clear()
         has_unanswered_outgoing_offer = self._awaits_answer.any()
         has_unanswered_incoming_offer = any(self._waiting_offers)

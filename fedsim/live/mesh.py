@@ -8,6 +8,7 @@ from __future__ import annotations
 import selectors
 import socket
 import struct
+import time
 from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
@@ -27,6 +28,7 @@ ANSWER = b"a"
 QUIET = b"q"
 # Bytes of a connection's buffer within a host, so that it fits into a cache. Linux would use far larger buffers.
 BUFFER = 1 << 19
+N_TIMINGS = 4  # exchanges with each peer, of which the fastest counts. The first one may wait for the peer's start.
 
 
 class Frame(NamedTuple):
@@ -98,6 +100,46 @@ class Mesh:
             rank: edges[rank] for rank, connection in self._connections.items() if is_within_host(connection)
         }
         self.slots = share(transport, edges_within_host, self._dim, self._dtype)
+
+    def time_exchanges(self, edge_by_peer: dict[int, int]) -> tuple[dict[int, float], float]:
+        """Exchange zeros over one edge to each of these peers, and answer the offers of others.
+
+        All ranks call this, and must meet before they send further frames.
+
+        Returns:
+            The seconds from an offer to its answer for each peer, and the CPU time that an exchange takes on this rank.
+        """
+        zeros = np.zeros(self._dim, self._dtype)
+        busy_peers = set(self.peers)
+        n_exchanges = 0
+
+        def receive() -> bool:
+            """Handle the next frames, and return whether an answer is among them."""
+            nonlocal n_exchanges
+            is_answered = False
+            for rank, frame in self.arrived(wait=1.0):
+                n_exchanges += frame.kind != QUIET
+                if frame.kind == OFFER:
+                    self.send(rank, Frame(ANSWER, frame.edge, 0, 0, zeros))
+                elif frame.kind == ANSWER:
+                    is_answered = True
+                else:
+                    busy_peers.remove(rank)
+            return is_answered
+
+        seconds_by_peer = dict.fromkeys(edge_by_peer, np.inf)
+        cpu_before = time.thread_time()
+        for peer, edge in [*edge_by_peer.items()] * N_TIMINGS:
+            started_at = time.perf_counter()
+            self.send(peer, Frame(OFFER, edge, 0, 0, zeros))
+            while not receive():
+                pass
+            seconds_by_peer[peer] = min(seconds_by_peer[peer], time.perf_counter() - started_at)
+        for peer in self.peers:
+            self.send(peer, Frame(QUIET, 0, 0, 0, zeros))
+        while busy_peers:
+            receive()
+        return seconds_by_peer, (time.thread_time() - cpu_before) / n_exchanges if n_exchanges else 0.0
 
     def send(self, rank: int, frame: Frame) -> None:
         """Send a frame: its header, followed by the message `frame.m` unless that is in shared memory.

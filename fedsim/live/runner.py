@@ -8,11 +8,11 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from fedsim.api.speeds import LONGEST_GAP, SpeedRule, Speeds
+from fedsim.api.speeds import LONGEST_GAP, SpeedRule, Speeds, unit_for_links
 from fedsim.engine.events import kernel
 from fedsim.engine.events.clocks import Clocks
 from fedsim.engine.events.run import Events
@@ -23,13 +23,12 @@ from fedsim.live.mesh import Mesh
 from fedsim.live.node_events import APPLY, READ, Moves, gradient_of
 from fedsim.live.replay import replay
 from fedsim.live.trace import Log, Trace, write
-from fedsim.parallel.transport import as_bytes
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 
-# Largest fraction of a rank's time that gossip may take. If it would take more, the unit of time is increased.
+# Largest fraction of a rank's CPU time that gossip may take. If it would take more, the unit of time is increased.
 MAX_GOSSIP_SHARE = 0.5
 # Minimal number of exchanges for a meaningful rate.
 MIN_PLANNED_EXCHANGES = 200
@@ -39,7 +38,7 @@ MIN_ACHIEVED_SHARE = 0.9
 _MAX_STRETCH_AT_ONCE = 4.0
 # Seconds that take the place of the gradients' time, which is 0 for a method without gradients.
 _UNIT_SECONDS_WITHOUT_GRADIENTS = 1e-3
-# Number of times that an exchange is timed. The fastest time counts, which excludes compilation.
+# Number of times that a node's update is timed. The fastest time counts, which excludes compilation.
 _N_EXCHANGE_TIMINGS = 6
 # The trial that measures the speeds lasts at least these seconds, and this number of gradients of every node.
 TRIAL_SECONDS, TRIAL_GRADIENTS = 0.3, 2
@@ -47,6 +46,33 @@ TRIAL_SECONDS, TRIAL_GRADIENTS = 0.3, 2
 COMPARED_GRADIENTS = 20
 # Largest number of edges that the result lists, which keeps it small.
 _MAX_LISTED_EDGES = 1000
+# A note appears if some node has computed this many times the gradients that its schedule plans.
+_OUTRUN_SCHEDULE = 1.5
+
+
+class LinkTimes(NamedTuple):
+    """Measured seconds: the job's `unit_for_links` and longest round trip, and this rank's CPU time for a transfer."""
+
+    unit: float
+    round_trip: float
+    cpu: float
+
+
+class Shortfall:
+    """Compares the completed exchanges of a job with the planned ones, whenever these are enough for a rate."""
+
+    def __init__(self) -> None:
+        self._n_completed = self._n_planned = 0.0
+
+    def stretch(self, n_completed: float, n_planned: float) -> float:
+        """Add further exchanges, and return the factor by which the unit must grow so that all would fit."""
+        self._n_completed += n_completed
+        self._n_planned += n_planned
+        if self._n_planned <= MIN_PLANNED_EXCHANGES:
+            return 1.0
+        achieved = max(self._n_completed, 1.0) / self._n_planned
+        self._n_completed = self._n_planned = 0.0
+        return min(1 / achieved, _MAX_STRETCH_AT_ONCE) if achieved < MIN_ACHIEVED_SHARE else 1.0
 
 
 class LiveEvents(Events):
@@ -87,7 +113,12 @@ class LiveEvents(Events):
         self._rule = rule
         self._node_weights: NDArray[np.float64] | None = None
         self._warning_on_speeds = ""
-        self._compared_at = 0.0, 0  # the time of the last comparison of speeds, and this rank's gradients until then
+        self._warning_on_unit = ""
+        self._has_outrun_schedule = False
+        self._shortfall = Shortfall()
+        self._n_ticks = 0  # the exchanges that this rank's clocks have planned in the latest span of time
+        # This is the time of the last comparison of speeds, and each node's gradients until then.
+        self._compared_at = 0.0, np.zeros(self._layout.n)
         self.total_stretch = 1.0  # the factor by which the unit was lengthened, so that gossip can keep up
         self._lock = threading.Lock()
         self._log = Log()
@@ -126,6 +157,7 @@ class LiveEvents(Events):
             connections=self._mesh,
             lock=self._lock,
         )
+        self.links = self._time_links(self._mesh)
         self._choose_unit()
         # The nodes of one rank take turns, so their speeds are equal.
         if self._rule and (self._rule.is_on is True or (self._rule.is_on and layout.size > 1)):
@@ -157,18 +189,20 @@ class LiveEvents(Events):
         """
         if until <= self._now:
             return
-        begin = self._now
         self._compute_and_gossip(until)
 
         exchanges_by_edge = self._take_exchanges()
         self._charge(exchanges_by_edge)
-        n_exchanges, n_finite_ranks = self._total(np.array([exchanges_by_edge.sum(), self._gossip.is_finite]))
-        if n_finite_ranks < self._layout.size:
+        # The clocks stand still during a collective, so a single one carries everything.
+        own = [exchanges_by_edge.sum(), self._n_ticks, self._gossip.is_finite, self.state.gradients.mean()]
+        n_exchanges, n_ticks, is_finite, gradients = self._layout.transport.gather_alike(np.array(own, float)).T
+        if not is_finite.all():
             raise Diverged(f"at time {until:g}, a value is not finite")
         if not self._is_unit_given:
-            self._stretch_unit_if_behind(n_exchanges, n_planned=self._rates.sum() * (until - begin))
+            self._stretch_unit_if_behind(float(n_exchanges.sum()), float(n_ticks.sum()))
+        self._has_outrun_schedule = gradients.max() > _OUTRUN_SCHEDULE * self._algorithm._rounds_planned
         if self._rule and not self._warning_on_speeds:
-            self._compare_speeds(self._rule)
+            self._compare_speeds(self._rule, gradients[self._layout.owner(self._layout.topology.position)])
 
     def _take_exchanges(self) -> NDArray[np.int64]:
         """Return the exchanges of each edge since the last call."""
@@ -179,6 +213,7 @@ class LiveEvents(Events):
     def _compute_and_gossip(self, until: float) -> float:
         """Run both threads up to the time `until`. Return the seconds until the end of this rank's last gradient."""
         ticks = self._clocks.until(until)  # the times at which this rank starts exchanges
+        self._n_ticks = len(ticks.time)
         begin = self._now
         transport = self._layout.transport
         transport.barrier()
@@ -263,27 +298,48 @@ class LiveEvents(Events):
         """
         computing_by_rank, gossiping_by_rank = self._measure_seconds_per_unit()
         needed_for_gradients = self._ratio * float(computing_by_rank.mean()) or _UNIT_SECONDS_WITHOUT_GRADIENTS
-        # Gossip may only take a share of the unit, even on the busiest rank.
-        needed_for_gossip = float(gossiping_by_rank.max()) / MAX_GOSSIP_SHARE
         if not self._is_unit_given:
-            self._unit = max(needed_for_gradients, needed_for_gossip)
+            self._unit = max(needed_for_gradients, float(gossiping_by_rank.max()))
+        elif self._unit < self.links.unit:
+            self._warning_on_unit = (
+                f"schedule.unit: {self._unit / self._ratio:g} s is too short for the links, so exchanges are dropped,"
+                f" and the run may diverge. Remove the key, or use more than {self.links.unit / self._ratio:.2g}"
+            )
+            if self._layout.rank == 0:
+                print(f"fedsim: {self._warning_on_unit}", file=sys.stderr)
         # The result reports how much longer the unit is than the gradients alone would need.
         self.total_stretch = self._unit / needed_for_gradients
 
     def _stretch_unit_if_behind(self, n_exchanges: float, n_planned: float) -> None:
         """If too few of the planned exchanges were completed, lengthen the unit of time so that they would fit."""
-        if n_planned > MIN_PLANNED_EXCHANGES and n_exchanges < MIN_ACHIEVED_SHARE * n_planned:
-            factor = min(n_planned / max(n_exchanges, 1.0), _MAX_STRETCH_AT_ONCE)
-            self._unit *= factor
-            self.total_stretch *= factor
+        factor = self._shortfall.stretch(n_exchanges, n_planned)
+        self._unit *= factor
+        self.total_stretch *= factor
+
+    def _time_links(self, mesh: Mesh) -> LinkTimes:
+        """Time real exchanges with the ranks to which this one makes offers. All ranks call this."""
+        layout = self._layout
+        edges = self._own_edges()
+        edges = edges[self._rates[edges] > 0]
+        starting_nodes = self._ends[edges, self._starting_side[edges]]
+        partners = self._ends[edges, 1 - self._starting_side[edges]]
+        peers = layout.owner(layout.topology.position[partners]).tolist()
+        edge_by_peer = {peer: edge for peer, edge in zip(peers, edges.tolist(), strict=True) if peer != layout.rank}
+        seconds_by_peer, cpu_seconds = mesh.time_exchanges(edge_by_peer)
+        round_trips = np.array([seconds_by_peer.get(peer, 0.0) for peer in peers])
+        own = [unit_for_links(starting_nodes, self._rates[edges], round_trips), round_trips.max(initial=0.0)]
+        unit, round_trip = layout.transport.gather_alike(np.array(own)).max(axis=0).tolist()
+        return LinkTimes(unit, round_trip, cpu_seconds)
 
     def _measure_seconds_per_unit(self) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-        """Return the seconds `[ranks]` that each rank needs in a unit of time: for gradients, and for exchanges."""
+        """Return the seconds `[ranks]` of the shortest unit for each rank's gradients, and for its exchanges."""
         gradient_seconds = self._gradient_seconds() if self._has_gradient_events else 0.0
         has_own_end = (self._row_of_node[self._ends] >= 0).any(axis=1)
         # In one unit, each node (row) computes one gradient.
         computing = gradient_seconds * self._layout.rows
-        gossiping = self._exchange_seconds() * self._rates[has_own_end].sum()
+        working = (self._update_seconds() + self.links.cpu) * self._rates[has_own_end].sum()
+        # Waiting for an answer takes no CPU time, but it occupies the node.
+        gossiping = max(working / MAX_GOSSIP_SHARE, self.links.unit)
         by_rank = np.stack(self._layout.transport.gather(np.array([computing, gossiping])))
         return by_rank[:, 0], by_rank[:, 1]
 
@@ -303,10 +359,8 @@ class LiveEvents(Events):
             best = min(best, time.perf_counter() - started_at)
         return max(best, self._pace.seconds)
 
-    def _exchange_seconds(self) -> float:
-        """Measure the seconds of an exchange: a node's update, plus the transfer if there are several ranks."""
-        assert self._mesh is not None
-        transport = self._layout.transport
+    def _update_seconds(self) -> float:
+        """Measure the seconds of a node's update in an exchange."""
         # The measurement works on a copy of the state, so that it cannot change the run.
         v, last, gradients, depth = self.moves.state
         state = kernel.State(v.copy(), last.copy(), gradients.copy(), depth.copy())
@@ -315,21 +369,14 @@ class LiveEvents(Events):
         # Compile the two steps of a gradient now, so that no compilation delays the run.
         trial.read(row=0, t=0.0)
         trial.apply(row=0, t=0.0, gradient=zeros)
-        # Messages in shared memory need no transfer, so a single byte stands for their header.
-        body = as_bytes(zeros)[:1] if self._mesh.slots else as_bytes(zeros)
 
-        update_seconds, transfer_seconds = [], []
+        update_seconds = []
         for _ in range(_N_EXCHANGE_TIMINGS):
             begun = time.perf_counter()
             trial.write_message(row=0, t=0.0, m=trial.message(0))
             trial.finish_exchange(row=0, t=0.0, edge=0, first=True, own=trial.message(0), theirs=zeros, depth=0)
             update_seconds.append(time.perf_counter() - begun)
-
-            transport.barrier()
-            begun = time.perf_counter()
-            transport.all_gather(body)
-            transfer_seconds.append(time.perf_counter() - begun)
-        return min(update_seconds) + (min(transfer_seconds) if transport.size > 1 else 0.0)
+        return min(update_seconds)
 
     # Unequal speeds
 
@@ -361,11 +408,10 @@ class LiveEvents(Events):
             self._unit = max(self._unit, self._ratio * rule.unit(speeds, usual=0.0))
         self.set_weights(rule.weights(speeds, self._unit))
 
-    def _compare_speeds(self, rule: SpeedRule) -> None:
-        """Warn if the gradients since the last comparison do not suit the weights. All ranks call this."""
+    def _compare_speeds(self, rule: SpeedRule, gradients_now: NDArray[np.float64]) -> None:
+        """Warn if the nodes' gradients since the last comparison do not suit the weights."""
         begin, gradients_before = self._compared_at
-        gradients_now = int(self.state.gradients.sum())
-        gradients = self._for_each_node((gradients_now - gradients_before) / self._layout.rows)
+        gradients = gradients_now - gradients_before
         elapsed = self._now - begin
         # A few gradients say little about a speed, unless a node has had much time for them.
         if gradients.min() < COMPARED_GRADIENTS and elapsed < COMPARED_GRADIENTS * LONGEST_GAP:
@@ -420,7 +466,18 @@ class LiveEvents(Events):
         return {"player": "live", "live": live, **weights}
 
     def notes(self) -> list[str]:
-        return [self._warning_on_speeds] if self._warning_on_speeds else []
+        notes = [note for note in (self._warning_on_unit, self._warning_on_speeds) if note]
+        if self._has_outrun_schedule and not self._schedule_follows_time and (keys := self._algorithm.varying):
+            advice = (
+                "Set algorithm.equalise_speeds: true, with which it follows the time"
+                if self._rule
+                else "Use a constant"
+            )
+            notes.append(
+                f"algorithm.{keys[0]}: each node follows the schedule by its own gradients, and some have finished it"
+                f" long before the horizon. {advice}"
+            )
+        return notes
 
     def save(self) -> dict[str, np.ndarray]:
         """Return the arrays of a checkpoint. All ranks call this. A live run adds these entries:
@@ -439,12 +496,13 @@ class LiveEvents(Events):
         }
 
     def load(self, saved: dict[str, np.ndarray]) -> None:
-        """Restore the state that `save` returned."""
+        """Restore the state that `save` returned. All ranks call this."""
         super().load(saved)
         # A replay applies the same weights to the whole trace, so a resumed run keeps them.
         weights = saved.get("gradient_weights", np.zeros(0))
         self.set_weights(np.array(weights) if len(weights) else None)
-        self._compared_at = self._now, int(self.state.gradients.sum())
+        self._compared_at = self._now, self._for_each_node(self.state.gradients.mean())
+        self._gossip.postponed_edges.clear()
         # Trace files are numbered by this counter, so files from after the checkpoint will be overwritten.
         self._n_trace_parts = int(saved["trace_parts"])
         if "exchanges_by_edge" not in saved:  # Older checkpoints lack both of the following entries.

@@ -1,4 +1,4 @@
-"""Applies the rule for unequal speeds (`api/speeds.py`) to simulated clocks, and warns of what it cannot cure."""
+"""Applies the rules for unequal speeds and slow links (`api/speeds.py`), and warns of what they cannot cure."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import numpy as np
 
 from fedsim.api.algorithm import Algorithm, DynamicsAlgorithm
 from fedsim.api.speeds import LONGEST_GAP, Pacing, Reals, SpeedRule, Speeds
+from fedsim.topology.labelled_values import by_node_number
 
 if TYPE_CHECKING:
     from fedsim.cluster.platform import Ints, Platform
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
     from fedsim.topology.topology import Topology
 
 NO_RULE = SpeedRule(is_on=False, has_flow=False)
+# A burst is long if it costs an edge this many exchanges more than independent losses would. This is an estimate.
+LONG_BURST = 4.0
 
 
 def rule_of(algorithm: Algorithm, scenario: Scenario) -> SpeedRule | None:
@@ -34,7 +37,8 @@ def node_rates_in(scenario: Scenario, topology: Topology) -> Reals:
     """Return `schedule.node_rates` for each node, `[n]`."""
     from fedsim.cluster.platform import per_node
 
-    return per_node("schedule.node_rates", scenario.schedule.get("node_rates", 1.0), topology, scenario.data_seed)
+    rates, _ = by_node_number("schedule.node_rates", scenario.schedule.get("node_rates", 1.0), topology)
+    return per_node("schedule.node_rates", rates, topology, scenario.data_seed)
 
 
 def poisson_pacing(scenario: Scenario, topology: Topology, algorithm: Algorithm) -> Pacing:
@@ -46,12 +50,36 @@ def poisson_pacing(scenario: Scenario, topology: Topology, algorithm: Algorithm)
     return Pacing(speeds, rule.weights(speeds, unit=1.0), unit)
 
 
-def cluster_pacing(scenario: Scenario, platform: Platform, records: Ints, algorithm: Algorithm) -> Pacing:
-    """Return the pacing on a cluster whose nodes have this number of `records` in a gradient."""
+def cluster_pacing(
+    scenario: Scenario, platform: Platform, records: Ints, algorithm: Algorithm, least_unit: float = 0.0
+) -> Pacing:
+    """Return the pacing on a cluster whose nodes have `records` in a gradient, and whose links need `least_unit`."""
     rule = rule_of(algorithm, scenario) or NO_RULE
-    speeds = platform.speeds(records)
-    unit = ratio_of(scenario) * (scenario.schedule.get("unit") or rule.unit(speeds, platform.unit(records)))
-    return Pacing(speeds.in_units(unit), rule.weights(speeds, unit), unit)
+    # The limit of a method with a flow does not depend on the numbers of gradients.
+    counts_absences = scenario.adapts_clocks and not rule.has_flow
+    speeds = platform.speeds_with_absences(records) if counts_absences else platform.speeds(records)
+    planned = ratio_of(scenario) * (scenario.schedule.get("unit") or rule.unit(speeds, platform.unit(records)))
+    unit = max(planned, least_unit)
+    return Pacing(speeds.in_units(unit), rule.weights(speeds, unit), unit, stretch=unit / planned)
+
+
+def schedule_follows_time(p: Prepared) -> bool:
+    """Return whether the time selects the step size, because the nodes' own gradients would not keep pace with it."""
+    if not (p.scenario.adapts_clocks and p.algorithm.varying):
+        return False
+    rule = rule_of(p.algorithm, p.scenario) or NO_RULE
+    if p.pacing is None:  # Real clocks never have equal speeds.
+        return rule.is_on is True
+    is_equalised = p.pacing.weights is not None and (p.pacing.speeds.differ or _has_absences(p))
+    return is_equalised or p.pacing.stretch > 1
+
+
+def _has_absences(p: Prepared) -> bool:
+    if p.platform is None:
+        return False
+    from fedsim.cluster.churn import availability
+
+    return bool((availability(p.platform.churn, p.topology.n) < 1).any())
 
 
 def slowdown(p: Prepared) -> float:
@@ -67,17 +95,70 @@ def has_usual_rate(p: Prepared) -> bool:
 
 
 def pacing_facts(p: Prepared) -> dict[str, Any]:
-    """Return the entries of `run.json` for a method with a rule. The weights of the gradients are by node number."""
-    if rule_of(p.algorithm, p.scenario) is None:
+    """Return the entries of `run.json` for asynchronous gossip. The weights of the gradients are by node number."""
+    if not p.kind.gossips:
         return {}
-    facts: dict[str, Any] = {"equalises_speeds": p.scenario.equalises_speeds}
+    facts: dict[str, Any] = {"adapts_clocks": p.scenario.adapts_clocks}
+    if rule_of(p.algorithm, p.scenario) is not None:
+        facts["equalises_speeds"] = p.scenario.equalises_speeds
     if p.pacing is not None and p.pacing.weights is not None:
         facts["gradient_weights"] = p.pacing.weights.tolist()
     return facts
 
 
+def pacing_notes(p: Prepared) -> list[str]:
+    """Return the `pacing_warnings`, and notes on keys whose meaning the clocks change."""
+    if p.pacing is None:
+        return []
+    notes = pacing_warnings(p)
+    if p.pacing.stretch > 1:
+        of_ratio = ", and a lower schedule.ratio adds no exchanges" if "ratio" in p.scenario.schedule else ""
+        notes.append(
+            f"cluster: the links are too slow for the rates, so the unit of time is stretched {p.pacing.stretch:.3g}"
+            f" times, to {p.pacing.unit:.3g} s. The horizon means more seconds and gradients{of_ratio}"
+        )
+    if p.algorithm.varying and p.pacing.speeds.differ and not schedule_follows_time(p):
+        notes.append(
+            f"algorithm.{next(iter(p.algorithm.varying))}: each node follows the schedule by its own gradients, so fast"
+            " nodes finish it first. If the step size falls, the end of the run can favour the slow nodes"
+        )
+    return notes
+
+
 def pacing_warnings(p: Prepared) -> list[str]:
-    """Return the reasons why the speeds or the absences of a run's nodes can spoil its result."""
+    """Return the reasons why the speeds, the absences or the links of a run's nodes can spoil its result."""
+    return [*_warnings_on_nodes(p), *warnings_on_links(p)]
+
+
+def warnings_on_links(p: Prepared) -> list[str]:
+    """Return the reasons why the exchanges on a cluster are far from those of Poisson clocks."""
+    if p.gossip is None or not isinstance(p.algorithm, DynamicsAlgorithm):
+        return []
+    from fedsim.cluster.sections import Bursts
+
+    has_flow = p.algorithm.dynamics(p.setting).flow.any()
+    harm = f"{p.algorithm.called} may {'diverge' if has_flow else 'mix more slowly than its rates promise'}"
+    warnings = []
+    if "unit" in p.scenario.schedule and (needed := p.gossip.stretched.unit) > p.gossip.unit:
+        # The margin keeps the printed number from being rounded down.
+        advised = 1.005 * needed / ratio_of(p.scenario)
+        warnings.append(
+            f"schedule.unit: {p.scenario.schedule['unit']:g} s is too short for the links, so exchanges pile up, and"
+            f" {harm}. Remove the key, or use at least {advised:.3g}"
+        )
+    loss = p.gossip.platform.loss
+    if isinstance(loss, Bursts):
+        length = 1 / (loss.r if loss.bad > loss.good else loss.p)
+        correlation = 1 - loss.p - loss.r
+        if length * correlation * abs(loss.bad - loss.good) > LONG_BURST:
+            warnings.append(
+                f"cluster.loss: a burst lasts {length:.3g} exchanges of its edge on average, so {harm}. Use a graph"
+                " with more paths between its nodes, or asy_sonata"
+            )
+    return warnings
+
+
+def _warnings_on_nodes(p: Prepared) -> list[str]:
     rule = rule_of(p.algorithm, p.scenario)
     if p.pacing is None or rule is None:
         return []
@@ -87,13 +168,19 @@ def pacing_warnings(p: Prepared) -> list[str]:
     warnings = []
     if speeds.differ and not is_weighted:
         key = "schedule.node_rates" if p.platform is None else "cluster.compute"
+        of_absences = ", if absences count" if _has_absences(p) and not rule.has_flow else ""
         slowest = p.topology.label(int(speeds.mean.argmax()))
         harm = (
             "may diverge" if rule.has_flow else "weights the nodes' functions by their speeds, and favours fast nodes"
         )
         warnings.append(
-            f"{key}: node {slowest} is {speeds.imbalance:.3g} times slower than the fastest, so {method} {harm}. Set"
-            " algorithm.equalise_speeds: true, which gives faster nodes smaller steps"
+            f"{key}: node {slowest} is {speeds.imbalance:.3g} times slower than the fastest{of_absences}, so"
+            f" {method} {harm}. Set algorithm.equalise_speeds: true, which gives faster nodes smaller steps"
+        )
+    if is_weighted and not rule.has_flow and _has_absences(p):
+        warnings.append(
+            "cluster.churn: equalise_speeds makes up for absences only on average. While a node is absent,"
+            f" {method} moves towards the data of the others. Use steps with which it moves little in that time"
         )
     if rule.has_short_unit(speeds, unit=1.0):
         warnings.append(_warning_on_short_unit(p, p.pacing))

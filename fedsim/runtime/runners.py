@@ -22,7 +22,7 @@ from fedsim.api.algorithm import (
 from fedsim.api.rows import separate
 from fedsim.engine import sampling
 from fedsim.parallel.layout import Layout
-from fedsim.runtime.pacing import node_rates_in, ratio_of, rule_of, slowdown
+from fedsim.runtime.pacing import node_rates_in, ratio_of, rule_of, schedule_follows_time, slowdown
 from fedsim.runtime.prepared import RunKind
 from fedsim.runtime.run_features import clock_of, features_of, slowdown_of
 from fedsim.runtime.start import start_rows
@@ -208,6 +208,7 @@ def _gossip_runner(runner_class: Callable[..., Runner], p: Prepared, x0: torch.T
     """
     rates = p.setting.rates if p.gossip is None else p.gossip.rates  # `p.gossip` only exists on a cluster.
     options |= {"sampling": p.algorithm.declared_batch, "output": p.scenario.record.get("output", "flowed")}
+    options["schedule_follows_time"] = schedule_follows_time(p)
     if p.pacing is not None:
         options |= {"gradient_weights": p.pacing.weights, "slowdown": slowdown(p)}
     return runner_class(p.algorithm, p.setting, p.problem, p.layout, rates, x0, p.scenario.seed, **options)

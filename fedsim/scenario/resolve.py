@@ -7,6 +7,7 @@ and made into an object once (`SharedSections`), so that a large grid costs litt
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,8 @@ from fedsim.errors import printable, quoted
 from fedsim.scenario.apps import complete_flower_app
 from fedsim.scenario.budget import check_spacing_and_horizon
 from fedsim.scenario.defaults import weighs_samples, with_weights
+from fedsim.scenario.node_values import labelled_in, series_in_objects
+from fedsim.scenario.overrides import with_values
 from fedsim.scenario.provided_objects import (
     Provided,
     ProvidedObjects,
@@ -36,6 +39,8 @@ from fedsim.scenario.validate import (
     is_section,
 )
 from fedsim.scenario.variant_plan import VALID_SEED, is_seed
+from fedsim.topology.labelled_values import by_node_number
+from fedsim.topology.topology import Topology
 
 KINDS_WITH_OWN_START = ("module", "function", "command")  # problems with their own starting point, which is the default
 REQUIRED_SECTIONS = ("topology", "problem", "algorithm", "schedule")
@@ -71,6 +76,10 @@ def resolve(
             text = "this section is missing. Every scenario needs topology, problem, algorithm and schedule"
             errors.add((key,), text)
 
+    # Values with labels are checked as lists.
+    with_labels, labelled = merged, labelled_in(merged)
+    merged = with_values(merged, {key: series["values"] for key, series in labelled.items()})
+
     # Python objects replace whole sections. Inside the other sections, functions and objects become names.
     provided = _provided_objects(merged, errors, base)
     keys = [key for key in SECTIONS if merged.get(key) is not None and key not in provided.names]
@@ -102,6 +111,10 @@ def resolve(
         sections["schedule"] = dict(sections["schedule"])  # Other runs share the checked one.
     check_spacing_and_horizon(sections, errors)
     complete_and_check_schedule(sections, base, provided, errors)
+    # A live run may leave out observations that the user has not requested, so its section must show the difference.
+    if sections.get("schedule", {}).get("kind") == "live" and written.get("record", {}).get("every") is None:
+        sections["record"] = {key: value for key, value in sections["record"].items() if key != "every"}
+    sections = with_values(sections, {key: labelled[key] for key in labelled if key.partition(".")[0] in sections})
 
     return Scenario(
         name=name,
@@ -112,7 +125,7 @@ def resolve(
         base=base,
         claim=checked_text("claim", merged.get("claim", ""), errors),
         provided=provided,
-        given={key: merged[key] for key in provided.names},
+        given={key: with_labels[key] for key in provided.names},
         score_functions=score_functions,
         sources=dict(sorted(pair for section in checked.values() for pair in section.code.items())),
         modules=dict(sorted(pair for section in checked.values() for pair in section.modules.items())),
@@ -120,6 +133,33 @@ def resolve(
         origin=errors.origin,
         weights=weights,
     )
+
+
+def in_node_order(scenario: Scenario, topology: Topology) -> Scenario:
+    """Return a scenario whose components and objects have its values with labels in the order of the nodes.
+
+    Raises:
+        InputError: the labels are not the names of the nodes.
+    """
+    sections = {**scenario.sections, **scenario.given}
+    lists, warnings = {}, list(scenario.warnings)
+    for key, series in (labelled_in(sections) | series_in_objects(sections)).items():
+        lists[key], notes = by_node_number(key, series, topology)
+        warnings += [note for note in notes if note not in warnings]
+    if not lists:
+        return scenario
+
+    ordered = with_values(sections, lists)
+    components, objects = dict(scenario.components), {}
+    errors = ValidationErrors(scenario.origin)
+    for name in dict.fromkeys(key.partition(".")[0] for key in lists):
+        if name in scenario.given:
+            objects[name] = getattr(objects_in({name: ordered[name]}, scenario.base), name)
+        else:
+            components[name] = _checked_section(name, ordered[name], None, errors, scenario.base).component
+    errors.raise_if_any()
+    provided = replace(scenario.provided, **objects)
+    return replace(scenario, components=components, provided=provided, warnings=tuple(warnings))
 
 
 def _may_be_custom_metric(algorithm: Any, record: Mapping[str, Any], name: str) -> bool:

@@ -76,6 +76,9 @@ class Scenario:
         original_digest: the digest with which an earlier version started this run. Later versions may add defaults.
         pairs_by_name: False for a run that a version before 0.5.0 started, which paired clients and nodes by position.
         equalises_speeds: False for a run that a version before 0.7.0 started, which had no rule for unequal speeds.
+        adapts_clocks: False for gossip that a version before 0.8.0 started. Its simulated unit ignores slow links, its
+            weights ignore absences, and its schedules count each node's gradients.
+        keeps_earlier_inputs: True for a run that a version before 0.8.0 started; see `system/earlier_inputs.py`.
     """
 
     name: str
@@ -104,6 +107,8 @@ class Scenario:
     original_digest: str | None = None
     pairs_by_name: bool = True
     equalises_speeds: bool = True
+    adapts_clocks: bool = True
+    keeps_earlier_inputs: bool = False
 
     def __getattr__(self, name: str) -> Any:
         if name in SECTIONS:
@@ -126,8 +131,10 @@ class Scenario:
             return self
         return replace(
             self,
+            keeps_earlier_inputs=facts.get("keeps_earlier_inputs", True),
             pairs_by_name=facts["topology"].get("pairs_by_name", False),
             equalises_speeds=facts.get("equalises_speeds", False),
+            adapts_clocks=facts.get("adapts_clocks", False),
         )
 
     def higher_is_better(self, column: str) -> bool:
@@ -144,7 +151,10 @@ class Scenario:
         return copy.deepcopy(self._content())
 
     def _content(self) -> dict[str, Any]:
-        return {"name": self.name, "seed": self.seed, "data_seed": self.data_seed, **self.sections}
+        content = {"name": self.name, "seed": self.seed, "data_seed": self.data_seed, **self.sections}
+        if "topology" in self.given and self.given["topology"].changes.get("spanning_tree"):
+            content["topology"] = {"spanning_tree": True}  # It applies to the object with which the run is resumed.
+        return content
 
     def digest(self) -> str:
         """Return the SHA-256 of everything that affects the results, including the hashes of custom code."""

@@ -7,7 +7,7 @@ from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, fields
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakSet
 
 import numpy as np
@@ -23,6 +23,7 @@ from fedsim.runtime.observing.gauge import observations
 from fedsim.study.loading import Source, study_of
 
 if TYPE_CHECKING:
+    from fedsim.cluster.mailboxes import Mailboxes
     from fedsim.engine.runner import Runner
     from fedsim.runtime.prepared import Prepared
     from fedsim.scenario.load import Study
@@ -37,7 +38,8 @@ class Step:
     Attributes:
         round: number of completed rounds, or None for an asynchronous method.
         time: the time of an asynchronous method, or None.
-        state: a copy of the algorithm's state. Row i of a field belongs to node i.
+        state: a copy of the algorithm's state. Row i of a field belongs to node i. With mailboxes, a field that has
+            neither numbers nor rows of one shape is a list of the nodes' values.
         metrics: the metrics and the costs so far, by the names of their columns in `Result.metrics`.
         notes: the notes on the course of the run so far, such as a change in place.
     """
@@ -127,6 +129,8 @@ def _copy_of_state(prepared: Prepared, runner: Runner) -> Any:
 
     A synchronous algorithm gets an instance of its own state class, and an asynchronous one a plain namespace.
     """
+    if prepared.kind.has_mailboxes:
+        return SimpleNamespace(**cast("Mailboxes", runner).fields_by_node())
     rows_in_node_order = np.argsort(prepared.layout.nodes)
     per_node_fields = runner.row_names
     current_fields = runner.final()

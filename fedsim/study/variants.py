@@ -18,7 +18,7 @@ from fedsim.problems.held_out import records_of
 from fedsim.results.comparison.question import Question
 from fedsim.runtime.build import prepare
 from fedsim.runtime.observing.scores import Scores
-from fedsim.runtime.pacing import pacing_warnings
+from fedsim.runtime.pacing import pacing_notes
 from fedsim.runtime.pairs import notes_on_pairs
 from fedsim.runtime.play import observer_of
 from fedsim.runtime.previews.rank_costs import notes_on_waiting
@@ -187,6 +187,7 @@ def notes(prepared: Prepared) -> list[str]:
         *prepared.scenario.warnings,
         *unused_keys(prepared),
         *prepared.topology.notes,
+        *(prepared.rates.chi.notes if prepared.rates else ()),
         *(prepared.setting.weights.notes if prepared.setting.weights else ()),
         *prepared.problem.notes,
         *_notes_on_spellings(prepared),
@@ -194,7 +195,7 @@ def notes(prepared: Prepared) -> list[str]:
         *_tuning_on_test_records(prepared),
         *notes_on_pairs(prepared),
         *prepared.algorithm.notes(prepared.setting),
-        *pacing_warnings(prepared),
+        *pacing_notes(prepared),
         *_warning_on_restart_phase(prepared),
         *_warning_on_changing_graph(prepared),
         *_warnings_on_private_scaling(prepared),

@@ -8,6 +8,7 @@ A meeting is a call that all ranks make together, such as `optimizer.eval()`. Th
 has arrived, and starts again with the next step.
 
 The first steps of all ranks also give the weights for unequal speeds (`api/speeds.py`), which then stay fixed.
+Slow links stretch the unit, as in live runs.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from fedsim.engine.events import kernel
 from fedsim.engine.features.pace import Pace
 from fedsim.errors import Diverged, InputError, RunError
 from fedsim.live.node_events import ACCEPT, OFFER
-from fedsim.live.runner import LiveEvents
+from fedsim.live.runner import LiveEvents, Shortfall
 from fedsim.training.driver import count_arrays, own_counts, saved_counts
 from fedsim.training.job import refuse_different_places
 from fedsim.training.loaders import repeatedly
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
 
 WINDOW_SECONDS = 0.2
 WINDOW_UNITS = 2.0  # A window has at least this length, so that exchanges of large models fit into it.
+WINDOW_ROUND_TRIPS = 12  # It also lasts this many round trips, because the pause after it takes about two.
 IDLE_SECONDS = 0.01  # between two comparisons while the clock stands still
 TIMED_STEPS = 15  # number of last steps whose median is the duration of a rank's step
 WEIGHED_STEPS = 5  # number of timed steps of every rank after which the weights stay fixed
@@ -55,6 +57,8 @@ WEIGHED_STEPS = 5  # number of timed steps of every rank after which the weights
 FEWEST_PLANNED_EXCHANGES = 30
 # After one rank has left its loop, the ranks may take this mean number of steps without a warning.
 LATE_STEPS = 10
+# The mean learning rates of two ranks may have this ratio without a warning.
+UNEQUAL_LR = 1.5
 
 
 class GossipDriver:
@@ -86,11 +90,13 @@ class GossipDriver:
         self._starts_with_gradient = bool(dynamics.start[:, 1:].any())
         self._table_by_lr: dict[float, kernel.Table] = {}
         self._rule = algorithm._speed_rule
+        self._shares_schedule = bool(self._rule and self._rule.is_on is True and algorithm.varying)
         self.wire_bytes = 0
 
         # The user's thread writes these, and the gossip thread reads them.
         self._step_durations = deque[float](maxlen=TIMED_STEPS)
         self._finished_epochs = 0
+        self._lr_sum_and_steps = 0.0, 0
         self._awaited_meeting: str | None = None
         # The gossip thread writes these.
         self._epochs_finished_by_all = 0
@@ -137,7 +143,13 @@ class GossipDriver:
         if self._warning_on_speeds and not self._has_warned_of_speeds:
             self._has_warned_of_speeds = True
             warnings.warn(self._warning_on_speeds, stacklevel=4)
-        if not runner.apply(values, self._table_for_current_lr(runner)):
+        table = self._table_for_current_lr(runner)
+        if self._shares_schedule:
+            table = self._at_step_of_slowest_rank(table, runner.weight)
+        if self._groups.step_key is not None:
+            lr_sum, n_steps = self._lr_sum_and_steps
+            self._lr_sum_and_steps = lr_sum + self._groups.current[0].step, n_steps + 1
+        if not runner.apply(values, table):
             raise Diverged(f"a value is no longer finite after step {self.round}: the run diverges")
         now = time.perf_counter()
         if self._last_step_time is not None:
@@ -176,6 +188,8 @@ class GossipDriver:
         if self._runner is None:
             return saved | {"start": self._x0.numpy()}
         saved["pacing"] = np.array([self._runner.weight, self._steps_per_unit, self._is_measuring], np.float64)
+        saved["stretch"] = np.array([self._unstretched_time, self._cancelled_time])
+        saved["reported_steps"] = np.array(self._reported_steps)
         return saved | self._runner.own_state() | count_arrays(self.counts)
 
     def load(self, saved: dict[str, NDArray]) -> None:
@@ -190,6 +204,10 @@ class GossipDriver:
         # The states of versions before 0.7.0 continue without weights.
         runner.weight, self._steps_per_unit, is_measuring = saved.get("pacing", np.array([1.0, 1.0, 0.0])).tolist()
         self._is_measuring = bool(is_measuring)
+        # Those before 0.8.0 lack these two.
+        self._unstretched_time, self._cancelled_time = saved.get("stretch", np.array([runner.now, 0.0])).tolist()
+        slowest_steps, own_steps = saved.get("reported_steps", np.zeros(2, int)).tolist()
+        self._reported_steps = slowest_steps, own_steps
         runner.counts.restore(saved_counts(saved))
         self.request = GradientRequest(runner.point(), running_statistics, batch=None)
 
@@ -199,6 +217,9 @@ class GossipDriver:
     def _begin_at(self, x0: torch.Tensor) -> None:
         """Start the method from x0. If its first state needs the gradient at x0, `answer` starts it."""
         self._x0 = x0
+        self._reported_steps = 0, 0  # of the slowest rank and of this one, at the last comparison
+        # The time that the steps would have taken without slow links, and the part of it that these have cancelled.
+        self._unstretched_time = self._cancelled_time = 0.0
         self._runner: _LoopEvents | None = None
         self.request = GradientRequest(x0, statistics=None, batch=None)
         if not self._starts_with_gradient:
@@ -240,6 +261,16 @@ class GossipDriver:
             algorithm = self._algorithm.derived(**{step_key: lr})
             self._table_by_lr = {lr: runner.coefficients_for(algorithm, self._method.setting)}
         return self._table_by_lr[lr]
+
+    def _at_step_of_slowest_rank(self, table: kernel.Table, weight: float) -> kernel.Table:
+        """Return the coefficients at the place of the schedule that the slowest rank has reached by now."""
+        slowest_steps, own_steps = self._reported_steps
+        k = len(table.point)
+        place = min(slowest_steps + int((self.round - own_steps) * weight), len(table.gradient_jump) // k - 1)
+        return table._replace(
+            gradient_jump=table.gradient_jump[place * k : (place + 1) * k],
+            gradient_map=table.gradient_map[place * k * k : (place + 1) * k * k],
+        )
 
     def _gossip_until_all_arrive(self, meeting: str) -> None:
         """Keep gossiping for the slower ranks until all have reached a meeting. Then report errors and warnings."""
@@ -291,9 +322,15 @@ class GossipDriver:
         """Gossip on the second thread until all ranks wait at a meeting. An error is kept for the user's thread."""
         runner = self._runner
         assert runner is not None
+        # A stall must not slow down the rest of a long training, so each meeting returns to the measured unit.
+        least_unit = runner.links.unit
+        shortfall = Shortfall()
         try:
             while True:
                 ranks = self._compare_progress(runner)
+                completed, planned = np.sum([rank.exchanges for rank in ranks], axis=0).tolist()
+                if (factor := shortfall.stretch(completed, planned)) > 1:
+                    least_unit = factor * runner.seconds_per_unit
                 meetings = [rank.awaited_meeting for rank in ranks if rank.awaited_meeting is not None]
                 if len(meetings) == len(ranks):
                     refuse_different_places(meetings)
@@ -302,7 +339,7 @@ class GossipDriver:
                 if self._rule and not self._follow_speeds(self._rule, runner, ranks):
                     time.sleep(IDLE_SECONDS)
                     continue
-                self._gossip_for_one_window(runner, ranks)
+                self._gossip_for_one_window(runner, ranks, least_unit)
         except BaseException as error:
             self._error = error
 
@@ -311,12 +348,15 @@ class GossipDriver:
         # Read these only once, because the user's thread may change them.
         durations = self._step_durations.copy()
         awaited_meeting = self._awaited_meeting
+        lr_sum, n_steps = self._lr_sum_and_steps
         own = _Progress(
             steps=self.round,
             messages=runner.counts.messages,
             step_seconds=statistics.median(durations) if durations and awaited_meeting is None else None,
             timed_steps=len(durations),
             weight=runner.weight,
+            mean_lr=lr_sum / max(n_steps, 1),
+            exchanges=runner.take_exchanges_of_window(),
             epochs=self._finished_epochs,
             awaited_meeting=awaited_meeting,
             is_finite=runner.is_finite,
@@ -325,6 +365,7 @@ class GossipDriver:
         if not all(rank.is_finite for rank in ranks):
             raise Diverged("a value is no longer finite after an exchange: the run diverges")
 
+        self._reported_steps = min(rank.steps for rank in ranks), own.steps
         # A waiting rank finishes no more epochs. If it counted, the other ranks could never end their epoch.
         training_ranks = [rank for rank in ranks if rank.awaited_meeting is None]
         self._epochs_finished_by_all = min((rank.epochs for rank in training_ranks), default=self._finished_epochs)
@@ -344,41 +385,59 @@ class GossipDriver:
         timed_steps = min(rank.timed_steps for rank in ranks)
         if self._is_measuring:
             unit = rule.unit(speeds, usual=mean_step)
-            weights = rule.weights(speeds, unit)
+            weights = rule.weights(speeds, max(unit, runner.links.unit))
             runner.weight = 1.0 if weights is None else float(weights[self._job.transport.rank])
             self._steps_per_unit = unit / mean_step
             self._is_measuring = timed_steps < WEIGHED_STEPS
         elif timed_steps >= TIMED_STEPS and not self._warning_on_speeds:
             weights = np.array([rank.weight for rank in ranks])
-            in_units = speeds.in_units(mean_step * self._steps_per_unit)
+            in_units = speeds.in_units(max(mean_step * self._steps_per_unit, runner.links.unit))
             self._warning_on_speeds = rule.warning_on_real_speeds(
                 self._algorithm.called, in_units, None if (weights == 1).all() else weights
-            )
+            ) or _warning_on_schedulers(ranks, self._groups.defaults["lr"])
         return True
 
     def _time_of_steps(self, ranks: list[_Progress]) -> float:
         """Return the virtual time that suits the steps of the ranks."""
         return statistics.mean(rank.steps for rank in ranks) / self._steps_per_unit
 
-    def _gossip_for_one_window(self, runner: _LoopEvents, ranks: list[_Progress]) -> None:
+    def _gossip_for_one_window(self, runner: _LoopEvents, ranks: list[_Progress], least_unit: float) -> None:
         """Exchange messages for a span of virtual time, or sleep briefly if the ranks' loops make no progress.
 
         Virtual time is measured in steps: at the time 100, the ranks should have taken 100 steps on average, or
-        more if a slow rank has lengthened the unit.
+        more if a slow rank has lengthened the unit, or if the links need `least_unit` seconds for it.
         """
         steps_per_second = sum(1 / rank.step_seconds for rank in ranks if rank.step_seconds)
         if not steps_per_second:
             time.sleep(IDLE_SECONDS)
             return
-        seconds_per_unit = self._steps_per_unit * len(ranks) / steps_per_second
-        window_length = max(WINDOW_SECONDS / seconds_per_unit, WINDOW_UNITS)
+        unit_of_steps = self._steps_per_unit * len(ranks) / steps_per_second
+        seconds_per_unit = max(unit_of_steps, least_unit)
+        time_of_steps = self._time_of_steps(ranks)
+        self._cancelled_time += (time_of_steps - self._unstretched_time) * (1 - unit_of_steps / seconds_per_unit)
+        self._unstretched_time = time_of_steps
+
+        window_seconds = max(WINDOW_SECONDS, WINDOW_ROUND_TRIPS * runner.links.round_trip)
+        window_length = max(window_seconds / seconds_per_unit, WINDOW_UNITS)
         # The gossip may be at most one window ahead of the loops, so it pauses while scripts evaluate or load data.
-        window_end = min(runner.now, self._time_of_steps(ranks)) + window_length
+        window_end = min(runner.now, time_of_steps - self._cancelled_time) + window_length
         if window_end > runner.now:
             runner.gossip(window_end, seconds_per_unit)
             self.wire_bytes = runner.counts.bytes
         else:
             time.sleep(IDLE_SECONDS)
+
+
+def _warning_on_schedulers(ranks: list[_Progress], given_lr: float) -> str:
+    """Return a warning if the ranks' schedulers have given them clearly different learning rates, or else ""."""
+    lowest, *_, highest = sorted(rank.mean_lr for rank in ranks)
+    # At the start of a warm-up, a few steps give any ratio.
+    if highest <= UNEQUAL_LR * lowest or highest < given_lr / 10:
+        return ""
+    return (
+        f"lr: its mean is {lowest:.2g} on one rank and {highest:.2g} on another, so their data count unequally, even"
+        " with equalise_speeds. Fast ranks take more steps, so call scheduler.step() once in each epoch"
+    )
 
 
 class _Progress(NamedTuple):
@@ -390,6 +449,8 @@ class _Progress(NamedTuple):
         step_seconds: the duration of its steps, or None if it is not known yet, or if it computes no more.
         timed_steps: the number of steps from which this duration comes.
         weight: the factor of its gradients.
+        mean_lr: the mean learning rate of its steps.
+        exchanges: the completed and the planned exchanges that it has counted since its last report.
         epochs: number of epochs in which it has finished its own loader.
         awaited_meeting: the meeting for which it waits, or None.
         is_finite: whether its state is finite.
@@ -400,6 +461,8 @@ class _Progress(NamedTuple):
     step_seconds: float | None
     timed_steps: int
     weight: float
+    mean_lr: float
+    exchanges: tuple[int, int]
     epochs: int
     awaited_meeting: str | None
     is_finite: bool
@@ -454,6 +517,8 @@ class _LoopEvents(LiveEvents):
     def gossip(self, until: float, seconds_per_unit: float) -> None:
         """Exchange messages until the virtual time `until`, and then until no node waits for another one."""
         planned_exchanges = self._clocks.until(until)
+        self._n_ticks = len(planned_exchanges.time)
+        self._unit = seconds_per_unit
         self._run_clock(until, seconds_per_unit)
         self._gossip.serve(planned_exchanges, self.clock, until, seconds_per_unit)
         self._now = until
@@ -462,6 +527,11 @@ class _LoopEvents(LiveEvents):
             n_messages = int(np.isin(self._log.take().kind, (OFFER, ACCEPT)).sum())
             self.counts.messages += n_messages
             self.counts.bytes += n_messages * self.state.v[0, 0].nbytes
+
+    def take_exchanges_of_window(self) -> tuple[int, int]:
+        """Return the completed and the planned exchanges of the last window, once. Only one rank counts each."""
+        n_planned, self._n_ticks = self._n_ticks, 0
+        return int(self._take_exchanges().sum()), n_planned
 
     @property
     def is_finite(self) -> bool:

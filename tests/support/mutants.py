@@ -37,6 +37,9 @@ AREAS = {
         [f"results/comparison/{name}.py" for name in ("question", "tuning", "conclusion")],
         ["tests/results/comparison"],
     ),
+    "certificates": (["certify/*.py"], ["tests/certify", "tests/algorithms/test_unequal_speeds.py"]),
+    "clusters": (["cluster/*.py"], ["tests/cluster", "tests/algorithms/test_unequal_speeds.py"]),
+    "studies": (["study/*.py"], ["tests/study"]),
 }
 SWAPS = {ast.Add: ast.Sub, ast.Sub: ast.Add, ast.Mult: ast.Div, ast.Div: ast.Mult, ast.And: ast.Or, ast.Or: ast.And}
 SWAPS |= {ast.Lt: ast.GtE, ast.GtE: ast.Lt, ast.Gt: ast.LtE, ast.LtE: ast.Gt, ast.Eq: ast.NotEq, ast.NotEq: ast.Eq}

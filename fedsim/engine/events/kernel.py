@@ -80,7 +80,7 @@ class Table(NamedTuple):
     `gradient_jump [counts * k]` and `gradient_map [counts * k * k]` (row by row) hold one part for each number of
     gradients that a node has taken before; `gradient_map` and `edge_scale` are empty if the algorithm has none.
     `gradient_weights [rows]` multiplies the `gradient_jump` of each row. Coordinates from `n_sent_coordinates` on stay
-    with their node.
+    with their node. With `schedule_follows_time`, there is one part for each unit of time instead.
     """
 
     is_still: bool
@@ -97,6 +97,7 @@ class Table(NamedTuple):
     edge_jump: Reals
     edge_scale: Reals
     n_sent_coordinates: int
+    schedule_follows_time: bool
 
 
 class Data(NamedTuple):
@@ -180,7 +181,13 @@ def scratch(v: NDArray) -> Scratch:
     )
 
 
-def table(dynamics: Dynamics, flow: Flow, n_sent_coordinates: int, gradient_weights: Reals) -> Table:
+def table(
+    dynamics: Dynamics,
+    flow: Flow,
+    n_sent_coordinates: int,
+    gradient_weights: Reals,
+    schedule_follows_time: bool = False,
+) -> Table:
     """Convert an algorithm's coefficients to a `Table` of flat arrays, which compiled code can read.
 
     Compiled code needs arrays of fixed types, so an optional coefficient that is None gets a placeholder array. `flow`
@@ -204,6 +211,7 @@ def table(dynamics: Dynamics, flow: Flow, n_sent_coordinates: int, gradient_weig
         edge_jump=np.zeros(k) if dynamics.edge_jump is None else dynamics.edge_jump,
         edge_scale=absent if dynamics.edge_scale is None else np.ascontiguousarray(dynamics.edge_scale, np.float64),
         n_sent_coordinates=n_sent_coordinates,
+        schedule_follows_time=schedule_follows_time,
     )
 
 
@@ -818,15 +826,16 @@ def apply(state, table, buffers, i):  # pragma: no cover - compiled
         3. v[a] += gradient_jump[s, a] gradient_weights[i] g
 
     `table` holds `gradient_map [sets, k, k]` and `gradient_jump [sets, k]` as flat arrays. A node's first gradient uses
-    the set s = 0, its second one s = 1, and so on. The last set applies to all later gradients.
+    the set s = 0, its second one s = 1, and so on, unless the time selects the set. The last set applies to all later
+    gradients.
     """
     k = len(table.point)
     dim = len(buffers.x)
     v = state.v  # the array `[rows, k, dim]`, flattened
     g = buffers.g
     is_finite = True
-    # `gradient_jump` has k numbers for each set, so this is min(the row's number of gradients so far, sets - 1).
-    s = min(state.gradients[i], len(table.gradient_jump) // k - 1)
+    position = np.int64(state.last[i]) if table.schedule_follows_time else state.gradients[i]
+    s = min(position, len(table.gradient_jump) // k - 1)  # `gradient_jump` has k numbers for each set.
     # Each iteration handles the `size` coordinates from `tile_start` on.
     for tile_start in range(0, dim, TILE):
         size = min(TILE, dim - tile_start)

@@ -45,7 +45,7 @@ class Rules(Protocol):
         """Return the point at which the gradient is computed, `[dim]`."""
         ...
 
-    def apply_gradient(self, v: Reals, g: Reals, row: int, n_earlier_gradients: int) -> Reals:
+    def apply_gradient(self, v: Reals, g: Reals, row: int, t: float, n_earlier_gradients: int) -> Reals:
         """Apply the gradient g. Return an array that the caller tests for finite values, to detect divergence."""
         ...
 
@@ -202,7 +202,7 @@ def _run_gradient_event(rules: Rules, gradients: RowGradients, state: State, i: 
     # `primal` computes the gradients of several rows. Here, its arguments and its result have a single row.
     x = torch.from_numpy(node_rules.point(variables)[None])
     g = gradients.primal(np.array([i]), x, gradient_counts[i : i + 1])[0].numpy()
-    values_to_check = node_rules.apply_gradient(variables, g, i, int(gradient_counts[i]))
+    values_to_check = node_rules.apply_gradient(variables, g, i, t, int(gradient_counts[i]))
     gradient_counts[i] += 1
     return bool(np.isfinite(values_to_check).all())
 
@@ -229,7 +229,13 @@ class TableRules:
     """The rules of a table of coefficients. Every result is rounded to the type of the state when it is stored."""
 
     def __init__(
-        self, table: Dynamics, flow: Flow, gradients: RowGradients, n_sent_coordinates: int, gradient_weights: Reals
+        self,
+        table: Dynamics,
+        flow: Flow,
+        gradients: RowGradients,
+        n_sent_coordinates: int,
+        gradient_weights: Reals,
+        schedule_follows_time: bool = False,
     ) -> None:
         """Store an algorithm's coefficients, and the `flow` that evolves a node's variables between events.
 
@@ -238,6 +244,7 @@ class TableRules:
         """
         self._coefficients = table
         self._gradient_weights = gradient_weights
+        self._schedule_follows_time = schedule_follows_time
         self._flow = flow
         self._gradients = gradients
         self._n_sent_coordinates = n_sent_coordinates
@@ -261,7 +268,7 @@ class TableRules:
         """Return the point of the next gradient: the sum of the variables `v [k, dim]` with the weights `point [k]`."""
         return _weighted_sum(self._coefficients.point, v)
 
-    def apply_gradient(self, v: Reals, g: Reals, row: int, n_earlier_gradients: int) -> Reals:
+    def apply_gradient(self, v: Reals, g: Reals, row: int, t: float, n_earlier_gradients: int) -> Reals:
         """Apply the gradient g to a node's variables `v [k, dim]` in place, and return the corrected gradient.
 
         The algorithm's coefficients are `residual [k]`, an optional `matrix [k, k]`, and `factors [k]`:
@@ -272,7 +279,8 @@ class TableRules:
         """
         corrected = g.copy()
         # The coefficients may differ for a node's first, second, ... gradient. The last set applies to all later ones.
-        coefficient_set = min(n_earlier_gradients, len(self._gradient_factors) - 1)
+        position = int(t) if self._schedule_follows_time else n_earlier_gradients
+        coefficient_set = min(position, len(self._gradient_factors) - 1)
         _add_weighted_sum(corrected, self._coefficients.residual, v)
         if self._gradient_matrices is not None:
             matrix = self._gradient_matrices[coefficient_set]
@@ -370,7 +378,7 @@ class FunctionRules:
     def point(self, v: Reals) -> Reals:
         return self._call("point", v)[0].numpy()
 
-    def apply_gradient(self, v: Reals, g: Reals, row: int, n_earlier_gradients: int) -> Reals:
+    def apply_gradient(self, v: Reals, g: Reals, row: int, t: float, n_earlier_gradients: int) -> Reals:
         """Apply the algorithm's rule for a gradient `g [dim]` to a node's variables `v [k, dim]`, in place.
 
         Return `v`, which the caller checks for finite values.

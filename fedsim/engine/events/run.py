@@ -81,6 +81,7 @@ class Events(Runner):
         node_rates: float64 `[n]`, gradients of each node per unit of time; default 1.
         gradient_weights: float64 `[n]`, the factor of each node's `gradient_jump`; default 1.
         slowdown: the factor by which the flow of a table and the `rates` are slower than stated.
+        schedule_follows_time: whether the time selects the step size of a table, instead of a node's gradients.
 
     Attributes:
         reached_limit: the count whose bound ended the run. No further events are run.
@@ -105,6 +106,7 @@ class Events(Runner):
         node_rates: Reals | None = None,
         gradient_weights: Reals | None = None,
         slowdown: float = 1.0,
+        schedule_follows_time: bool = False,
     ) -> None:
         self.counts = Counts()
         self.limits = Limits(stop or {}, layout)
@@ -116,6 +118,7 @@ class Events(Runner):
         self._sampling = sampling
         self._output = output
         self._node_rates = node_rates
+        self._schedule_follows_time = schedule_follows_time
         self._rates = np.asarray(rates, dtype=np.float64) / slowdown
         self._row_weights = np.ones(layout.rows) if gradient_weights is None else gradient_weights[layout.nodes]
         self._ends = setting.edges  # the two nodes of each edge
@@ -278,7 +281,12 @@ class Events(Runner):
             rules = plain.FunctionRules(self._algorithm, self._n_sent_coordinates, self._draws)
         else:
             rules = plain.TableRules(
-                self._table, self._flow, self._gradients, self._n_sent_coordinates, self._row_weights
+                self._table,
+                self._flow,
+                self._gradients,
+                self._n_sent_coordinates,
+                self._row_weights,
+                self._schedule_follows_time,
             )
         return rules, self._gradients, self.state
 
@@ -296,7 +304,9 @@ class Events(Runner):
     def _kernel_arguments(self) -> kernel.Nodes:
         """Return what compiled code needs: a flat view of the state, the coefficients, and new working memory."""
         assert self._table is not None
-        coefficients = kernel.table(self._table, self._flow, self._n_sent_coordinates, self._row_weights)
+        coefficients = kernel.table(
+            self._table, self._flow, self._n_sent_coordinates, self._row_weights, self._schedule_follows_time
+        )
         return kernel.Nodes(self.state._replace(v=self.state.v.reshape(-1)), coefficients, kernel.scratch(self.state.v))
 
     def _compiled_gradient(self) -> Compiled:

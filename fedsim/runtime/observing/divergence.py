@@ -21,7 +21,7 @@ from fedsim.engine.row_blocks import Models, in_blocks
 from fedsim.errors import Diverged, InputError
 from fedsim.parallel.transport import as_bytes
 from fedsim.results.recorder import read_metrics
-from fedsim.runtime.pacing import pacing_warnings, rule_of
+from fedsim.runtime.pacing import pacing_warnings, ratio_of, rule_of, warnings_on_links
 from fedsim.scenario.combinations import reason_for_no_mixing
 
 if TYPE_CHECKING:
@@ -120,10 +120,10 @@ class DivergenceTracker:
         if self._growth_sentence:
             sentences.append(self._growth_sentence)
 
-        advice = _step_size_advice(p)
+        advice = _gossip_advice(p) if p.kind.gossips and comes_with_fedsim(p.algorithm) else _step_size_advice(p)
         rule = rule_of(p.algorithm, p.scenario)
         # Without a flow, unequal speeds only change the limit.
-        of_speeds = pacing_warnings(p) if rule and rule.has_flow else []
+        of_speeds = pacing_warnings(p) if rule and rule.has_flow else warnings_on_links(p)
         if causes := lazy_advice(p) or ". ".join(of_speeds):
             advice = f"{causes}. If the run still diverges, t{advice.removeprefix('T')}"
         if not comes_with_fedsim(p.algorithm):
@@ -208,6 +208,23 @@ def lazy_advice(p: Prepared) -> str:
         f"The mixing matrix has the eigenvalue {smallest:.3g}, which can make even small steps unstable. Set"
         " mixing.lazy=true, which mixes with (I + W) / 2"
     )
+
+
+def _gossip_advice(p: Prepared) -> str:
+    """Return the advice for a built-in method of asynchronous gossip, whose `eta` and `gamma` are no step sizes."""
+    as_given: Any = p.scenario.provided.algorithm or p.scenario.make_algorithm()
+    automatic = [field.name for field in fields(as_given) if field.default == "auto"]
+    given = [f"algorithm.{name}" for name in automatic if type(getattr(as_given, name)) in (int, float)]
+    if hasattr(as_given, "step"):
+        of_constants = f", or remove {', '.join(given)}" if given else ""
+        return f"The step size is probably too large. Try a tenth of algorithm.step{of_constants}"
+    if given := [*given, *(f"problem.{name}" for name in p.problem.assumed)]:
+        return f"The given constants may not suit this problem. Check or remove {', '.join(given)}"
+    cause = f"The constants of {p.algorithm.called} assume exact gradients, and exchanges without delays"
+    if p.algorithm.declared_batch is not None:
+        return f"{cause}. Try a larger algorithm.batch"
+    ratio = 2 * ratio_of(p.scenario) * (p.pacing.stretch if p.pacing else 1.0)
+    return f"{cause}. Try schedule.ratio={ratio:.3g}, which leaves more time for each exchange"
 
 
 def _step_size_advice(p: Prepared) -> str:

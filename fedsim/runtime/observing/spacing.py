@@ -1,14 +1,15 @@
-"""Leaves out the observations at which a cost has not passed a further power of `record.spacing`."""
+"""Leaves out observations: by a cost (`record.spacing`), or because they would stop the clocks of a live run."""
 
 from __future__ import annotations
 
 import math
 from pathlib import Path
+from time import perf_counter
 from typing import TYPE_CHECKING
 
 from fedsim.columns import CLOCKS, COUNTS
 from fedsim.errors import InputError
-from fedsim.parallel.collectives import compute_on_root, reduce_counts
+from fedsim.parallel.collectives import broadcast_scalar, compute_on_root, reduce_counts
 from fedsim.results.recorder import read_metrics
 
 if TYPE_CHECKING:
@@ -16,6 +17,16 @@ if TYPE_CHECKING:
     from fedsim.runtime.prepared import Prepared
 
 MOST_IDLE_TIME = 1000  # rounds or units of time without any spending, after which a run needs a horizon
+# If observations stop real clocks for more than the first share of the time, they are reduced to the second one.
+MOST_STOPPED_SHARE, REDUCED_SHARE = 0.2, 0.08
+FREE_SECONDS = 1.0  # They may always take this time in total, so that a short run keeps all its rows.
+
+
+def spacing_of(p: Prepared, runner: Runner, may_save_time: bool) -> Spacing | None:
+    """Return the object that leaves out observations, or None if the run has all of them."""
+    if may_save_time and runner.seconds_per_unit is not None and "every" not in p.scenario.record:
+        return LiveSpacing(p, runner)
+    return Spacing(p, runner) if "spacing" in p.scenario.record else None
 
 
 class Spacing:
@@ -28,7 +39,7 @@ class Spacing:
     """
 
     def __init__(self, p: Prepared, runner: Runner) -> None:
-        ((self._cost, self._factor),) = p.scenario.record["spacing"].items()
+        ((self._cost, self._factor),) = p.scenario.record.get("spacing", {"": 1.0}).items()
         self._prepared = p
         self._runner = runner
         self.last_observed = -math.inf
@@ -43,7 +54,15 @@ class Spacing:
 
         row = compute_on_root(last_row, self._prepared.layout.transport)
         self.last_observed = float(row[self._prepared.kind.time_column])
-        self._level = self._level_of(row[self._cost])
+        if self._cost:
+            self._level = self._level_of(row[self._cost])
+
+    def stops_at(self, target: float, is_at_horizon: bool) -> bool:
+        """Return whether the runner pauses at the next multiple of `record.every`, so that `is_due` can decide."""
+        return target > self.last_observed
+
+    def notes(self) -> list[str]:
+        return []
 
     def is_due(self, now: float, is_at_horizon: bool) -> bool:
         """Return whether the runner, which has advanced to the round or time `now` if it could, is observed there.
@@ -52,7 +71,7 @@ class Spacing:
             InputError: the run has no horizon, and does not spend its budget.
         """
         runner = self._runner
-        if is_at_horizon or runner.now < now or runner.reached_limit or runner.reason:
+        if not self._cost or is_at_horizon or runner.now < now or runner.reached_limit or runner.reason:
             return True
         spent = self._spent(now)
         grown_at, spent_then = self._last_growth
@@ -79,6 +98,49 @@ class Spacing:
             own = {self._cost: getattr(self._runner.counts, self._cost)}
             return reduce_counts(own, self._prepared.layout)[self._cost]
         return float(self._runner.state_metrics()[self._cost] or 0.0)
+
+
+class LiveSpacing(Spacing):
+    """Also lets real clocks run past some multiples of `record.every`, if the pauses there take too much time."""
+
+    def __init__(self, p: Prepared, runner: Runner) -> None:
+        super().__init__(p, runner)
+        self._planned_arrival: float | None = None  # the real time at which the clocks should reach the latest stop
+        self._n_pauses = 0
+        self._paused_seconds = 0.0
+        self._shortest_pause = math.inf  # Longer ones may include imports or a checkpoint.
+        self._n_left_out = 0
+
+    def stops_at(self, target: float, is_at_horizon: bool) -> bool:
+        if not super().stops_at(target, is_at_horizon):
+            return False
+        if self._planned_arrival is not None:
+            pause = broadcast_scalar(perf_counter() - self._planned_arrival, self._prepared.layout)
+            self._planned_arrival = None
+            self._n_pauses += 1
+            self._paused_seconds += pause
+            self._shortest_pause = min(self._shortest_pause, pause)
+
+        unit = self._runner.seconds_per_unit
+        assert unit is not None
+        running = (target - self._runner.now) * unit
+        pause = self._shortest_pause if self._n_pauses > 1 and self._paused_seconds > FREE_SECONDS else 0.0
+        are_pauses_long = pause > MOST_STOPPED_SHARE * (pause + unit)
+        if are_pauses_long and pause > REDUCED_SHARE * (pause + running) and not is_at_horizon:
+            self._n_left_out += 1
+            return False
+        if running > 0:
+            self._planned_arrival = perf_counter() + running
+        return True
+
+    def notes(self) -> list[str]:
+        if not self._n_left_out:
+            return []
+        return [
+            f"record.every: an observation stops the clocks for {self._shortest_pause:.2g} s, and a unit of time lasts"
+            f" {self._runner.seconds_per_unit:.2g} s, so {self._n_left_out:,} observations were left out, with their"
+            " checks of stop. Set record.every to choose them yourself"
+        ]
 
 
 def notes_on_unspent_budget(p: Prepared) -> list[str]:
