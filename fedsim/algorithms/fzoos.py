@@ -418,6 +418,16 @@ class FZooS(Federated):
         at_server = 1 + self.server_active if self.server_active else 0
         return in_local_steps + at_server + int(self.repeat_query)
 
+    def notes(self, setting: Setting) -> tuple[str, ...]:
+        noise = setting.problem.noise
+        if not noise or self.noise_level:
+            return super().notes(setting)
+        return (
+            *super().notes(setting),
+            f"the problem's values have noise of {noise:g}, which the surrogates of {self.called} ignore. Set"
+            f" algorithm.noise_level: {noise:g}",
+        )
+
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the function queries and the sent numbers of a client in a round.
 

@@ -20,6 +20,7 @@ from fedsim.moe.model import Shape, Weights
 from fedsim.moe.selection import refuse_impossible
 from fedsim.moe.streams import ScoreFunc
 from fedsim.problems.parameters import Parameters, Seed
+from fedsim.system.earlier_inputs import keeps_earlier_inputs
 
 
 @dataclass(frozen=True)
@@ -29,7 +30,8 @@ class ByteLanguageParameters(Parameters):
     Attributes:
         corpus: training text: python_docs (text that comes with Python), a text file, or a tar archive of .txt files.
         sequence: number of bytes per sequence.
-        validation: number of sequences at the end of the corpus that are reserved for evaluation.
+        validation: number of sequences that are reserved for evaluation. They are evenly spread over python_docs, and
+            are the end of a file.
         shard: data of each host. `shared` samples from the whole corpus. `contiguous` gives every host a separate part,
             so that the hosts' data differ.
         d_model: width of the model.
@@ -110,6 +112,10 @@ class ByteLanguage(Problem):
         self.shape = p.shape()
         self._check_sizes(text)
 
+        self._sha256 = hashlib.sha256(text.tobytes()).hexdigest()
+        # This corpus is sorted by topic. A user's file may have its validation text at the end on purpose.
+        if p.corpus == "python_docs" and not keeps_earlier_inputs():
+            text = corpus.with_samples_at_end(text, p.validation, length=p.sequence + 1)
         self.text = torch.from_numpy(text.astype(np.int64))
         n_validation_sequences = p.validation
         bytes_per_sequence = p.sequence + 1  # The last byte is only a target.
@@ -231,7 +237,7 @@ class ByteLanguage(Problem):
         return {
             "corpus": self.p.corpus,
             "bytes": len(self.text),
-            "sha256": hashlib.sha256(self.text.to(torch.uint8).numpy(force=True).tobytes()).hexdigest(),
+            "sha256": self._sha256,
             "layers": self.shape.layers,
             "parameters": self.dim,
             "experts": self.shape.experts,

@@ -37,6 +37,13 @@ def load(name: str, base: Path) -> NDArray[np.uint8]:
         return np.frombuffer(utf8(text.read()), np.uint8)
 
 
+def with_samples_at_end(text: NDArray[np.uint8], count: int, length: int) -> NDArray[np.uint8]:
+    """Cut a text into `count` equal parts, and move the last `length` bytes of each one to the end of the text."""
+    ends = len(text) * np.arange(1, count + 1) // count
+    places = (ends[:, None] + np.arange(-length, 0)).ravel()
+    return np.concatenate([np.delete(text, places), text[places]])
+
+
 def _joined(archive: Path) -> bytes:
     """Return the .txt files of a tar archive in the order of their names, separated by line breaks."""
     text_by_name = dict[str, bytes]()

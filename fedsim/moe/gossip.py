@@ -13,6 +13,7 @@ import torch
 from fedsim.api.algorithm import Setting
 from fedsim.api.requests import Mix
 from fedsim.moe.rules import Balancing
+from fedsim.system.earlier_inputs import keeps_earlier_inputs
 
 _ROUNDING = 1e-6  # in tokens; far more than the rounding errors of a tracker
 
@@ -21,6 +22,11 @@ def require_graph(rule: Balancing, setting: Setting) -> None:
     """Raise an InputError if the rule gossips, but the hosts have no neighbours to mix with."""
     if rule.bias_sync == "gossip":
         setting.require("algorithm.bias_sync: gossip", "edges", "mixing")
+
+
+def sums_loads(rule: Balancing) -> bool:
+    """Return whether the hosts add up their loads. The metrics need no such message."""
+    return rule.bias_sync == "global" or (rule.bias_sync == "local" and keeps_earlier_inputs())
 
 
 async def gossiped(

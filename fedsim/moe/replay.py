@@ -15,7 +15,7 @@ from fedsim.api.algorithm import Constant, Draws, Oracle, Setting, SyncAlgorithm
 from fedsim.api.requests import Mean, Rows, Shared, Sum
 from fedsim.errors import InputError
 from fedsim.moe import rules, theory
-from fedsim.moe.gossip import gossiped, require_graph
+from fedsim.moe.gossip import gossiped, require_graph, sums_loads
 from fedsim.moe.host_routing import SUM_NAMES, HostRouting
 from fedsim.moe.replay_metrics import View
 from fedsim.moe.router_scores import Batch, RouterScores
@@ -36,7 +36,7 @@ class ReplayState:
         own: selections of the host's tokens, int64 `[rows, layers, E]`.
         known: loads that the host's rule uses, newest first, int64 `[rows, delay + 1, layers, E]`.
         sums: float64 `[rows, 9 * layers]`, see `fedsim.moe.host_routing.SUM_NAMES`.
-        loads: loads of all tokens, int64 `[1, layers, E]`. With gossip, no host knows them, and they are 0.
+        loads: loads of all tokens, int64 `[1, layers, E]`. They are 0 unless `bias_sync` is global.
         optimum: optimum of this step's batch, or 0 if it was not computed, `[1, 1]`.
         offset: with gossip, the tracker of the loads minus the host's own loads, `[rows, layers, E]`.
     """
@@ -116,6 +116,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
     regret: bool = False
     comparator: list[list[Annotated[float, Field(allow_inf_nan=False)]]] | None = None
     _problem: Any = field(default=None, init=False, repr=False)
+    _sums_loads: bool = field(default=True, init=False, repr=False)
     _best: Any = field(default=None, init=False, repr=False)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> ReplayState:
@@ -173,9 +174,8 @@ class RouterReplay(Balancing, SyncAlgorithm):
                 sums["benefit"] = sums["biased"] - bias_of_last_experts - last_score
             totals.numpy()[row, :, layer] = [sums.get(name, 0.0) for name in SUM_NAMES]
 
-        if self.bias_sync == "gossip":
-            loads = own_loads.new_zeros(1, problem.layers, problem.experts)
-        else:
+        loads = own_loads.new_zeros(1, problem.layers, problem.experts)
+        if self._sums_loads:
             loads = (await Sum(own_loads.flatten(1))).reshape(1, problem.layers, problem.experts)
         newest_loads = loads.expand_as(own_loads) if self.bias_sync == "global" else own_loads
         if last is None:
@@ -270,7 +270,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
                 "algorithm.bias_rule: expert_choice fills every expert to its capacity. Remove "
                 "capacity_factor and group limits"
             )
-        resolved = self.derived(_problem=problem)
+        resolved = self.derived(_problem=problem, _sums_loads=sums_loads(self))
         if not self.regret:
             return resolved
 

@@ -19,7 +19,7 @@ from fedsim.errors import InputError
 from fedsim.moe import model, rules, theory
 from fedsim.moe.byte_language import ByteLanguage
 from fedsim.moe.expert_host import Host
-from fedsim.moe.gossip import gossiped, require_graph
+from fedsim.moe.gossip import gossiped, require_graph, sums_loads
 from fedsim.moe.losses import Losses
 from fedsim.moe.training_metrics import Step, TrainingView
 
@@ -144,6 +144,7 @@ class MoETraining(Step, SyncAlgorithm):
     importance_loss_coeff: NonNegativeFloat = 0.0
     simbal_coeff: NonNegativeFloat = 0.0
     _problem: Any = field(default=None, init=False, repr=False)
+    _sums_loads: bool = field(default=True, init=False, repr=False)
     _steps: int = field(default=0, init=False, repr=False)
 
     def resolve(self, setting: Setting) -> MoETraining:
@@ -160,7 +161,7 @@ class MoETraining(Step, SyncAlgorithm):
         rules.refuse_contradictions(self)
         require_graph(self, setting)
         if self.learning_rate_end is None:
-            return self.derived(_problem=problem, _steps=0)
+            return self.derived(_problem=problem, _sums_loads=sums_loads(self), _steps=0)
         # The cosine schedule of the learning rate lasts for the whole run.
         if self.learning_rate_end > self.learning_rate or setting.rounds <= self.warmup:
             raise InputError(
@@ -168,7 +169,7 @@ class MoETraining(Step, SyncAlgorithm):
                 f" ({self.learning_rate:g}), and the schedule ({setting.rounds} steps) must outlast warmup"
                 f" ({self.warmup})"
             )
-        return self.derived(_problem=problem, _steps=setting.rounds)
+        return self.derived(_problem=problem, _sums_loads=sums_loads(self), _steps=setting.rounds)
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
         notes = rules.notes(self, self._problem.p.score_func)
@@ -256,7 +257,7 @@ class MoETraining(Step, SyncAlgorithm):
         # Update the biases. Before round `bias_delay`, no loads are old enough, and equal ones leave them unchanged.
         own_loads = torch.from_numpy(np.stack([host.loads for host in hosts]))
         newest_loads = own_loads
-        if self.bias_sync != "gossip":
+        if self._sums_loads:
             total_loads = await self._total_loads(own_loads)
             newest_loads = own_loads if self.bias_sync == "local" else total_loads.expand_as(own_loads)
         known = torch.cat([newest_loads[:, None], s.known[:, :-1]], dim=1)
