@@ -108,8 +108,8 @@ def read_written_yaml(file: Path, text: str | None = None) -> dict[str, Any]:
         InputError: as `read_yaml`.
     """
     text = _read_text(file) if text is None else text
-    # A long text may be nested deeply enough to crash the parser in C, and aliases need the checks of `read_yaml`.
-    if len(text) < 4000 and "*" not in text:
+    # Deep nesting crashes the parser in C, and each level needs a mark. Aliases need the checks of `read_yaml`.
+    if sum(map(text.count, "[{-:?,")) < 4000 and "*" not in text:
         with suppress(Exception):  # `read_yaml` below reports any error with a better message.
             loaded = yaml.load(text, _QuickLoader)
             if isinstance(loaded, dict):

@@ -18,9 +18,11 @@ UTF16 = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 SEPARATORS = ";\t,"  # In this order of preference, since a comma may be a decimal comma.
 _LINES_TO_FIND_SEPARATOR = 1000  # Only the first lines of a table decide on its separator.
 SEPARATOR_LINE = re.compile(r'"?sep=.?"?')  # tells Excel the separator
-ENCLOSED_TEXT = re.compile(r'"[^"]*"|\{.*\}|\([^()]*\)')  # Separators within these parts are ignored.
+TUPLE = r"\((?:[^()]|\((?:[^()]|\([^()]*\))*+\))*+\)"  # Products of graphs have nested ones, such as ((0, 1), 2).
+ENCLOSED_TEXT = re.compile(rf'"[^"]*"|\{{.*\}}|{TUPLE}')  # Separators within these parts are ignored.
 # A name in quotes, a tuple or a dictionary in the format of networkx, or a word.
-FIELD = re.compile(r'"((?:[^"]|"")*)"|(\{.*\}|\([^()]*\))|([^\s,"{][^\s,]*)')
+FIELD = re.compile(rf'"((?:[^"]|"")*)"|(\{{.*\}}|{TUPLE})|([^\s,"{{][^\s,]*)')
+_QUOTED_OR_TUPLE_CELL = re.compile(rf'"[^"]*"|(?:^|(?<=,))\s*({TUPLE})\s*(?=,|$)')
 # `#` starts a comment, but not in `Node#1`, `Node #1` and `#N/A`.
 NO_COMMENT = rf"(?<=\S)#|(?<=\s)#(?=\d)|{'|'.join(map(re.escape, ERRORS))}"
 COMMENT = re.compile(rf'((?:[^"#]|"[^"]*"|{NO_COMMENT})*+)#.*')
@@ -178,6 +180,8 @@ def split_row(where: str, line: str, delimiter: str | None) -> list[str]:
     Raises:
         InputError: a quote that is not closed.
     """
+    if delimiter == ",":
+        line = with_quoted_tuples(line)
     if delimiter:
         return [cell.strip() for cell in next(csv.reader([line], delimiter=delimiter, skipinitialspace=True))]
     # A name in quotes, a dictionary or a tuple may contain blanks.
@@ -186,6 +190,26 @@ def split_row(where: str, line: str, delimiter: str | None) -> list[str]:
         return _split_with_enclosed_cells(where, line)
     words = [word.strip(",") for word in line.split()]
     return [word for word in words if word]
+
+
+def with_quoted_tuples(line: str) -> str:
+    """Return a line of CSV in which the cells that are tuples, such as (0, 1), have quotes."""
+
+    def in_quotes(cell: re.Match[str]) -> str:
+        return '"' + cell[1].replace('"', '""') + '"' if cell[1] else cell[0]
+
+    return _QUOTED_OR_TUPLE_CELL.sub(in_quotes, line) if "(" in line else line
+
+
+def split_names(line: str, delimiter: str | None = None, most: int | None = None) -> list[str]:
+    """Split a line without quotes at a delimiter or at blanks, but keep tuples whole. Empty cells are left out.
+
+    With `most`, the rest of the line after that number of cells is one further cell.
+    """
+    mark = re.escape(delimiter) if delimiter else r"\s"
+    cells = list(re.finditer(rf"(?:{TUPLE}|[^\s{mark}])[^{mark}]*", line))
+    rest = [line[cells[most].start() :]] if most is not None and len(cells) > most else []
+    return [cell[0].strip() for cell in cells[:most]] + rest
 
 
 def _split_with_enclosed_cells(where: str, line: str) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
@@ -16,6 +17,8 @@ if TYPE_CHECKING:
     from fedsim.topology.topology import Topology
 
 Labels = Sequence[str] | None
+MOST_LISTED_ENTRIES = 1000  # Copying, checking and saving a longer list would take more time than a short run.
+_ENTRY = np.dtype([("row", "<i4"), ("column", "<i4"), ("weight", "<f8")])
 
 
 def in_order_of_nodes(matrix: Any, rows: Labels, columns: Labels, topology: Topology) -> tuple[Any, list[str]]:
@@ -32,7 +35,7 @@ def in_order_of_nodes(matrix: Any, rows: Labels, columns: Labels, topology: Topo
     ]
     names = set(topology.names)
     for labels in (rows, columns):
-        if labels is None or _is_numbering(labels) or nodes_of(labels, topology) is not None:
+        if labels is None or is_numbering(labels) or nodes_of(labels, topology) is not None:
             continue
         # Next to the names, the other side may have titles such as R's V1, V2, ...
         if not named_sides or names & set(labels):
@@ -44,13 +47,13 @@ def in_order_of_nodes(matrix: Any, rows: Labels, columns: Labels, topology: Topo
 
     orders = [np.argsort(nodes) for _, nodes in named_sides]
     # pandas and R number a side that has no labels, but a sorted side looks the same.
-    if (orders[0] != orders[-1]).any() and any(_is_numbering(labels) for labels, _ in named_sides):
+    if (orders[0] != orders[-1]).any() and any(is_numbering(labels) for labels, _ in named_sides):
         raise InputError(
             f"its rows have the labels {few(named_sides[0][0])}, and its columns {few(named_sides[1][0])}, so one side"
             " may have names or positions. Give both sides the same labels in the same order"
         )
     labels, nodes = named_sides[0]
-    may_be_positions = _is_numbering(sorted(labels, key=lambda label: (len(label), label)))
+    may_be_positions = is_numbering(sorted(labels, key=lambda label: (len(label), label)))
     notes = []
     if may_be_positions and (nodes != np.arange(topology.n)).any():
         notes.append(
@@ -70,7 +73,8 @@ def nodes_of(labels: Labels, topology: Topology) -> NDArray[np.int64] | None:
     return np.array([number_of[name] for name in names]) if number_of.keys() == set(names) else None
 
 
-def _is_numbering(labels: Sequence[str]) -> bool:
+def is_numbering(labels: Sequence[str]) -> bool:
+    """Return whether labels only count from 0 or 1."""
     spelling = whole_names(labels)
     numbers = [spelling[label] for label in labels]
     return any(numbers == [str(first + place) for place in range(len(labels))] for first in (0, 1))
@@ -106,6 +110,16 @@ def as_section(matrix: Any) -> Any:
         stored = matrix.to_sparse_coo().coalesce()
         matrix = coo_array((stored.values().numpy(force=True), stored.indices().numpy(force=True)), stored.shape)
     sparse: Any = coo_array(matrix.tocsr() if hasattr(matrix, "tocsr") else matrix)
-    entries = zip(sparse.row.tolist(), sparse.col.tolist(), sparse.data.astype(np.float64).tolist(), strict=True)
+    table = np.rec.fromarrays([sparse.row, sparse.col, sparse.data], dtype=_ENTRY)
+    is_long = len(table) > MOST_LISTED_ENTRIES
+    entries = base64.b64encode(table.tobytes()).decode() if is_long else list(map(list, table.tolist()))
     rows, columns = labels or (None, None)
-    return {"shape": list(sparse.shape), "entries": list(map(list, entries)), "rows": rows, "columns": columns}
+    return {"shape": list(sparse.shape), "entries": entries, "rows": rows, "columns": columns}
+
+
+def arrays_of_entries(entries: Sequence[tuple[int, int, float]] | str) -> Sequence[NDArray[Any]]:
+    """Return the rows, the columns and the weights in the `entries` of `as_section`, or raise a ValueError."""
+    if not isinstance(entries, str):
+        return list(np.array(entries, np.float64).reshape(-1, 3).T)
+    table = np.frombuffer(base64.b64decode(entries, validate=True), _ENTRY)
+    return table["row"], table["column"], table["weight"]

@@ -18,7 +18,7 @@ from fedsim.errors import InputError, did_you_mean
 from fedsim.formats.compressed import decompressed
 from fedsim.formats.text import Row, decoded, rows
 from fedsim.topology import changing
-from fedsim.topology.labelled_weights import in_order_of_nodes, nodes_of
+from fedsim.topology.labelled_weights import arrays_of_entries, in_order_of_nodes, nodes_of
 from fedsim.topology.rates import cache
 from fedsim.topology.rates.schemes import metropolis
 from fedsim.topology.rates.semidefinite import fastest_mixing, fdla
@@ -255,8 +255,8 @@ def _sparse(given: Sequence[Sequence[float]] | Entries, topology: Topology) -> t
         raise InputError(f"mixing.matrix: {n} rows of {n} numbers are needed, one of each per node")
     if not isinstance(given, Entries):
         return csr_array(np.array(given, dtype=np.float64)), []
-    rows, columns, weights = np.array(given.entries, np.float64).reshape(-1, 3).T
     try:
+        rows, columns, weights = arrays_of_entries(given.entries)
         matrix = csr_array((weights, (rows.astype(np.int64), columns.astype(np.int64))), shape=(n, n))
         matrix, notes = in_order_of_nodes(matrix, given.rows, given.columns, topology)
     except (InputError, ValueError) as error:

@@ -44,11 +44,11 @@ class Weights:
     column: csr_array | None
 
     @classmethod
-    def of(cls, matrix: Any) -> Weights:
+    def of(cls, matrix: Any, name_of: Callable[[int], object] = int) -> Weights:
         """Return the weights of a matrix, which may be row-stochastic, column-stochastic or both.
 
         Raises:
-            InputError: neither the rows nor the columns sum to 1.
+            InputError: neither the rows nor the columns sum to 1. The message has the `name_of` a row.
         """
         from scipy.sparse import csr_array
 
@@ -63,7 +63,7 @@ class Weights:
         is_row_stochastic = float(row_errors.max()) <= TOLERANCE
         is_column_stochastic = float(column_errors.max()) <= TOLERANCE
         if not (is_row_stochastic or is_column_stochastic):
-            raise _not_stochastic_error(clean, worst_row=int(row_errors.argmax()))
+            raise _not_stochastic_error(clean, int(row_errors.argmax()), name_of)
         return cls(row=clean if is_row_stochastic else None, column=clean if is_column_stochastic else None)
 
     @property
@@ -121,12 +121,12 @@ class Weights:
         return Weights(row=row, column=row if self.is_doubly_stochastic else permuted(self.column))
 
 
-def _not_stochastic_error(matrix: Any, worst_row: int) -> InputError:
+def _not_stochastic_error(matrix: Any, worst_row: int, name_of: Callable[[int], object]) -> InputError:
     total = float(np.asarray(matrix.sum(axis=1)).ravel()[worst_row])
     asymmetry = "" if abs(matrix - matrix.T).max() <= TOLERANCE else "not symmetric, and "
     return InputError(
-        f"the matrix is {asymmetry}not doubly stochastic: row {worst_row} sums to {total:.9g}. Give weights whose rows"
-        " or columns sum to 1, with at least six decimal places"
+        f"the matrix is {asymmetry}not doubly stochastic: row {name_of(worst_row)} sums to {total:.9g}. Give weights"
+        " whose rows or columns sum to 1, with at least six decimal places"
     )
 
 
@@ -171,7 +171,7 @@ def checked(matrix: Any, topology: Topology) -> Weights:
         weights = Weights.of(matrix)
     if weights is None or not weights.is_doubly_stochastic:
         try:
-            weights = Weights.of(with_exact_sums(matrix))
+            weights = Weights.of(with_exact_sums(matrix), topology.label)
         except InputError as error:
             raise InputError(f"{where}: {error}") from None
     _refuse_stray_entries(where, matrix, topology)
@@ -183,12 +183,12 @@ def _refuse_stray_entries(where: str, matrix: Any, topology: Topology) -> None:
     stray_pair = _first_stray_pair(matrix, topology)
     if stray_pair is None:
         return
-    sender, receiver = stray_pair
+    sender, receiver = map(topology.label, stray_pair)
     if topology.one_way:
         raise InputError(
             f"{where}: node {receiver} has a weight for node {sender}, but there is no edge from {sender} to {receiver}"
         )
-    raise InputError(f"{where}: the matrix mixes nodes {(sender, receiver)}, which share no edge")
+    raise InputError(f"{where}: the matrix mixes nodes ({sender}, {receiver}), which share no edge")
 
 
 def _first_stray_pair(matrix: Any, topology: Topology) -> tuple[int, int] | None:

@@ -190,7 +190,7 @@ def test_loops_and_repeated_edges_of_networkx_are_left_out(cls):
     topology = Topology.from_networkx(graph)
     assert topology.edges.tolist() == [[0, 1], [0, 2], [1, 2]]
     assert topology.one_way if graph.is_directed() else topology.costs.tolist() == [4, 3, 2]
-    assert [note.split(" edges")[0] for note in topology.notes] == ["1", "2 of 5"]
+    assert [note.split(" edges")[0] for note in topology.notes[:2]] == ["1", "2 of 5"]
 
 
 @pytest.mark.slow

@@ -43,6 +43,9 @@ def _rates_by_names(rows: Sequence[tuple[str, str, str, float]], topology: Topol
     """Return the rates `[m]` from rows with their place for messages, two node names and a rate."""
     # `write_rates` escapes names that a spreadsheet would take for a formula. Both spellings are accepted here.
     node_numbers = {no_formula(name): i for i, name in enumerate(topology.names)}
+    # The nodes 1 and 1.0 are equal in Python, so either may stand for the other.
+    node_numbers |= {f"{name}.0": i for i, name in enumerate(topology.names) if name.isdecimal()}
+    node_numbers |= {name.removesuffix(".0"): i for i, name in enumerate(topology.names)}
     node_numbers |= {name: i for i, name in enumerate(topology.names)}
     node_numbers |= {str(topology.label(i)): i for i in range(topology.n)}
     edge_numbers = {(int(u), int(v)): edge_number for edge_number, (u, v) in enumerate(topology.edges)}

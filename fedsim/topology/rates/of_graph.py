@@ -2,16 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+import sys
+from collections.abc import Hashable, Iterable
 from dataclasses import dataclass, field
+from numbers import Integral
 from typing import TYPE_CHECKING, Any
 
 from fedsim.errors import InputError
+from fedsim.topology.labelled_values import by_node_number, series_as_data
 
 if TYPE_CHECKING:
     import networkx as nx
 
 Edge = tuple[Hashable, Hashable]
+
+
+class _RatesByEdge(dict[Edge, float]):
+    """Has one entry for each edge, which an index finds in both directions."""
+
+    def __missing__(self, edge: Edge) -> float:
+        if isinstance(edge, tuple) and edge[::-1] in self:
+            return self[edge[1], edge[0]]
+        raise KeyError(edge)
 
 
 @dataclass(frozen=True)
@@ -20,11 +32,12 @@ class GossipRates:
 
     Attributes:
         rates: the exchanges per unit of time on each edge, by the pairs in `graph.edges`. Pruned edges have 0. If you
-            change this dictionary, a run uses your values without scaling them.
+            change this dictionary, a run uses your values without scaling them. Two opposite edges share one entry.
         chi1: `1 / lambda_2` of the Laplacian of these rates.
         chi2: half their largest effective resistance over an edge.
         gap: the largest share of the communication that other rates could save, which the SDP certifies. It is None
             for other kinds.
+        notes: remarks on how the graph was read, and on constants that are not exact. They are printed, too.
     """
 
     rates: dict[Edge, float]
@@ -33,6 +46,7 @@ class GossipRates:
     gap: float | None
     _computed: dict[Edge, float] = field(repr=False)
     _section: dict[str, Any] = field(repr=False)
+    notes: tuple[str, ...] = ()
 
     def as_section(self) -> dict[str, Any]:
         """Return the section `rates` of a scenario with these rates."""
@@ -48,12 +62,13 @@ def gossip_rates(graph: nx.Graph, **keys: Any) -> GossipRates:
     By default, a semidefinite program (SDP) finds the rates with which DADAO needs the fewest communications.
 
     Args:
-        graph: a connected, undirected networkx graph. The edge attribute `cost` is the cost of an exchange.
+        graph: a connected networkx graph, undirected or with both directions of each edge. The edge attribute `cost`
+            is the cost of an exchange.
         keys: the keys of the section `rates`, such as `kind="degree"`, `prune=True` or `scale="none"`. A list of `caps`
-            has the order of `graph.nodes`.
+            has the order of `graph.nodes`, and a Series is matched by its labels.
 
     Raises:
-        InputError: a key is invalid, or the graph is directed, disconnected or too large for the SDP.
+        InputError: a key is invalid, an edge has one direction, or the graph is disconnected or too large for the SDP.
 
     Example:
         >>> import fedsim, networkx as nx
@@ -76,6 +91,8 @@ def gossip_rates(graph: nx.Graph, **keys: Any) -> GossipRates:
     topology = Topology.from_networkx(graph)
     if keys.keys().isdisjoint({"kind", "file", "edges"}):
         keys["kind"] = "sdp"
+    keys["caps"], caps_notes = by_node_number("rates.caps", series_as_data(keys.get("caps")), topology)
+    keys["edges"] = edges_as_data(keys.get("edges"))
     plain = {key: value.tolist() if hasattr(value, "tolist") else value for key, value in keys.items()}
     section = make(sections.Rates, plain, at=("rates",))
     unscaled = build_rates(section, topology)
@@ -84,13 +101,36 @@ def gossip_rates(graph: nx.Graph, **keys: Any) -> GossipRates:
     number_of = {node: number for number, node in enumerate(graph.nodes)}
     place_of = {frozenset(edge): place for place, edge in enumerate(topology.edges.tolist())}
     # A run ignores self-loops.
-    places = {(u, v): place_of[frozenset((number_of[u], number_of[v]))] for u, v in graph.edges() if u != v}
-    rates = {edge: float(scaled.rates[place]) for edge, place in places.items()}
+    places: dict[Edge, int] = {}
+    for u, v in graph.edges():
+        if u != v and (v, u) not in places:
+            places[u, v] = place_of[frozenset((number_of[u], number_of[v]))]
+    rates = _RatesByEdge({edge: float(scaled.rates[place]) for edge, place in places.items()})
 
     listed = _listed({edge: unscaled.rates[place] for edge, place in places.items()})
     given_chi = {} if section.chi1 is None else {"chi1": section.chi1, "chi2": section.chi2}
     as_section = {"edges": listed, "scale": section.scale, **given_chi}
-    return GossipRates(rates, float(scaled.chi1), float(scaled.chi2), scaled.gap, dict(rates), as_section)
+    notes = (*topology.notes, *caps_notes, *scaled.chi.notes)
+    for note in notes:
+        print(f"fedsim: {note}", file=sys.stderr)
+    return GossipRates(rates, float(scaled.chi1), float(scaled.chi2), scaled.gap, dict(rates), as_section, notes)
+
+
+def edges_as_data(edges: Any) -> Any:
+    """Return the value of `rates.edges` as `[name, name, rate]` for each edge. Invalid values stay for the check."""
+    if hasattr(edges, "items") and all(isinstance(pair, tuple) for pair, _ in edges.items()):
+        edges = [(*pair, rate) for pair, rate in edges.items()]
+    if not isinstance(edges, Iterable) or isinstance(edges, str) or hasattr(edges, "items") or hasattr(edges, "shape"):
+        return edges
+    return [[*map(_name_of, row[:2]), *row[2:]] if isinstance(row, list | tuple) else row for row in edges]
+
+
+def _name_of(node: Any) -> Any:
+    """Return a node as a text or a whole number. In a file, a list stands for a tuple."""
+    from fedsim.topology.readers.formats import hashable
+
+    is_whole = isinstance(node, Integral) or (isinstance(node, float) and node.is_integer())
+    return node if is_whole else str(hashable(node))
 
 
 def _listed(rates: dict[Edge, Any]) -> list[list[Any]]:

@@ -133,8 +133,7 @@ class RatesTable:
         for name, rates in self.schemes.items():
             if rates.edges < self.topology.m:
                 notes.append(f"{name}: for {rates.edges} of the {self.topology.m} edges; the others never fire")
-        if not all(rates.chi.exact for rates in self.schemes.values()):
-            notes.append("chi1 and chi2 are certified upper bounds, not exact: the graph has more than 2,000 nodes")
+            notes += [f"{name}: {note}" for note in rates.chi.notes]
         return notes
 
     def _note_on_solution(self, name: str, rates: Rates) -> str:

@@ -324,6 +324,7 @@ READERS: dict[str, Reader] = {
     **dict.fromkeys((".npy", ".npz", ".mtx", ".mat"), _matrix),
     ".gml": _gml,
     ".adjlist": _reader_without_options(formats.adjlist),
+    ".multiline_adjlist": _reader_without_options(formats.multiline_adjlist),
     ".json": _json,
     ".sif": _sif,
     ".gdf": _gdf,

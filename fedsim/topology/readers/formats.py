@@ -12,7 +12,7 @@ import numpy as np
 
 from fedsim.errors import InputError, quoted
 from fedsim.formats.spreadsheets import first_sheet
-from fedsim.formats.text import Row, decoded, separator
+from fedsim.formats.text import Row, decoded, separator, split_names
 from fedsim.topology.readers.listed import ListedGraph
 from fedsim.topology.readers.matrices import of_matrix
 from fedsim.topology.topology import as_number
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     import networkx as nx
 
 NETWORKX = {
-    ".multiline_adjlist": "read_multiline_adjlist",
     **dict.fromkeys((".leda", ".gw"), "read_leda"),
     ".g6": "read_graph6",
     ".s6": "read_sparse6",
@@ -58,9 +57,17 @@ def adjlist(file: str, data: bytes) -> ListedGraph:
     delimiter = separator(lines[:1000])
     tab_separated_lines = []
     for line in lines:
-        names = [cell.strip().removesuffix(":") for cell in line.split(delimiter)]  # `a: b c` equals `a b c`.
+        names = [cell.removesuffix(":") for cell in split_names(line, delimiter)]  # `a: b c` equals `a b c`.
         tab_separated_lines.append("\t".join(name for name in names if name))
     return of_networkx(file, nx.parse_adjlist(tab_separated_lines, delimiter="\t"), "lists of neighbours")
+
+
+def multiline_adjlist(file: str, data: bytes) -> ListedGraph:
+    """Read lines with a node and its degree, each followed by a line for every neighbour and its attributes."""
+    import networkx as nx
+
+    lines = ("\t".join(split_names(line.partition("#")[0], most=1)) for line in decoded(data, file).split("\n"))
+    return of_networkx(file, nx.parse_multiline_adjlist(filter(None, lines), delimiter="\t"), "multiline_adjlist")
 
 
 def gml(file: str, data: bytes) -> ListedGraph:

@@ -9,11 +9,12 @@ from __future__ import annotations
 import csv
 import re
 from dataclasses import replace
+from operator import methodcaller
 
 import numpy as np
 
 from fedsim.errors import InputError
-from fedsim.formats.text import split_row
+from fedsim.formats.text import TUPLE, split_names, split_row, with_quoted_tuples
 from fedsim.topology.readers.listed import ListedGraph, graph_of_named_edges
 from fedsim.topology.readers.matrices import NO_LINK, of_matrix
 
@@ -199,8 +200,8 @@ def tgf(file: str, text: str) -> ListedGraph:
     # The added line break lets the search find a line `#` at the very start, too.
     node_section, _, edge_section = f"\n{text}".partition("\n#")
     edge_lines = edge_section.split("\n")[1:]  # without the rest of the line `#`
-    nodes = [line.split(maxsplit=1) for line in node_section.split("\n") if line.strip()]  # name [label]
-    edges = [line.split(maxsplit=2) for line in edge_lines if line.strip()]  # source target [label]
+    nodes = [split_names(line, most=1) for line in node_section.split("\n") if line.strip()]  # name [label]
+    edges = [split_names(line, most=2) for line in edge_lines if line.strip()]  # source target [label]
     if not edges or any(len(edge) < 2 for edge in edges):
         raise InputError(f"{file}: two nodes are needed on each line below the line '#'")
     titles = {name: label[0] if label else name for name, *label in nodes}
@@ -213,8 +214,8 @@ def sif(file: str, text: str) -> ListedGraph | None:
 
     The result is None if a line has two cells, because then the text has another format.
     """
-    delimiter = "\t" if "\t" in text else None
-    lines = [[cell.strip() for cell in line.split(delimiter)] for line in text.split("\n") if line.strip()]
+    split = methodcaller("split", "\t") if "\t" in text else split_names
+    lines = [[cell.strip() for cell in split(line)] for line in text.split("\n") if line.strip()]
     if any(len(cells) == 2 for cells in lines):
         return None
     ends = [(cells[0], other) for cells in lines for other in cells[2:] if other]
@@ -260,7 +261,8 @@ def _gdf_rows(text: str) -> list[list[str]]:
         return '"' + cell["single_quoted"].replace('"', '""') + '"'
 
     lines = _GDF_QUOTED_CELL.sub(in_double_quotes, text).split("\n")
-    rows = ([cell.strip().strip("'") for cell in row] for row in csv.reader(lines, skipinitialspace=True))
+    reader = csv.reader(map(with_quoted_tuples, lines), skipinitialspace=True)
+    rows = ([cell.strip().strip("'") for cell in row] for row in reader)
     return [cells for cells in rows if any(cells)]
 
 
@@ -300,7 +302,7 @@ def dl(file: str, text: str) -> ListedGraph:
     label_list = re.search(r"\blabels\s*:(.*)", head, flags=re.IGNORECASE | re.DOTALL)
     labels = []
     if label_list and not are_labels_embedded:
-        labels = [name.strip('"') for name in re.findall(r'"[^"]*"|[^\s,"]+', label_list[1])]
+        labels = [name.strip('"') for name in re.findall(rf'"[^"]*"|{TUPLE}|[^\s,"]+', label_list[1])]
     lines = [split_row(file, line.strip(), delimiter=None) for line in "".join(data).split("\n") if line.strip()]
 
     if form == "fullmatrix":
@@ -334,7 +336,7 @@ def lgl(file: str, text: str) -> ListedGraph:
     headed_nodes = set[str]()
     edges = list[list[str]]()
     for number, line in enumerate(text.split("\n"), start=1):
-        fields = line.split()
+        fields = split_names(line)
         if not fields:
             continue
         if fields[0] == "#" and len(fields) == 2:
@@ -358,7 +360,7 @@ def tntp(file: str, text: str) -> ListedGraph:
     _metadata, _, table = text.partition("<END OF METADATA>")
     table = table.replace(";", "")  # ends each line
     table = table.replace("~", "", 1)  # begins the line of column names
-    names, *links = [line.split() for line in table.split("\n") if line.strip()] or [[]]
+    names, *links = [split_names(line) for line in table.split("\n") if line.strip()] or [[]]
     # The second column is a link's target, which files call "term_node", "to" or "head".
     has_header = len(names) >= 2 and names[1].lower().startswith(("term", "to", "head"))
     if not has_header or any(len(link) < 2 for link in links):
