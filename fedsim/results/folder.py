@@ -16,9 +16,10 @@ import sys
 import tempfile
 import zipfile
 import zlib
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
-from functools import partial
+from functools import partial, reduce
+from operator import getitem
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -49,6 +50,8 @@ MODELS = ("model.npz", "nodes.npy", "best.npy", "frozen.npz", "points.npz")
 CLIENTS = "clients.npz"  # final metrics of each client on its own held-out records
 FRAMES = "frames.npz"  # errors of nodes and traffic of edges
 PAGE = "report.html"
+TEXTS = "texts"  # the entry of stored facts with the paths at which one of `NON_FINITE_TEXTS` really is a text
+# Under these keys, it is always a text. Versions before 0.8.0 rely on them.
 KEYS_OF_NAMES = ("name", "variant", "folder", "claim", "names", "classes", "header")
 FILES_IN_ROW = (*MODELS, CLIENTS, FRAMES, "queries.parquet", "activity.npz")  # the files that a trial's row can hold
 MOST_BYTES_IN_ROW = 1 << 15  # size of these files above which a trial gets a folder, since every reader scans the table
@@ -89,10 +92,10 @@ class RunFolder:
     def leave_table(self) -> None:
         """Give a trial that has not ended a folder with its scenario and its facts. Other runs stay as they are."""
         if row := self._row():
-            head = _parsed(row.head)
+            head = json.loads(row.head)
             self.path.mkdir(exist_ok=True)
             self.write_scenario(head["scenario"])
-            write_facts(self.path / RUN, head["facts"])
+            write_facts(self.path / RUN, self.read_run())
 
     def scenario_in_table(self) -> str | None:
         """Return the text of the resolved scenario if the run is in the table."""
@@ -176,8 +179,13 @@ class RunFolder:
             InputError: the folder does not contain a run.
         """
         if row := self._row():
-            return _parsed(row.head)["facts"]
+            return _restored(json.loads(row.head)["facts"], row.head)
         file = self.path / RUN
+        if not file.exists() and self.path.parent.name == "tuning":
+            raise InputError(
+                f"{self.path}: there is no {RUN} in this folder, and no line for this trial in {trials.TABLE}. Restore"
+                " that table, or run the study again"
+            )
         if not file.exists():
             raise InputError(f"{self.path}: there is no {RUN} in this folder. Give the folder of a run")
         return read_facts(file, ("status",))
@@ -323,7 +331,7 @@ def _pending_facts(scenario: Scenario) -> dict[str, Any]:
 
 
 def _head_of_trial(folder: Path, facts: Mapping[str, Any], **entries: Any) -> str:
-    head = {"name": folder.name, "facts": {**facts, "inode": _inode_of(folder.parent)}, **entries}
+    head = {"name": folder.name, "facts": _with_texts(facts) | {"inode": _inode_of(folder.parent)}, **entries}
     return _on_one_line(to_json(head))
 
 
@@ -372,7 +380,7 @@ def write_facts(file: Path, facts: Mapping[str, Any], destination: Path | None =
     """
     inode = _inode_of(destination or file.parent)
     without_old_hash = {name: fact for name, fact in facts.items() if name != "sha256"}
-    text = to_json(without_old_hash | {"inode": inode})
+    text = to_json(_with_texts(without_old_hash) | {"inode": inode})
     write_whole(file, text.removesuffix("\n}") + HASH_ENTRY.format(_hash(_on_one_line(text))))
 
 
@@ -417,8 +425,8 @@ def read_facts(file: Path, needed: Sequence[str]) -> dict[str, Any]:
             if _hash(_on_one_line(without_hash)) != stored_hash and _hash(json.dumps(facts)) != stored_hash:
                 raise ValueError("it is not what was written")
 
-        return from_json(json.dumps(facts)) if _has_non_finite(text) else facts
-    except (ValueError, AttributeError, TypeError) as error:
+        return _restored(facts, text)
+    except (ValueError, AttributeError, TypeError, LookupError) as error:
         raise InputError(f"{file} is damaged ({error}). Restore it, or run the scenario again") from None
 
 
@@ -427,8 +435,34 @@ def _has_non_finite(text: str) -> bool:
     return any(f'"{word}"' in text for word in NON_FINITE_TEXTS)
 
 
-def _parsed(text: str) -> Any:
-    return from_json(text) if _has_non_finite(text) else json.loads(text)
+def _with_texts(facts: Mapping[str, Any]) -> dict[str, Any]:
+    """Return facts that say which of their values are texts such as "inf", which would pass for numbers."""
+    paths = list(_paths_of_texts(dict(facts), ()))
+    return {**facts, TEXTS: paths} if paths else dict(facts)
+
+
+def _paths_of_texts(value: Any, path: tuple[str | int, ...]) -> Iterator[tuple[str | int, ...]]:
+    if isinstance(value, dict):
+        for key, inner in value.items():
+            yield from _paths_of_texts(inner, (*path, str(key)))
+    elif isinstance(value, list | tuple) and not set(map(type, value)) <= {int, float}:
+        for index, inner in enumerate(value):
+            yield from _paths_of_texts(inner, (*path, index))
+    elif isinstance(value, str) and value in NON_FINITE_TEXTS:
+        yield path
+
+
+def _restored(stored: dict[str, Any], text: str) -> dict[str, Any]:
+    """Return the facts that were parsed from a text, with their numbers inf, -inf and nan."""
+    if not _has_non_finite(text):
+        return stored
+    facts = from_json(json.dumps(stored))
+    facts.pop(TEXTS, None)
+    # Versions before 0.8.0 have not recorded that the title of a panel is a text.
+    titles = [("reported_as", key) for key in ("method", "value") if key in stored.get("reported_as", ())]
+    for *outer, last in stored.get(TEXTS, titles):
+        reduce(getitem, outer, facts)[last] = reduce(getitem, outer, stored)[last]
+    return facts
 
 
 def _on_one_line(text: str) -> str:

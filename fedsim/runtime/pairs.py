@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from fedsim.errors import few
+from fedsim.topology.labelled_values import has_labels
 from fedsim.topology.topology import unmatched_names
 
 if TYPE_CHECKING:
@@ -77,6 +78,6 @@ def _sets_values_by_node(scenario: Scenario, n: int) -> bool:
 
 def _is_by_node(value: Any, n: int) -> bool:
     """Return whether a value or a section contains settings for single nodes: a key `nodes`, or a list of n values."""
-    if isinstance(value, Mapping):
+    if isinstance(value, Mapping) and not has_labels(value):
         return "nodes" in value or any(_is_by_node(part, n) for part in value.values())
     return isinstance(value, list | tuple) and len(value) == n

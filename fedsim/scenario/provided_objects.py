@@ -8,9 +8,10 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.components.factory import as_data, build, build_described_fields, with_keys
+from fedsim.components.factory import as_data, build, build_described_fields, make, with_keys
 from fedsim.errors import InputError
 from fedsim.scenario.fingerprint import fingerprint
+from fedsim.topology.generators import Beside
 
 if TYPE_CHECKING:
     from fedsim.api.algorithm import Algorithm
@@ -48,6 +49,11 @@ class Provided:
     def fingerprint(self) -> str:
         """The hash of the object's content, as it was before the first run."""
         return fingerprint(self.value)
+
+    @cached_property
+    def spanning_tree(self) -> Topology:
+        """The tree of a graph object. Runs share it, and thus its weights and rates."""
+        return self.value.spanning_tree()
 
     def with_key(self, key: str, value: Any) -> Provided:
         """Return the object with a changed key. The change is checked and applied by `objects_in`."""
@@ -119,6 +125,11 @@ def _with_swept_keys(name: str, given: Provided, base: Path) -> Any:
     """Return the script's object for the section `name`, or a copy with the values that a sweep sets in it."""
     if not given.changes:
         return given.value
+    if name == "topology" and "spanning_tree" in given.changes:
+        others = dict(given.changes)
+        wants_tree = make(Beside, {"spanning_tree": others.pop("spanning_tree")}, at=(name,)).spanning_tree
+        graph = given.original.spanning_tree if wants_tree else given.value
+        return _with_swept_keys(name, Provided(graph, changes=others), base)
     from fedsim.problems.network import Network
 
     if isinstance(given.value, Network):  # This problem has its own method to change keys.

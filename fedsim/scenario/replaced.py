@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.algorithms.spaces import step_key
+from fedsim.scenario.general_keys import SPANNING_TREE
 from fedsim.scenario.learning_rate import algorithm_class, has_key, resolve_lr_key
 from fedsim.scenario.validate import Origin
 
@@ -52,8 +53,10 @@ def warnings_on_dropped_keys(merged: Mapping[str, Any], origin: Origin, base: Pa
         if lost and path == ("algorithm",):
             lost -= _obsolete_step_keys(old_section, current, base)
         if lost and current:  # A section that is gone altogether has no new kind to warn about.
+            key = next((key for key in ("kind", "file", "matrix") if key in current), "kind")
+            name = key if key == "matrix" else current.get(key)
             yield (
-                f"{current.get('kind') or current.get('file')}: a new {'.'.join(path)}.kind removes the other keys:"
+                f"{name}: a new {'.'.join(path)}.{key} removes the other keys:"
                 f" {', '.join(sorted(lost))}. Repeat them in the variant"
             )
 
@@ -97,7 +100,7 @@ def warnings_on_swept_overrides(merged: Mapping[str, Any], origin: Origin, axes:
         for swept_key, swept_values in axes.items():
             # For example, `topology.n` is overridden, but the whole `topology` is swept.
             is_inside_swept_section = changed_key.startswith(f"{swept_key}.")
-            if is_inside_swept_section:
+            if is_inside_swept_section and changed_key != SPANNING_TREE:
                 reason = f"since the sweep replaces {swept_key}"
                 yield f"{place_of_override}: {changed_key} has no effect, {reason}. Set it on that axis"
             elif changed_key == swept_key and place_of_override == "short":

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.errors import InputError, printable, quoted
+from fedsim.scenario.general_keys import defines_kind, general_keys
 from fedsim.scenario.grid import RANGES, axes_of, distinguishing_titles
 from fedsim.scenario.learning_rate import LR, resolve_lr_key
 from fedsim.scenario.provided_objects import Provided
@@ -23,6 +24,7 @@ from fedsim.scenario.variants import Variant
 
 UNSWEEPABLE_KEYS = ("name", "claim", "seed", "seeds", "variants", "baselines", "sweep", "report", "select", "short")
 NOT_REPORTED = (*UNSWEEPABLE_KEYS, "data_seed")
+_LONGEST_TITLE = 120
 
 
 def repeat_for_reported_values(variants: list[Variant], errors: ValidationErrors, base: Path) -> list[Variant]:
@@ -82,10 +84,11 @@ def _check_key(key: str, variants: Sequence[Variant], errors: ValidationErrors, 
     for variant in variants:
         path = _resolved_path(key, variant, base)
 
-        # The reported values would replace an override inside them. A kind replaces its whole section.
-        replaced = path[:-1] if len(path) > 1 and path[-1] == "kind" else path
+        # The reported values would replace an override inside them. A kind or a file replaces most of its section.
+        replaced = path[:-1] if defines_kind(key) else path
+        kept = [(*replaced, name) for name in (("spanning_tree",) if key == "topology" else general_keys(key))]
         for changed_path, change in variant.origin.changed.items():
-            if _lies_in(changed_path, replaced):
+            if _lies_in(changed_path, replaced) and not any(_lies_in(changed_path, inner) for inner in kept):
                 advice = f"Use report.{key}=..." if change.block == ("override",) else "Remove it here, or from report"
                 errors.add(change.path_in_file, f"{key} is in report, which gives its values. {advice}")
 
@@ -121,11 +124,11 @@ def _read_axes(section: Any, variants: Sequence[Variant], base: Path) -> dict[st
 def _values_by_title(key: str, given: Any, variants: Sequence[Variant], base: Path) -> dict[str, Any]:
     """Read the values of a key: a list, `{log: [a, b, n]}`, or values with names, as in `{small: ..., big: ...}`."""
     if isinstance(given, Mapping):
-        if any(isinstance(given.get(kind), list) for kind in RANGES):
+        if len(given) == 1 and any(isinstance(given.get(kind), list) for kind in RANGES):
             raise InputError(f"{key}: got {quoted(given)}, a range for a search. List the values, or move it to sweep")
         if not given:
             raise InputError(f"{key}: got no values. Give at least one")
-    has_names = isinstance(given, Mapping) and "log" not in given
+    has_names = isinstance(given, Mapping) and not (len(given) == 1 and isinstance(given.get("log"), list))
     values = tuple(given.values()) if has_names else axes_of({key: given})[key]
     assert isinstance(values, tuple)
 
@@ -143,6 +146,8 @@ def _values_by_title(key: str, given: Any, variants: Sequence[Variant], base: Pa
     for leaves, title in zip(all_leaves, distinguishing_titles(all_leaves), strict=True):
         first_text = next((leaf for leaf in leaves.values() if isinstance(leaf, str)), last_key)
         title = printable(title or first_text)
+        if len(title) > _LONGEST_TITLE:  # It lists data, such as the rates of all edges.
+            title = f"{last_key} {len(titles) + 1}"
         titles.append(f"{title} ({len(titles) + 1})" if title in titles else title)
     return dict(zip(titles, values, strict=True))
 

@@ -379,7 +379,7 @@ def _check_unchanged_since_start(
     current = _fingerprints_as_stored(scenario)
     current["files"] = {file: hashed for file, hashed in current["files"].items() if file in compared_files}
     for entry, now in current.items():
-        before = facts.get(entry, now)
+        before = from_json(to_json(facts.get(entry, now)))
         if entry == "modules":  # Up to version 0.5.0, libraries on PYTHONPATH counted as the user's code.
             libraries = {name for name in before.keys() - now.keys() if user_code.is_library(name, scenario.base)}
             before = {name: hashed for name, hashed in before.items() if name not in libraries}

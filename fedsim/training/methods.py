@@ -21,6 +21,7 @@ from fedsim.runtime.setting import RunSetting
 from fedsim.scenario.combinations import refuse_local_layers
 from fedsim.scenario.defaults import weighs_samples
 from fedsim.scenario.load import load_study
+from fedsim.scenario.resolve import in_node_order
 from fedsim.system.authors import is_of_fedsim
 from fedsim.topology import build, generators
 from fedsim.topology.topology import Topology
@@ -97,7 +98,7 @@ def method_of(options: Options, model: LoopModel, records: int | None, job: Job)
     problem = LoopProblem(model, record_counts, is_weighted=is_weighted, L=options.L, mu=options.mu)
 
     topology = _topology(options.topology, job.transport.size, options.seed)
-    scenario = _scenario(options, topology, problem)
+    scenario = in_node_order(_scenario(options, topology, problem), topology)
     algorithm = scenario.provided.algorithm or scenario.make_algorithm()
     _check_ranks_agree(algorithm, options, topology, job)
     _check_loop_can_serve(algorithm, options, has_records=records is not None)

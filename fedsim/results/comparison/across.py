@@ -38,16 +38,26 @@ def numeric_series(result: Result | StudyResult) -> dict[str, Series]:
         numbers = [value for value in values if value is not None]
         if len(numbers) < len(values) or len(set(numbers)) < 2:
             continue
-        other_keys = ",".join(other for other in keys if other != key)
-        others = [settings_under(run, other_keys) if other_keys else {} for run in first_runs.values()]
-        others = [{name: value for name, value in settings.items() if name != key} for settings in others]
+        others = _titles_of_other_keys(list(first_runs.values()), keys, key)
         series: Series = {}
-        for other, number, title in zip(distinguishing_titles(others, exact_text), numbers, panels, strict=True):
+        for other, number, title in zip(others, numbers, panels, strict=True):
             series.setdefault(other, []).append(Point(number, title))
-        # Python objects have no settings that could tell their panels apart.
+        # In folders without titles, Python objects have no settings that could tell their panels apart.
         if all(len({point.value for point in points}) == len(points) for points in series.values()):
             by_key[key] = {other: sorted(points) for other, points in series.items()}
     return by_key
+
+
+def _titles_of_other_keys(runs: Sequence[Result], keys: Sequence[str], key: str) -> list[str]:
+    """Return the title of each run's panel, without the part for one of the reported keys."""
+    recorded = [run.facts.get("reported_as", {}).get("titles") for run in runs]
+    if all(recorded):
+        return [", ".join(title for name, title in titles.items() if name != key) for titles in recorded]
+    # Runs have no titles if only one key has several values, or if a version before 0.8.0 wrote them.
+    other_keys = ",".join(other for other in keys if other != key)
+    others = [settings_under(run, other_keys) if other_keys else {} for run in runs]
+    others = [{name: value for name, value in settings.items() if name != key} for settings in others]
+    return distinguishing_titles(others, exact_text)
 
 
 def _number_of(run: Result, key: str) -> float | None:

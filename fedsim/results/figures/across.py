@@ -117,6 +117,9 @@ def draw_across(
         figure.legend(axes[0, 0].lines[: len(labels)], labels, loc="outside upper center", ncols=legend_columns)
         if lines:
             figure.supxlabel("\n".join(map(as_label, lines)), fontsize=7.5)
+        figure.draw_without_rendering()
+        for axis in axes.flat[: len(series)]:
+            _hide_crowded_labels(axis)
         return save(figure, out or result.folder / "plots" / f"across-{key}", FORMATS, caption)
 
 
@@ -150,8 +153,26 @@ def _draw_panel(
         axis.set_xscale("symlog", linthresh=values[1])
     axis.update_datalim([(values[0], 1.0), (values[-1], 1.0)], updatey=False)
     axis.autoscale_view()
-    axis.set_xticks(values, list(map(exact_text, values)))
+    axis.set_xticks(values, _tick_labels(values))
     axis.set_xticks([], minor=True)
+
+
+def _tick_labels(values: Sequence[float]) -> list[str]:
+    """Return short values as they are, and long ones with three digits, or with enough to tell them apart."""
+    digits = next(digits for digits in range(3, 18) if len({f"{value:.{digits}g}" for value in values}) == len(values))
+    rounded = [value if float(f"{value:.6g}") == value else float(f"{value:.{digits}g}") for value in values]
+    return list(map(exact_text, rounded))
+
+
+def _hide_crowded_labels(axis: Axes) -> None:
+    """Hide each label of the horizontal axis that would touch the previous one. Its tick stays."""
+    free_from = -math.inf
+    for label in axis.get_xticklabels():
+        box = label.get_window_extent()
+        if box.x0 < free_from:
+            label.set_visible(False)
+        else:
+            free_from = box.x1 + box.height / 3
 
 
 def _draw_band(axis: Axes, label: str) -> None:
