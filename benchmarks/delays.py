@@ -36,13 +36,13 @@ def sections_of(case: str, n: int) -> Section:
     name, _, dim = case.removeprefix("loop_").removesuffix("+").partition(":")
     top_k = {"kind": "top_k", "ratio": 0.3}
     sgd = {"kind": "decentralized_sgd", "eta": 0.01}
-    diff2 = {"kind": "diff2_gossip", "eta": 0.5, "restart_period": 7, "clip_grad": 1.5, "clip_diff": 1.0}
+    diff2 = {"kind": "diff2_gossip", "eta": 0.5, "restart_period": 3, "clip_grad": 1.5, "clip_diff": 1.0}
     private = {
         "problem": {"kind": "shared_curvature", "records": 200 * n},
         "privacy": {"epsilon": 3, "delta": 1e-8, "trust": "local"},
     }
     fzoos = {"kind": "fzoos_gossip", "features": 20, "feature_scale": 1, "gossip": 1, "local_steps": 1}
-    scores = {"problem": {"kind": "router_scores", "tokens": 64, "moe_num_experts": 16}, "metric": "maxvio"}
+    scores = {"problem": {"kind": "router_scores", "tokens": 64, "moe_num_experts": 16}}
     topology, algorithm, further = {
         "dsgd": ("ring", sgd, {}),
         "dproxsgt": ("ring", {"kind": "dproxsgt", "eta": 0.01}, {}),
@@ -87,7 +87,7 @@ def gradient_seconds(case: str) -> float:
 def measure_run(case: str, n: int, folder: Path) -> Section | None:
     """Run a case as one rank. Rank 0 returns the measurements."""
     times = []
-    result = fedsim.run(
+    result: Any = fedsim.run(
         scenario_of(case, n),
         engine={"gradient_seconds": GRADIENT_SECONDS} if gradient_seconds(case) else {},
         folder=folder,
@@ -130,7 +130,7 @@ def report(case: str, real: Section, n: int, latency: float, folder: Path) -> bo
     cluster = {"compute": {"gradient_seconds": GRADIENT_SECONDS}, "links": {"upload": 100_000, "latency": latency}}
     if case.startswith("live"):
         long_run = sections_of(case, n) | {"schedule": {"horizon": 3000}, "record": {"every": 3000}}
-        simulated = fedsim.run(long_run, cluster=cluster, folder=folder / "simulated")
+        simulated: Any = fedsim.run(long_run, cluster=cluster, folder=folder / "simulated")
         rate = simulated.facts["totals"]["communications"] / simulated.last("cluster_seconds")
         print(
             f"{case:18} {real['rate']:.1f} exchanges/s (simulated: {rate:.1f}), unit {real['unit']:.3f} s,"

@@ -36,10 +36,10 @@ class Clock:
     def __call__(self) -> float:
         return time.thread_time() - self._polling_seconds
 
-    def wait(self, requests: list[Any]) -> None:
+    def wait(self, is_complete: Callable[[], bool]) -> None:
         """Wait for transfers. Only the poll that completes them counts."""
         first_poll_at = last_poll_at = time.thread_time()
-        while not MPI.Request.Testall(requests):
+        while not is_complete():
             time.sleep(20e-6)
             last_poll_at = time.thread_time()
         self._polling_seconds += last_poll_at - first_poll_at
@@ -57,7 +57,7 @@ def plain_seconds(dim: int, rounds: int) -> float:
     for _ in range(rounds):
         x = x - STEP * (curvature * (x - centre))
         receives = [WORLD.Irecv(from_left, left), WORLD.Irecv(from_right, right)]
-        CLOCK.wait([*receives, WORLD.Isend(x, left), WORLD.Isend(x, right)])
+        CLOCK.wait(partial(MPI.Request.Testall, [*receives, WORLD.Isend(x, left), WORLD.Isend(x, right)]))
         x = (from_left + x + from_right) / 3
     return (CLOCK() - started) / rounds
 
@@ -75,7 +75,7 @@ def loop_seconds(dim: int, observes_all: bool, rounds: int) -> float:
     with (
         tempfile.TemporaryDirectory() as folder,
         mock.patch.object(Simulation, "run", timed),
-        mock.patch.object(MpiTransport, "_wait", CLOCK.wait),
+        mock.patch.object(MpiTransport, "_poll", CLOCK.wait),
     ):
         fedsim.run(
             topology={"kind": "ring", "n": WORLD.size},

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
-from fedsim.parallel.transport import Bytes, Transport
+from fedsim.parallel.transport import PLAIN, Bytes, Transport
 
 
 class LocalTransport(Transport):
@@ -15,9 +15,14 @@ class LocalTransport(Transport):
     rank = 0
     size = 1
 
-    def start(self, sends: dict[int, Bytes], receives: dict[int, Bytes]) -> Callable[[], None]:
+    def start(self, sends: dict[int, Bytes], receives: dict[int, Bytes], channel: int = PLAIN) -> Callable[[], None]:
         """Do nothing; there are no peers."""
         return lambda: None
+
+    def start_any(
+        self, sends: dict[int, Bytes], sources: Collection[int], channel: int = PLAIN
+    ) -> Callable[[], dict[int, Bytes]]:
+        return dict
 
     def all_gather(self, mine: Bytes) -> list[Bytes]:
         return [mine]

@@ -5,8 +5,8 @@ from __future__ import annotations
 import ctypes
 import sys
 import time
-from collections.abc import Callable
-from itertools import pairwise
+from collections.abc import Callable, Collection
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from fedsim.errors import InputError
 from fedsim.parallel.launchers import mpi_advice
-from fedsim.parallel.transport import Bytes, Transport, as_bytes, comes_true, parts_of_others, print_last_message
+from fedsim.parallel.transport import PLAIN, Bytes, Transport, as_bytes, comes_true, print_last_message
 
 # Seconds between polls. Busy waiting would take CPU time from the peer process.
 POLL_PAUSE_SECONDS = 20e-6
@@ -31,10 +31,10 @@ def _wake_promptly() -> None:
 
 
 def _pieces(buffer: Bytes) -> list[Bytes]:
-    """Split a buffer into pieces that MPI can count. An empty buffer gives one empty piece."""
-    if len(buffer) <= PIECE:
+    """Split a buffer into pieces that MPI can count. Only the last one is shorter than `PIECE`, and may be empty."""
+    if len(buffer) < PIECE:
         return [buffer]
-    return [buffer[begin : begin + PIECE] for begin in range(0, len(buffer), PIECE)]
+    return [buffer[begin : begin + PIECE] for begin in range(0, len(buffer) + 1, PIECE)]
 
 
 class MpiTransport(Transport):
@@ -57,31 +57,38 @@ class MpiTransport(Transport):
         # This communicator is only used to leave the job, so that no other message interferes after an error.
         self._exit_comm = self._comm.Dup()
 
-    def start(self, sends: dict[int, Bytes], receives: dict[int, Bytes], tag: int = 0) -> Callable[[], None]:
-        """Post all receives, then all sends. Only messages with the same tag match."""
+    def start(self, sends: dict[int, Bytes], receives: dict[int, Bytes], channel: int = PLAIN) -> Callable[[], None]:
+        """Post all receives, then all sends."""
         requests = [
-            self._comm.Irecv(piece, peer, tag) for peer, received in receives.items() for piece in _pieces(received)
+            self._comm.Irecv(piece, peer, channel) for peer, buffer in receives.items() for piece in _pieces(buffer)
         ]
-        for peer, buffer in sends.items():
-            requests += [self._comm.Isend(piece, peer, tag) for piece in _pieces(buffer)]
-            self.bytes_sent += buffer.nbytes
+        requests += self._send(sends, channel)
         return lambda: self._wait(requests)
 
-    def all_gather(self, mine: Bytes) -> list[Bytes]:
-        """Return the buffers of all ranks. The ranks exchange their lengths first."""
-        lengths = np.zeros(self.size, np.int64)
-        self._wait([self._comm.Iallgather(np.array([mine.nbytes], np.int64), lengths)])
+    def start_any(
+        self, sends: dict[int, Bytes], sources: Collection[int], channel: int = PLAIN
+    ) -> Callable[[], dict[int, Bytes]]:
+        """Post all sends. The function posts each receive when a probe has shown the length of its message."""
+        requests = self._send(sends, channel)
+        pieces: dict[int, list[Bytes]] = {peer: [] for peer in sources}
+        awaited = set(sources)
+        status = self._mpi.Status()
 
-        # The buffers of the ranks are views of one array, which MPI fills in a single call if it can.
-        offsets = np.concatenate([[0], np.cumsum(lengths)])
-        everything = np.empty(int(offsets[-1]), np.uint8)
-        buffers = [everything[a:b] for a, b in pairwise(offsets.tolist())]
-        is_too_large_for_one_call = len(everything) > PIECE  # MPI counts bytes in 32 bits.
-        if is_too_large_for_one_call:
-            self._gather_by_messages(mine, buffers)
-        else:
-            self._gather_in_one_call(mine, everything, lengths=lengths.tolist(), starts=offsets[:-1].tolist())
-        return buffers
+        def is_complete() -> bool:
+            for peer in tuple(awaited):
+                if message := self._comm.Improbe(peer, channel, status):
+                    piece = np.empty(status.Get_count(), np.uint8)
+                    pieces[peer].append(piece)
+                    requests.append(message.Irecv(piece))
+                    if len(piece) < PIECE:
+                        awaited.remove(peer)
+            return not awaited and self._mpi.Request.Testall(requests)
+
+        def wait() -> dict[int, Bytes]:
+            self._poll(is_complete)
+            return {peer: parts[0] if len(parts) == 1 else np.concatenate(parts) for peer, parts in pieces.items()}
+
+        return wait
 
     def gather_alike(self, mine: NDArray) -> NDArray:
         if mine.nbytes * self.size > PIECE:
@@ -91,30 +98,6 @@ class MpiTransport(Transport):
         self._wait([self._comm.Iallgather(own_bytes, as_bytes(by_rank))])
         self.bytes_sent += own_bytes.nbytes * (self.size - 1)
         return by_rank
-
-    def _gather_in_one_call(self, mine: Bytes, everything: Bytes, lengths: list[int], starts: list[int]) -> None:
-        """Write the `lengths[r]` bytes of each rank r to `everything`, at the position `starts[r]`."""
-        self._wait([self._comm.Iallgatherv([mine, self._mpi.BYTE], [everything, lengths, starts, self._mpi.BYTE])])
-        self.bytes_sent += mine.nbytes * (self.size - 1)
-
-    def _gather_by_messages(self, mine: Bytes, buffers: list[Bytes]) -> None:
-        """Fill each rank's buffer by separate messages. `exchange` splits long ones, and counts the sent bytes."""
-        others = [rank for rank in range(self.size) if rank != self.rank]
-        self.exchange(dict.fromkeys(others, mine), {rank: buffers[rank] for rank in others})
-        buffers[self.rank][:] = mine
-
-    def all_to_all(self, sends: Bytes, lengths: list[int], expected: list[int]) -> Bytes:
-        """Send the next `lengths[r]` bytes to each rank r. Return the `expected[r]` bytes from each, in rank order.
-
-        Each part is a separate message, because MPI's own all-to-all has 32-bit counts, which large parts would
-        overflow.
-        """
-        arrived = np.empty(sum(expected), np.uint8)
-        # The tag keeps these apart from ordinary messages, which use 0.
-        self.start(*parts_of_others(sends, lengths, arrived, expected, self.rank), tag=1)()
-        return arrived
-
-    all_to_some = all_to_all
 
     def broadcast(self, buffer: Bytes | None) -> Bytes:
         """Return rank 0's buffer on every rank. The other ranks pass None, and first receive its length."""
@@ -144,11 +127,18 @@ class MpiTransport(Transport):
         self._wait([self._comm.Ibarrier()])
         self._comm.Free()
 
+    def _send(self, sends: dict[int, Bytes], channel: int) -> list[Any]:
+        self.bytes_sent += sum(map(len, sends.values()))
+        return [self._comm.Isend(piece, peer, channel) for peer, buffer in sends.items() for piece in _pieces(buffer)]
+
     def _wait(self, requests: list[Any]) -> None:
+        self._poll(partial(self._mpi.Request.Testall, requests))
+
+    def _poll(self, is_complete: Callable[[], bool]) -> None:
         """Wait without blocking the core: poll several times in a row, then pause between polls."""
         polls = 0
         self.waiting = True
-        while not self._mpi.Request.Testall(requests):
+        while not is_complete():
             polls += 1
             if polls > POLLS_WITHOUT_PAUSE:
                 time.sleep(POLL_PAUSE_SECONDS)

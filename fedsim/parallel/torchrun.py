@@ -3,23 +3,42 @@
 from __future__ import annotations
 
 import os
+import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 
-from fedsim.parallel.transport import Bytes, Links, Tensors, Transport, as_bytes, comes_true, print_last_message
+from fedsim.parallel.gloo import LENGTH_BYTES, N_POSTED, GlooMessages, capacity_for
+from fedsim.parallel.transport import (
+    COLLECTIVE,
+    FAN_OUT,
+    PLAIN,
+    Bytes,
+    Links,
+    Tensors,
+    Transport,
+    as_bytes,
+    comes_true,
+    print_last_message,
+)
 
 # After a lost connection, the watch has this number of seconds to name the failed process. Then gloo's error is shown.
 PATIENCE = 5.0
 # gloo and NCCL have separate timeouts. They are long, because the job's watch reports processes that wait too long.
 ENDLESS_TIMEOUT = timedelta(days=365)
+# From this version of torch on, a job first tries whether Gloo still behaves as `gloo.py` needs.
+FIRST_UNTESTED_TORCH = 2, 14
+TRIAL = "from fedsim.parallel.torchrun import try_early_receives; ranks = try_early_receives()"
+TRIAL_SECONDS = 60
+# Rank 0 sends a broadcast of up to these many bytes to each rank itself. For longer ones, a tree spares its link.
+MOST_DIRECT_BYTES = 1 << 14
 
 
 def has_process_group() -> bool:
@@ -29,9 +48,44 @@ def has_process_group() -> bool:
     return dist.is_available() and dist.is_initialized()
 
 
-def _to_send(buffer: Bytes) -> torch.Tensor:
-    """Return the buffer as a tensor. torch warns of read-only buffers, although a sent buffer is never modified."""
-    return torch.from_numpy(buffer if buffer.flags.writeable else buffer.copy())
+def has_early_receives() -> bool:
+    """Return whether this host's Gloo allows the early receives of `gloo.py`."""
+    # Other systems, TLS and InfiniBand have separate implementations.
+    if sys.platform != "linux" or os.environ.get("GLOO_DEVICE_TRANSPORT", "TCP") != "TCP":
+        return False
+    is_tested = tuple(map(int, torch.__version__.split(".")[:2])) < FIRST_UNTESTED_TORCH
+    # The first rank of a host answers for all of them.
+    if is_tested or os.environ.get("LOCAL_RANK", "0") != "0":
+        return True
+    # The trial needs a separate process, because Gloo aborts if it rejects a message.
+    environment = os.environ | {"GLOO_SOCKET_IFNAME": "lo", "PYTHONPATH": os.pathsep.join(map(str, sys.path))}
+    try:
+        command = [sys.executable, "-c", TRIAL]
+        subprocess.run(command, env=environment, capture_output=True, timeout=TRIAL_SECONDS, check=True)
+    except (OSError, subprocess.SubprocessError):
+        return False
+    return True
+
+
+def try_early_receives() -> list[GlooMessages]:
+    """Send short messages between two ranks within this process. Return the ranks, which have unused receives.
+
+    If Gloo behaves differently, this raises an error, hangs or aborts the process.
+    """
+    import torch.distributed
+
+    dist: Any = torch.distributed
+    store = dist.HashStore()
+    with ThreadPoolExecutor(2) as threads:
+        groups = threads.map(lambda rank: dist.ProcessGroupGloo(store, rank, 2), range(2))
+        sender, receiver = (GlooMessages(group, capacity=100) for group in groups)
+    messages = [np.arange(length, dtype=np.uint8) for length in range(2 * N_POSTED)]
+    waits = [sender.start({1: message}, {}, PLAIN) for message in messages]
+    for message, wait in zip(messages, waits, strict=True):
+        if not np.array_equal(receiver.start({}, {0: None}, PLAIN)()[0], message):
+            raise RuntimeError("Gloo has changed a message, or the order of messages")
+        wait()
+    return [sender, receiver]
 
 
 class TorchTransport(Transport):
@@ -59,6 +113,9 @@ class TorchTransport(Transport):
         self.rank = dist.get_rank()
         self.size = dist.get_world_size()
         self._links: GroupLinks | None = None
+        capacity = torch.tensor([capacity_for(self.size, is_single_host) if has_early_receives() else 0])
+        dist.all_reduce(capacity, dist.ReduceOp.MIN, group=self._group)
+        self._messages = GlooMessages(self._group, int(capacity))
 
     @contextmanager
     def _waiting_for_others(self) -> Iterator[None]:
@@ -76,67 +133,48 @@ class TorchTransport(Transport):
         self.calls = self.calls + 1
         self.waiting = False
 
-    def start(self, sends: dict[int, Bytes], receives: dict[int, Bytes]) -> Callable[[], None]:
+    def start(
+        self, sends: dict[int, Bytes], receives: Mapping[int, Bytes | None], channel: int = PLAIN
+    ) -> Callable[[], dict[int, Bytes]]:
         """Post all receives, then all sends."""
-        works = [
-            self._dist.irecv(torch.from_numpy(buffer), src=peer, group=self._group) for peer, buffer in receives.items()
-        ]
-        for peer, buffer in sends.items():
-            works.append(self._dist.isend(_to_send(buffer), dst=peer, group=self._group))
-            self.bytes_sent += buffer.nbytes
-
-        def wait() -> None:
+        try:
+            finish = self._messages.start(sends, receives, channel)
+        except RuntimeError:
+            # Gloo reports a connection that is already lost at once. The watch needs its time here, too.
             with self._waiting_for_others():
-                for work in works:
-                    work.wait()
+                raise
+        self.bytes_sent += sum(map(len, sends.values()))
+
+        def wait() -> dict[int, Bytes]:
+            with self._waiting_for_others():
+                return finish()
 
         return wait
 
-    def all_gather(self, mine: Bytes) -> list[Bytes]:
-        """Exchange lengths, then buffers padded to the longest."""
-        lengths = [torch.zeros(1, dtype=torch.int64) for _ in range(self.size)]
-        with self._waiting_for_others():
-            self._dist.all_gather(lengths, torch.tensor([mine.nbytes]), group=self._group)
-        longest = max(int(length) for length in lengths)
-        padded = torch.zeros(longest, dtype=torch.uint8)
-        padded[: mine.nbytes] = _to_send(np.ascontiguousarray(mine))
-        parts = [torch.empty(longest, dtype=torch.uint8) for _ in range(self.size)]
-        with self._waiting_for_others():
-            self._dist.all_gather(parts, padded, group=self._group)
-        self.bytes_sent += longest * (self.size - 1)
-        return [part[: int(length)].numpy() for part, length in zip(parts, lengths, strict=True)]
-
-    def gather_alike(self, mine: NDArray) -> NDArray:
-        by_rank = np.empty((self.size, *mine.shape), mine.dtype)
-        parts = [torch.from_numpy(part) for part in as_bytes(by_rank).reshape(self.size, mine.nbytes)]
-        with self._waiting_for_others():
-            self._dist.all_gather(parts, _to_send(as_bytes(mine)), group=self._group)
-        self.bytes_sent += mine.nbytes * (self.size - 1)
-        return by_rank
-
-    def all_to_all(self, sends: Bytes, lengths: list[int], expected: list[int]) -> Bytes:
-        """Send the next `lengths[r]` bytes to each rank r. Return the `expected[r]` bytes from each, in rank order."""
-        arrived = torch.empty(sum(expected), dtype=torch.uint8)
-        with self._waiting_for_others():
-            self._dist.all_to_all_single(arrived, _to_send(sends), expected, lengths, group=self._group)
-        self.bytes_sent += sum(lengths) - lengths[self.rank]
-        return arrived.numpy()
+    def start_any(
+        self, sends: dict[int, Bytes], sources: Collection[int], channel: int = PLAIN
+    ) -> Callable[[], dict[int, Bytes]]:
+        return self.start(sends, dict.fromkeys(sources), channel)
 
     def broadcast(self, buffer: Bytes | None) -> Bytes:
-        """Send the length, then the buffer."""
-        length = torch.tensor([0 if buffer is None else buffer.nbytes])
-        with self._waiting_for_others():
-            self._dist.broadcast(length, src=0, group=self._group)
-        is_sender = self.rank == 0 and buffer is not None
-        if is_sender:
-            data = torch.from_numpy(np.array(buffer))
+        """Send the length along a flat tree, together with a short buffer. Gloo broadcasts a long one afterwards."""
+        if self.rank == 0 and buffer is not None:
+            length = as_bytes(np.array([len(buffer)], np.int64))
+            first = np.concatenate([length, buffer]) if len(buffer) <= MOST_DIRECT_BYTES else length
         else:
-            data = torch.empty(int(length), dtype=torch.uint8)
+            (first,) = self.start_any({}, [(self.rank - 1) // FAN_OUT], COLLECTIVE)().values()
+        if children := range(FAN_OUT * self.rank + 1, self.size)[:FAN_OUT]:
+            self.start_any(dict.fromkeys(children, first), (), COLLECTIVE)()
+        n_bytes = int(first[:LENGTH_BYTES].view(np.int64)[0])
+        if n_bytes <= MOST_DIRECT_BYTES:
+            return first[LENGTH_BYTES:]
+
+        data = np.array(buffer) if self.rank == 0 else np.empty(n_bytes, np.uint8)
         with self._waiting_for_others():
-            self._dist.broadcast(data, src=0, group=self._group)
+            self._dist.broadcast(torch.from_numpy(data), src=0, group=self._group)
         if self.rank == 0:
-            self.bytes_sent += data.nbytes * (self.size - 1)
-        return data.numpy()
+            self.bytes_sent += n_bytes * (self.size - 1)
+        return data
 
     def links(self, device: str, alone: bool) -> Links | None:
         """Return an object that sends tensors directly between GPUs by NCCL, or None if that is impossible.
@@ -156,8 +194,7 @@ class TorchTransport(Transport):
         Without this barrier, a process would wait for the others later, when it reads NCCL's result. That wait is not
         marked as one, so the job's watch would report the process as stuck.
         """
-        with self._waiting_for_others():
-            self._dist.barrier(group=self._group)
+        self.barrier()
 
     def abort(self, message: str) -> None:
         """Print the message and end this process at once: torchrun then ends the others."""
@@ -171,7 +208,8 @@ class TorchTransport(Transport):
 
     def close(self) -> None:
         """Wait for all processes and end the group."""
-        self.meet()
+        with self._waiting_for_others():
+            self._dist.barrier(group=self._group)
         self._dist.destroy_process_group()
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pickle
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
@@ -19,6 +19,11 @@ Bytes = NDArray[np.uint8]
 
 Tensors = dict[int, "torch.Tensor"]
 Rows = TypeVar("Rows", Bytes, "torch.Tensor")
+
+# Messages only match within their channel. Ranks that disagree then wait, instead of misreading a message.
+CHANNELS = PLAIN, COLLECTIVE = 0, 1
+# Up to this number of ranks, an all-gather takes one step. Each further step multiplies the number by this factor.
+FAN_OUT = 16
 
 
 class Links(Protocol):
@@ -63,7 +68,7 @@ class Transport(Protocol):
         last_number, _ = self.request
         self.request = last_number + 1, description
 
-    def start(self, sends: dict[int, Bytes], receives: dict[int, Bytes]) -> Callable[[], None]:
+    def start(self, sends: dict[int, Bytes], receives: dict[int, Bytes], channel: int = PLAIN) -> Callable[[], object]:
         """Start to send a buffer to each peer in `sends`, and to fill those in `receives`. Receives are posted first.
 
         Both ends know the length. If a buffer's length differs from the peer's, the caller has made an error.
@@ -74,25 +79,39 @@ class Transport(Protocol):
         """
         ...
 
+    def start_any(
+        self, sends: dict[int, Bytes], sources: Collection[int], channel: int = PLAIN
+    ) -> Callable[[], dict[int, Bytes]]:
+        """Do the same as `start` for messages whose lengths the receivers do not know.
+
+        Returns:
+            A function that waits, and returns the message of each of the `sources`, in their order. Call it before the
+            next transfer on this channel starts.
+        """
+        ...
+
     def exchange(self, sends: dict[int, Bytes], receives: dict[int, Bytes]) -> None:
         """Send and receive as `start` does, and wait until all transfers are complete."""
         self.start(sends, receives)()
 
     def all_gather(self, mine: Bytes) -> list[Bytes]:
         """Return every process's buffer, in rank order; lengths may differ."""
-        ...
+        if self.size > FAN_OUT:
+            lengths = self.gather_alike(np.array(len(mine), np.int64))
+            return gathered_in_steps(mine, lengths.tolist(), self)
+        others = [rank for rank in range(self.size) if rank != self.rank]
+        by_rank = self.start_any(dict.fromkeys(others, mine), others, COLLECTIVE)()
+        by_rank[self.rank] = mine.copy()
+        return [by_rank[rank] for rank in range(self.size)]
 
     def all_to_all(self, sends: Bytes, lengths: list[int], expected: list[int]) -> Bytes:
         """Send the next `lengths[r]` bytes of `sends` to each rank r.
 
-        Return one buffer with the `expected[r]` bytes that each rank r has sent to this one, in rank order.
+        Return one buffer with the `expected[r]` bytes that each rank r has sent to this one, in rank order. Only ranks
+        with bytes for each other must meet.
         """
-        ...
-
-    def all_to_some(self, sends: Bytes, lengths: list[int], expected: list[int]) -> Bytes:
-        """Do the same as `all_to_all`, by messages, so that only ranks with bytes for each other must meet."""
         arrived = np.empty(sum(expected), np.uint8)
-        self.exchange(*parts_of_others(sends, lengths, arrived, expected, self.rank))
+        self.start(*parts_of_others(sends, lengths, arrived, expected, self.rank), COLLECTIVE)()
         return arrived
 
     def broadcast(self, buffer: Bytes | None) -> Bytes:
@@ -105,20 +124,23 @@ class Transport(Protocol):
 
     def gather_alike(self, mine: NDArray) -> NDArray:
         """Return the arrays of all processes `[size, ...]`, which have the same shape. No lengths need to be sent."""
-        return np.concatenate(self.all_gather(as_bytes(mine))).view(mine.dtype).reshape(self.size, *mine.shape)
+        parts = gathered_in_steps(as_bytes(mine), [mine.nbytes] * self.size, self)
+        return np.concatenate(parts).view(mine.dtype).reshape(self.size, *mine.shape)
 
     def gather_on_root(self, mine: object) -> list[Any] | None:
         """Return every process's object on rank 0, in rank order. The others receive nothing, and return None."""
-        if self.rank > 0:
-            message = pickled(mine)
-            self.exchange({0: as_bytes(np.array([message.nbytes], np.int64))}, {})
-            self.exchange({0: message}, {})
-            return None
-        lengths = {rank: np.empty(8, np.uint8) for rank in range(1, self.size)}
-        self.exchange({}, lengths)
-        messages = {rank: np.empty(length.view(np.int64)[0], np.uint8) for rank, length in lengths.items()}
-        self.exchange({}, messages)
-        return [mine, *(pickle.loads(message.data) for message in messages.values())]
+        return self.start_gather_on_root(mine)()
+
+    def start_gather_on_root(self, mine: object) -> Callable[[], list[Any] | None]:
+        """Start `gather_on_root`, and return a function that waits for it. Only collectives may come between."""
+        is_root = self.rank == 0
+        wait = self.start_any({}, range(1, self.size)) if is_root else self.start_any({0: pickled(mine)}, ())
+
+        def finish() -> list[Any] | None:
+            of_others = [pickle.loads(message.data) for message in wait().values()]
+            return [mine, *of_others] if is_root else None
+
+        return finish
 
     def gather_objects(self, mine: object) -> list[Any]:
         """Return every process's object, in rank order."""
@@ -157,6 +179,29 @@ class Transport(Protocol):
     def close(self) -> None:
         """Wait for all processes, then close the connections."""
         ...
+
+
+def gathered_in_steps(mine: Bytes, lengths: list[int], transport: Transport) -> list[Bytes]:
+    """Return the buffers of all ranks, which have these `lengths`, by Bruck's all-gather.
+
+    A rank holds the buffers of the ranks that follow it in a circle. In each step, it appends those that up to
+    `FAN_OUT - 1` others hold. It receives each buffer once, as in a ring, but in logarithmically many steps.
+    """
+    rank, size = transport.rank, transport.size
+    starts = [0, *accumulate(lengths[rank:] + lengths[:rank])]
+    held = np.empty(starts[-1], np.uint8)
+    held[: len(mine)] = mine
+    n_held = 1
+    while n_held < size:
+        sends, receives = {}, {}
+        for distance in range(n_held, min(FAN_OUT * n_held, size), n_held):
+            count = min(n_held, size - distance)
+            sends[(rank - distance) % size] = held[: starts[count]]
+            receives[(rank + distance) % size] = held[starts[distance] : starts[distance + count]]
+        transport.start(sends, receives, COLLECTIVE)()
+        n_held *= FAN_OUT
+    parts = [held[begin:end] for begin, end in pairwise(starts)]
+    return parts[size - rank :] + parts[: size - rank]
 
 
 def as_bytes(array: NDArray) -> Bytes:

@@ -6,7 +6,7 @@ import math
 from collections import deque
 from collections.abc import Callable
 from time import perf_counter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -19,10 +19,13 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fedsim.engine.runner import Runner, Unchecked
+    from fedsim.runtime.observing.observation import Observation
     from fedsim.runtime.prepared import Prepared
 
 # Until their speed is known, pieces of events have this share of the time to the first stop, and at most one unit.
 FIRST_PIECE_SHARE = 1 / 1024
+# Observations that take less time in all are not worth a note.
+NOTABLE_SECONDS = 1.0
 _NEVER = np.iinfo(np.int64).max
 _NANOSECONDS = 1e9
 
@@ -55,6 +58,31 @@ class JobPacer(Pacer):
         p.layout.transport.barrier()
         self._met_at = self._resumed_at = perf_counter()
         self._compiled_before = COMPILATION.seconds
+
+        self._started_at = self._met_at - COMPILATION.seconds
+        self._n_observations = 0
+        self._observing_seconds = 0.0
+        self._meeting_seconds = 0.0  # from the last arrival at the latest meeting to its end
+
+    def timing(self, observe: Callable[[float], Observation]) -> Callable[[float], Observation]:
+        def timed(target: float) -> Observation:
+            started = perf_counter() - COMPILATION.seconds
+            observation = observe(target)
+            self._observing_seconds += perf_counter() - COMPILATION.seconds - started + self._meeting_seconds
+            self._n_observations += 1
+            return observation
+
+        return timed
+
+    def add_times(self, facts: dict[str, Any]) -> None:
+        seconds = perf_counter() - COMPILATION.seconds - self._started_at
+        facts["job"] = {"seconds": seconds, "observation_share": self._observing_seconds / seconds}
+        # No interval avoids the first and the last observation.
+        if self._n_observations > 2 and self._observing_seconds > max(seconds / 2, NOTABLE_SECONDS):
+            facts["notes"].append(
+                "record.every: observations took more than half of the time of this job, and wall_seconds leaves them"
+                " out. Increase record.every"
+            )
 
     def advance(self, until: float) -> str | None:
         runner = self._runner
@@ -128,6 +156,7 @@ class JobPacer(Pacer):
         checksums = runner.checksum, -runner.checksum
         to_compare = [*(round(seconds * _NANOSECONDS) for seconds in times), *flags, *checksums]
         by_rank = self._layout.transport.gather_alike(np.array([*to_compare, *counts.values()], np.int64))
+        since_last_meeting = perf_counter() - self._met_at
         self._met_at = self._resumed_at = perf_counter()
         self._compiled_before = COMPILATION.seconds
 
@@ -142,6 +171,7 @@ class JobPacer(Pacer):
 
         # The run has taken the time from the start of rank 0 to the last arrival. All wait for the longest compilation.
         self.seconds += max(arrival - idle - compiling, 0.0)
+        self._meeting_seconds = max(since_last_meeting - arrival, 0.0)
         self.totals = totals_of_ranks(counts, by_rank[:, len(to_compare) :])
         self._fit_length(self._pace(in_pieces))
         if signal:

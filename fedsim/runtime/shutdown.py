@@ -7,7 +7,7 @@ import signal
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from time import perf_counter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from fedsim.errors import Stopped
 from fedsim.parallel.machine import COMPILATION
@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fedsim.engine.runner import Runner
+    from fedsim.runtime.observing.observation import Observation
     from fedsim.runtime.prepared import Prepared
 
 PIECE_SECONDS = 0.4  # seconds of simulation between two checks for signals and checkpoints
@@ -78,6 +79,13 @@ class Pacer:
         """Repeat a signal that came too late to pause the run. It must still end the study or the script."""
         if self._signal:
             signal.raise_signal(self._signal)
+
+    def timing(self, observe: Callable[[float], Observation]) -> Callable[[float], Observation]:
+        """Return the function that makes observations. A job measures their time."""
+        return observe
+
+    def add_times(self, facts: dict[str, Any]) -> None:
+        """In a job, add its whole time and the share of its observations to the content of `run.json`."""
 
     def advance(self, until: float) -> str | None:
         """Simulate up to the round or time `until`, as far as the budgets of the run allow.

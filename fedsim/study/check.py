@@ -19,6 +19,7 @@ from fedsim.problems.held_out import records_of
 from fedsim.runtime.pacing import slowdown
 from fedsim.runtime.pairs import pairs
 from fedsim.runtime.previews.cluster_forecast import cluster_lines, forecast_on_cluster
+from fedsim.runtime.previews.observation_costs import observation_costs, observation_lines
 from fedsim.runtime.previews.rank_costs import costs_by_rank, rank_cost_lines
 from fedsim.runtime.previews.rehearsal import rehearse
 from fedsim.runtime.previews.state_memory import (
@@ -106,6 +107,8 @@ def describe(p: Prepared, precision: float, ranks: int | None = None, is_baselin
         facts["warnings"] += notes_on_state(p, size, max(facts["spread"]["rows"]) if "spread" in facts else None)
         if p.platform is not None and p.kind.has_models:
             facts["cluster"] = forecast_on_cluster(p)
+            if costs := observation_costs(p):
+                facts["observation"] = costs
 
         # fedsim tries to prove a rate itself, and the method may state a bound `prefactor * exp(-rate * t)`.
         if not is_baseline and (certificate := try_quick_proof(p)) is not None:
@@ -213,8 +216,6 @@ def _warnings(p: Prepared) -> list[str]:
     elif p.setting.L is None:
         warnings.append("L is unknown, so fedsim cannot check the step sizes")
 
-    if p.rates is not None and not p.setting.chi.exact:
-        warnings.append("chi1, chi2 are certified upper bounds at this size, not exact values")
     return warnings
 
 
@@ -283,6 +284,8 @@ def as_text(facts: dict[str, Any]) -> str:
         lines += rank_cost_lines(facts["spread"])
     if "cluster" in facts:
         lines += cluster_lines(facts["cluster"])
+    if "observation" in facts:
+        lines += observation_lines(facts["observation"], facts["cluster"])
     lines += [f"  note: {text}" for text in facts["warnings"]]
     return "\n".join(lines)
 

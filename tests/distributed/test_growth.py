@@ -7,7 +7,7 @@ from support.threads import in_ranks
 
 from fedsim.engine import sums
 from fedsim.parallel.layout import Layout
-from fedsim.parallel.transport import Transport
+from fedsim.parallel.transport import COLLECTIVE, PLAIN, Transport
 from fedsim.runtime import build
 from fedsim.runtime.job_pacer import JobPacer
 from fedsim.runtime.observing.framing import Framer
@@ -36,19 +36,20 @@ class Counting(Transport):
         self.n_collectives = self.bytes_received = 0
         self.peers = set()
 
-    def start(self, sends, receives):
+    def start(self, sends, receives, channel=PLAIN):
+        self.n_collectives += channel == COLLECTIVE
         self.bytes_sent += sum(message.nbytes for message in sends.values())
         self.bytes_received += sum(message.nbytes for message in receives.values())
         self.peers |= {*sends, *receives}
-        for peer, message in receives.items():
-            message[:] = sends[peer] if len(sends.get(peer, ())) == len(message) else 0
+        by_length = {len(message): message for message in sends.values()}
+        for message in receives.values():
+            message[:] = by_length.get(len(message), 0)
         return lambda: None
 
-    def all_gather(self, mine):
-        self.n_collectives += 1
-        self.bytes_sent += mine.nbytes * (self.size - 1)
-        self.bytes_received += mine.nbytes * (self.size - 1)
-        return [mine] * self.size
+    def start_any(self, sends, sources, channel=PLAIN):
+        receives = {peer: np.empty_like(sends[peer]) for peer in sources}
+        self.start(sends, receives, channel)
+        return lambda: receives
 
     def broadcast(self, buffer):
         self.n_collectives += 1
@@ -108,6 +109,16 @@ HELD_OUT = {"kind": "logistic", "data": {"kind": "breast_cancer"}, "partition": 
 def test_an_observation_takes_three_collectives(monkeypatch, tmp_path, sections):
     """They carry the flags and counts, the mean model, and the sums and scores of the nodes."""
     assert observed(*started(monkeypatch, 4, **sections), tmp_path)[2] == 3
+
+
+@pytest.mark.parametrize(("size", "steps", "most_peers"), [(16, 1, 15), (64, 2, 33), (1000, 3, 66)])
+def test_a_gather_has_the_bytes_of_a_ring_in_few_steps(size, steps, most_peers):
+    """Each step reaches 16 times as many ranks."""
+    transport = Counting(size)
+    transport.gather_alike(np.zeros(5))
+    assert transport.bytes_sent == transport.bytes_received == 40 * (size - 1)
+    assert transport.n_collectives == steps
+    assert len(transport.peers) <= most_peers
 
 
 def test_only_rank_0_receives_what_it_writes():

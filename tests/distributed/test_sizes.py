@@ -8,9 +8,11 @@ from support.launching import command, needs_mpi
 
 PROGRAM = """
 import numpy as np
-from fedsim.parallel import mpi
+from fedsim.parallel import gloo, mpi, torchrun
 from fedsim.parallel.detect import connect
 mpi.PIECE = 12  # bytes: everything but the smallest goes in pieces
+gloo.MOST_WITHIN_HOST = 12
+torchrun.MOST_DIRECT_BYTES = 3
 t = connect("KIND")
 ranks, me = range(t.size), t.rank
 
@@ -30,6 +32,9 @@ for most in (1, 4, 9, 40):
     t.exchange({r: mine[r] for r in others}, into)
     assert all(into[r].tobytes() == theirs[r].tobytes() for r in others)
     assert t.broadcast(message(1, 2, most) if me == 0 else None).tobytes() == message(1, 2, most).tobytes()
+for length in (0, 11, 12, 13, 24, 25):
+    got = t.start_any({r: np.arange(length, dtype=np.uint8) + me for r in others}, others)()
+    assert {r: m.tolist() for r, m in got.items()} == {r: [*range(r, r + length)] for r in others}
 print(f"rank {me} has everything", flush=True)
 t.close()
 """

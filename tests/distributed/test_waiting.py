@@ -110,10 +110,15 @@ def run_all():
     def counted(function):
         return lambda *arguments: calls.append(function.__name__) or function(*arguments)
 
+    def start_any(sends, sources, *channel, start=transport.start_any):
+        calls.extend("beyond the neighbours" for peer in sources if abs(peer - transport.rank) > 1)
+        return start(sends, sources, *channel)
+
     def advance(pacer, until, advance=JobPacer.advance):
         with pytest.MonkeyPatch.context() as patch:
-            for name in ("all_gather", "gather_alike", "all_to_all", "broadcast"):
+            for name in ("all_gather", "gather_alike", "broadcast"):
                 patch.setattr(transport, name, counted(getattr(transport, name)))
+            patch.setattr(transport, "start_any", start_any)
             return advance(pacer, until)
 
     cases = {event: (Pausing(event), {}) for event in ("none", "route", "signal", "overflow", "differs", "differed")}

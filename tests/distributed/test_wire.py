@@ -179,7 +179,8 @@ def test_each_packet_is_sent_once_to_each_other_rank(launcher, alone, tmp_path):
     notes = [
         (name, note[:15]) for name in alone for note in ranks[0][name]["notes"] if note not in alone[name]["notes"]
     ]
-    assert notes == [
+    # The note on observations depends on the speed of the machine.
+    assert [note for note in notes if not note[1].startswith("record.every")] == [
         ("delay", "algorithm.delay"),
         ("rank one as rows", "after its first"),
         ("fedbuff", "algorithm.compr"),

@@ -3,9 +3,7 @@
 import queue
 import threading
 
-import numpy as np
-
-from fedsim.parallel.transport import Transport
+from fedsim.parallel.transport import CHANNELS, COLLECTIVE, PLAIN, Transport
 
 
 class ThreadTransport(Transport):
@@ -17,37 +15,32 @@ class ThreadTransport(Transport):
         self.rank, self.size = rank, len(mail)
         self._mail = mail
 
-    def start(self, sends, receives):
+    def start_any(self, sends, sources, channel=PLAIN):
         for peer, buffer in sends.items():
-            self._mail[peer][self.rank].put(buffer.copy())
+            self._mail[peer][self.rank][channel].put(buffer.copy())
             self.bytes_sent += buffer.nbytes
+        return lambda: {peer: self._mail[self.rank][peer][channel].get(timeout=60) for peer in sources}
+
+    def start(self, sends, receives, channel=PLAIN):
+        finish = self.start_any(sends, receives, channel)
 
         def wait():
-            for peer, buffer in receives.items():
-                buffer[:] = self._mail[self.rank][peer].get(timeout=60)
+            for peer, message in finish().items():
+                receives[peer][:] = message
 
         return wait
 
-    def all_gather(self, mine):
-        for peer in range(self.size):
-            self._mail[peer][self.rank].put(mine.copy())
-        return [self._mail[self.rank][peer].get(timeout=60) for peer in range(self.size)]
-
-    def all_to_all(self, sends, lengths, expected):
-        ends = np.cumsum(lengths)
-        for peer, (end, length) in enumerate(zip(ends, lengths, strict=True)):
-            self._mail[peer][self.rank].put(sends[end - length : end].copy())
-        parts = [self._mail[self.rank][peer].get(timeout=60) for peer in range(self.size)]
-        assert [len(part) for part in parts] == list(expected)
-        return np.concatenate(parts)
-
     def broadcast(self, buffer):
-        return self.all_gather(np.zeros(0, np.uint8) if buffer is None else buffer)[0]
+        if self.rank:
+            return self._mail[self.rank][0][COLLECTIVE].get(timeout=60)
+        for mailboxes in self._mail[1:]:
+            mailboxes[0][COLLECTIVE].put(buffer.copy())
+        return buffer
 
 
 def in_ranks(size, play):
     """Return what `play(transport)` gives on each of `size` ranks; the first mistake is raised here."""
-    mail = [[queue.SimpleQueue() for _ in range(size)] for _ in range(size)]
+    mail = [[[queue.SimpleQueue() for _ in CHANNELS] for _ in range(size)] for _ in range(size)]
     found, mistakes = [None] * size, []
 
     def body(rank):

@@ -40,7 +40,8 @@ def test_long_rows_have_the_bits_of_one_process(name, size):
     results, sent = zip(*in_ranks(size, answer), strict=True)
     assert torch.equal(torch.cat(results), answer(None)[0])
     if name != "mix":
-        assert sum(sent) == 2 * (size - 1) * rows[0].nbytes
+        of_weights = 8 * size * (size - 1) if name == "weighted" else 0
+        assert sum(sent) == 2 * (size - 1) * rows[0].nbytes + of_weights
 
 
 @pytest.mark.slow

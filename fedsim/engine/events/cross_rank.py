@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 Ints = NDArray[np.int64]
 _WORD_BYTES = 8  # size of an int64
+_HEADER_BYTES = 3 * _WORD_BYTES  # the numbers of open and of sent messages, and the length of each
 _NOT_ARRIVED = -1  # replaces the inbox slot of a message that has not been received yet
 
 
@@ -102,16 +103,19 @@ class CrossRankExchanges:
             # 2. Send the messages of the exchanges that this has started, and receive those of the peers.
             started, messages, depths = self._executor.started_exchanges(batch)
             is_sent[started] = True
-            n_sent, bodies = {}, {}
+            n_sent, sends = {}, {}
             for peer in n_open:
                 entries = np.flatnonzero(peer_of_event[started] == peer)
                 n_sent[peer] = len(entries)
-                if len(entries):
-                    bodies[peer] = _packed(number_of_event[started[entries]], depths[entries], messages[entries])
-            n_received = self._exchange_headers(n_open, n_sent)
-            for peer, (numbers, slots) in self._exchange_bodies(bodies, n_received).items():
+                header = np.array([n_open[peer], len(entries), self._dim], np.int64)
+                parts = header, number_of_event[started[entries]], depths[entries], messages[entries]
+                sends[peer] = np.concatenate([as_bytes(part) for part in parts])
+            received = self._layout.transport.start_any(sends, sends.keys())()
+            for peer in sends:
+                numbers, slots = self._put_into_inbox(received.pop(peer), peer, n_open[peer])
                 slot_of_reply[events_with[peer][numbers]] = slots
-            n_open = {peer: left for peer in n_open if (left := n_open[peer] - n_sent[peer] - n_received[peer])}
+                n_open[peer] -= n_sent[peer] + len(numbers)
+            n_open = {peer: left for peer, left in n_open.items() if left}
 
             # 3. Complete the exchanges that now have both messages.
             is_ready = is_sent[incomplete] & (slot_of_reply[incomplete] != _NOT_ARRIVED)
@@ -122,47 +126,25 @@ class CrossRankExchanges:
                 self._free_slots = np.concatenate([self._free_slots, slot_of_reply[ready]])
         return first_non_finite if first_non_finite < n_events else -1
 
-    def _exchange_headers(self, n_open: dict[int, int], n_sent: dict[int, int]) -> dict[int, int]:
-        """Tell each peer how many messages it is about to get. Return how many each peer is about to send.
+    def _put_into_inbox(self, received: NDArray[np.uint8], peer: int, n_open: int) -> tuple[Ints, Ints]:
+        """Store a peer's messages of one pass. Return the numbers of their exchanges, and their slots in the inbox.
 
         Raises:
             RunError: two ranks disagree on the number of messages still open between them, or on their length.
         """
-        own_headers = {peer: as_bytes(np.array([n_open[peer], n_sent[peer], self._dim], np.int64)) for peer in n_open}
-        headers = {peer: np.empty_like(header) for peer, header in own_headers.items()}
-        self._layout.transport.exchange(own_headers, headers)
-        n_received = {}
-        for peer, header in headers.items():
-            peer_open, n_received[peer], peer_dim = header.view(np.int64).tolist()
-            if peer_open != n_open[peer] or peer_dim != self._dim:
-                raise RunError(
-                    f"ranks disagree on the events between them: rank {self._layout.rank} has {n_open[peer]} messages"
-                    f" of {self._dim} numbers open with rank {peer}, which has {peer_open} of {peer_dim}; is the"
-                    " scenario the same on every host?"
-                )
-        return n_received
-
-    def _exchange_bodies(
-        self, bodies: dict[int, NDArray[np.uint8]], n_received: dict[int, int]
-    ) -> dict[int, tuple[Ints, Ints]]:
-        """Send each peer its `_packed` messages, and put theirs into the inbox.
-
-        Returns:
-            For each peer that has sent messages, the numbers of their exchanges and their slots in the inbox.
-        """
-        message_bytes = 2 * _WORD_BYTES + self._dim * self._dtype.itemsize
-        received = {peer: np.empty(count * message_bytes, np.uint8) for peer, count in n_received.items() if count}
-        self._layout.transport.exchange(bodies, received)
-        arrivals = {}
-        for peer, body in received.items():
-            count = n_received[peer]
-            messages_begin = 2 * _WORD_BYTES * count
-            numbers, depths = body[:messages_begin].view(np.int64).reshape(2, count)
-            slots = self._take_free_slots(count)
-            self._inbox.depth[slots] = depths
-            self._inbox.message[slots] = body[messages_begin:].view(self._dtype).reshape(count, self._dim)
-            arrivals[peer] = numbers.copy(), slots  # A view would keep the whole body in memory.
-        return arrivals
+        peer_open, count, peer_dim = received[:_HEADER_BYTES].view(np.int64).tolist()
+        if peer_open != n_open or peer_dim != self._dim:
+            raise RunError(
+                f"ranks disagree on the events between them: rank {self._layout.rank} has {n_open} messages"
+                f" of {self._dim} numbers open with rank {peer}, which has {peer_open} of {peer_dim}; is the"
+                " scenario the same on every host?"
+            )
+        messages_begin = _HEADER_BYTES + 2 * _WORD_BYTES * count
+        numbers, depths = received[_HEADER_BYTES:messages_begin].view(np.int64).reshape(2, count)
+        slots = self._take_free_slots(count)
+        self._inbox.depth[slots] = depths
+        self._inbox.message[slots] = received[messages_begin:].view(self._dtype).reshape(count, self._dim)
+        return numbers.copy(), slots  # A view would keep all received bytes in memory.
 
     def _take_free_slots(self, count: int) -> Ints:
         """Return `count` slots of the inbox, which are then no longer free. If it has too few, it at least doubles."""
@@ -174,8 +156,3 @@ class CrossRankExchanges:
             self._free_slots = np.concatenate([self._free_slots, np.arange(n_slots, n_slots + n_new)])
         slots, self._free_slots = self._free_slots[:count], self._free_slots[count:]
         return slots
-
-
-def _packed(numbers: Ints, depths: Ints, messages: NDArray) -> NDArray[np.uint8]:
-    """Return the bytes for one peer: the numbers of the exchanges, the senders' depths, and then the messages."""
-    return np.concatenate([as_bytes(numbers), as_bytes(depths), as_bytes(np.ascontiguousarray(messages))])

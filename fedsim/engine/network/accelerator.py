@@ -149,7 +149,7 @@ class DeviceNetwork(LocalNetwork):
         """
         ghosts = plan.ghost_exchange
         row_bytes = local[:1].nbytes
-        ghosts.check_headers(row_bytes)  # raises RunError if a peer makes another request
+        ghosts.start_headers(row_bytes)()  # raises RunError if a peer makes another request
         all_rows = local.new_empty(len(local) + len(ghosts.positions), local.shape[1])
         all_rows[: len(local)] = local
         ghost_rows = all_rows[len(local) :]

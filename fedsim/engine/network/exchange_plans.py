@@ -207,7 +207,7 @@ class Plans:
             else:
                 advice = "Remove the section mixing, so that fedsim computes both kinds of weights, or use"
             raise Unsupported(
-                f"Mix needs weights whose {sums} sum to 1, but those of round {self._round} do not. {advice}"
+                f"Mix and Gather need weights whose {sums} sum to 1, but those of round {self._round} do not. {advice}"
                 f" {', or '.join(possible)}"
             )
         return matrix

@@ -21,7 +21,7 @@ nodes would have stored them.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -29,6 +29,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from fedsim.compression.packets import framed, unframed
 from fedsim.engine.network.row_addresses import addresses_of, copy_rows
 from fedsim.errors import RunError
 from fedsim.parallel.transport import Bytes, Transport, as_bytes
@@ -147,19 +148,23 @@ class Ghosts:
         """The range of ghosts that each peer sends. They are consecutive, since ghosts are sorted by position."""
         return {peer: slice(int(ghosts[0]), int(ghosts[-1]) + 1) for peer, ghosts in self._ghosts_from_peer.items()}
 
-    def check_headers(self, row_bytes: int) -> None:
-        """Exchange headers with the neighbouring ranks, to check that all make the same request.
+    def start_headers(self, row_bytes: int) -> Callable[[], None]:
+        """Start to exchange headers with the neighbouring ranks, for rows that are sent without one.
 
-        Use this method when the rows travel without a header, as between devices.
-
-        Raises:
-            RunError: another rank makes a different request.
+        Returns:
+            A function that waits, and raises RunError if another rank makes a different request.
         """
-        own_header = header(self._layout.transport, row_bytes)
+        transport = self._layout.transport
+        own_header = header(transport, row_bytes)
         peer_headers = {peer: np.empty(HEADER_BYTES, np.uint8) for peer in self._ghosts_from_peer}
-        self._layout.transport.exchange(dict.fromkeys(self.rows_for_peer, own_header), peer_headers)
-        for peer, message in peer_headers.items():
-            refuse_other_request(self._layout.transport, peer, message, own_header)
+        wait = transport.start(dict.fromkeys(self.rows_for_peer, own_header), peer_headers)
+
+        def check() -> None:
+            wait()
+            for peer, message in peer_headers.items():
+                refuse_other_request(transport, peer, message, own_header)
+
+        return check
 
     def send(self, row_addresses: Ints, like: NDArray) -> Underway:
         """Start to exchange rows with other ranks. Return a handle to wait for theirs.
@@ -199,15 +204,19 @@ class Ghosts:
 
     def _send_only_row(self, row: NDArray) -> Underway:
         """Start to exchange rows when each rank has a single node. The row is sent without copying it first."""
-        # The message has no room for a header, so headers are exchanged and checked first.
-        self.check_headers(row.nbytes)
+        check_headers = self.start_headers(row.nbytes)
         if row.nbytes not in self._messages_by_row_bytes:
             receives = {peer: np.empty(row.nbytes, np.uint8) for peer in self._ghosts_from_peer}
             addresses = np.array([buffer.ctypes.data for buffer in receives.values()], np.int64)
             self._messages_by_row_bytes = {row.nbytes: Messages(sends={}, receives=receives, addresses=addresses)}
         messages = self._messages_by_row_bytes[row.nbytes]
         wait = self._layout.transport.start(dict.fromkeys(self.rows_for_peer, as_bytes(row)), messages.receives)
-        return Underway(messages.addresses, wait)
+
+        def finish() -> None:
+            check_headers()
+            wait()
+
+        return Underway(messages.addresses, finish)
 
     def _allocate_messages(self, row_bytes: int) -> Messages:
         """Allocate messages for rows of this size, and find the address of each ghost (received row) in them."""
@@ -242,14 +251,11 @@ class Ghosts:
         Raises:
             RunError: as `Underway.finish`.
         """
-        encoded_rows_by_peer = {
-            peer: [_encoded_row(packets, blocks, int(row)) for row in rows] for peer, rows in self.rows_for_peer.items()
+        bodies = {
+            peer: framed(_encoded_row(packets, blocks, int(row)) for row in rows)
+            for peer, rows in self.rows_for_peer.items()
         }
-        # Encoded rows may differ in length, so the ranks first tell each other how many bytes to expect.
-        incoming_lengths = self._exchange_lengths(encoded_rows_by_peer)
-        sends = {peer: np.frombuffer(b"".join(rows), np.uint8) for peer, rows in encoded_rows_by_peer.items()}
-        receives = {peer: np.empty(int(lengths.sum()), np.uint8) for peer, lengths in incoming_lengths.items()}
-        wait = self._layout.transport.start(sends, receives)
+        wait = start_with_headers(self._layout.transport, bodies, self._ghosts_from_peer)
 
         # All packets share one format, so the first local packet can decode any row.
         decoder = packets[0]
@@ -257,36 +263,14 @@ class Ghosts:
         received_rows = torch.empty(len(self.positions), *decoder.dense.shape[1:], dtype=decoder.dense.dtype).numpy()
 
         def finish() -> None:
-            wait()
-            for peer, message in receives.items():
-                lengths = incoming_lengths[peer]
-                for ghost, end, length in zip(self._ghosts_from_peer[peer], np.cumsum(lengths), lengths, strict=True):
-                    received_rows[ghost] = decoder.decode(message[end - length : end].tobytes())
+            for peer, body in wait().items():
+                for ghost, encoded in zip(self._ghosts_from_peer[peer], unframed(body), strict=True):
+                    received_rows[ghost] = decoder.decode(encoded)
             if previous_copies is not None:
                 np.add(previous_copies, received_rows, out=received_rows)
                 self.copies[copies_name] = received_rows
 
         return Underway(addresses_of(received_rows), finish)
-
-    def _exchange_lengths(self, bodies: dict[int, list[bytes]]) -> dict[int, Ints]:
-        """Tell each peer the lengths of its packets, so that it can allocate memory. Return those that peers send.
-
-        A message has the bytes of an int64 array: a header that identifies the request, and each packet's length.
-        """
-        transport = self._layout.transport
-        own_header = header(transport, row_bytes=-1)  # -1: the packets have no common length
-        header_words = own_header.view(np.int64)
-        sends = {
-            peer: as_bytes(np.array([*header_words, *map(len, packets)], np.int64)) for peer, packets in bodies.items()
-        }
-        receives = {
-            peer: np.empty(N_HEADER_WORDS + len(ghosts), np.int64).view(np.uint8)
-            for peer, ghosts in self._ghosts_from_peer.items()
-        }
-        transport.exchange(sends, receives)
-        for peer, message in receives.items():
-            refuse_other_request(transport, peer, theirs=message[:HEADER_BYTES], mine=own_header)
-        return {peer: message[HEADER_BYTES:].view(np.int64) for peer, message in receives.items()}
 
     def send_copies(
         self, name: str, own_row_addresses: Ints, like: NDArray, packets: Sequence[Packet], blocks: Sequence[slice]
@@ -323,6 +307,29 @@ class Ghosts:
         return Underway(addresses_of(remote_models), finish)
 
 
+def start_with_headers(
+    transport: Transport, bodies: Mapping[int, bytes], sources: Collection[int], row_bytes: int = -1
+) -> Callable[[], dict[int, bytes]]:
+    """Start to send each peer a body of any length. By default, rows have no common length, as those of packets.
+
+    Returns:
+        A function that waits for the bodies of the `sources`. It raises RunError if one makes another request.
+    """
+    own_header = header(transport, row_bytes)
+    # A body for many peers is copied only once.
+    distinct = {id(body): body for body in bodies.values()}
+    messages = {key: np.concatenate([own_header, np.frombuffer(body, np.uint8)]) for key, body in distinct.items()}
+    wait = transport.start_any({peer: messages[id(body)] for peer, body in bodies.items()}, sources)
+
+    def finish() -> dict[int, bytes]:
+        received = wait()
+        for peer, message in received.items():
+            refuse_other_request(transport, peer, message[:HEADER_BYTES], own_header)
+        return {peer: received.pop(peer)[HEADER_BYTES:].tobytes() for peer in sources}
+
+    return finish
+
+
 def header(transport: Transport, row_bytes: int) -> Bytes:
     """Return the first bytes `[8 * N_HEADER_WORDS]` of all messages of the current request, which ranks compare."""
     number, description = transport.request
@@ -337,7 +344,8 @@ def refuse_other_request(transport: Transport, peer: int, theirs: Bytes, mine: B
     if theirs.tobytes() == mine.tobytes():
         return
     my_number, _my_hash, my_width = mine.view(np.int64)
-    their_number, _their_hash, their_width = theirs.view(np.int64)
+    # The message of another request may be shorter than a header.
+    their_number, _their_hash, their_width = np.pad(theirs, (0, HEADER_BYTES - len(theirs))).view(np.int64)
     _, my_description = transport.request
     raise RunError(
         f"ranks disagree on the next request: rank {transport.rank} asks for {my_description} (request {my_number},"

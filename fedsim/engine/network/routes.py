@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from fedsim.api.requests import Routed
 from fedsim.engine.feature_calls import Called
-from fedsim.engine.network.halo import header, refuse_other_request
+from fedsim.engine.network.halo import start_with_headers
 from fedsim.engine.network.request_rows import dense, lengths_of
 from fedsim.engine.network.row_addresses import addresses_of, copy_rows
 from fedsim.errors import RunError
@@ -60,8 +60,8 @@ class Groups(NamedTuple):
 class Routes:
     """Sorts items by destination, sends them to the ranks of their destinations, and sorts the received ones.
 
-    Every rank receives three messages: the number of its groups, their `Groups`, and the items. Wherever an `order` is
-    None, the items are sorted already and need no copy.
+    Every rank receives two messages: its `Groups`, and the items. Wherever an `order` is None, the items are sorted
+    already and need no copy.
 
     Attributes:
         neighbours: if items only travel along edges, the other ranks with an edge to this one. Only they get messages.
@@ -175,31 +175,23 @@ class Routes:
     def _exchange_groups(self, outgoing: Groups, item_bytes: int) -> list[Groups]:
         """Send all ranks the groups of the items that they will get. Return those that each rank has for this one."""
         transport = self._layout.transport
-        n_sent = np.diff(outgoing.destinations.searchsorted(self._layout.ranges))
-
-        # Announce the numbers of groups. By the header before each, the ranks check that they make the same request.
-        own_header = header(transport, item_bytes)
-        ranks = range(transport.size) if self.neighbours is None else sorted([transport.rank, *self.neighbours])
-        messages = np.array([[*own_header.view(np.int64), n_sent[rank]] for rank in ranks], np.int64)
-        n_messages = np.bincount(ranks, minlength=transport.size)
-        received = self._all_to_all(torch.from_numpy(messages), n_messages, n_messages).numpy()
-        n_received = np.zeros(transport.size, np.int64)
-        for sender, message in zip(ranks, received, strict=True):
-            refuse_other_request(transport, sender, as_bytes(message[:-1]), own_header)
-            n_received[sender] = message[-1]
-
-        # Send the groups as a table `[groups, 3]` with the columns destination, source and size.
-        table = self._all_to_all(torch.from_numpy(np.stack(outgoing, axis=1)), n_sent, n_received).numpy()
-        return [Groups(*rows.T) for rows in np.split(table, np.cumsum(n_received)[:-1])]
+        peers = self.neighbours
+        if peers is None:
+            peers = [rank for rank in range(transport.size) if rank != transport.rank]
+        # The groups are sent as tables `[groups, 3]` with the columns destination, source and size.
+        table = np.stack(outgoing, axis=1)
+        tables = np.split(table, outgoing.destinations.searchsorted(self._layout.ranges[1:-1]))
+        received = start_with_headers(transport, {peer: tables[peer].tobytes() for peer in peers}, peers, item_bytes)()
+        by_rank = {peer: np.frombuffer(body, np.int64).reshape(-1, 3) for peer, body in received.items()}
+        by_rank[transport.rank] = tables[transport.rank]
+        return [Groups(*by_rank.get(rank, table[:0]).T) for rank in range(transport.size)]
 
     def _all_to_all(self, items: torch.Tensor, n_sent: Iterable[Any], n_received: Iterable[Any]) -> torch.Tensor:
         """Send the given numbers of consecutive items to the ranks, and return those that arrive, rank by rank."""
         width = _item_bytes(items)
         sent_bytes = [width * int(count) for count in n_sent]
         received_bytes = [width * int(count) for count in n_received]
-        transport = self._layout.transport
-        all_to_all = transport.all_to_all if self.neighbours is None else transport.all_to_some
-        received = all_to_all(as_bytes(items.numpy()), sent_bytes, received_bytes)
+        received = self._layout.transport.all_to_all(as_bytes(items.numpy()), sent_bytes, received_bytes)
         return torch.from_numpy(received.view(items.numpy().dtype).reshape(-1, *items.shape[1:]))
 
 

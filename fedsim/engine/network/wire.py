@@ -19,13 +19,14 @@ from numpy.typing import NDArray
 
 from fedsim.compression.derived import Altered
 from fedsim.compression.packets import Decoded, framed, unframed
-from fedsim.engine.network.halo import HEADER_BYTES, Ints, header, refuse_other_request
-from fedsim.parallel.transport import Transport, as_bytes
+from fedsim.engine.network.halo import Ints, start_with_headers
+from fedsim.parallel.transport import Transport
 
 if TYPE_CHECKING:
     from fedsim.api.requests import Packet
 
 _NODE_AND_WEIGHT = struct.Struct("<qd")
+_LENGTH_BYTES = 8
 
 
 class Upload(NamedTuple):
@@ -53,7 +54,8 @@ class Wire:
         self._starts = list(accumulate((len(packet.dense) for packet in packets), initial=0))
         if not are_built_in:
             # A rank without rows has not called a custom compressor, and so does not know its codec.
-            know_codec = all(self._announced([self._starts[-1]] * transport.size))
+            has_rows = b"y" if self._starts[-1] else b""
+            know_codec = all([has_rows, *self._exchanged([has_rows] * transport.size).values()])
             packets = [Altered(p.dense, p) if know_codec else Decoded(p.dense, p.lengths()) for p in packets]
         self._packets = packets
         self._decoder = max(packets, key=lambda packet: len(packet.dense))
@@ -76,15 +78,24 @@ class Wire:
             own = [Upload(int(nodes[row]), weights[row], partial(self._own_row, row)) for row in rows.tolist()]
             message = framed(_NODE_AND_WEIGHT.pack(nodes[r], weights[r]) + self._encoded(r) for r in rows.tolist())
             n_bytes = len(message)
-        bytes_by_rank = self._announced([n_bytes] * self._transport.size)
-        if not 0 < sum(bytes_by_rank) < dense_bytes:
+
+        # A message within this rank's share of the dense bytes is sent together with its length. If those of the others
+        # then turn out to be too long, it has cost no more than this share.
+        size = self._transport.size
+        is_early = n_bytes * size < dense_bytes
+        firsts = self._exchanged([n_bytes.to_bytes(_LENGTH_BYTES) + (message if is_early else b"")] * size)
+        bytes_by_peer = {peer: int.from_bytes(first[:_LENGTH_BYTES]) for peer, first in firsts.items()}
+        if not 0 < n_bytes + sum(bytes_by_peer.values()) < dense_bytes:
             return None
 
-        received = self._exchanged([message] * self._transport.size, bytes_by_rank)
+        late = {peer: np.empty(n, np.uint8) for peer, n in bytes_by_peer.items() if n * size >= dense_bytes}
+        if late or not is_early:
+            recipients = () if is_early else self._peers
+            self._transport.exchange(dict.fromkeys(recipients, np.frombuffer(message, np.uint8)), late)
         return own + [
             Upload(*_NODE_AND_WEIGHT.unpack_from(entry), row=partial(self._decoded, entry[_NODE_AND_WEIGHT.size :]))
-            for entries in received.values()
-            for entry in entries
+            for peer, first in firsts.items()
+            for entry in unframed(late[peer].tobytes() if peer in late else first[_LENGTH_BYTES:])
         ]
 
     def routed(self, rows_by_rank: Sequence[Ints], values: torch.Tensor) -> torch.Tensor:
@@ -94,30 +105,14 @@ class Wire:
             b"" if rank == own_rank else framed(map(self._encoded, rows.tolist()))
             for rank, rows in enumerate(rows_by_rank)
         ]
-        received = self._exchanged(messages, self._announced([len(message) for message in messages]))
+        received = {rank: unframed(message) for rank, message in self._exchanged(messages).items() if message}
         by_rank = {rank: torch.stack([self._decoded(body) for body in bodies]) for rank, bodies in received.items()}
         by_rank[own_rank] = values[torch.from_numpy(rows_by_rank[own_rank]).to(values.device)]
         return torch.cat([by_rank[rank] for rank in sorted(by_rank)])
 
-    def _announced(self, numbers: list[int]) -> list[int]:
-        """Send each rank its number, and return those of all ranks for this one. Check that their requests agree."""
-        transport = self._transport
-        own_header = header(transport, row_bytes=-1)
-        sends = {peer: as_bytes(np.append(own_header.view(np.int64), numbers[peer])) for peer in self._peers}
-        receives = {peer: np.empty(HEADER_BYTES + 8, np.uint8) for peer in self._peers}
-        transport.exchange(sends, receives)
-        announced = list(numbers)
-        for peer, message in receives.items():
-            refuse_other_request(transport, peer, message[:HEADER_BYTES], own_header)
-            announced[peer] = int(message.view(np.int64)[-1])
-        return announced
-
-    def _exchanged(self, messages: Sequence[bytes], expected_bytes: Sequence[int]) -> dict[int, list[bytes]]:
-        """Send each other rank its framed message. Return the entries of the received ones that are not empty."""
-        sends = {peer: np.frombuffer(messages[peer], np.uint8) for peer in self._peers if messages[peer]}
-        receives = {peer: np.empty(expected_bytes[peer], np.uint8) for peer in self._peers if expected_bytes[peer]}
-        self._transport.exchange(sends, receives)
-        return {peer: unframed(message.tobytes()) for peer, message in receives.items()}
+    def _exchanged(self, messages: Sequence[bytes]) -> dict[int, bytes]:
+        """Send each peer its entry of `messages [size]`, and return theirs. Check that their requests agree."""
+        return start_with_headers(self._transport, {peer: messages[peer] for peer in self._peers}, self._peers)()
 
     def _place_of(self, row: int) -> tuple[Packet, int]:
         block = bisect_right(self._starts, row) - 1

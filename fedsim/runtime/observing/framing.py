@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 import time
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -66,6 +67,8 @@ def _planned_observations(p: Prepared, every: float) -> float:
 
 # The round or time of a frame, the logarithms of the nodes' errors, and the traffic of the edges.
 _StoredFrame = tuple[float, "NDArray[Any]", "NDArray[Any]"]
+# The traffic of the edges, and the errors of the nodes.
+_Collected = tuple["NDArray[np.float64]", "NDArray[np.float64]"]
 
 
 def _read_earlier_frames(folder: Path, n_observed: int) -> dict[int, _StoredFrame]:
@@ -119,6 +122,7 @@ class Framer:
         self._frame_by_observation: dict[int, _StoredFrame] = {}  # by the number of the observation
         self._last_stored_stride = 0  # the stride of the frame that was stored last, or 0 before the first one
         self._written_at = time.monotonic()
+        self._collected_early: _Collected | None = None  # for the observation that is being made
         self._traffic_offset = np.zeros(1)  # added to the bytes of every edge; a resumed run has one value per edge
         if self._max_frames and traffic is not None:
             self._resume(n_observed, traffic)
@@ -136,20 +140,36 @@ class Framer:
         """Whether the run has frames."""
         return self._max_frames > 0
 
+    @contextmanager
+    def collecting(self, x: Models) -> Iterator[None]:
+        """Send the numbers for the coming `take` to rank 0 during a collective, so that they need no further delay."""
+        if self._observer.now == self._last_clock or self._n_observed % self._next_stride():
+            yield
+            return
+        wait = self._start_collecting(self._observer.errors(x))
+        yield
+        self._collected_early = wait()
+
     def take(self, observation: Observation) -> None:
         """Count an observation, and give every `stride`-th one a frame. Only rank 0 gets it."""
         # A run may be observed twice at the same round or time, if a limit allows no further step. This counts once.
         if observation.now == self._last_clock:
             return
         number = self._n_observed
+        self._stride = self._next_stride()
         self._n_observed += 1
         self._last_clock = observation.now
-        # Double the stride until all frames fit: those up to now, or up to the horizon if the run has planned for it.
-        # Besides one frame per full stride, there is one for the start, and a spare one for the end of the run.
-        while max(number, self._n_planned_observations) // self._stride + 2 > self._max_frames:
-            self._stride *= 2
         if number % self._stride == 0:
             observation.frame = self._frame_of(observation.models)
+
+    def _next_stride(self) -> int:
+        """Return the stride at the next observation."""
+        # Double the stride until all frames fit: those up to now, or up to the horizon if the run has planned for it.
+        # Besides one frame per full stride, there is one for the start, and a spare one for the end of the run.
+        stride = self._stride
+        while max(self._n_observed, self._n_planned_observations) // stride + 2 > self._max_frames:
+            stride *= 2
+        return stride
 
     def keep(self, observation: Observation) -> None:
         """Store the frame of a recorded observation, if it has one."""
@@ -185,30 +205,36 @@ class Framer:
 
     def _traffic(self) -> NDArray[np.float64]:
         """Return the bytes that each edge has carried since the run first started. Only rank 0 gets those of all."""
-        traffic, _ = self._collected(errors=np.empty(0))
+        traffic, _ = self._start_collecting(errors=np.empty(0))()
         return traffic
 
-    def _collected(self, errors: NDArray[np.float64]) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-        """Return `_traffic`, and the `errors` of this rank's nodes. Rank 0 gets those of all, and the others go on."""
+    def _start_collecting(self, errors: NDArray[np.float64]) -> Callable[[], _Collected]:
+        """Return a function that waits for `_traffic` and the `errors` of all nodes. Only rank 0 gets them all."""
         layout = self._prepared.layout
         own = self._runner.traffic()
         traffic = self._traffic_offset + own
         if layout.size == 1:
-            return traffic, errors
+            return lambda: (traffic, errors)
         used_edges = np.flatnonzero(own)
-        by_rank = layout.transport.gather_on_root((errors, used_edges, own[used_edges]))
-        if by_rank is None:
-            return traffic, errors
-        for _, edges, n_bytes in by_rank[1:]:
-            traffic[edges] += n_bytes
-        return traffic, np.concatenate([of_rank for of_rank, _, _ in by_rank])
+        wait = layout.transport.start_gather_on_root((errors, used_edges, own[used_edges]))
+
+        def finish() -> _Collected:
+            by_rank = wait()
+            if by_rank is None:
+                return traffic, errors
+            for _, edges, n_bytes in by_rank[1:]:
+                traffic[edges] += n_bytes
+            return traffic, np.concatenate([of_rank for of_rank, _, _ in by_rank])
+
+        return finish
 
     def _frame_of(self, x: Models) -> Frame | None:
         """Return the nodes' errors and the edges' traffic at the latest observation. Only rank 0 gets them.
 
         Both are stored with little precision, to keep the file small.
         """
-        traffic, errors = self._collected(self._observer.errors(x))
+        traffic, errors = self._collected_early or self._start_collecting(self._observer.errors(x))()
+        self._collected_early = None
         if self._prepared.layout.rank > 0:
             return None
         with np.errstate(all="ignore"):

@@ -6,6 +6,7 @@ import itertools
 import math
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
 from fedsim.columns import CLOCKS, COUNTS, column_of, recorded_as, score_in
@@ -15,11 +16,12 @@ from fedsim.parallel.collectives import reduce_counts
 from fedsim.results.ending import Ending
 from fedsim.runtime.observing.divergence import refuse_diverged_row
 from fedsim.runtime.observing.metric_times import MetricTimes
-from fedsim.runtime.observing.metrics import Evaluation, Observer
+from fedsim.runtime.observing.metrics import Evaluation, Observer, WithSums
 from fedsim.runtime.observing.observation import Observation
 from fedsim.runtime.observing.quantities import Quantities
 from fedsim.runtime.observing.scores import Scores
-from fedsim.runtime.observing.spacing import Spacing
+from fedsim.runtime.observing.spacing import spacing_of
+from fedsim.scenario.selection import SPACED_COSTS
 
 if TYPE_CHECKING:
     from fedsim.engine.features.guard import Guard
@@ -37,15 +39,17 @@ class Gauge:
     Attributes:
         horizon: the round or time at which the run ends at the latest. It is infinite if only a budget ends the run.
         spacing: decides which of the `times` get an observation, or None if all do.
+        with_sums: sends further messages of an observation while the ranks add up its metrics.
     """
 
-    def __init__(self, p: Prepared, runner: Runner, observer: Observer) -> None:
+    def __init__(self, p: Prepared, runner: Runner, observer: Observer, may_save_time: bool = True) -> None:
         stop = p.scenario.stop or {}
         self.observer = observer
         observer.model_by_name = runner.models
         self.horizon = min(float(p.scenario.horizon), *(stop.get(clock, math.inf) for clock in CLOCKS))
         self._every = float(p.scenario.record.get("every", 1.0))
-        self.spacing = Spacing(p, runner) if "spacing" in p.scenario.record else None
+        self.spacing = spacing_of(p, runner, may_save_time)
+        self.with_sums: WithSums = nullcontext
         self._scenario = p.scenario
         self._runner = runner
         self._layout = p.layout
@@ -90,7 +94,7 @@ class Gauge:
             if k >= n_intervals + 1:
                 return
             target = min(k * self._every, self.horizon)
-            if not self.spacing or target > self.spacing.last_observed:
+            if not self.spacing or self.spacing.stops_at(target, target >= self.horizon):
                 yield target
 
     def skips(self, target: float) -> bool:
@@ -116,7 +120,7 @@ class Gauge:
         skipped = observer.times.skipped_at(now, previous) if observer.times.has_intervals and not is_at_horizon else ()
 
         models = runner.models()
-        row = {self._time_column: self._as_recorded(now), **observer(models, (*skipped, *postponed))}
+        row = {self._time_column: self._as_recorded(now), **observer(models, (*skipped, *postponed), self.with_sums)}
         if quantities := runner.state_metrics():
             row |= self._as_columns(quantities)
         row |= totals or reduce_counts(vars(runner.counts), self._layout)
@@ -156,7 +160,7 @@ class Gauge:
             f"the method's own {name} is recorded as reported_{name}, because fedsim has a column {name}"
             for name in self._clashing_names
         ]
-        return [*self.observer.notes, *renamed]
+        return [*self.observer.notes, *renamed, *(self.spacing.notes() if self.spacing else ())]
 
 
 def observations(p: Prepared, runner: Runner) -> Iterator[dict[str, Any]]:
@@ -165,7 +169,7 @@ def observations(p: Prepared, runner: Runner) -> Iterator[dict[str, Any]]:
     Raises:
         Diverged: a value is not finite any more.
     """
-    gauge = Gauge(p, runner, observer_of(p))
+    gauge = Gauge(p, runner, observer_of(p), may_save_time=False)  # The caller's loop decides how long a pause takes.
     seconds = 0.0
     previous = None
     runner.start()
@@ -240,6 +244,11 @@ def observer_of(p: Prepared) -> Observer:
         if name not in recorded:
             with observer.quantities.may_provide(name), scenario.origin.with_source_location("stop"):
                 raise InputError(f"stop.{name}: this run does not record it. Use one of {', '.join(recorded)}")
+    for name in record.get("spacing", ()):
+        if name not in recorded:
+            costs = ", ".join(cost for cost in SPACED_COSTS if cost in recorded)
+            with scenario.origin.with_source_location("record"):
+                raise InputError(f"record.spacing: this run does not record {name}. Use one of {costs}")
     if best is not None and best not in observer.names:
         with observer.quantities.may_provide(best), scenario.origin.with_source_location("keep"):
             raise InputError(f"keep.best: {best!r} is not recorded. Use one of {', '.join(observer.names)}")

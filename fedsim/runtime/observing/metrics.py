@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
@@ -38,6 +39,9 @@ if TYPE_CHECKING:
     from fedsim.api.byzantine import Attack
     from fedsim.api.problem import Problem
     from fedsim.parallel.layout import Layout
+
+# Given the models, it returns a context for the last collective of their metrics. Its messages then share that delay.
+WithSums = Callable[[Models], AbstractContextManager[object]]
 
 BUILT_IN = tuple(c.name for c in TABLE if c.of or c.name == "test_perplexity")
 
@@ -196,7 +200,9 @@ class Observer(Formulas):
         # A run replaces this to apply `record.intervals`.
         self.times = MetricTimes(self.names, intervals={}, every=1.0)
 
-    def __call__(self, x: Models, skipped: Collection[str] = ()) -> dict[str, float | None]:
+    def __call__(
+        self, x: Models, skipped: Collection[str] = (), with_sums: WithSums = nullcontext
+    ) -> dict[str, float | None]:
         """Return the metrics by name, in the requested order. A metric without a value, or a skipped one, is None.
 
         If all nodes have the server's model, x is one expanded row, which is evaluated only once.
@@ -211,7 +217,7 @@ class Observer(Formulas):
             distance = self.times.timed("distance", self.mean_square, x, self.optimum)
             values["distance"] = self._unless_failed(distance)
         elif names:
-            values |= self._evaluate_all(names, x, self.server_or_mean_model(x))
+            values |= self._evaluate_all(names, x, self.server_or_mean_model(x), with_sums)
         return values
 
     def leave_to_algorithm(self, quantities: Collection[str]) -> None:
@@ -312,18 +318,22 @@ class Observer(Formulas):
 
     # Computing a metric
 
-    def _evaluate_all(self, names: Sequence[str], x: Models, common: torch.Tensor) -> dict[str, float | None]:
+    def _evaluate_all(
+        self, names: Sequence[str], x: Models, common: torch.Tensor, with_sums: WithSums = nullcontext
+    ) -> dict[str, float | None]:
         """Return these metrics of the nodes' models x, and time each. `common` is the server's or the mean model."""
         # The metrics share this cache, so that each model and its predictions are computed only once.
         cache = {USUAL_MODEL: _Models(x, common, self._new_predictions())}
         with self._fixed_random_seed():
-            ready = self._combine_ranks(names, cache) if self._layout.size > 1 else {}
+            ready = self._combine_ranks(names, cache, with_sums) if self._layout.size > 1 else {}
             return {
                 name: ready[name] if name in ready else self.times.timed(name, self._evaluate, name, cache)
                 for name in names
             }
 
-    def _combine_ranks(self, names: Sequence[str], cache: dict[str, _Models]) -> dict[str, float | None]:
+    def _combine_ranks(
+        self, names: Sequence[str], cache: dict[str, _Models], with_sums: WithSums
+    ) -> dict[str, float | None]:
         """Send the nodes' numbers for the usual metrics in one collective, instead of one for each metric.
 
         Return the metrics that are complete then. The scores of single nodes are completed in the cache instead.
@@ -346,7 +356,8 @@ class Observer(Formulas):
         if not terms and not scores:
             return {}
 
-        totals, columns = totals_and_columns([*terms.values()], [v.numpy() for v in scores.values()], self._layout)
+        with with_sums(x):
+            totals, columns = totals_and_columns([*terms.values()], [v.numpy() for v in scores.values()], self._layout)
         of_all_nodes = dict(zip(scores, map(torch.from_numpy, columns), strict=True))
         for _, _, predictions in cache.values():
             predictions |= {key: of_all_nodes[id(v)] for key, v in predictions.items() if id(v) in of_all_nodes}
