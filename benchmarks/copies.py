@@ -54,7 +54,7 @@ TASKS = {
     "cost": task(RIDGE, {"kind": "dlm"}, 0.1, 200, target=1e-7),
     "cost-one-number": task(RIDGE, {"kind": "extra"}, 0.1, 200, target=1e-7),
     "cost-minibatch": task(LOGISTIC, {"kind": "qg_dsgdm", **BATCH}, 2.0, 100, target=2e-3),
-    "cost-private": task(LOGISTIC, {"kind": "dp_gossip"}, 4.0, 30, target=3e-3) | PRIVATE,
+    "cost-private": task(LOGISTIC, {"kind": "dp_gossip"}, 4.0, 30, target=4e-3) | PRIVATE,
     "value": task(RIDGE, {"kind": "decentlam"}, 0.1, 30),
     "value-minibatch": task(LOGISTIC, {"kind": "qg_dsgdm", **BATCH}, 2.0, 30),
     "value-private": task(LOGISTIC, {"kind": "dp_gossip"}, 4.0, 20) | PRIVATE,

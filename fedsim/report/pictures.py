@@ -20,6 +20,7 @@ from fedsim.results.figures.draw import MAX_NODES_WITH_BARS, draw_rates
 from fedsim.results.figures.figure import CLASS_COLOURS
 from fedsim.results.folder import FRAMES
 from fedsim.results.result import Result, StudyResult, Subset
+from fedsim.system.earlier_inputs import earlier_inputs
 
 MAX_DRAWN_NODES = 400  # largest graph that is drawn: in larger ones, nothing can be recognised
 _MAX_DRAWN_GRAPHS = 4
@@ -182,7 +183,8 @@ def _draw_topology_or_explain(run: Result, rates: dict[str, Any] | None) -> Pict
     """
     from fedsim.topology.build import build
 
-    graph = build(run.settings["topology"], run.base, seed=run.settings.get("data_seed", 0))
+    with earlier_inputs(run.facts.get("keeps_earlier_inputs", True)):
+        graph = build(run.settings["topology"], run.base, seed=run.settings.get("data_seed", 0))
     graph = graph.with_clients(run.facts.get("topology", {}).get("clients", ()))
     if graph.is_server:
         return f"All {graph.n} nodes communicate only with a server, so there is no graph to draw."
@@ -192,9 +194,11 @@ def _draw_topology_or_explain(run: Result, rates: dict[str, Any] | None) -> Pict
     if rates is None:
         rates_by_title = {graph.name: np.ones(graph.m)}
     else:
+        from fedsim.topology.labelled_values import by_node_number
         from fedsim.topology.rates.build import build_rates
 
         unscaled = {key: value for key, value in rates.items() if key != "scale"}
+        unscaled["caps"], _ = by_node_number("rates.caps", rates.get("caps"), graph)
         rates_by_title = {f"{rates.get('kind')} rates": build_rates(unscaled, graph, run.base).rates}
         caption += f"; edge widths show the {rates.get('kind')} gossip rates"
     alt = f"Drawing of the graph. {caption}."

@@ -116,8 +116,9 @@ class RunBuilder:
         run = resolved(with_budget(sections, total or cost, amount))
         # A budget per node needs the size of the graph, which only a resolved run has.
         if total and (n_nodes := self._count_nodes(run, errors)) < math.inf:
-            return resolved(with_budget(sections, total, amount * n_nodes))
-        return run
+            amount *= n_nodes
+            run = resolved(with_budget(sections, total, amount))
+        return replace(run, budget={total or cost: amount})
 
     def _warnings(self, plan: VariantPlan, changed: Variant, cell: Cell, run: Scenario) -> Iterator[str]:
         """Yield the warnings about a variant, and about one of its cells, whose values `changed` has."""

@@ -21,7 +21,7 @@ from fedsim.engine.features.order import FEATURES
 from fedsim.errors import Unavailable
 from fedsim.scenario.apps import code_of_app
 from fedsim.scenario.provided_objects import ProvidedObjects, content_of
-from fedsim.scenario.selection import higher_is_better, score_directions
+from fedsim.scenario.selection import SPACED_COSTS, higher_is_better, score_directions
 from fedsim.scenario.validate import Origin
 from fedsim.topology.search_path import find
 
@@ -61,6 +61,7 @@ class Scenario:
         folder: name of the run's folder in the study.
         parent_variant: in a sweep, the variant to which this cell belongs.
         tuned_on: the metric of `select`, if the run belongs to a study that has one.
+        budget: the cost that `select.budget` limits, with the amount for all nodes together.
         score_functions: the Python functions in `record.scores`.
         cell: in a sweep, the values of the swept keys.
         is_tuning: whether this run only serves to select a cell.
@@ -103,6 +104,7 @@ class Scenario:
     warnings: tuple[str, ...] = ()
     reported_as: Mapping[str, Any] = field(default_factory=dict)
     tuned_on: str = ""
+    budget: Mapping[str, float] = field(default_factory=dict)
     score_functions: Mapping[str, Any] = field(default_factory=dict)
     original_digest: str | None = None
     pairs_by_name: bool = True
@@ -124,6 +126,11 @@ class Scenario:
     def horizon(self) -> float:
         """The rounds or units of time of the schedule, or infinity if only a budget ends the run."""
         return self.schedule.get("horizon", math.inf)
+
+    @property
+    def limited_costs(self) -> list[str]:
+        """The costs in `stop` that can end a run without a horizon."""
+        return [cost for cost in self.stop or () if cost in SPACED_COSTS]
 
     def with_rules_of(self, facts: Mapping[str, Any]) -> Scenario:
         """Return the scenario with the rules of the version that has started the run with these facts."""
@@ -194,6 +201,8 @@ class Scenario:
         }
         if self.tuned_on:
             entries["tuned_on"] = self.tuned_on  # the metric by which the study selects its best run
+        if self.budget:
+            entries["budget"] = dict(self.budget)
         if self.cell:
             # In a sweep, `cell` has this run's values of the swept keys, and `of` names the variant that is swept.
             entries |= {"of": self.parent_variant, "cell": dict(self.cell)}
@@ -235,7 +244,7 @@ class Scenario:
         parts = [self.digest(), dict(self.record or {}), engine_options, self._file_hashes(), __version__]
         # If the tuning compares a score, such as an accuracy, the run records further columns for it.
         tuned_score = self.tuned_on if score_in(self.tuned_on) else None
-        optional_parts = [self.cluster, tuned_score, self.keep, dict(self.modules), self.app_code()]
+        optional_parts = [self.cluster, tuned_score, self.keep, dict(self.modules), self.app_code(), dict(self.budget)]
         parts += [part for part in optional_parts if part]
         python_objects = self.given
         if python_objects:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from statistics import fmean
 
 from fedsim.scenario.grid import Cell
+from fedsim.scenario.learning_rate import DECAY
 from fedsim.scenario.tunings import MOST_FINALISTS
 
 N_BEST_CELLS = MOST_FINALISTS - 1  # The start is a finalist, too.
@@ -17,11 +18,13 @@ MARGIN = 1e-6  # relative difference of two sums that rounding errors cannot exp
 def finalists(selected: Cell, history: Sequence[tuple[Cell, list[float]]]) -> list[Cell]:
     """Return the cells to confirm: the selected one, the next best ones that are distinct, and the start.
 
-    Close neighbours would share their luck, or diverge together.
+    Close neighbours would share their luck, or diverge together. A constant step has more noise than a decaying one,
+    and thus luckier trials, so the best cell with a decay always competes.
     """
     ranked = [cell for cell, score in sorted(history, key=lambda trial: trial[1]) if math.isfinite(score[-1])]
     cells = [selected]
-    for cell in ranked:
+    decaying = [cell for cell in ranked if any(key.endswith(DECAY) and cell[key] == "cosine" for key in cell)]
+    for cell in (*decaying[:1], *ranked):
         if len(cells) < N_BEST_CELLS and not any(_are_close(cell, other) for other in cells):
             cells.append(cell)
     start, _ = history[0]

@@ -24,6 +24,7 @@ from fedsim.columns import has_reached
 from fedsim.components import user_code
 from fedsim.errors import Diverged, DivergedAlone, InputError, Unavailable
 from fedsim.parallel.collectives import connected
+from fedsim.results.comparison.endings import budget_of
 from fedsim.results.folder import RUN, SCENARIO, RunFolder, from_json, to_json, write_pending_trials
 from fedsim.results.result import Result, saved_source
 from fedsim.study.outcomes import has_failed_by_own_fault, is_machine_fault, note_failure
@@ -342,6 +343,7 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
         reported_as=facts.get("reported_as", {}),
         is_tuning=facts.get("is_tuning", False),
         tuned_on=facts.get("tuned_on", ""),
+        budget=budget_of(run),
         # The default weights of the nodes depend on all variants. They are usually saved in the section `problem`, but
         # a Python object may have replaced that section.
         weights=facts.get("weights", study.runs[0].weights),

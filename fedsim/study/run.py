@@ -21,6 +21,7 @@ from fedsim.parallel.collectives import connected
 from fedsim.parallel.machine import free_cores
 from fedsim.parallel.machine import prepare as prepare_machine
 from fedsim.results.comparison.choices import stated_question
+from fedsim.results.comparison.endings import budget_of
 from fedsim.results.comparison.origins import origins_of
 from fedsim.results.folder import PAGE, RUN, SCENARIO, RunFolder
 from fedsim.results.ownership import (
@@ -252,6 +253,7 @@ def _changed_study(folder: Path, overrides: dict[str, Any], short: bool) -> tupl
                 variant=facts["variant"],
                 reported_as=facts.get("reported_as", {}),
                 tuned_on=facts.get("tuned_on", ""),
+                budget=budget_of(result),
                 folder=result.folder.name,
             )
         )

@@ -53,7 +53,8 @@ def create_folders(study: Study, root: Path, known: Container[str] = ()) -> None
             facts["reported"] = study.reported
         write_facts(root / TUNING / STUDY, {**facts, "sweep": {"axes": _axes_as_written(study)}})
         # An existing file of the same scenario and overrides stays, and keeps its selection.
-        if not (root / STUDY).exists() or StudyResult(root).facts.get("source") != from_json(to_json(study.source)):
+        earlier = StudyResult(root).facts.get("source") if (root / STUDY).exists() else None
+        if from_json(to_json(earlier)) != from_json(to_json(study.source)):
             _write_study(study, root, runs=[], choices={})
 
 

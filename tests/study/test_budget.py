@@ -2,11 +2,13 @@
 
 import numpy as np
 import pytest
+from support import written_results
 from support.launching import launch, needs_mpi
 from support.runs import interrupted_run
 
 import fedsim
 from fedsim.errors import InputError
+from fedsim.results.comparison.endings import budget_of
 from fedsim.scenario.load import load_study
 
 TASK = {"topology": {"kind": "ring", "n": 4}, "problem": {"kind": "quadratic", "dim": 2, "condition": 4}}
@@ -133,3 +135,32 @@ def test_invalid_budgets(changes, message):
     """A budget needs a target, and a cost that `stop` limits exactly."""
     with pytest.raises(InputError, match=message):
         load_study(study(100) | changes)
+
+
+@pytest.mark.slow
+def test_only_the_recorded_budget_is_blamed():
+    """A lower `stop` stays, and is named. A spacing by another cost is valid, also in the saved scenario."""
+    methods = {"extra": {"kind": "extra"}, "nids": {"kind": "nids"}}
+    task = study(400, to="distance=1e-4", methods=methods, record={"spacing": {"round": 1.01}})
+    task["variants"]["nids"]["stop"] = {"communications": 12}
+    result = fedsim.run(task)
+    assert [run.last("communications") for run in result.runs] == [400, 12]
+    assert [run.facts["budget"] for run in result.runs] == [{"communications": 400}] * 2
+    assert "Increase stop.communications" in str(fedsim.answer(result))
+    assert fedsim.run(result.runs[0].folder / "scenario.yaml").digest == result.runs[0].digest
+
+    spaced = {
+        "record": {"spacing": {"communications": 1.1}},
+        "stop": {"communications": 900},
+        "schedule": {"horizon": 5},
+    }
+    answer = str(fedsim.answer(fedsim.run(study(None, methods=methods, **spaced))))
+    assert "not reached" in answer
+    assert "budget" not in answer
+
+
+def test_the_budget_of_version_0_7_comes_from_its_study(tmp_path):
+    """Its runs did not record it."""
+    runs = [("a", 0, [9, 8], {"started_with": "0.7.0", "topology": {"n": 4}})]
+    (run,) = written_results.study(tmp_path, runs, question={"cost": "bytes_per_node", "budget": 50}).runs
+    assert budget_of(run) == {"bytes": 200}

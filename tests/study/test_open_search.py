@@ -338,7 +338,8 @@ def test_further_seeds_select_among_noisy_cells_and_survive_more_reported_seeds(
     (choice,) = study.facts["select"]["choices"]
     assert (study.facts["select"]["seeds"], choice["confirmed_on"]) == ([10], [11, 13, 14, 15])
     ends = study.tuning.metrics.query("round == 3 and seed > 10")
-    ((key, step),) = choice["cell"].items()
+    key = "algorithm.optimiser.step"
+    step = choice["cell"][key]
     medians = ends.groupby(key)["loss"].median()
     assert (step, choice["value"]) == (ends.groupby(key)["loss"].mean().idxmin(), pytest.approx(medians[step]))
     assert study.tuning.runs[0].facts["cell"][key] in medians
@@ -368,13 +369,13 @@ def test_trials_end_at_the_best_cost_and_select_the_same_step(tmp_path, cost):
 
 @pytest.mark.slow
 def test_a_baseline_at_its_neutral_values_is_no_rival(tmp_path):
-    """FedProx without its penalty is FedAvg, which still wins, and has the only curve of the two."""
+    """FedProx without its penalty is FedAvg, which is still ahead, and has the only curve of the two."""
     steps = {"fedprox": 0.2, "fedavg": 0.2, "scaffold": 0.01}
     cells = {name: {"algorithm.optimiser.step": step} for name, step in steps.items()}
     cells["fedprox"]["algorithm.gamma"] = 0
     study = fedsim.run(SERVER, baselines={"tuned": cells}, schedule={"horizon": 3}, seeds=2, folder=tmp_path)
     answer = fedsim.answer(study)
-    assert answer.views[0].winner == "fedavg"
+    assert answer.views[0].ahead == "fedavg"
     assert answer.selected_values(answer.views[0])["fedprox"] == "same as fedavg"
     (legend,) = fedsim.plot(best_of(study), out=tmp_path / "figure.png").figure.legends
     assert [text.get_text() for text in (legend.get_title(), *legend.texts)] == [

@@ -11,9 +11,12 @@ from hypothesis import strategies as st
 
 import fedsim
 from fedsim import Mix, Rows, StepSize, SyncAlgorithm
+from fedsim.results.comparison.question import Question
+from fedsim.scenario.load import load_study
 from fedsim.study import driver, open_search, short_runs
 from fedsim.study.confirmation import mean_score, spare_cost
 from fedsim.study.pending import simulate_folder
+from fedsim.study.single_run import run_one
 
 NOISY = {
     "topology": {"kind": "ring", "n": 4},
@@ -94,6 +97,24 @@ def test_ending_lost_confirmations_selects_the_same_cell_with_less_work(changes,
     assert ([choice], raced.digest) == (whole.facts["select"]["choices"], whole.digest)
     spent = [np.sum([run.facts["totals"]["gradients"] for run in study.tuning.runs]) for study in (raced, whole)]
     assert spent[0] < spent[1]
+
+
+@pytest.mark.slow
+def test_a_finalist_gains_nothing_from_the_observation_at_its_limit(tmp_path):
+    """The rival is at the target when its limit ends it in round 15, but a whole run only notices this in round 20."""
+    task = NOISY | {"data_seed": 0, "record": {"every": 10}, "select": {"to": "distance=1e-3", "cost": "round"}}
+    task |= {"problem": {"kind": "quadratic", "curvatures": [[1]] * 4, "centres": [[1]] * 4}}
+    # The squared distance is (1 - eta)^(2k), so the two steps need 5 and 13 rounds.
+    study = load_study(task, cells={"extra": [{"algorithm.eta": 0.5}, {"algorithm.eta": 0.24}]})
+
+    def simulate(runs):
+        for run in runs:
+            run_one(run, tmp_path / run.folder)
+
+    simulate(study.tuning[:1])
+    with mock.patch.object(open_search, "spare_cost", return_value=15):
+        unbeaten = open_search._race(Question.of(study.select), [study.tuning], 1, tmp_path, simulate)
+    assert [fedsim.load(tmp_path / run.folder).last("round") for run in unbeaten] == [10, 20]
 
 
 def test_workers_only_start_once_a_run_takes_long(tmp_path, monkeypatch):

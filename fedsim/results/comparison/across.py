@@ -10,6 +10,7 @@ from fedsim.results.comparison.grouping import exact_text, grouped, reported_axi
 from fedsim.scenario.grid import distinguishing_titles
 
 if TYPE_CHECKING:
+    from fedsim.results.comparison.conclusion import Verdict
     from fedsim.results.result import Result, StudyResult
 
 
@@ -66,13 +67,21 @@ def _number_of(run: Result, key: str) -> float | None:
     return value if type(value) in (int, float) else None
 
 
-def changes_of_winner(series_by_key: Mapping[str, Series], winners: Mapping[str, str | None]) -> Iterator[str]:
-    """Yield a sentence for each series that has a winner. `winners` has the clear winner of each panel, or None."""
+def changes_of_winner(series_by_key: Mapping[str, Series], verdicts: Mapping[str, Verdict]) -> Iterator[str]:
+    """Yield for each series a sentence on its winners, and one on the variants that are only ahead, if it has any."""
     for key, series in series_by_key.items():
         for others, points in series.items():
-            decided = [(point.value, winner) for point in points if (winner := winners.get(point.title))]
-            if decided:
-                finding = _finding(key, decided, len(points))
+            judged = [(point.value, verdicts[point.title]) for point in points if point.title in verdicts]
+            findings = []
+            if decided := [(value, verdict.winner) for value, verdict in judged if verdict.winner]:
+                findings.append(_finding(key, decided, len(points)))
+            values_by_leader: dict[str, list[str]] = {}
+            for value, verdict in judged:
+                if verdict.ahead:
+                    values_by_leader.setdefault(verdict.ahead, []).append(exact_text(value))
+            if leads := [f"{name} is ahead at {', '.join(values)}" for name, values in values_by_leader.items()]:
+                findings.append(f"along {key}, with these tuned values, {', and '.join(leads)}")
+            for finding in findings:
                 yield f"With {others}, {finding}." if others else f"{finding[0].upper()}{finding[1:]}."
 
 

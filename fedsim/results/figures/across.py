@@ -76,8 +76,7 @@ def draw_across(
     has_misses = any(isinstance(spread, str) for spread in all_spreads)
     missed = "missed the target" if question.compares_costs else "no value"
 
-    winners = {title: verdict.winner for title, verdict in verdicts(result, standings).items()}
-    caption = [*changes_of_winner({key: series}, winners)]
+    caption = [*changes_of_winner({key: series}, verdicts(result, standings))]
     if any(panel.has_several_seeds for panel in standings.values()):
         caption.append("lines: medians over runs; bands: quartiles")
     if has_misses:

@@ -44,7 +44,7 @@ class Spacing:
         self._runner = runner
         self.last_observed = -math.inf
         self._level = math.nan  # of the cost at the latest observation
-        self._last_growth = 0.0, -math.inf  # the round or time at which the cost has last grown, and its value
+        self._last_growth = 0.0, -math.inf  # the round or time at which a limited cost has last grown, and their sum
 
     def resume(self, folder: Path, n_observed: int) -> None:
         """Continue after the first `n_observed` rows in the folder."""
@@ -73,16 +73,20 @@ class Spacing:
         runner = self._runner
         if not self._cost or is_at_horizon or runner.now < now or runner.reached_limit or runner.reason:
             return True
-        spent = self._spent(now)
-        grown_at, spent_then = self._last_growth
-        if spent > spent_then:
-            self._last_growth = now, spent
-        elif now - grown_at >= MOST_IDLE_TIME and self._prepared.scenario.horizon == math.inf:
-            raise InputError(
-                f"schedule.horizon: missing, but {self._prepared.algorithm.called} has spent no {self._cost} from"
-                f" {self._prepared.kind.time_column} {grown_at:g} to {now:g}, so its budget may never end it. Set a"
-                " horizon, or compare another cost"
-            )
+        spent = self._spent(self._cost, now)
+        scenario = self._prepared.scenario
+        if scenario.horizon == math.inf:
+            limited = scenario.limited_costs
+            total = sum(spent if cost == self._cost else self._spent(cost, now) for cost in limited)
+            grown_at, total_then = self._last_growth
+            if total > total_then:
+                self._last_growth = now, total
+            elif now - grown_at >= MOST_IDLE_TIME:
+                raise InputError(
+                    f"schedule.horizon: missing, but {self._prepared.algorithm.called} has spent no"
+                    f" {' or '.join(limited)} from {self._prepared.kind.time_column} {grown_at:g} to {now:g}, so its"
+                    " budget may never end it. Set a horizon, or compare another cost"
+                )
         level = self._level_of(spent)
         is_due = level != self._level
         self._level = level
@@ -91,13 +95,12 @@ class Spacing:
     def _level_of(self, spent: float) -> float:
         return math.floor(math.log(spent, self._factor)) if spent > 0 else -math.inf
 
-    def _spent(self, now: float) -> float:
-        if self._cost in CLOCKS:
+    def _spent(self, cost: str, now: float) -> float:
+        if cost in CLOCKS:
             return now
-        if self._cost in COUNTS:
-            own = {self._cost: getattr(self._runner.counts, self._cost)}
-            return reduce_counts(own, self._prepared.layout)[self._cost]
-        return float(self._runner.state_metrics()[self._cost] or 0.0)
+        if cost in COUNTS:
+            return reduce_counts({cost: getattr(self._runner.counts, cost)}, self._prepared.layout)[cost]
+        return float(self._runner.state_metrics()[cost] or 0.0)
 
 
 class LiveSpacing(Spacing):
@@ -145,10 +148,8 @@ class LiveSpacing(Spacing):
 
 def notes_on_unspent_budget(p: Prepared) -> list[str]:
     """Return a note for a run that its horizon has ended, if it has a budget."""
-    stop = p.scenario.stop or {}
     return [
-        f"schedule.horizon has ended {p.algorithm.called} before its budget of {stop[cost]:g} {cost}. Raise the"
+        f"schedule.horizon has ended {p.algorithm.called} before its budget of {amount:g} {cost}. Raise the"
         " horizon, or remove it"
-        for cost in p.scenario.record.get("spacing", ())
-        if cost in stop
+        for cost, amount in p.scenario.budget.items()
     ]

@@ -268,11 +268,11 @@ def test_a_budget_before_the_first_observation_names_no_winner(tmp_path, n_seeds
 
 @pytest.mark.parametrize("rival", [{"bytes_each": 50}, {"bytes_each": 50, "rounds_each": 10, "status": "failed"}])
 def test_more_observations_would_not_help_a_variant_whose_first_round_is_too_costly_or_diverges(tmp_path, rival):
-    """It is beaten, without advice on `record.every`."""
+    """Only the diverged one is beaten, and neither gets advice on `record.every`."""
     losses, facts = ([9, np.inf], {"diverged": True}) if "status" in rival else ([9, 1], {})
     runs = [one for s in range(3) for one in (("a", s, [9, 4, 3]), ("b", s, losses, rival | facts))]
     answer = fedsim.answer(study(tmp_path, runs, question=AT_20))
-    assert answer.views[0].winner == "a"
+    assert answer.views[0].winner == ("a" if "status" in rival else None)
     assert "record.every" not in str(answer)
 
 
