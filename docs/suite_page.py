@@ -31,7 +31,7 @@ fedsim run suite/quadratic algorithm.kind=mine.py:Mine
 ```
 
 Your class gets the task's `batch`, `participants`, `local_steps` and `compress` if it has these keys. If it requires one
-that the task lacks, [give it to your method alone](../guide/studies.md#stored-baselines). Tasks with an l1 term need a
+that the task lacks, [give it to your method alone](../reference/tuning.md#stored-baselines). Tasks with an l1 term need a
 proximal step. If a task varies a key, your method is tuned for each value, and `report.cluster.loss=0.3` takes only one
 value of `suite/lost-messages`.
 

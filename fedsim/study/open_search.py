@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedsim.api.search import Around
+from fedsim.columns import CLOCKS
 from fedsim.errors import InputError, RunError
 from fedsim.results.comparison.curves import broke_off
 from fedsim.results.comparison.question import Question
@@ -292,7 +293,12 @@ def _race(
         return cap_of_rival(question, rival[k], leader, spare(rival, k))
 
     def was_observed_early(run: Scenario) -> bool:
-        return not score(run)[0] and "reached_limit" in Result(folder / run.folder).facts
+        if score(run)[0]:
+            return False
+        result = Result(folder / run.folder)
+        # A limit of the clock acts as a horizon, which the runner does not report.
+        is_at_horizon = question.cost in CLOCKS and result.last(question.cost) >= run.stop[question.cost]
+        return is_at_horizon or "reached_limit" in result.facts
 
     for k in range(n_seeds):
         if not rivals:

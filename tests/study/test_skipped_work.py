@@ -100,9 +100,10 @@ def test_ending_lost_confirmations_selects_the_same_cell_with_less_work(changes,
 
 
 @pytest.mark.slow
-def test_a_finalist_gains_nothing_from_the_observation_at_its_limit(tmp_path):
+@pytest.mark.parametrize("cost", ["round", "gradients_per_node"])
+def test_a_finalist_gains_nothing_from_the_observation_at_its_limit(tmp_path, cost):
     """The rival is at the target when its limit ends it in round 15, but a whole run only notices this in round 20."""
-    task = NOISY | {"data_seed": 0, "record": {"every": 10}, "select": {"to": "distance=1e-3", "cost": "round"}}
+    task = NOISY | {"data_seed": 0, "record": {"every": 10}, "select": {"to": "distance=1e-3", "cost": cost}}
     task |= {"problem": {"kind": "quadratic", "curvatures": [[1]] * 4, "centres": [[1]] * 4}}
     # The squared distance is (1 - eta)^(2k), so the two steps need 5 and 13 rounds.
     study = load_study(task, cells={"extra": [{"algorithm.eta": 0.5}, {"algorithm.eta": 0.24}]})

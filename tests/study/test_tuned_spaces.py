@@ -89,6 +89,7 @@ BLACK_BOX = {"topology": {"kind": "server", "n": 3}, "problem": {"kind": "synthe
         (NOISY, {"select": TO_TARGET}, "eta order"),
         (NOISY, {"select": {"metric": "loss", "at": {"bytes": 100}}}, "eta order"),
         (NOISY, {"sweep": {"algorithm.lr": [0.1, 1]}}, "lr order"),
+        (NOISY, {"sweep": {"algorithm.lr.decay": ["none"]}}, "eta order eta.decay"),
         ({"kind": "diff2_gd"}, PRIVATE, "eta clip_grad clip_diff restart_period eta.decay"),
         ({"kind": "fzoos", "active": 3}, BLACK_BOX, "optimiser.step local_steps server_active radius"),
         ({"kind": "fd_sgd"}, BLACK_BOX, "step estimator.directions estimator.smoothing"),
