@@ -84,6 +84,7 @@ class Gossip:
         self._next_offer_number = np.zeros(len(ends), np.int64)
         # Completed exchanges of each edge. Only the rank of the edge's first node counts them, so none counts twice.
         self.n_exchanges_by_edge = np.zeros(len(ends), np.int64)
+        self.n_planned = 0  # the exchanges that the latest `serve` has made or dropped, without those it has postponed
         self.is_finite = True  # whether all exchanges have given finite values
         self.is_cancelled = False  # makes `serve` stop at once
 
@@ -119,6 +120,7 @@ class Gossip:
             if is_time_up and not is_quiet:
                 is_quiet = self._try_to_become_quiet()
             if is_quiet and quiet_peers.issuperset(self._mesh.peers):
+                self.n_planned = len(postponed) + len(ticks.time) - len(self.postponed_edges)
                 return
 
             # Wait for messages, at most until the next tick, and handle them.

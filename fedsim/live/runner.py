@@ -116,7 +116,6 @@ class LiveEvents(Events):
         self._warning_on_unit = ""
         self._has_outrun_schedule = False
         self._shortfall = Shortfall()
-        self._n_ticks = 0  # the exchanges that this rank's clocks have planned in the latest span of time
         # This is the time of the last comparison of speeds, and each node's gradients until then.
         self._compared_at = 0.0, np.zeros(self._layout.n)
         self.total_stretch = 1.0  # the factor by which the unit was lengthened, so that gossip can keep up
@@ -194,12 +193,12 @@ class LiveEvents(Events):
         exchanges_by_edge = self._take_exchanges()
         self._charge(exchanges_by_edge)
         # The clocks stand still during a collective, so a single one carries everything.
-        own = [exchanges_by_edge.sum(), self._n_ticks, self._gossip.is_finite, self.state.gradients.mean()]
-        n_exchanges, n_ticks, is_finite, gradients = self._layout.transport.gather_alike(np.array(own, float)).T
+        own = [exchanges_by_edge.sum(), self._gossip.n_planned, self._gossip.is_finite, self.state.gradients.mean()]
+        n_exchanges, n_planned, is_finite, gradients = self._layout.transport.gather_alike(np.array(own, float)).T
         if not is_finite.all():
             raise Diverged(f"at time {until:g}, a value is not finite")
         if not self._is_unit_given:
-            self._stretch_unit_if_behind(float(n_exchanges.sum()), float(n_ticks.sum()))
+            self._stretch_unit_if_behind(float(n_exchanges.sum()), float(n_planned.sum()))
         self._has_outrun_schedule = gradients.max() > _OUTRUN_SCHEDULE * self._algorithm._rounds_planned
         if self._rule and not self._warning_on_speeds:
             self._compare_speeds(self._rule, gradients[self._layout.owner(self._layout.topology.position)])
@@ -213,7 +212,6 @@ class LiveEvents(Events):
     def _compute_and_gossip(self, until: float) -> float:
         """Run both threads up to the time `until`. Return the seconds until the end of this rank's last gradient."""
         ticks = self._clocks.until(until)  # the times at which this rank starts exchanges
-        self._n_ticks = len(ticks.time)
         begin = self._now
         transport = self._layout.transport
         transport.barrier()

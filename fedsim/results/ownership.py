@@ -174,7 +174,10 @@ def refuse_objects(folder: Path, facts: Mapping[str, Any]) -> None:
         InputError: contains the names of these sections.
     """
     if facts.get("objects"):
-        raise InputError(f"{folder}: {_description_of_objects(facts['objects'])}. Run it again")
+        raise InputError(
+            f"{folder}: {_description_of_objects(facts['objects'])}. Run it again with sections in place of the"
+            " objects, such as topology: {file: graph.txt} or algorithm: {kind: mine.py:Mine}"
+        )
 
 
 def object_sections_by_variant(result: Result | StudyResult) -> dict[str | None, tuple[str, ...]]:

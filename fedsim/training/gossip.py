@@ -517,7 +517,6 @@ class _LoopEvents(LiveEvents):
     def gossip(self, until: float, seconds_per_unit: float) -> None:
         """Exchange messages until the virtual time `until`, and then until no node waits for another one."""
         planned_exchanges = self._clocks.until(until)
-        self._n_ticks = len(planned_exchanges.time)
         self._unit = seconds_per_unit
         self._run_clock(until, seconds_per_unit)
         self._gossip.serve(planned_exchanges, self.clock, until, seconds_per_unit)
@@ -530,7 +529,7 @@ class _LoopEvents(LiveEvents):
 
     def take_exchanges_of_window(self) -> tuple[int, int]:
         """Return the completed and the planned exchanges of the last window, once. Only one rank counts each."""
-        n_planned, self._n_ticks = self._n_ticks, 0
+        n_planned, self._gossip.n_planned = self._gossip.n_planned, 0
         return int(self._take_exchanges().sum()), n_planned
 
     @property

@@ -3,6 +3,7 @@
 import json
 import math
 from dataclasses import replace
+from fractions import Fraction
 from pathlib import Path
 
 import networkx as nx
@@ -13,8 +14,11 @@ from support import paper_loops as paper
 from support.runs import interrupted_run, prepared_run
 
 import fedsim
+from fedsim.certify.case import _event_network
 from fedsim.results.folder import write_facts
+from fedsim.runtime.run_json import guarantee_of
 from fedsim.scenario.load import load_study
+from fedsim.tools.replay import replay
 
 CURVATURES = [1.0, 4.0, 2.0, 3.0, 1.5]
 CENTRES = np.array([[1.0, -2.0], [4.0, 0.5], [-3.0, 1.0], [0.5, 2.0], [2.0, -1.0]])
@@ -235,3 +239,109 @@ def test_check_expects_the_gradients_of_a_longer_unit(schedule, unit):
     expected = fedsim.check(scenario)[0]["schedule"]["gradients"]
     assert expected == pytest.approx(20 * unit * 40.5)
     assert fedsim.run(scenario).last("gradients") == pytest.approx(expected, abs=5)
+
+
+def test_a_certificate_is_for_the_slowed_gossip():
+    """With the slowest rate 0.1, the edges have 0.4 of their rates, and the proof gets the constants of these."""
+    p = prepared_run(TASK | {"schedule": {"horizon": 1, "node_rates": RATES}})
+    chi1, chi2, _ = paper.chis(5, EDGES, np.ones(4))
+    rate = 0.4 * math.sqrt(2 * chi1 * chi2)
+    network = _event_network(p, L=Fraction(4), mu=Fraction(1), gradient_rate=Fraction(1, 10))
+    constants = [float(value) for value in (network.chi1, network.chi2, network.eigenvalue_bound)]
+    assert constants == pytest.approx([chi1 / rate, chi2 / rate, 4 * rate], rel=1e-3)
+
+
+@pytest.mark.parametrize("keys", [{"ratio": 1.0}, {"ratio": 0.5, "node_rates": 2}])
+def test_keys_that_keep_the_rate_1_keep_the_guarantee(keys):
+    """The values of the keys decide, and not their presence."""
+    assert guarantee_of(prepared_run(TASK | {"schedule": {"horizon": 1, **keys}})).broken == ()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("player", "rates", "is_equalised"),
+    [
+        ("plain", RATES, True),
+        ("kernel", RATES, True),
+        ("waves", RATES, True),
+        ("kernel", RATES, False),
+        ("kernel", [2.0] * 5, True),
+    ],
+)
+def test_a_schedule_follows_the_time_if_speeds_are_equalised(player, rates, is_equalised):
+    """A loop with momentum gives the same model. Otherwise nodes count their gradients, with a note if these differ."""
+    step = {"kind": "inverse", "from": 0.1, "offset": 3, "power": 1}
+    result = fedsim.run(
+        TASK,
+        topology={"kind": "path", "n": 5},
+        algorithm={"kind": "gossip_sgd", "step": step, "momentum": 0.6, "equalise_speeds": is_equalised},
+        schedule={"horizon": 20, "node_rates": rates},
+        engine={"player": player},
+    )
+    events = fedsim.events(result.folder)
+    x, b = np.zeros((2, 5, 2))
+    counts = [0] * 5
+    for t, i, j in zip(events.time, events.node, events.peer, strict=True):
+        if j >= 0:
+            x[i] = x[j] = (x[i] + x[j]) / 2
+            continue
+        k = int(t) if is_equalised and rates == RATES else min(counts[i], 19)
+        b[i] = 0.6 * b[i] + CURVATURES[i] * (x[i] - CENTRES[i])
+        x[i] -= 0.1 / (1 + k / 3) * (min(rates) / rates[i] if is_equalised else 1) * b[i]
+        counts[i] += 1
+    np.testing.assert_allclose(result.model(), x.mean(axis=0), rtol=1e-10)
+    assert ("by its own gradients" in " ".join(result.facts["notes"])) == (not is_equalised)
+
+
+TWO_GROUPS = {
+    "topology": {"kind": "complete", "n": 4},
+    "problem": {"kind": "quadratic", "dim": 1, "centres": [[3.0], [1.0]] * 2},
+    "schedule": {"horizon": 2000},
+    "record": {"every": 2000},
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["gossip_sgd", "a2cid2"])
+@pytest.mark.parametrize("sections", [cluster(speed=[0.25, 1] * 2), cluster({"up": 0.1, "down": 0.3, "nodes": [0, 2]})])
+def test_a_cosine_step_ends_at_the_unweighted_minimiser(kind, sections):
+    """Slow or often absent nodes count as much as the others. Absences get a note on the bias that remains."""
+    algorithm = {"kind": kind, "step": {"kind": "cosine", "from": 0.03}, "equalise_speeds": True}
+    result = fedsim.run(TWO_GROUPS | sections, algorithm=algorithm)
+    assert result.model()[0] == pytest.approx(2, abs=0.1)
+    assert ("only on average" in " ".join(result.facts["notes"])) == bool(sections["cluster"]["churn"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "sections",
+    [
+        cluster({"up": 0.05, "down": 0.15, "nodes": [0, 2]}, speed=[1, 1, 0.5, 2]),
+        cluster({"up": 0.1, "down": 0.3, "nodes": [0, 2]}, straggler={"lognormal": 1.0}),
+        cluster({"up": 0.1, "down": 0.3, "nodes": [0, 2]}, straggler={"probability": 0.2, "factor": 8}),
+        cluster({"trace": "spells.csv"}),
+    ],
+)
+def test_weights_are_inverse_to_the_gradients_of_absent_nodes(sections):
+    """This also holds for short stays, after which a node still finishes its gradient."""
+    Path("spells.csv").write_text("node,start,end\n0,0,1\n1,0.2,0.21\n2,0,0.33\n2,0.36,0.55\n3,0.45,1\n")
+    p = prepared_run(
+        TWO_GROUPS | sections | {"algorithm": {"kind": "gossip_sgd", "step": 0.1, "equalise_speeds": True}}
+    )
+    gossip = p.gossip.gossip()
+    while len(gossip.until(50000.0).time):
+        pass
+    counts = gossip.progress.gradients
+    assert p.pacing.weights == pytest.approx(counts.min() / counts, rel=0.025)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_equalised", [True, False])
+def test_a_live_schedule_follows_the_time_or_gets_a_note(is_equalised):
+    """The step nearly vanishes after one unit of time, or else after the first gradient. Both runs replay."""
+    step = {"kind": "step", "from": 0.05, "at": [1], "factor": 1e-12}
+    algorithm = {"kind": "gossip_sgd", "step": step, "equalise_speeds": is_equalised}
+    result = fedsim.run(TWO_GROUPS, algorithm=algorithm, schedule={"kind": "live", "horizon": 2, "unit": 0.3})
+    assert (result.model()[0] > 0.11) == is_equalised
+    assert ("by its own gradients" in " ".join(result.facts["notes"])) == (not is_equalised)
+    assert replay(result.folder)["same"]

@@ -100,12 +100,16 @@ def test_ranks_and_resumed_runs_have_the_bits_of_one_process(compiled):
 
 
 @pytest.mark.slow
-def test_constants_follow_from_the_exchanges_that_links_allow():
-    """Where links make a tenth of the wanted exchanges, DADAO is slowed down by the chi of these, and converges."""
+def test_slow_links_stretch_the_unit_and_keep_the_constants():
+    """Only if a given unit is too short, the constants follow from the exchanges that the links allow."""
     narrow = {"compute": {"gradient_seconds": 0.1}, "links": {"upload": 0.01, "latency": 0.05}}
     changes = {"problem": {"kind": "ridge", "l2": 0.5, "data": {"kind": "diabetes"}}, "algorithm": {"kind": "dadao"}}
-    found = check({**BASE, **changes, "schedule": {"horizon": 300}, "cluster": narrow})[0]
+    stretched = check({**BASE, **changes, "schedule": {"horizon": 300}, "cluster": narrow})[0]
+    found = check({**BASE, **changes, "schedule": {"horizon": 300, "unit": 0.1}, "cluster": narrow})[0]
     wide = check({**BASE, **changes, "schedule": {"horizon": 300}})[0]
+    assert stretched["rates"] == wide["rates"]
+    assert stretched["cluster"]["possible"] == stretched["cluster"]["wanted"]
+    assert "the unit of time is stretched" in " ".join(stretched["warnings"])
     assert found["cluster"]["possible"] < 0.5 * found["cluster"]["wanted"]
     assert found["rates"]["chi1"] > 2 * wide["rates"]["chi1"]
 

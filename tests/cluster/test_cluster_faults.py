@@ -386,8 +386,8 @@ def test_an_asynchronous_gradient_takes_the_time_of_the_records_in_its_batch(alg
         "problem": {"kind": "logistic", "data": {"kind": "synthetic_classification", "samples": 8, "dim": 3}},
         "algorithm": {**algorithm, "batch": {"size": 64, "kind": kind}},
     }
-    run = played(1, {"compute": {"sample_seconds": 0.001}}, **changes)
-    assert run.state_metrics()["cluster_seconds"] == pytest.approx(0.001 * n_records)
+    run = played(1, {"compute": {"sample_seconds": 0.1}}, **changes)
+    assert run.state_metrics()["cluster_seconds"] == pytest.approx(0.1 * n_records)
 
 
 @pytest.mark.slow

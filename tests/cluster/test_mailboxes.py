@@ -301,6 +301,23 @@ def test_a_resumed_run_has_the_digest_of_an_uninterrupted_one(tmp_path, sections
     assert fedsim.run(run, folder=tmp_path / "other", seed=1).digest != whole.digest
 
 
+@pytest.mark.parametrize(
+    ("value_of", "shown"),
+    [
+        (lambda i: i + 0.1, torch.tensor([0.1, 1.1, 2.1, 3.1], dtype=torch.float64)),
+        (lambda i: torch.tensor([[i, 7]]), torch.tensor([[0, 7], [1, 7], [2, 7], [3, 7]])),
+        (lambda i: torch.ones(1, i), [torch.ones(1, i) for i in range(4)]),
+        (lambda i: {i: torch.ones(2)}, [{i: torch.ones(2)} for i in range(4)]),
+    ],
+)
+def test_steps_show_every_field_by_node(value_of, shown):
+    """Numbers and equal rows become tensors, and other values a list. The internal hash is left out."""
+    algorithm = Scripted(on_start=lambda s, node, f: setattr(s, "log", value_of(node.number)))
+    state = next(fedsim.steps(scenario(algorithm, topology=RING))).state
+    assert list(vars(state)) == ["x", "log"]
+    torch.testing.assert_close(state.log, shown, rtol=0, atol=0)
+
+
 def test_the_digest_covers_the_whole_state():
     """Two runs with equal models differ by the times in their logs."""
     one, other = (finished(Scripted(), 3, seed=seed).final() for seed in (0, 1))
@@ -463,7 +480,8 @@ def test_a_checkpoint_has_the_bytes_of_each_tensor_once():
     """SWIFT's model is also with every receiver. Each node owns at most three models and two gradients."""
     sections = {"topology": {"kind": "complete", "n": 6}, "problem": QUADRATIC | {"dim": 200}, **cluster()}
     runner = finished({"kind": "swift", "eta": 0.01}, 3, **sections)
-    assert runner.save()["mailboxes"].size < 6 * (5 + 1) * 200 * 8
+    # The text of the events takes less than two further vectors. Copies for the receivers would take five.
+    assert runner.save()["mailboxes"].size < 6 * (5 + 2) * 200 * 8
 
 
 @pytest.mark.slow

@@ -162,7 +162,7 @@ def test_the_rates_of_dadao_respect_the_links():
     per_second = p.setting.rates / p.gossip.unit
     assert 0.5 / 2.04 < per_second[1] <= 1.01 / 2.04
     fast = prepared(PATH, {"kind": "dadao"}, LINE, links={"slowdown": 1})
-    assert fast.setting.rates[1] > 5 * p.setting.rates[1]
+    assert fast.setting.rates[1] / fast.gossip.unit > 5 * per_second[1]
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 """Asynchronous methods in a training loop: no step waits for another rank."""
 
 import time
+import warnings
 from unittest import mock
 
 import pytest
@@ -9,6 +10,7 @@ from training.jobs import returned
 from training.loops import network, through_file
 
 import fedsim
+from fedsim.live.mesh import Mesh
 from fedsim.training.gossip import GossipDriver
 
 CURVATURES = torch.tensor([[1.0, 2.0], [3.0, 1.0], [2.0, 4.0]]).double()
@@ -111,6 +113,62 @@ def test_a_sleeping_rank_gets_a_larger_weight(tmp_path):
     fast = pytest.approx(0.15, abs=0.07)
     assert [weight for weight, _, _ in before] == [fast, 1.0, fast]
     assert after == before
+
+
+def shared_schedule(rank):
+    """Rank 0 is slow. Rank i pushes coordinate i, after 10 of the slow steps and until the step vanishes after 30."""
+    weight = torch.nn.Parameter(torch.zeros(2).double())
+    step = {"kind": "step", "from": 1.0, "at": [30], "factor": 1e-9}
+    optimizer = fedsim.Optimizer(
+        [weight], {"kind": "gossip_sgd", "step": step, "equalise_speeds": True}, "path", rounds=40
+    )
+    for _ in optimizer.batches(range(40)):
+        take_step(
+            weight,
+            optimizer,
+            -torch.eye(2).double()[rank] * (optimizer.round >= (10, 45)[rank]),
+            0.06 if rank == 0 else 0.01,
+        )
+    optimizer.eval()
+    return 2 * weight.detach()
+
+
+def own_schedulers(rank):
+    """Each rank's scheduler counts its own steps."""
+    weight = torch.nn.Parameter(torch.zeros(2).double())
+    optimizer = fedsim.Optimizer([weight], {"kind": "gossip_sgd", "lr": 0.1, "equalise_speeds": True}, "path")
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        for _ in optimizer.batches(range(30)):
+            take_step(weight, optimizer, CENTRES[rank].clone(), 0.06 if rank == 0 else 0.015)
+            scheduler.step()
+    optimizer.eval()
+    assert any("call scheduler.step() once in each epoch" in str(warning.message) for warning in caught)
+
+
+def distant_ranks(rank):
+    """Return the unit of a loop whose only edge has the rate sqrt(1/2), and a round trip of 0.16 s."""
+    weight = torch.nn.Parameter(torch.zeros(2).double())
+    with mock.patch.object(Mesh, "time_exchanges", lambda _, peers: (dict.fromkeys(peers, 0.16), 0.0)):
+        optimizer = fedsim.Optimizer([weight], {"kind": "dadao", "init": "local"}, "path", L=4.0, mu=1.0)
+    for _ in optimizer.batches(range(50)):
+        take_step(weight, optimizer, weight.detach() - CENTRES[rank], 0.005)
+    optimizer.eval()
+    return optimizer._driver._runner.seconds_per_unit
+
+
+def schedules_and_links(rank):
+    own_schedulers(rank)
+    return shared_schedule(rank), distant_ranks(rank)
+
+
+@pytest.mark.slow
+def test_a_loop_shares_its_schedule_and_stretches_its_unit(tmp_path):
+    """A fast rank follows the schedule of the slow one, or gets a warning. The unit suits the measured links."""
+    for (of_slow, of_fast), unit in returned(schedules_and_links, 2, tmp_path):
+        assert of_slow == pytest.approx(20, abs=2)
+        assert of_fast == pytest.approx(20, abs=12)  # By its own count, it would not move at all.
+        assert unit == pytest.approx(2**-0.5 * 0.16 / 0.8)
 
 
 def all_methods(rank):

@@ -1,0 +1,149 @@
+"""If the links cannot carry the rates of asynchronous gossip, the unit of time is stretched."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from support.runs import interrupted_run, prepared_run
+from support.threads import in_ranks
+
+import fedsim
+from fedsim.live.mesh import Mesh
+from fedsim.parallel.layout import Layout
+from fedsim.runtime.build import prepare
+from fedsim.runtime.observing import spacing
+from fedsim.runtime.pacing import pacing_notes
+from fedsim.tools.replay import replay
+
+STAR = {
+    "topology": {"kind": "star", "n": 20},
+    "problem": {"kind": "quadratic", "dim": 10, "condition": 10},
+    "algorithm": {"kind": "dadao"},
+    "schedule": {"horizon": 400},
+    "record": {"every": 400},
+}
+HUB_RATE = 19  # A star has chi1 = 1 and chi2 = 1/2 if each edge has the rate 1, as theory wants.
+
+
+def cluster(latency, upload=1000, **failures):
+    links = {"upload": upload, "latency": latency}
+    return {"cluster": {"compute": {"gradient_seconds": 0.1}, "links": links, **failures}}
+
+
+@pytest.fixture(autouse=True)
+def _in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("sections", "unit"),
+    [
+        (cluster(0.001), 0.1),
+        (cluster(0.005, upload=0.32), HUB_RATE * 2 * (0.005 + 0.002) / 0.8),
+        (cluster(0.005, upload=0.32, loss=0.25), 0.75 * HUB_RATE * 2 * (0.005 + 0.002) / 0.8),
+        (cluster(0.005) | {"schedule": {"horizon": 1, "unit": 0.05}}, 0.05),
+    ],
+)
+def test_a_hub_waits_for_at_most_four_fifths_of_a_unit(sections, unit):
+    """Latency and bytes count in both directions, and failed exchanges do not. Idle links and given units stay."""
+    p = prepared_run(STAR | sections)
+    assert p.gossip.unit == p.pacing.unit == pytest.approx(unit)
+    assert any("is stretched" in note for note in pacing_notes(p)) == (unit > 0.1)
+
+
+@pytest.mark.slow
+def test_the_unit_allows_for_busy_partners():
+    """On a complete graph, the first node also waits for partners that are waiting. All exchanges still happen."""
+    p = prepared_run(STAR | cluster(0.5) | {"topology": {"kind": "complete", "n": 12}})
+    own_round_trips = 11 * p.rates.rates[0]
+    assert p.gossip.unit > 1.2 * own_round_trips / 0.8
+    assert p.gossip.keeps_up
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["rack", "sites", "homes", "phones", "backbone"])
+def test_dadao_converges_on_a_star_on_every_shipped_cluster(name):
+    """The default settings suffice."""
+    distance = fedsim.run(STAR, cluster={"file": name, "compute": {"gradient_seconds": 0.1}}).column("distance")
+    assert distance[-1] < 1e-5 * distance[0]
+
+
+@pytest.mark.slow
+def test_an_earlier_run_keeps_its_unit_and_constants():
+    """The facts of version 0.7.0 give its unit, and its chi1 for the exchanges that its links allowed."""
+    task = STAR | cluster([0.3, 0.01, 0.1, 0.02, 0.05], upload=0.01) | {"topology": {"kind": "complete", "n": 5}}
+    new = prepared_run(task)
+    facts = fedsim.run(task, schedule={"horizon": 1}).facts
+    assert prepare(new.scenario.with_rules_of(facts)).gossip.unit == new.gossip.unit > 0.2
+    del facts["adapts_clocks"]
+    earlier = prepare(new.scenario.with_rules_of(facts))
+    assert (earlier.gossip.unit, earlier.setting.chi1) == pytest.approx((0.1, 4.257710753521739), rel=1e-10)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("sections", "warning"),
+    [
+        (cluster(0.005) | {"schedule": {"horizon": 1, "unit": 0.2}}, "Remove the key, or use at least 0.239"),
+        (cluster(0.005) | {"schedule": {"horizon": 1, "unit": 0.239}}, None),
+        (cluster(0.0001, loss={"p": 0.01, "r": 0.05}), "a burst lasts 20 exchanges"),
+        (cluster(0.0001, loss={"p": 0.05, "r": 0.3}), None),
+    ],
+)
+def test_short_units_and_long_bursts_get_a_warning_instead_of_a_certificate(sections, warning):
+    """The advised unit and short bursts get a certificate."""
+    (facts,) = fedsim.check(STAR | sections)
+    assert [warning in text for text in facts["warnings"]] == ([True] if warning else [])
+    assert ("certified" in facts) == (warning is None)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("sections", "advice"),
+    [
+        (cluster(0.005) | {"schedule": {"horizon": 4000, "unit": 0.1}}, "too short for the links.*schedule.ratio=2"),
+        ({"algorithm": {"kind": "dadao", "gamma_t": 1e4}}, r"Check or remove algorithm\.gamma_t$"),
+        ({"algorithm": {"kind": "a2cid2", "step": 50}}, r"Try a tenth of algorithm\.step$"),
+    ],
+)
+def test_the_advice_after_a_divergence_suits_the_method(sections, advice):
+    """DADAO has no step size, and the `eta` of A2CiD2 is none."""
+    with pytest.raises(fedsim.Diverged, match=advice):
+        fedsim.run(STAR | sections)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("unit", [None, 0.5])
+def test_a_live_run_has_the_unit_of_its_simulation(monkeypatch, unit):
+    """Round trips of 2 s to three leaves need 7.5 s. A given unit stays, with a note."""
+    exchange = Mesh.time_exchanges
+    monkeypatch.setattr(Mesh, "time_exchanges", lambda *arguments: (dict.fromkeys(exchange(*arguments)[0], 2.0), 0.0))
+    task = STAR | {"topology": {"kind": "star", "n": 4}, "algorithm": {"kind": "dadao", "equalise_speeds": False}}
+    p = prepared_run(task | {"schedule": {"kind": "live", "horizon": 1, "unit": unit}})
+
+    def start(transport):
+        runner = replace(p, layout=Layout(p.topology, transport=transport)).runner()
+        runner.start()
+        runner._mesh.close()
+        return runner.seconds_per_unit, any("use more than 7.5" in note for note in runner.notes())
+
+    assert in_ranks(4, start) == [(pytest.approx(unit or 7.5), bool(unit))] * 4
+    assert prepared_run(task | cluster(1.0)).gossip.unit == pytest.approx(7.5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("record", "times"), [({}, [0, 1, 2, 37, 40]), ({"every": 1}, np.arange(41))])
+def test_a_live_run_leaves_out_slow_observations_unless_they_are_requested(monkeypatch, record, times):
+    """After two pauses of 3 units each, the clocks run for 35 units. The run still resumes and replays."""
+    monkeypatch.setattr(spacing, "FREE_SECONDS", 0.0)
+    monkeypatch.setattr(spacing, "broadcast_scalar", lambda *_: 0.006)
+    task = STAR | {"schedule": {"kind": "live", "horizon": 40, "unit": 0.002}, "record": record}
+    result = fedsim.run(task, folder="whole")
+    assert list(result.column("time")) == list(times)
+    assert any("36 observations were left out" in note for note in result.facts["notes"]) == (not record)
+    assert replay(result.folder)["same"]
+
+    interrupted_run(task, at=37, folder="cut", checkpoint={"every": 20})
+    resumed = fedsim.resume("cut")
+    assert list(resumed.column("time")) == (list(times) if record else [0, 1, 2, 20, 21, 22, 40])
+    assert replay(resumed.folder)["same"]
