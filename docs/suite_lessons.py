@@ -59,7 +59,7 @@ LESSONS = {
     "experts": """The key is the number of hosts. **Gossip never beats the global sum,** and sends 2 to 11 times its bytes.
         It is about as good on up to 16 hosts. On 64, an exponential graph still keeps the score of the optimum, whereas a
         ring loses 1.4 % of it within these 150 steps. Local loads can balance the experts, too, but they lose up to 4 %
-        of the score, which MaxVio does not show. Their bytes are those of the sum that the metrics need.
+        of the score, which MaxVio does not show. They need no messages.
 
         All variants use the sign rule of the paper with a tuned rate, so that only the source of the loads differs. To
         try another rule, add `algorithm.kind=router_replay algorithm.bias_sync=gossip algorithm.bias_rule=prop`.""",

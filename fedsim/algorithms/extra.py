@@ -72,6 +72,15 @@ class Extra(BoundedStep):
         smallest_eigenvalue, _ = eigenvalues
         return (1.0 + smallest_eigenvalue) / setting.L
 
+    def notes(self, setting: Setting) -> tuple[str, ...]:
+        if not len(setting.edges) or setting.mixing_changes or setting.mixing_eigenvalues is not None:
+            return super().notes(setting)
+        return (
+            *super().notes(setting),
+            f"the mixing matrix is not symmetric, so {self.called} may diverge at any step. If it does, use"
+            " symmetric weights, or gradient_tracking",
+        )
+
     async def round(self, s: ExtraState, k: int, f: Oracle, rng: Draws) -> ExtraState:
         """Run one round: one gradient, one mixing."""
         g, memory = self.estimator(f, s.x, s.memory, k, self.batch, rng)

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.errors import InputError, printable, quoted
-from fedsim.scenario.general_keys import defines_kind, general_keys
+from fedsim.scenario.general_keys import general_keys
 from fedsim.scenario.grid import RANGES, axes_of, distinguishing_titles
 from fedsim.scenario.learning_rate import LR, resolve_lr_key
 from fedsim.scenario.provided_objects import Provided
@@ -84,8 +84,8 @@ def _check_key(key: str, variants: Sequence[Variant], errors: ValidationErrors, 
     for variant in variants:
         path = _resolved_path(key, variant, base)
 
-        # The reported values would replace an override inside them. A kind or a file replaces most of its section.
-        replaced = path[:-1] if defines_kind(key) else path
+        # The reported values would replace an override inside them. A kind replaces most of its section.
+        replaced = path[:-1] if key.endswith(".kind") else path
         kept = [(*replaced, name) for name in (("spanning_tree",) if key == "topology" else general_keys(key))]
         for changed_path, change in variant.origin.changed.items():
             if _lies_in(changed_path, replaced) and not any(_lies_in(changed_path, inner) for inner in kept):

@@ -18,6 +18,7 @@ from fedsim.surrogate.features import features
 from fedsim.surrogate.history import History
 from fedsim.surrogate.kernels import Kernel
 from fedsim.topology.build import build as topology
+from fedsim.topology.topology import Topology
 
 SMALL = {"features": 60, "local_steps": 4, "candidates": 12, "server_candidates": 12, "server_active": 6}
 
@@ -469,3 +470,12 @@ def test_check_leaves_the_quantities_to_the_run(tmp_path):
     assert "only the run can tell whether the method records noise_risen" in str(fedsim.check(misspelt)[0]["warnings"])
     with pytest.raises(InputError, match=r"noise_risen.*The method records noise_raised"):
         fedsim.run(misspelt, folder=tmp_path / "wrong")
+
+
+@pytest.mark.parametrize(("noise", "level", "has_note"), [(0.03, 0.0, True), (0.03, 0.02, False), (0.0, 0.0, False)])
+def test_a_note_names_the_noise_that_the_surrogates_ignore(noise, level, has_note):
+    """It has the value to set."""
+    noisy = problem(dim=3, noise=noise)
+    setting = RunSetting(noisy, Topology.server(noisy.n))
+    notes = FZooS(noise_level=level).resolve(setting).notes(setting)
+    assert any(note.endswith(f"algorithm.noise_level: {noise:g}") for note in notes) == has_note

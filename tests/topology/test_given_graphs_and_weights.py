@@ -200,3 +200,16 @@ def test_a_slow_random_graph_names_the_fast_generator(monkeypatch, capsys):
     run = {"problem": {"kind": "consensus", "dim": 1}, "algorithm": {"kind": "dgd", "eta": 0.1}}
     fedsim.check(topology={"kind": "erdos_renyi", "n": 2100, "p": 0.01}, schedule={"horizon": 1}, **run)
     assert "topology.kind=fast_gnp_random_graph" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("directed", [True, False])
+def test_extra_names_weights_that_are_not_symmetric(directed, tmp_path):
+    """No step size may help then."""
+    sections = {
+        "problem": {"kind": "consensus"},
+        "algorithm": {"kind": "extra", "eta": 0.1},
+        "schedule": {"horizon": 1},
+    }
+    run = fedsim.run(sections, topology={"kind": "ring", "n": 5, "directed": directed}, folder=tmp_path)
+    assert ("not symmetric" in str(run)) == directed
