@@ -30,10 +30,10 @@ The tasks need no download, and their baselines are already tuned. This command 
 fedsim run suite/quadratic algorithm.kind=mine.py:Mine
 ```
 
-Your class gets the task's `batch`, `participants`, `local_steps` and `compress` if it has these keys. If it requires one
-that the task lacks, [give it to your method alone](../reference/tuning.md#stored-baselines). Tasks with an l1 term need a
-proximal step. If a task varies a key, your method is tuned for each value, and `report.cluster.loss=0.3` takes only one
-value of `suite/lost-messages`.
+Your class gets the task's `batch`, `participants`, `local_steps` and `compress` if it has these keys. If it requires
+one that the task lacks, [give it to your method alone](../reference/tuning.md#stored-baselines). Tasks with an l1 term
+need a proximal step. If a task varies a key, your method is tuned for each value, and `report.cluster.loss=0.3` takes
+only one value of `suite/lost-messages`.
 
 The stored values only hold for their task, so fedsim warns if you change the graph, the problem or the question. Then
 add `baselines=all` or a list such as `baselines=[dadao,opapc]`, which tunes these methods and the task's `variants`
