@@ -49,8 +49,9 @@ LESSONS = {
         waits for the slowest of more nodes. DADAO's tuned values may diverge on other data, as in
         [`stragglers`](stragglers.md). The rivals are those of that task, except for ASY-SONATA, which was slowest
         there and takes long to simulate.""",
-    "lost-messages": """DADAO is fastest at every share, and losses hardly slow it down, because its tuning then lets it gossip
-        more. It is slower without losses than with them only because that search had not settled. DProxSGT and
+    "lost-messages": """DADAO is fastest at every share, and losses hardly slow it down, because a failed exchange
+        takes no time, and it gossips as fast as the links allow.
+        It is slower without losses than with them only because that search had not settled. DProxSGT and
         Push-DIGing need 2.6 times as long if 60 % of the exchanges fail. In this model, a failed exchange fails in both
         directions, except for the one-way messages of ASY-SONATA.
 

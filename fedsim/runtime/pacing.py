@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -18,8 +19,6 @@ if TYPE_CHECKING:
     from fedsim.topology.topology import Topology
 
 NO_RULE = SpeedRule(is_on=False, has_flow=False)
-# A burst is long if it costs an edge this many exchanges more than independent losses would. This is an estimate.
-LONG_BURST = 4.0
 
 
 def rule_of(algorithm: Algorithm, scenario: Scenario) -> SpeedRule | None:
@@ -147,14 +146,13 @@ def warnings_on_links(p: Prepared) -> list[str]:
             f" {harm}. Remove the key, or use at least {advised:.3g}"
         )
     loss = p.gossip.platform.loss
-    if isinstance(loss, Bursts):
+    # Only independent losses leave Poisson clocks. Bursts of six exchanges can already make DADAO diverge.
+    if isinstance(loss, Bursts) and loss.bad != loss.good and not math.isclose(loss.p + loss.r, 1):
         length = 1 / (loss.r if loss.bad > loss.good else loss.p)
-        correlation = 1 - loss.p - loss.r
-        if length * correlation * abs(loss.bad - loss.good) > LONG_BURST:
-            warnings.append(
-                f"cluster.loss: a burst lasts {length:.3g} exchanges of its edge on average, so {harm}. Use a graph"
-                " with more paths between its nodes, or asy_sonata"
-            )
+        warnings.append(
+            f"cluster.loss: theory assumes independent losses, but a burst lasts {length:.3g} exchanges of its edge on"
+            f" average, so {harm}. Use a graph with more paths between its nodes, or asy_sonata"
+        )
     return warnings
 
 

@@ -86,12 +86,12 @@ def test_an_earlier_run_keeps_its_unit_and_constants():
     [
         (cluster(0.005) | {"schedule": {"horizon": 1, "unit": 0.2}}, "Remove the key, or use at least 0.239"),
         (cluster(0.005) | {"schedule": {"horizon": 1, "unit": 0.239}}, None),
-        (cluster(0.0001, loss={"p": 0.01, "r": 0.05}), "a burst lasts 20 exchanges"),
-        (cluster(0.0001, loss={"p": 0.05, "r": 0.3}), None),
+        (cluster(0.0001, loss={"p": 0.2, "r": 0.16}), "a burst lasts 6.25 exchanges"),
+        (cluster(0.0001, loss={"p": 0.3, "r": 0.7}), None),
     ],
 )
-def test_short_units_and_long_bursts_get_a_warning_instead_of_a_certificate(sections, warning):
-    """The advised unit and short bursts get a certificate."""
+def test_short_units_and_bursts_get_a_warning_instead_of_a_certificate(sections, warning):
+    """The advised unit and a chain without memory get a certificate."""
     (facts,) = fedsim.check(STAR | sections)
     assert [warning in text for text in facts["warnings"]] == ([True] if warning else [])
     assert ("certified" in facts) == (warning is None)

@@ -143,8 +143,9 @@ def test_a_server_receives_in_the_order_of_first_bytes():
 BURSTS = FLOOD | {"cluster": FLOOD["cluster"] | {"loss": {"p": 0.1, "r": 0.1}}}
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("task", [GOSSIP, CLIENTS, BURSTS], ids=["gossip", "server", "mailboxes"])
+@pytest.mark.parametrize(
+    "task", [pytest.param(GOSSIP, marks=pytest.mark.slow), CLIENTS, BURSTS], ids=["gossip", "server", "mailboxes"]
+)
 def test_checkpoints_keep_messages_in_flight_and_bursts(task):
     """A run that moves to a new runner after every unit ends as an uninterrupted one."""
     p = prepared_run(task)

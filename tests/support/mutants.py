@@ -128,14 +128,15 @@ def trace(mutants):
         tests = {
             test for line in range(mutant.node.lineno, mutant.node.end_lineno + 1) for test in by_line.get(line, ())
         }
-        nearby = [test for test in tests if test.startswith((*AREAS[mutant.area][1], STORED_NUMBERS))]
+        # Compiled lines leave no trace, so all tests of the area get a chance.
+        nearby = [test for test in tests or tracer.seconds if test.startswith((*AREAS[mutant.area][1], STORED_NUMBERS))]
         reaching.append(sorted(nearby, key=tracer.seconds.get))
     Path("reaching.json").write_text(json.dumps(reaching))
     return code
 
 
 def is_noticed(mutant, tests, copy):
-    """Return whether one of these tests fails with the change. If none reaches it, it is not noticed."""
+    """Return whether one of these tests fails with the change."""
     source = (copy / mutant.file).read_text()
     (copy / mutant.file).write_text(mutant.applied(source))
     (copy / "tests.txt").write_text("\n".join(tests))
