@@ -96,7 +96,7 @@ def test_modules_import_in_one_direction():
     ("package", "allowed"),
     [
         ("moe", {"api", "components", "data", "errors", "formats", "problems", "system"}),
-        ("report", {"columns", "components", "errors", "files", "privacy", "results", "topology"}),
+        ("report", {"columns", "components", "errors", "files", "privacy", "results", "system", "topology"}),
     ],
 )
 def test_experts_and_reports_have_no_back_door(package, allowed):

@@ -50,7 +50,7 @@ MODELS = ("model.npz", "nodes.npy", "best.npy", "frozen.npz", "points.npz")
 CLIENTS = "clients.npz"  # final metrics of each client on its own held-out records
 FRAMES = "frames.npz"  # errors of nodes and traffic of edges
 PAGE = "report.html"
-TEXTS = "texts"  # the entry of stored facts with the paths at which one of `NON_FINITE_TEXTS` really is a text
+TEXTS = "paths_of_texts"  # the entry of stored facts that says where one of `NON_FINITE_TEXTS` really is a text
 # Under these keys, it is always a text. Versions before 0.8.0 rely on them.
 KEYS_OF_NAMES = ("name", "variant", "folder", "claim", "names", "classes", "header")
 FILES_IN_ROW = (*MODELS, CLIENTS, FRAMES, "queries.parquet", "activity.npz")  # the files that a trial's row can hold

@@ -12,7 +12,7 @@ from fedsim.algorithms.fedzo import FedZO
 pytestmark = pytest.mark.slow
 
 GRAPH = nx.Graph([("Rome", "Oslo"), ("Oslo", "Bern"), ("Bern", "Athens"), ("Rome", "Bern")])
-SERIES = pd.Series({"Bern": 8.0, "Rome": 4.0, "Athens": 1.0, "Oslo": 2.0})
+SERIES = pd.Series({"Athens": 1.0, "Rome": 4.0, "Oslo": 2.0, "Bern": 8.0})
 IN_ORDER = [4.0, 2.0, 8.0, 1.0]
 ROUNDS = {
     "topology": GRAPH,
