@@ -17,7 +17,7 @@ INSTALL_TOOLS ?= $(PIP)
 # Hundreds of tests start processes, which would compile the project anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: quickstart check test test-slow test-long search search-methods mutants lint docs bench suite clean
+.PHONY: quickstart check test test-slow test-long test-slurm search search-methods mutants lint docs bench suite clean
 
 $(BIN)/pip:
 	@for python in $(PYTHONS); do $$python $(IS_SUPPORTED) && exec $$python -m venv $(VENV); done; \
@@ -56,6 +56,10 @@ test-slow: $(VENV)/.test
 test-long: $(VENV)/.test
 	$(PYTEST) -m long -n 2 $(ASIDE)
 	$(PYTEST) -m long tests/distributed/test_faults.py tests/distributed/test_live.py
+
+# The job scripts and `--on slurm` on a private Slurm. This needs root and Debian. Run it before a release.
+test-slurm: $(VENV)/.test
+	PATH="$(abspath $(BIN)):$$PATH" tests/slurm/private-slurm.sh $(PYTEST) tests/slurm
 
 # Random combinations of features, from a new seed, until Ctrl-C. SEARCH="--count 300" limits them.
 search: $(VENV)/.test

@@ -17,15 +17,27 @@ cells=$(fedsim sweep "$@" --cells) # errors in the scenario end the script here
 # Send SIGTERM 120 s before the time limit, so that fedsim can save a checkpoint. "B:" sends it to the batch process,
 # which is fedsim here. Without it, Slurm only signals processes that srun has started.
 signal=--signal=B:TERM@120
-after=()
+after=() submitted=()
+# All stages must fit into the queue at once. Slurm can only test one array, so a later refusal cancels the earlier ones.
+total=$((${cells##*-} + 2))
+refuse() {
+  for job in "${submitted[@]}"; do scancel "$job"; done
+  echo "fedsim: Slurm has rejected this study, and none of its $total jobs is queued. If it limits your submitted" \
+    "jobs, use: fedsim sweep $(printf '%q ' "$@")--on slurm" >&2
+  exit 1
+}
+answer=$(sbatch --test-only --array="0-$(((total < ${ARRAY:-1000} ? total : ${ARRAY:-1000}) - 1))" "$0" 2>&1) ||
+  { echo "$answer" >&2 && refuse "$@"; }
 while read -r stage range; do
   first=${range%-*} last=${range#*-}
   for ((begin = first; begin <= last; begin += ${ARRAY:-1000})); do
     end=$((begin + ${ARRAY:-1000} - 1 < last ? begin + ${ARRAY:-1000} - 1 : last))
     job=$(sbatch --parsable --job-name="fedsim-$stage" "$signal" --array="0-$((end - begin))%${TASKS:-100}" \
-      "${after[@]}" "$0" --task "$begin" "$@")
+      "${after[@]}" "$0" --task "$begin" "$@") || refuse "$@"
+    submitted=("${job%%;*}" "${submitted[@]}") # the latest first, since cancelling a job starts the next one
     echo "$stage: job ${job%%;*}, cells $begin-$end"
     after=(--dependency="afterany:${job%%;*}")
   done
 done <<< "$cells"
-sbatch --job-name=fedsim-finish "$signal" "${after[@]}" --wrap "exec fedsim sweep $(printf '%q ' "$@") --no-progress"
+sbatch --job-name=fedsim-finish "$signal" "${after[@]}" --wrap "exec fedsim sweep $(printf '%q ' "$@") --no-progress" ||
+  refuse "$@"

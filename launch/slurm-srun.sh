@@ -12,7 +12,19 @@ if [[ "${1:-}" != resume ]]; then # `resume FOLDER` instead of a scenario contin
   set -- run "$@"
   ((${SLURM_RESTART_COUNT:-0} == 0)) || set -- "$@" --requeued # after a preemption or a failed host
 fi
+trap : TERM # the job must outlive the processes that save its checkpoint
+status=0
 set -x
 # Set SLURM_MPI to pmix or pmi2. `srun --mpi=list` must have it, and the MPI that `fedsim doctor` names must support it.
 # If one process fails, srun ends all of them.
-exec srun --mpi="${SLURM_MPI:-pmix}" --kill-on-bad-exit=1 fedsim "$@"
+srun --mpi="${SLURM_MPI:-pmix}" --kill-on-bad-exit=1 fedsim "$@" || status=$?
+{ set +x; } 2> /dev/null
+((status)) || exit 0
+# Slurm does not requeue a preempted job that exits within its grace time. A cancelled job is no longer running.
+job=$(SLURM_TIME_FORMAT=standard scontrol show job "$SLURM_JOB_ID") || exit "$status"
+if [[ $job == *JobState=RUNNING* && $job == *" Requeue=1"* && $job == *" PreemptTime="[0-9]* ]]; then
+  scontrol requeue "$SLURM_JOB_ID"
+else
+  echo "fedsim: to continue an interrupted run, submit this script with the arguments: resume FOLDER" >&2
+fi
+exit "$status"

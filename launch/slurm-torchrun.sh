@@ -16,7 +16,19 @@ if [[ "${1:-}" != resume ]]; then # `resume FOLDER` instead of a scenario contin
 fi
 # After SIGTERM, processes have 60 seconds to save a checkpoint (default: 30). Older versions of torch ignore this.
 export TORCH_ELASTIC_SHUTDOWN_TIMEOUT=60
+trap : TERM # the job must outlive the processes that save its checkpoint
+status=0
 set -x
-exec srun --kill-on-bad-exit=1 torchrun --nnodes "$SLURM_JOB_NUM_NODES" --nproc-per-node "$processes" \
+srun --kill-on-bad-exit=1 torchrun --nnodes "$SLURM_JOB_NUM_NODES" --nproc-per-node "$processes" \
     --rdzv-backend c10d --rdzv-id "$SLURM_JOB_ID" \
-    --rdzv-endpoint "${hosts%%$'\n'*}:$((20000 + SLURM_JOB_ID % 20000))" -m fedsim -- "$@"
+    --rdzv-endpoint "${hosts%%$'\n'*}:$((20000 + SLURM_JOB_ID % 20000))" -m fedsim -- "$@" || status=$?
+{ set +x; } 2> /dev/null
+((status)) || exit 0
+# Slurm does not requeue a preempted job that exits within its grace time. A cancelled job is no longer running.
+job=$(SLURM_TIME_FORMAT=standard scontrol show job "$SLURM_JOB_ID") || exit "$status"
+if [[ $job == *JobState=RUNNING* && $job == *" Requeue=1"* && $job == *" PreemptTime="[0-9]* ]]; then
+  scontrol requeue "$SLURM_JOB_ID"
+else
+  echo "fedsim: to continue an interrupted run, submit this script with the arguments: resume FOLDER" >&2
+fi
+exit "$status"

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -12,11 +14,13 @@ from fedsim.results.folder import RUN, continuation, to_json
 
 
 @contextmanager
-def summary_on_error(as_json: bool) -> Iterator[None]:
+def summary_on_error(as_json: bool, is_submitted: bool = False) -> Iterator[None]:
     """Pass on an error or an interruption of the run inside this context, with what is known about its results.
 
     With `as_json`, rank 0 first prints the JSON summary of the failed run. Ctrl-C becomes a `RunError` that contains
     the folder of the results, if there are any. Otherwise, typer would reduce it to an exit code.
+
+    `is_submitted` says that a scheduler computes the runs. The error gets this attribute, for its advice.
     """
     from fedsim.results.result import STUDY, load
 
@@ -33,11 +37,12 @@ def summary_on_error(as_json: bool) -> Iterator[None]:
         folder = folder_of(error)
         if folder is None or isinstance(error, InputError):  # There are no results to report.
             raise
+        vars(error)["is_submitted"] = is_submitted
         if as_json and is_rank_zero():
             print_summary(folder)
         if isinstance(error, KeyboardInterrupt) and has_results(folder):
             interrupted = RunError("interrupted")
-            interrupted.folder = folder  # type: ignore[attr-defined]
+            vars(interrupted).update(folder=folder, is_submitted=is_submitted)
             raise interrupted from error
         raise
 
@@ -56,7 +61,20 @@ def results_folder_hint(error: BaseException) -> str:
     resume_hint = continuation(Path(folder))
     if not resume_hint:  # The folder contains no run or study.
         return ""
+    # A plain `fedsim resume` would compute on the login node.
+    if getattr(error, "is_submitted", False):
+        resume_hint = "the same command continues it"
+    elif "SLURM_JOB_ID" in os.environ:
+        resume_hint = f"in another Slurm job, {resume_hint}"
     return f"\nresults  {folder}; {resume_hint}"
+
+
+def tell_torchrun(message: str) -> None:
+    """Let torchrun show this message at the end of its report, which follows the output of a failed process."""
+    if file := os.environ.get("TORCHELASTIC_ERROR_FILE"):
+        details = {"py_callstack": message, "timestamp": str(int(time.time()))}
+        with suppress(OSError):
+            Path(file).write_text(to_json({"message": {"message": message, "extraInfo": details}}), encoding="utf-8")
 
 
 def leave_job(error: BaseException | None) -> None:

@@ -13,7 +13,7 @@ from typing import Annotated
 import typer
 
 from fedsim.cli import examining, listing, presenting, running
-from fedsim.cli.job import is_rank_zero, leave_job, results_folder_hint
+from fedsim.cli.job import is_rank_zero, leave_job, results_folder_hint, tell_torchrun
 from fedsim.files import UNWRITABLE, unwritable
 
 app = typer.Typer(
@@ -82,9 +82,11 @@ def main() -> None:
     except (FedsimError, Stopped) as error:
         # `Stopped` means that all processes have stopped after a checkpoint, so they can leave together.
         failure = None if isinstance(error, Stopped) else error
+        # torchrun ends the other processes when the first one exits, and may quote any of them.
+        message = printable(f"fedsim: {error}{results_folder_hint(error)}")
+        tell_torchrun(message)
         leave_job(failure)
         if is_rank_zero():
-            message = printable(f"fedsim: {error}{results_folder_hint(error)}")
             print(wrapped(message, sys.stderr), file=sys.stderr)
         sys.exit(error.exit_code)
     except KeyboardInterrupt as error:

@@ -13,7 +13,7 @@ import typer
 from fedsim.cli.arguments import Hooks, Json, NoPlot, NoProgress, Overrides, ScenarioFile, ScenarioOrFolder, Short
 from fedsim.cli.job import is_rank_zero, summary_on_error
 from fedsim.cli.printing import print_result
-from fedsim.errors import InputError, printable
+from fedsim.errors import InputError, printable, shell_word
 from fedsim.results.folder import RUN, to_json
 
 
@@ -29,11 +29,19 @@ def run(
     as_json: Json = False,
     no_progress: NoProgress = False,
     no_plot: NoPlot = False,
+    on: Annotated[str | None, typer.Option(hidden=True)] = None,
+    slurm: Annotated[list[str] | None, typer.Option(hidden=True)] = None,
+    jobs: Annotated[int | None, typer.Option(hidden=True)] = None,
 ) -> None:
     """Run a scenario. With variants or several seeds, it prints a table and draws a figure that compares them."""
     from fedsim.cli.progress import run_progress_display
     from fedsim.runtime.user_hooks import hooks
 
+    if (on, slurm, jobs) != (None, None, None):
+        raise InputError(
+            f"--on, --slurm and --jobs belong to sweeps. For a study, use `fedsim sweep {shell_word(scenario)} --on"
+            f" slurm`, and for a single run, `sbatch fedsim-slurm-srun.sh {shell_word(scenario)}`"
+        )
     display = run_progress_display(wanted=not (no_progress or as_json), silent=as_json)
     with summary_on_error(as_json), hooks(hook or ()), display as progress:
         import fedsim.study.run  # On a new installation, this import compiles code.
@@ -145,7 +153,7 @@ def sweep(
     # The progress appears before the imports, which take seconds.
     progress_display = sweep_progress_display(wanted=not (no_progress or as_json or only_lists_cells), silent=as_json)
     # If a whole sweep fails, its JSON summary is still printed. A single cell prints none.
-    with summary_on_error(as_json and is_whole_sweep), progress_display as progress:
+    with summary_on_error(as_json and is_whole_sweep, is_submitted=on == "slurm"), progress_display as progress:
         from fedsim.runtime.user_hooks import hooks
         from fedsim.scenario.load import load_study
         from fedsim.study import sweep as sweeping

@@ -112,7 +112,9 @@ def connect(wanted: str = "auto", timeout: float = 120.0) -> Transport:
     if kind == "torch" and wanted == "auto":
         _refuse_stale_variables()
     transport = _transport_of(kind, timeout)
-    if len(launcher_sizes()) > 1 and transport.rank == 0:
+    # A plain srun that starts torchrun on each host offers no MPI to choose.
+    has_mpi = any(name in os.environ for name in (*MPI_SIZES, "PMIX_RANK"))
+    if has_mpi and len(launcher_sizes()) > 1 and transport.rank == 0:
         launcher = {"torch": "torchrun", "mpi": "MPI"}.get(kind, "neither")
         print(
             f"fedsim: both torchrun and MPI are present. fedsim uses {launcher}. Set engine.transport to choose",

@@ -7,6 +7,7 @@ lost or repeated at any time: the next one continues from the last checkpoint. T
 from __future__ import annotations
 
 import os
+import re
 import sys
 import threading
 import time
@@ -37,6 +38,13 @@ MOST_AT_ONCE = 100_000  # jobs that submitit may run at the same time, which is 
 # Attempts in a row that neither end a run nor save a checkpoint, after which a sweep gives up.
 _MOST_FRUITLESS_ATTEMPTS = 2
 _POLL_SECONDS = 0.02  # between two questions whether a task is done
+# Slurm's reasons for a full queue, such as AssocMaxSubmitJobLimit. Its general text also covers permanent reasons.
+_FULL_QUEUE = re.compile(r"\w*(Max|Grp)Submit\w+|submission failed: Resource temporarily unavailable")
+QUEUE_PAUSE_SECONDS, _LONGEST_QUEUE_PAUSE = 5.0, 60.0
+
+
+class _FullQueue(RunError):
+    """The executor has no room for these tasks now."""
 
 
 class Executor(Protocol):
@@ -149,11 +157,33 @@ class _Batches:
                 continue
             before = _checkpointed_seconds(self.waiting)
             default_jobs = DEFAULT_JOBS if _is_of_submitit(self.workers.executor) else len(free)
-            self._wait_for(self._submit(free, self.workers.jobs or default_jobs))
+            self._wait_for(self._submit_when_possible(free, self.workers.jobs or default_jobs))
             # An ended run removes a key from this dictionary, and a new checkpoint changes a value. Both are progress.
             n_fruitless_batches = n_fruitless_batches + 1 if _checkpointed_seconds(self.waiting) == before else 0
             if n_fruitless_batches == _MOST_FRUITLESS_ATTEMPTS:
                 raise self._give_up()
+
+    def _submit_when_possible(self, folders: Sequence[Path], jobs: int) -> list[_Submitted]:
+        """Submit these runs in as many tasks as fit into the queue. If none does, wait until one has room."""
+        n_tasks = most_tasks = min(jobs, len(folders))
+        n_pauses = 0
+        while True:
+            try:
+                return self._submit(folders, n_tasks)
+            except _FullQueue as reason:
+                # Slurm rejects an array as a whole. But first, the jobs of the last batch get time to leave the queue.
+                if n_pauses and n_tasks > 1:
+                    n_tasks = 2 * n_tasks // 3
+                    continue
+                if not n_pauses:
+                    print(
+                        f"fedsim: the queue is full ({reason}). fedsim waits until it has room for a job, and submits"
+                        " fewer jobs if necessary",
+                        file=sys.stderr,
+                    )
+                n_pauses += 1
+                time.sleep(min(n_pauses * QUEUE_PAUSE_SECONDS, _LONGEST_QUEUE_PAUSE))
+                n_tasks = most_tasks
 
     def _submit(self, folders: Sequence[Path], jobs: int) -> list[_Submitted]:
         """Clear the earlier errors of these runs, and submit them in at most `jobs` tasks."""
@@ -176,11 +206,15 @@ class _Batches:
                     task = Task(names, self.until, self.shipment, environment, __version__, self.workers._sweep, token)
                     submitted.append(_Submitted(executor.submit(advance, task), share, token))
         except Exception as error:
-            raise RunError(
-                f"executor: it accepts no tasks ({type(error).__name__}: {str(error).strip()}). Correct this, or use"
-                f" fewer than {len(shares)} jobs (--jobs). Then repeat the sweep, which keeps all results and"
-                " checkpoints"
-            ) from error
+            full_queue = _FULL_QUEUE.search(str(error))
+            if not full_queue:
+                raise RunError(
+                    f"executor: it accepts no tasks ({type(error).__name__}: {str(error).strip()}). Correct this, and"
+                    " repeat the sweep, which keeps all results and checkpoints"
+                ) from error
+            # Other executors keep the tasks that they have accepted. The next batch gets the remaining runs.
+            if _is_of_submitit(executor) or not submitted:
+                raise _FullQueue(full_queue[0]) from error
         self.tasks |= {task.token: task for task in submitted}
         return submitted
 
@@ -226,7 +260,7 @@ class _Batches:
 
         returned[:] = filter(deserves_replacement, returned)
         replacements = []
-        # An error, as from a full queue, must not end the active tasks. The next batch raises it if it persists.
+        # An error, as from a full queue, must not end the active tasks. The next batch deals with it.
         with suppress(RunError):
             listed = {folder for task in returned for folder in task.folders}
             free = _recover_free_runs([folder for folder in unfinished if folder in listed])

@@ -188,7 +188,8 @@ def test_large_sweeps_are_submitted_in_pieces(tmp_path):
     """Slurm accepts 1,000 tasks per array. Every cell is submitted once, and each array waits for the one before."""
     bodies = {
         "fedsim": 'echo "tuning 0-2499"; echo "reporting 2500-2501"',
-        "sbatch": f'echo "$*" >> {tmp_path}/log; echo $(($(wc -l < {tmp_path}/log) + 70))',
+        "sbatch": "[ $1 = --test-only ] && exit; "
+        f'echo "$*" >> {tmp_path}/log; echo $(($(wc -l < {tmp_path}/log) + 70))',
     }
     for name, body in bodies.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{body}\n")
@@ -204,6 +205,54 @@ def test_large_sweeps_are_submitted_in_pieces(tmp_path):
         assert f"--task {first} s.yaml" in log[k]
         assert k == 0 or f"afterany:{70 + k} " in log[k]
     assert "afterany:74 " in log[4]
+
+
+def with_imitated_slurm(folder, script, **bodies):
+    """Run a script with commands that have these bodies. Return its process, and the calls of the commands."""
+    for name, body in bodies.items():
+        (folder / name).write_text(f'#!/bin/sh\necho "{name} $*" >> calls\n{body}\n')
+        (folder / name).chmod(0o755)
+    slurm = {"SLURM_JOB_NODELIST": "h", "SLURM_JOB_NUM_NODES": "1", "SLURM_CPUS_PER_TASK": "2", "SLURM_JOB_ID": "4"}
+    environment = {**os.environ, **slurm, "PATH": f"{folder}:{os.environ['PATH']}"}
+    done = subprocess.run([LAUNCH / script, "s.yaml"], env=environment, cwd=folder, capture_output=True, text=True)
+    return done, (folder / "calls").read_text().splitlines()
+
+
+@pytest.mark.parametrize("script", ["slurm-srun.sh", "slurm-torchrun.sh"])
+@pytest.mark.parametrize(
+    ("code", "job", "comes_back"),
+    [
+        (1, "RUNNING Requeue=1 PreemptTime=2026", True),
+        (0, "RUNNING Requeue=1 PreemptTime=2026", False),
+        (2, "RUNNING Requeue=1 PreemptTime=None", False),
+        (1, "RUNNING Requeue=0 PreemptTime=2026", False),
+        (1, "COMPLETING Requeue=1 PreemptTime=2026", False),
+    ],
+)
+def test_only_a_preempted_job_requeues_itself(tmp_path, script, code, job, comes_back):
+    """A finished, failed or cancelled job does not, nor does one with --no-requeue. The exit code is passed on."""
+    done, calls = with_imitated_slurm(tmp_path, script, srun=f"exit {code}", scontrol=f"echo JobState={job}")
+    assert (done.returncode, "scontrol requeue 4" in calls) == (code, comes_back)
+
+
+@pytest.mark.parametrize(("rejected", "cancelled"), [("test-only", []), ("finish", ["scancel 4", "scancel 3"])])
+def test_a_rejected_study_leaves_no_array_in_the_queue(tmp_path, rejected, cancelled):
+    """The script tests the number of all its jobs first, and names the command that works under a limit."""
+    sbatch = f"case $1 in *{rejected}) exit 1;; esac; wc -l < calls"
+    cells = "echo tuning 0-2; echo reporting 3-4"
+    done, calls = with_imitated_slurm(tmp_path, "slurm-array.sh", fedsim=cells, sbatch=sbatch, scancel="")
+    assert calls[1].startswith("sbatch --test-only --array=0-5 ")
+    assert [call for call in calls if call.startswith("scancel")] == cancelled
+    assert done.returncode == 1
+    assert "fedsim sweep s.yaml --on slurm" in done.stderr
+
+
+@pytest.mark.slow
+def test_run_on_slurm_names_the_right_command(file):
+    """It computes nothing on the login node."""
+    done = cli("run", "s.yaml", "--on", "slurm", "--slurm", "time=5", cwd=file.parent)
+    assert done.returncode == 2
+    assert "`fedsim sweep s.yaml --on slurm`" in done.stderr
 
 
 def test_slurm_scripts_say_what_slurm_needs_to_know():

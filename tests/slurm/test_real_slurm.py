@@ -1,0 +1,135 @@
+"""The job scripts and `--on slurm` on a real Slurm, which `make test-slurm` starts."""
+
+import json
+import os
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+
+import fedsim
+
+pytestmark = [
+    pytest.mark.skipif("FEDSIM_PRIVATE_SLURM" not in os.environ, reason="only make test-slurm has a private Slurm"),
+    pytest.mark.timeout(1200),
+]
+
+LAUNCH = Path(__file__).parents[2] / "launch"
+SCENARIO = {
+    "topology": {"kind": "ring", "n": 4},
+    "problem": {"kind": "quadratic", "dim": 5},
+    "algorithm": {"kind": "gradient_tracking", "eta": 0.001},
+    "schedule": {"horizon": 1000},
+    "record": {"every": 2},
+}
+STUDY = SCENARIO | {
+    "schedule": {"horizon": 10},
+    "sweep": {"algorithm.eta": [0.001, 0.01, 0.03]},
+    "select": {"metric": "distance", "seeds": [7]},
+}
+# A run is slow until its test lets it finish. This hook also shows that it has started.
+HOOK = """
+import pathlib, time
+
+def brake(*_):
+    pathlib.Path("running").touch()
+    time.sleep(0 if pathlib.Path("finish").exists() else 0.5)
+"""
+
+
+@pytest.fixture(autouse=True)
+def here(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("run.yaml").write_text(json.dumps(SCENARIO))
+    Path("study.yaml").write_text(json.dumps(STUDY))
+    Path("hook.py").write_text(HOOK)
+    yield
+    print(*(log.read_text()[-2500:] for log in Path().glob("slurm-*.out")))
+    shell("scancel --me")
+    wait_for_empty_queue()
+
+
+def shell(line, code=0):
+    done = subprocess.run(line, shell=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    assert done.returncode == code, done.stdout
+    return done.stdout.strip()
+
+
+def wait_for_empty_queue():
+    while shell("squeue --noheader"):
+        time.sleep(1)
+
+
+def running_job(script, arguments):
+    """Submit a job on both hosts, and return its number when it has made an observation."""
+    Path("running").unlink(missing_ok=True)
+    options = "--parsable --nodes 2 --ntasks-per-node 1 --cpus-per-task 1 --time 30"
+    job = shell(f"sbatch {options} {LAUNCH / script} {arguments} --hook hook.py:brake --no-plot")
+    while not Path("running").exists():
+        assert shell("squeue --noheader")
+        time.sleep(0.5)
+    return job
+
+
+def rows_at_interruption():
+    result = fedsim.load("out")
+    assert result.status == "interrupted"
+    assert any(Path("out/checkpoint").glob("*.npz"))
+    return len(result.metrics)
+
+
+@pytest.mark.parametrize("script", ["slurm-srun.sh", "slurm-torchrun.sh"])
+def test_a_run_survives_a_preemption_a_cancellation_and_a_time_limit(script):
+    """Each leaves a checkpoint, and only the preempted job comes back. The digest is that of a plain run."""
+    job = running_job(script, "run.yaml --folder out")
+    shell("srun --partition urgent --nodes 2 --exclusive true")
+    preempted = rows_at_interruption()
+    Path("running").unlink()
+    while not Path("running").exists():
+        assert shell("squeue --noheader")
+        time.sleep(0.5)
+
+    shell(f"scancel {job}")
+    wait_for_empty_queue()
+    assert "JobState=CANCELLED" in shell(f"scontrol show job {job}")
+    cancelled = rows_at_interruption()
+
+    job = running_job(script, "resume out")
+    shell(f"scontrol update job {job} TimeLimit=2")
+    wait_for_empty_queue()
+    assert preempted < cancelled < rows_at_interruption()
+    assert "resume FOLDER" in Path(f"slurm-{job}.out").read_text().splitlines()[-1]
+
+    Path("finish").touch()
+    job = running_job(script, "resume out")
+    wait_for_empty_queue()
+    assert "JobState=COMPLETED" in shell(f"scontrol show job {job}")
+    assert fedsim.load("out").digest == fedsim.run("run.yaml", folder="plain").digest
+
+
+def assert_plain_digests():
+    plain = fedsim.sweep("study.yaml", folder="plain")
+    assert [run.digest for run in fedsim.load("out").runs] == [run.digest for run in plain.runs] != []
+
+
+def test_arrays_run_a_study():
+    """Its digests are those of a plain sweep."""
+    shell(f"{LAUNCH}/slurm-array.sh study.yaml --folder out --no-plot")
+    wait_for_empty_queue()
+    assert_plain_digests()
+
+
+def test_a_study_finishes_under_a_limit_of_submitted_jobs():
+    """The script for arrays submits nothing, and names the command that does the work in fewer jobs."""
+    shell("sacctmgr --immediate modify user root set MaxSubmitJobs=2")
+    try:
+        while "MaxSubmitJobs=2" not in shell("scontrol show assoc_mgr"):
+            time.sleep(0.5)
+        refusal = shell(f"{LAUNCH}/slurm-array.sh study.yaml --folder out --no-plot", code=1)
+        assert "tuning: job" not in refusal
+        assert not shell("squeue --noheader")
+        assert "the queue is full (AssocMaxSubmitJobLimit)" in shell(refusal.rpartition("use: ")[2])
+    finally:
+        shell("sacctmgr --immediate modify user root set MaxSubmitJobs=-1")
+    assert_plain_digests()
