@@ -26,6 +26,7 @@ from fedsim.engine.states import parts_of
 from fedsim.engine.streams import START, RoundDraws, Streams
 from fedsim.errors import BrokenRule, Diverged, InputError, RunError
 from fedsim.invariants.report import Report, no_global_generators, no_own_generators
+from fedsim.parallel.collectives import short_step
 from fedsim.topology.topology import Topology
 
 if TYPE_CHECKING:
@@ -269,7 +270,7 @@ class _Trials:
             nodes = self.prepared.layout.nodes
             x0.mul_(torch.from_numpy(_row_scales(len(nodes))[nodes]).to(x0))
         before = _bits(x0)
-        with _broken_rules_as_failures():
+        with _broken_rules_as_failures(), short_step():
             runner.start()
         if self._is_strict and _bits(x0) != before:
             raise AssertionError("start modified the points x0 that it was given; they are read-only")
@@ -281,7 +282,7 @@ class _Trials:
         states = []
         with suppress(Diverged):
             for until in range(length + 1):
-                with _broken_rules_as_failures():
+                with _broken_rules_as_failures(), short_step():
                     runner.advance(until)
                 states.append(_snapshot(runner))
         self.notes = runner.notes()

@@ -23,6 +23,7 @@ from fedsim.api.problem import Minibatch, Problem
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.errors import MissingModel
 from fedsim.invariants.report import no_global_generators
+from fedsim.parallel.collectives import short_step
 from fedsim.problems.formula import formulas_of
 from fedsim.system.debuggers import unseen
 
@@ -58,7 +59,8 @@ def block_dependence_warning(prepared: Prepared) -> str | None:
         )
     if not prepared.has_custom_classes:
         return None
-    with unseen():  # hides the prints, logs and warnings of these trials
+    # `unseen` hides the prints, logs and warnings of these trials.
+    with unseen(), prepared.watched_for_blocking():
         problem_finding = _finding_in_problem(prepared.problem)
         algorithm_finding = _finding_in_algorithm(
             _independent_copy(prepared.algorithm), prepared.problem, prepared.device.name
@@ -124,7 +126,8 @@ def _gradient_seconds(problem: Problem) -> float:
     """
     x = torch.zeros(1, problem.dim, dtype=problem.dtype)
     try:
-        problem.gradient(x, np.zeros(1, np.int64))
+        with short_step():
+            problem.gradient(x, np.zeros(1, np.int64))
         begin = time.perf_counter()
         problem.gradient(x, np.zeros(1, np.int64))
     except Exception:
@@ -174,7 +177,7 @@ def _finding_in_functions(algorithm: EventAlgorithm, problem: Problem) -> str | 
 
     def check_all_seeds() -> None:
         # A global generator also makes blocks differ, but that finding would hide the cause.
-        with no_global_generators(seed=0), suppress(Exception):
+        with no_global_generators(seed=0), suppress(Exception), short_step():
             check_functions(algorithm, problem, 0, rows)
         for seed in range(SEEDS):
             check_functions(algorithm, problem, seed, rows)

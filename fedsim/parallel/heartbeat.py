@@ -15,7 +15,8 @@ what it receives, and ends the job with a message that names the rank:
 - Signs of life arrive, but the progress stays the same and the rank does not wait for others: it is stuck.
 - All ranks wait for each other, or two of them wait in different requests: an algorithm made them disagree.
 
-The other ranks watch their connection to rank 0 in the same way. The connections also carry the polls of `meetings.py`.
+Rank 0 also checks its own progress, and the other ranks watch their connection to it. The connections also
+carry the polls of `meetings.py`.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ import struct
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -62,8 +63,7 @@ class Watch:
     Attributes:
         on_failure: function that is called with the error message before the job ends, for example to write the result.
             Rank 0 calls it. If rank 0 has failed, the other ranks do.
-        checks_progress: whether missing progress counts as a failure. This is not the case while fedsim compiles or
-            solves, which may take long.
+        read_progress: returns a number that changes while this rank works. With None, it may take any time.
         host_suffix: host of this rank for messages, ` (NAME)`. It is empty on the host of rank 0.
         meetings: lets the ranks agree on where they meet. None if some rank cannot reach rank 0.
     """
@@ -74,13 +74,14 @@ class Watch:
         self._host_name = socket.gethostname()
         self._launcher_pid = os.getppid()
         self.on_failure: Callable[[str, bool], None] = lambda message, has_diverged: None
-        self.checks_progress = False  # Missing progress is only a failure in a run or a training script.
+        self.read_progress: Callable[[], int] | None = None
         self._is_finished = False
         self._lock = threading.Lock()
 
-        # The progress that this rank reports includes these two counters, in addition to its communications.
-        self._n_heartbeats_while_compiling = 0
-        self._run_progress: Callable[[], int] = lambda: 0
+        self._n_phases = 0
+        self._signs_of_work: tuple[int, ...] = ()
+        self._progress = 0  # the number of heartbeats at which these signs had changed
+        self._last_progress_at = time.monotonic()  # the last time at which this rank made progress or waited
 
         # Rank 0 detects deadlocks with these two.
         self._n_communications_seen = 0  # `transport.calls` at the last check
@@ -100,21 +101,16 @@ class Watch:
         self._timeout = timeout
         self._heartbeat_seconds = min(1.0, timeout / 4)
 
-    def begin(self, timeout: float, on_failure: Callable[[str, bool], None], read_progress: Callable[[], int]) -> None:
-        """Treat missing progress as a failure from now on.
-
-        Args:
-            timeout: seconds without a sign of life or without progress after which a rank has failed.
-            on_failure: called before the job ends, with the error message and whether the run has diverged.
-            read_progress: returns a number that grows with the progress of this rank.
-        """
-        now = time.monotonic()
-        for peer in list(self._peers.values()):
-            peer.last_progress_at = now
-        self.set_timeout(timeout)
-        self.on_failure = on_failure
-        self._run_progress = read_progress
-        self.checks_progress = True
+    @contextlib.contextmanager
+    def phase(self, read_progress: Callable[[], int]) -> Iterator[None]:
+        """Measure the progress of this rank by another function within the context."""
+        outer = self.read_progress
+        self.read_progress = read_progress
+        self._n_phases += 1
+        try:
+            yield
+        finally:
+            self.read_progress = outer
 
     def fail(self, message: str, has_diverged: bool = False) -> None:
         """Have rank 0 end the job with this message.
@@ -167,8 +163,9 @@ class Watch:
         while self._peers and not self._is_finished:
             if time.monotonic() >= next_heartbeat_at:
                 next_heartbeat_at = time.monotonic() + self._heartbeat_seconds
-                if self.meetings and self._transport.rank == 0:
-                    self.meetings.see_ranks(peer.n_quiet for peer in self._peers.values())
+                self._update_progress()
+                if self.meetings:
+                    self.meetings.on_heartbeat(peer.n_quiet for peer in self._peers.values())
                 self._send_to_peers(ALIVE, _request_as_bytes(self._transport.request))
 
             for key, _ in selector.select(self._heartbeat_seconds / 2):
@@ -186,15 +183,30 @@ class Watch:
             for peer in list(self._peers.values()):
                 self._end_job_if_unresponsive(peer)
             if self._transport.rank == 0:
+                if now - self._last_progress_at > self._timeout + self._heartbeat_seconds:
+                    self._end_job(self._stuck_message("rank 0"), culprit=None)
                 self._end_job_if_deadlocked()
             # The processes of torchrun do not end with it.
             has_lost_torchrun = self._transport.kind == "torch" and os.getppid() != self._launcher_pid
             if has_lost_torchrun and not self._is_finished:
                 self.fail(f"the launcher of rank {self._transport.rank} has exited (killed)")
 
+    def _update_progress(self) -> None:
+        """Count progress if this rank has worked since its last heartbeat, or is in a phase without a time limit."""
+        read_progress = self.read_progress
+        is_waiting = self._transport.waiting
+        piece = self.meetings.piece if self.meetings else 0
+        signs = self._transport.calls, piece, self._n_phases, read_progress() if read_progress else 0
+        is_unlimited = COMPILATION.active or (read_progress is None and not is_waiting)
+        has_progressed = is_unlimited or signs != self._signs_of_work
+        self._signs_of_work = signs
+        self._progress += has_progressed
+        if has_progressed or is_waiting:
+            self._last_progress_at = time.monotonic()
+
     def _restart_timeouts(self, now: float) -> None:
         """Restart all timeouts, because no rank is responsible for the time in which this process was suspended."""
-        self._last_activity = now
+        self._last_activity = self._last_progress_at = now
         for peer in self._peers.values():
             peer.last_heartbeat_at = peer.last_progress_at = now
 
@@ -209,9 +221,8 @@ class Watch:
                 self._end_job(f"{peer.name} has exited (it was killed, or its host is down)", culprit=peer)
             return False
 
-        # While progress is not checked, every heartbeat counts as progress.
         now = time.monotonic()
-        has_progressed = not self.checks_progress or heartbeat.progress != peer.progress
+        has_progressed = heartbeat.progress != peer.progress
         # A peer is not stuck if it makes progress, or only waits for other ranks.
         if has_progressed or heartbeat.is_waiting:
             peer.last_progress_at = now
@@ -258,17 +269,18 @@ class Watch:
         silent_seconds = time.monotonic() - peer.last_heartbeat_at
         # Measure only up to the last heartbeat, because the peer may have made progress since then.
         seconds_without_progress = peer.last_heartbeat_at - peer.last_progress_at
-        checks_progress = self._transport.rank == 0 and self.checks_progress
         if silent_seconds > self._timeout:
             self._end_job(
                 f"{peer.name} has not answered for {self._timeout:g} s (it is stopped, or its host is down)", peer
             )
-        elif checks_progress and seconds_without_progress > self._timeout:
-            self._end_job(
-                f"{peer.name} made no progress for {self._timeout:g} s and is not blocked in communication."
-                " If its work takes that long, increase engine.timeout",
-                peer,
-            )
+        elif self._transport.rank == 0 and seconds_without_progress > self._timeout:
+            self._end_job(self._stuck_message(peer.name), peer)
+
+    def _stuck_message(self, rank_name: str) -> str:
+        return (
+            f"{rank_name} made no progress for {self._timeout:g} s and is not blocked in communication."
+            " If its work takes that long, increase engine.timeout"
+        )
 
     def _end_job_if_deadlocked(self) -> None:
         """On rank 0, end the job if no rank has been active within the timeout, so that all wait for each other.
@@ -279,7 +291,7 @@ class Watch:
         now = time.monotonic()
         n_communications = self._transport.calls
         is_active = n_communications != self._n_communications_seen or not self._transport.waiting
-        if is_active or not self.checks_progress:
+        if is_active or self.read_progress is None:
             self._n_communications_seen = n_communications
             self._last_activity = now
 
@@ -297,8 +309,18 @@ class Watch:
             return
         self._is_finished = True
         prefixed_message = f"fedsim: {message}"
-        with contextlib.suppress(Exception):
-            self.on_failure(message, has_diverged)
+
+        def record() -> None:
+            with contextlib.suppress(Exception):
+                self.on_failure(message, has_diverged)
+
+        # The disk on which a rank is stuck may block this record, too.
+        recorder = threading.Thread(target=record, daemon=True)
+        try:
+            recorder.start()
+            recorder.join(self._timeout / 2)
+        except RuntimeError:  # An interpreter that is exiting starts no threads.
+            record()
         # A stopped process only reacts to SIGKILL. Containers may share a host name, so the connection must be within
         # one host, too.
         if culprit is not None and culprit.host == self._host_name and culprit.is_on_this_host:
@@ -315,14 +337,10 @@ class Watch:
     def _send_to_peers(self, kind: bytes, text: bytes = b"") -> None:
         """Send a heartbeat, a failure or a goodbye to all peers that can still be reached."""
         with self._lock:
-            # Compiling kernels may take minutes without other progress, so every heartbeat in that time counts.
-            if COMPILATION.active:
-                self._n_heartbeats_while_compiling += 1
-            progress = self._transport.calls + self._n_heartbeats_while_compiling + self._run_progress()
             n_quiet = 0
             if self.meetings:
                 n_quiet = self.meetings.n_quiet if self._transport.rank else self.meetings.n_quiet_on_all
-            message = HEADER.pack(kind, progress, self._transport.waiting, n_quiet, len(text)) + text
+            message = HEADER.pack(kind, self._progress, self._transport.waiting, n_quiet, len(text)) + text
             for peer in list(self._peers.values()):
                 with contextlib.suppress(OSError):
                     peer.connection.sendall(message)

@@ -90,6 +90,10 @@ class MpiTransport(Transport):
 
         return wait
 
+    def keep_sending(self) -> None:
+        """MPI only works within its calls."""
+        self._exit_comm.Iprobe()
+
     def gather_alike(self, mine: NDArray) -> NDArray:
         if mine.nbytes * self.size > PIECE:
             return super().gather_alike(mine)

@@ -118,7 +118,7 @@ class TorchTransport(Transport):
         self._messages = GlooMessages(self._group, int(capacity))
 
     @contextmanager
-    def _waiting_for_others(self) -> Iterator[None]:
+    def waiting_for_others(self) -> Iterator[None]:
         """Mark this process as waiting for others, and count the completed communication in `calls`.
 
         The heartbeat monitor reads both to detect deadlocks. After a lost connection, the process pauses and stays
@@ -141,12 +141,12 @@ class TorchTransport(Transport):
             finish = self._messages.start(sends, receives, channel)
         except RuntimeError:
             # Gloo reports a connection that is already lost at once. The watch needs its time here, too.
-            with self._waiting_for_others():
+            with self.waiting_for_others():
                 raise
         self.bytes_sent += sum(map(len, sends.values()))
 
         def wait() -> dict[int, Bytes]:
-            with self._waiting_for_others():
+            with self.waiting_for_others():
                 return finish()
 
         return wait
@@ -170,7 +170,7 @@ class TorchTransport(Transport):
             return first[LENGTH_BYTES:]
 
         data = np.array(buffer) if self.rank == 0 else np.empty(n_bytes, np.uint8)
-        with self._waiting_for_others():
+        with self.waiting_for_others():
             self._dist.broadcast(torch.from_numpy(data), src=0, group=self._group)
         if self.rank == 0:
             self.bytes_sent += n_bytes * (self.size - 1)
@@ -208,7 +208,7 @@ class TorchTransport(Transport):
 
     def close(self) -> None:
         """Wait for all processes and end the group."""
-        with self._waiting_for_others():
+        with self.waiting_for_others():
             self._dist.barrier(group=self._group)
         self._dist.destroy_process_group()
 
@@ -227,6 +227,7 @@ class GroupLinks:
         self._transport = transport
         self._dist = dist
         self._group = group
+        self._device = device
         # Messages between two processes need a connected group. The first collective operation connects it.
         transport.meet()
         dist.all_reduce(torch.zeros(1).to(device), group=group)
@@ -237,11 +238,19 @@ class GroupLinks:
         for peer, tensor in sends.items():
             ops.append(self._dist.P2POp(self._dist.isend, tensor.contiguous(), peer, self._group))
             self._transport.bytes_sent += tensor.nbytes
-        works = self._dist.batch_isend_irecv(ops) if ops else []
+        if not ops:
+            return lambda: None
+        # A peer only starts its transfers when it has heard from all its neighbours, of which one may be slow.
+        with self._transport.waiting_for_others():
+            works = self._dist.batch_isend_irecv(ops)
 
         def wait() -> None:
-            for work in works:
-                work.wait()
+            with self._transport.waiting_for_others():
+                for work in works:
+                    work.wait()
+                # NCCL has only blocked the stream. The host would wait at its next read, and count as stuck there.
+                if self._device.startswith("cuda"):
+                    torch.cuda.current_stream(self._device).synchronize()
 
         return wait
 

@@ -94,6 +94,10 @@ class Transport(Protocol):
         """Send and receive as `start` does, and wait until all transfers are complete."""
         self.start(sends, receives)()
 
+    def keep_sending(self) -> None:
+        """Let buffered messages leave while this process waits for something else."""
+        return None
+
     def all_gather(self, mine: Bytes) -> list[Bytes]:
         """Return every process's buffer, in rank order; lengths may differ."""
         if self.size > FAN_OUT:

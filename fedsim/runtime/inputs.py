@@ -1,6 +1,7 @@
 """The content of a script's objects, of which a scenario only has the names.
 
-It goes into the seed of private noise. `run.json` has a hash for each of its parts, which a resumed run compares.
+It goes into the seed of private noise. `run.json` has a hash for each of its parts, which a resumed run compares, as
+do the ranks of a job.
 """
 
 from __future__ import annotations
@@ -35,6 +36,24 @@ def hashed_inputs(p: Prepared) -> dict[str, str]:
     for part, content in contents(p, for_noise=False):
         hashes[part] = zlib.crc32(as_bytes(content), hashes.get(part, 0))
     return {part: f"{hashed:08x}" for part, hashed in hashes.items()}
+
+
+def notes_on_unequal_ranks(p: Prepared, inputs: Mapping[str, str], x0: torch.Tensor) -> list[str]:
+    """Compare the `hashed_inputs` and the common starting point of all ranks, which call this together.
+
+    A difference is no error, because a script may give each rank only the data of its own nodes.
+    """
+    hashes = dict(inputs)
+    if p.setting.common_start and p.scenario.start.get("kind") == "problem":
+        hashes["initial model"] = description(x0[0].detach())
+    of_root, *of_others = p.layout.transport.gather_objects(hashes)
+    for rank, of_rank in enumerate(of_others, start=1):
+        if parts := [part for part in of_root | of_rank if of_root.get(part) != of_rank.get(part)]:
+            return [
+                f"rank {rank} and rank 0 have different objects ({', '.join(parts)}), so the result may differ from"
+                " that of one process. Seed all generators, as with torch.manual_seed(0), before you create them"
+            ]
+    return []
 
 
 def compared_inputs(recorded: Mapping[str, Any], facts: Mapping[str, Any]) -> dict[str, Any]:

@@ -54,6 +54,8 @@ class JobPacer(Pacer):
         self._first_time = runner.now
         self._seconds_in_pieces = 0.0
 
+        if self._meetings:
+            self._meetings.begin_run(0.0 if self._has_fixed_length else shutdown.PIECE_SECONDS)
         # The clocks of the ranks are compared by the time since their last meeting.
         p.layout.transport.barrier()
         self._met_at = self._resumed_at = perf_counter()
@@ -107,9 +109,12 @@ class JobPacer(Pacer):
         """Simulate up to `end`, and return whether the ranks meet there."""
         meetings = self._meetings
         number = meetings.piece if meetings else self._n_pieces
+        if meetings:
+            meetings.begin_piece()
         started = perf_counter() - COMPILATION.seconds
         unchecked = self._runner.advance_unchecked(end)
-        self._seconds_in_pieces += perf_counter() - COMPILATION.seconds - started
+        seconds = max(perf_counter() - COMPILATION.seconds - started, 0.0)
+        self._seconds_in_pieces += seconds
         self._n_pieces += 1
         if unchecked:
             self._unchecked.append((number, unchecked))
@@ -121,7 +126,7 @@ class JobPacer(Pacer):
         while self._unchecked and self._unchecked[0][0] < meetings.n_quiet_on_all:
             self._unchecked.popleft()
         meetings.pace = self._pace(self._seconds_in_pieces)
-        agreement = meetings.finish_piece(self._needs_meeting())
+        agreement = meetings.finish_piece(self._needs_meeting, seconds)
         # The mean speed changes more and more slowly, so it is compared after 1, 2, 4, 8, ... pieces.
         if not self._has_fixed_length and self._layout.rank == 0 and self._n_pieces.bit_count() == 1:
             meetings.compare_paces()

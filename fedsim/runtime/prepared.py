@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import math
 import os
+import time
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
@@ -13,6 +15,7 @@ from fedsim.api.algorithm import (
     SyncAlgorithm,
 )
 from fedsim.components.registry import comes_with_fedsim
+from fedsim.parallel.collectives import watched_for_blocking
 from fedsim.parallel.layout import Layout
 from fedsim.parallel.machine import Device, within_memory
 from fedsim.runtime.setting import RunSetting
@@ -107,14 +110,28 @@ class Prepared:
         nodes_train_alone = not self.algorithm.communicates and not self.algorithm.pools_records
         return bool(has_local_layers or self.algorithm.models() or nodes_train_alone)
 
-    def runner(self) -> Runner:
-        """Return a new runner at the starting point of the scenario, and reset the problem's node states."""
+    def progress(self) -> int:
+        """Return a number that grows during a long round, so that the job's watch does not take this rank for stuck."""
+        # If the user's code trains the clients, as in Flower, it may take any time. A clock always grows.
+        return self.problem.evaluations if self.kind.has_models else time.monotonic_ns()
+
+    def watched_for_blocking(self) -> AbstractContextManager[None]:
+        """Return the context of the work before and after the rounds, in which a blocked rank ends its job."""
+        return watched_for_blocking(float(self.scenario.engine["timeout"]), self.progress)
+
+    def runner(self, see_start: Callable[[torch.Tensor], object] | None = None) -> Runner:
+        """Return a new runner at the starting point of the scenario, and reset the problem's node states.
+
+        `see_start` gets the starting points `[rows, dim]` first.
+        """
         # Node states are Python attributes that nodes have changed in their models. The runs of a study share one
         # problem object, so it may still have those of an earlier run.
         if self.problem.node_states is not None:
             self.problem.node_states.clear()
         with self.scenario.origin.with_source_location("start"), within_memory():
             x0 = start_rows(self.scenario, self.problem, self.layout)
+        if see_start:
+            see_start(x0)
         with self.scenario.origin.with_source_location("algorithm"):
             return self.kind.build(self, x0)
 

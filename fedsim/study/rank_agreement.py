@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import platform
+import reprlib
 from collections.abc import Callable, Iterator, Sequence
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -14,6 +15,7 @@ from fedsim import __version__
 from fedsim.errors import RunError
 from fedsim.files import sha256_of
 from fedsim.parallel.collectives import compute_on_root, connected
+from fedsim.runtime.description import description
 
 if TYPE_CHECKING:
     from fedsim.parallel.transport import Transport
@@ -21,6 +23,10 @@ if TYPE_CHECKING:
 
 PACKAGES = ("numpy", "torch", "numba")
 T = TypeVar("T")
+_LIKELY_CAUSE = (
+    "Each process runs the script itself. Give random generators a seed, and sort sets of nodes or edges, whose order"
+    " differs between processes"
+)
 
 
 def on_root(compute: Callable[[], T]) -> T:
@@ -33,7 +39,7 @@ def on_root(compute: Callable[[], T]) -> T:
 
 
 def refuse_disagreement(runs: Sequence[Scenario], transport: Transport) -> None:
-    """Compare the versions, the scenarios, and the data and code files that these name, of all processes.
+    """Compare the versions, the scenarios, their graphs, and the data and code files that they name, of all processes.
 
     Raises:
         RunError: they differ. The message names the first rank that differs from rank 0, its host, and the difference.
@@ -46,30 +52,51 @@ def refuse_disagreement(runs: Sequence[Scenario], transport: Transport) -> None:
         is_same_host = of_rank["host"] == of_root["host"]
         place = f"rank {rank}" if is_same_host else f"rank {rank} ({of_rank['host']})"
         _check_same_files(of_root["files"], of_rank["files"], place)
+        for part, _, _ in _differences(of_root["graphs"], of_rank["graphs"]):
+            raise RunError(f"ranks disagree: the topology has {part} on {place} than on rank 0. {_LIKELY_CAUSE}")
         _check_same_settings(of_root["same"], of_rank["same"], place)
 
 
-def _gather_as_json(description: dict[str, Any], transport: Transport) -> list[dict[str, Any]]:
+def _gather_as_json(own: dict[str, Any], transport: Transport) -> list[dict[str, Any]]:
     """Send this rank's description to all ranks as JSON, and return the descriptions of all ranks in their order."""
-    message = json.dumps(description, default=str)
+    message = json.dumps(own, default=str)
     messages = transport.all_gather(np.frombuffer(message.encode(), np.uint8))
     return [json.loads(encoded.tobytes()) for encoded in messages]
 
 
 def _description_of_rank(runs: Sequence[Scenario]) -> dict[str, Any]:
-    """Return this process's host, the hashes of its files, and the settings that must be the `same` on all ranks."""
+    """Return this process's host, the hashes of its files and graphs, and the settings that must be the `same`."""
     settings = {
         "versions": {"fedsim": __version__, **{name: version(name) for name in PACKAGES}},
         "runs": {run.folder: _compared_settings(run) for run in runs},
     }
-    return {"host": platform.node(), "files": _hashes_of_files(runs), "same": settings}
+    return {
+        "host": platform.node(),
+        "files": _hashes_of_files(runs),
+        "graphs": _hashes_of_graphs(runs),
+        "same": settings,
+    }
+
+
+def _hashes_of_graphs(runs: Sequence[Scenario]) -> dict[str, str]:
+    """Return hashes of the graphs that are Python objects, each under the words for a difference in it."""
+    graphs = [run.provided.topology for run in runs if run.provided.topology is not None]
+    parts = {
+        "other nodes, or another order of them,": [(graph.n, graph.labels) for graph in graphs],
+        "other edges": [(graph.edges, graph.arcs) for graph in graphs],
+        "another order of its nodes": [graph.order for graph in graphs],
+        "other costs or links": [
+            (graph.costs, graph.link_speeds, graph.link_latencies, graph.sites) for graph in graphs
+        ],
+    }
+    return {words: description(part) for words, part in parts.items()}
 
 
 def _compared_settings(run: Scenario) -> dict[str, Any]:
     """Return the settings of a run on which all ranks must agree."""
     settings = run.content()
     settings["name"] = ""  # The study's name does not affect the results, so it may differ.
-    settings["objects"] = list(run.objects)  # Of the sections that are Python objects, only the names are compared.
+    settings["objects"] = list(run.objects)  # A run compares the content of its problem and method at its start.
     return settings
 
 
@@ -104,6 +131,10 @@ def _check_same_settings(of_root: dict[str, Any], of_other: dict[str, Any], plac
     if difference is None:
         return
     key, root_value, other_value = difference
+    # Such a list has a value for each node or edge, as weights and rates do, and may be very long.
+    if isinstance(root_value, list):
+        values = f"{reprlib.repr(root_value)} on rank 0 and {reprlib.repr(other_value)} on {place}"
+        raise RunError(f"ranks disagree: {key} is {values}. {_LIKELY_CAUSE}")
     raise RunError(f"ranks disagree: {key} is {root_value!r} on rank 0 and {other_value!r} on {place}")
 
 

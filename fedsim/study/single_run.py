@@ -75,12 +75,15 @@ def run_one(
         # A resumed run keeps the parameters of its first start, even if fedsim's defaults have changed since.
         prepared, first_start = as_started(prepared, folder)
     try:
-        if announce:
-            size = state_size(prepared)
-            refuse_large_state(prepared, size)
-            announce([*notes_at_start(prepared), *notes_on_state(prepared, size), *first_start.notes])
-        all_notes = [*notes(prepared), *first_start.notes]
-        return play(prepared, folder, all_notes, progress, again=again, started_with=first_start.version, until=until)
+        with prepared.watched_for_blocking():
+            if announce:
+                size = state_size(prepared)
+                refuse_large_state(prepared, size)
+                announce([*notes_at_start(prepared), *notes_on_state(prepared, size), *first_start.notes])
+            all_notes = [*notes(prepared), *first_start.notes]
+            return play(
+                prepared, folder, all_notes, progress, again=again, started_with=first_start.version, until=until
+            )
     except RunError:
         if prepared.layout.rank == 0:
             _mark_pending_if_not_started(scenario, folder)

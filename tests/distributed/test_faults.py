@@ -250,6 +250,45 @@ def test_a_rank_that_is_stuck_in_its_own_code_ends_the_job_by_name(here):
     assert "rank 2 made no progress for 3 s and is not blocked in communication" in said
 
 
+STUCK = """
+
+def spin(seconds):
+    end = time.monotonic() + seconds
+    while time.monotonic() < end:
+        pass
+
+@dataclass(frozen=True)
+class Stuck(Slow):
+    where: str = ""
+
+    def notes(self, setting):
+        if os.environ["RANK"] == "0" and self.where == "notes":
+            spin(6)
+            Path("computed").touch()
+            time.sleep(100)
+        return []
+
+    async def round(self, s, k, f, rng):
+        place = "run" if Path("out/run.json").exists() else "trial"
+        if os.environ["RANK"] == "0" and k == 2 and place == self.where:
+            spin(100)
+        return State(await Mix(s.x))
+"""
+
+
+@slow
+@pytest.mark.parametrize("where", ["run", "trial", pytest.param("notes", marks=pytest.mark.long)])
+def test_a_stuck_first_rank_ends_the_job_by_name(here, where):
+    """This holds in a round and in the trials before it. Other preparations may compute for long, but not block."""
+    (here / "own.py").write_text(OWN + STUCK)
+    changes = "algorithm.kind=own.py:Stuck", f"algorithm.where={where}"
+    done = launch("torch", 2, "run", "s.yaml", *changes, "--folder", "out", cwd=here)
+    assert "rank 0 made no progress for 3 s" in done.stderr
+    assert (here / "computed").exists() == (where == "notes")
+    if where == "run":
+        assert fedsim.load(here / "out").status == "failed"
+
+
 @needs_mpi
 @slow
 @pytest.mark.long
@@ -279,6 +318,39 @@ def test_sigterm_checkpoints_and_the_run_goes_on_elsewhere_to_the_same_bits(here
     assert again.status == "finished"
     columns = [c for c in whole.metrics if c != "wall_seconds"]
     assert again.metrics[columns].equals(whole.metrics[columns])
+
+
+@slow
+@pytest.mark.long
+def test_the_last_lines_of_torchrun_say_how_to_resume(here):
+    """Its report on the failed processes follows their output."""
+    process = start("torch", 2, "run", "s.yaml", "schedule.horizon=100000", "--folder", "out", cwd=here, fresh=True)
+    os.kill(under_way(here / "out", 1), signal.SIGTERM)
+    _, said = process.communicate(timeout=90)
+    assert "fedsim resume out" in "".join(said.partition("Root Cause")[2].splitlines()[-4:]), said[-2000:]
+
+
+STOPPED_SCRIPT = """
+import signal, time, fedsim
+from fedsim.parallel.collectives import connected
+from fedsim.runtime import play
+
+def save_slowly(*arguments, save=play.save_state):
+    save(*arguments)
+    time.sleep(connected().rank == 0)
+
+play.save_state = save_slowly
+fedsim.run("s.yaml", algorithm={"kind": "extra"}, folder="out", progress=lambda *_: signal.raise_signal(signal.SIGTERM))
+"""
+
+
+@slow
+def test_a_script_that_does_not_catch_its_stop_keeps_the_checkpoint(here):
+    """The other rank waits while rank 0 writes, and does not report the stop as its failure."""
+    (here / "script.py").write_text(STOPPED_SCRIPT)
+    done = subprocess.run(command("torch", 2, "script.py", fresh=True), capture_output=True, text=True, timeout=200)
+    assert "rank 1 of 2" not in done.stderr
+    assert fedsim.load(here / "out").status == "interrupted", done.stderr[-2000:]
 
 
 @pytest.mark.slow

@@ -1,7 +1,6 @@
 """Between observations, the ranks of a real job only wait for their neighbours. This file is also the job's script."""
 
 import json
-import math
 import os
 import signal
 import subprocess
@@ -16,7 +15,7 @@ from support.launching import command, needs_mpi
 
 import fedsim
 from fedsim.errors import Stopped
-from fedsim.parallel import meetings
+from fedsim.parallel import leads
 from fedsim.parallel.collectives import connected
 from fedsim.runtime.job_pacer import JobPacer
 from fedsim.runtime.play import Simulation
@@ -129,7 +128,7 @@ def run_all():
     cases["default"] = {"kind": "extra"}, {"record": {}}
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(JobPacer, "advance", advance)
-        patch.setattr(meetings, "MOST_LAG_SECONDS", math.inf)  # A rank that compiles would cause a meeting.
+        patch.setattr(leads, "CATCH_UP_SECONDS", 1e6)  # A rank that pauses would hold the others back.
         for name, (algorithm, sections) in cases.items():
             calls.clear()
             results[name] = *outcome(name, algorithm, **sections), len(calls)

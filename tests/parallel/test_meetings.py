@@ -4,11 +4,12 @@ import queue
 import random
 import threading
 import time
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 
-from fedsim.parallel import meetings
+from fedsim.parallel.leads import Speed
 from fedsim.parallel.meetings import Meetings
 
 
@@ -19,7 +20,10 @@ class Job:
         self.random = random.Random(seed)
         self.inboxes = [queue.SimpleQueue() for _ in range(size)]
         self.n_messages = 0
-        self.ranks = [Meetings(SimpleNamespace(rank=rank, size=size), self._sender(rank)) for rank in range(size)]
+        self.ranks = [
+            Meetings(SimpleNamespace(rank=rank, size=size, keep_sending=lambda: None), self._sender(rank))
+            for rank in range(size)
+        ]
         self._watches = [threading.Thread(target=self._watch, args=(rank,)) for rank in range(size)]
         self._n_begun = [0] * size
         self._changed = threading.Condition()
@@ -59,11 +63,16 @@ class Job:
             assert self._changed.wait_for(lambda: min(self._n_begun[around]) >= self._n_begun[rank], 30)
 
     def play(self, body):
+        for rank in self.ranks:
+            rank.begin_run(0.0)
         threads = [threading.Thread(target=body, args=(rank,), daemon=True) for rank in range(len(self.ranks))]
         for thread in threads:
             thread.start()
-        for thread in threads:
-            thread.join(60)
+        deadline = time.monotonic() + 60
+        while any(thread.is_alive() for thread in threads) and time.monotonic() < deadline:
+            time.sleep(0.02)
+            for rank in self.ranks:
+                rank.on_heartbeat([0])
         assert not any(thread.is_alive() for thread in threads)
 
 
@@ -86,7 +95,9 @@ def test_all_ranks_get_the_same_agreements_after_the_same_pieces(seed):
                 needs_meeting = True
                 calls.append(piece)
             job.ranks[rank].pace = job.random.random()
-            if agreement := job.ranks[rank].finish_piece(needs_meeting):
+            if agreement := job.ranks[rank].finish_piece(
+                partial(bool, needs_meeting), job.random.choice([0.1, 0.1, 4, 30])
+            ):
                 seen[rank][piece] = agreement
             if rank == 0 and piece % 7 == 0:
                 job.ranks[0].compare_paces()
@@ -105,17 +116,52 @@ def test_all_ranks_get_the_same_agreements_after_the_same_pieces(seed):
 
 def test_pieces_without_a_call_send_nothing():
     with Job(3, seed=0) as job:
-        assert [rank.finish_piece(False) for rank in job.ranks for _ in range(100)] == [None] * 300
+        assert [rank.finish_piece(lambda: False) for rank in job.ranks for _ in range(100)] == [None] * 300
     assert job.n_messages == 0
 
 
-@pytest.mark.parametrize(("lead", "seconds", "meets"), [(50, 6, True), (50, 4, False), (3, 60, False)])
-def test_ranks_meet_if_one_lags_by_seconds_and_by_more_pieces_than_neighbours_can(monkeypatch, lead, seconds, meets):
-    """Otherwise, a signal would have to wait until a rank without messages has caught up."""
-    clock = [0.0]
-    monkeypatch.setattr(meetings, "time", SimpleNamespace(monotonic=lambda: clock[0]))
-    job = Job(3, seed=0)
-    job.ranks[0].see_ranks([0, lead])
-    clock[0] += seconds
-    job.ranks[0].see_ranks([0, lead])
-    assert job.n_messages == meets
+@pytest.mark.slow
+@pytest.mark.parametrize("slow", [0, 1])
+def test_a_rank_without_messages_leads_by_ten_seconds_of_the_slowest(slow):
+    """These are 40 pieces after the current one. The leader notices a signal while it waits, and both meet there."""
+    met_after = [None, None]
+    is_signalled = threading.Event()
+
+    def body(rank):
+        leader = job.ranks[1 - slow]
+        for piece in range(1000):
+            if rank == slow and piece == 1:
+                while leader.piece < 41:
+                    time.sleep(0.001)
+                time.sleep(0.1)
+                is_signalled.set()
+                while leader.piece == 41:
+                    time.sleep(0.001)
+            arguments = (lambda: False, 0.25) if rank == slow else (is_signalled.is_set, 1e-4)
+            if job.ranks[rank].finish_piece(*arguments):
+                met_after[rank] = piece
+                return
+
+    with Job(2, seed=0) as job:
+        job.play(body)
+    assert met_after == [41, 41]
+
+
+@pytest.mark.parametrize(
+    ("durations", "elapsed", "lead"),
+    [
+        ([], 3, 0),
+        ([3], 0, 3),
+        ([60], 40, 0),
+        ([60], 55, 1),
+        ([0.01], 4, 3),
+        ([0.001] * 999 + [3] * 5, 0, 3),
+        ([30, 0, 0, 0, 0, 0, 2], 0, 2),
+    ],
+)
+def test_a_rank_allows_the_pieces_that_it_can_start_within_ten_seconds(durations, elapsed, lead):
+    """It allows none before it knows its speed. A slowdown counts at once, and rare long pieces are not forgotten."""
+    speed = Speed(least_seconds=0.0)
+    for seconds in durations:
+        speed.add(seconds)
+    assert speed.reach(7, elapsed).last == 7 + lead

@@ -52,7 +52,7 @@ def rehearse(p: Prepared) -> list[str]:
     if _is_too_large(p) or not p.kind.has_models:
         return warnings
     trial = replace(p, problem=_aborting_if_black_box(p.problem))
-    with suppress(Diverged, _BlackBoxQueried):
+    with suppress(Diverged, _BlackBoxQueried), p.watched_for_blocking():
         if not p.kind.in_rounds and not p.kind.has_mailboxes:
             _try_first_gradient(trial)
             return warnings
