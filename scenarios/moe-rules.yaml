@@ -2,11 +2,10 @@
 name: moe-rules
 claim: >-
   Expert-parallel training of a small byte-level transformer with an equal number of steps. Biases that follow the
-  loads balance the experts at least as well as an auxiliary loss of 0.01: MaxVio on held-out text is 0.33 to 0.57
-  (sign), 0.26 to 0.66 (prop), 0.51 to 0.70 (auxiliary loss), and 3.3 to 4.0 without a rule. The loss is 2.49 to 2.55
-  nats per byte for all four. With sign and prop it is 0.005 to 0.04 lower than without a rule in each of three seeds
-  (of weights and batches), but the seeds differ as much among themselves. The ranges cover these seeds and two kinds
-  of processor, because training amplifies rounding errors.
+  loads balance the experts at least as well as an auxiliary loss of 0.01. On the first seed, MaxVio on held-out text
+  is 0.30 (sign), 0.25 (prop), 0.56 (auxiliary loss), and 4.3 without a rule. The loss is 2.33 to 2.35 nats per byte
+  for all four, and differs more between seeds. Other processors give other figures, because training amplifies
+  rounding errors.
 seed: 0
 seeds: 3
 data_seed: each
