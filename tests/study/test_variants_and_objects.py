@@ -94,7 +94,9 @@ def test_variants_that_cost_the_same_are_not_called_cheaper(tmp_path):
         "variants": {"one": {}, "two": {"engine.player": "waves"}},
     }
     text = conclusion(fedsim.run(given, folder=tmp_path / "tie"), "distance", "communications")
-    assert text.count("no clear difference between one") == 2
+    assert "no clear difference between one" in text
+    assert "no fair comparison of one (11) and two (11)" in text  # A single observation cannot show a tie in cost.
+    assert "saving" not in text
 
 
 def test_every_run_that_diverged_is_named(tmp_path):
