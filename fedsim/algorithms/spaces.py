@@ -259,6 +259,25 @@ def _optimiser_has_step(cls: type) -> bool:
     return any("step" in keys_of(optimiser) for optimiser in optimisers)
 
 
+def uses_queries(cls: type) -> bool:
+    """Return whether a class is a built-in method without gradients, or inherits from one."""
+    return WORK.get(_builtin_kind(cls)) == "queries"
+
+
+def is_kept_in_object(method: Any, key: str) -> bool:
+    """Return whether a Python object has changed a key that sets its queries or DIFF2's period, which then stays fixed.
+
+    Its other fields are tuned whatever their values, since a constructor requires many of them.
+    """
+    outer, _, inner = key.partition(".")
+    cls = type(method)
+    sets_queries = uses_queries(cls) and outer in ("active", "server_active", "radius", "estimator", "directions")
+    if hasattr(cls, "search_space") or not (sets_queries or key == "restart_period"):
+        return False
+    value, default = getattr(method, outer), keys_of(cls)[outer].default
+    return default is not MISSING and getattr(value, inner, value) != getattr(default, inner, default)
+
+
 def takes_schedule(cls: type, key: str) -> bool:
     """Return whether a dotted key of a class has the type `StepSize`."""
     outer, _, inner = key.partition(".")

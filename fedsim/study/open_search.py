@@ -19,6 +19,7 @@ from fedsim.api.search import Around
 from fedsim.columns import CLOCKS
 from fedsim.errors import InputError, RunError
 from fedsim.results.comparison.curves import broke_off
+from fedsim.results.comparison.endings import has_no_round
 from fedsim.results.comparison.question import Question
 from fedsim.results.comparison.tuning import Choice, choose, score_of
 from fedsim.results.result import Result
@@ -143,6 +144,9 @@ def open_search(
             runs = [run for run in new_runs if search_of(run) is search]
             score, search.cap = on_root(partial(_score_and_cap, select, folder, runs, search.cap))
             search.history.append((cell, score))
+            # No step size can make a round fit into the budget, but fewer local steps or queries may.
+            if len(search.history) == 1 and on_root(partial(_lacks_rounds, question, folder, runs)):
+                search.axes = _with_lowest_counts(search.axes)
 
     # One run of the selected cell shows whether its result depends on the seed. If so, the finalists compete.
     rivals = {tuning: finalists(choices[tuning].cell, search.history) for tuning, search in searches.items()}
@@ -187,6 +191,15 @@ def _shifted_axes(study: Study, tuning: Tuning) -> Axes:
             if any(_tuning_runs(study, {tuning: probe_cells(shifted)[:1]})):
                 axes = shifted
     return axes
+
+
+def _lacks_rounds(question: Question, folder: Path, runs: Sequence[Scenario]) -> bool:
+    return any(has_no_round(Result(folder / run.folder), question.cost, question.budget) for run in runs)
+
+
+def _with_lowest_counts(axes: Axes) -> Axes:
+    counts = {key: axis for key, axis in axes.items() if isinstance(axis, Around) and scale_of(axis).is_whole}
+    return axes | {key: replace(axis, start=max(math.ceil(axis.low), 1)) for key, axis in counts.items()}
 
 
 def _proposal(question: Question, search: _Search) -> Cell | None:

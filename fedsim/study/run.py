@@ -23,6 +23,7 @@ from fedsim.parallel.machine import prepare as prepare_machine
 from fedsim.results.comparison.choices import stated_question
 from fedsim.results.comparison.endings import budget_of
 from fedsim.results.comparison.origins import origins_of
+from fedsim.results.ending import HORIZON_KEY
 from fedsim.results.folder import PAGE, RUN, SCENARIO, RunFolder
 from fedsim.results.ownership import (
     adopt,
@@ -441,7 +442,12 @@ def _check_sweep_can_resume(results: Result | StudyResult, changes: Mapping[str,
     """Raise an error if the results are a sweep that should get a longer horizon, or that has Python objects."""
     if isinstance(results, Result) or "sweep" not in results.facts:
         return
-    if changes.keys() - {PER_SEED_KEY}:
+    if others := [key for key in changes if key not in (PER_SEED_KEY, HORIZON_KEY)]:
+        raise InputError(
+            f"{others[0]}: resuming a sweep cannot change this key. Run its scenario with all new keys, and"
+            f" with the folder {results.folder}"
+        )
+    if HORIZON_KEY in changes:
         raise InputError(
             f"{results.folder}: the runs of a sweep cannot be extended, since the best cell depends on the horizon."
             " Repeat the sweep with the new value"

@@ -16,12 +16,12 @@ from fedsim.api.search import Around, Scales
 from fedsim.results.comparison.origins import Tuned
 from fedsim.results.comparison.tuning import Choice, as_facts
 from fedsim.results.folder import RUN, SCENARIO, RunFolder, from_json, to_json, write_facts, write_pending_trials
-from fedsim.results.result import STUDY, TUNING, StudyResult
+from fedsim.results.result import STUDY, TUNING, Result, StudyResult
 from fedsim.scenario.grid import UNSETTLED_CAVEAT, Choices, Range, as_written, count_values
 from fedsim.study.folder import refuse_results, write_study_digest
 from fedsim.study.outdated import reset_outdated_runs
 from fedsim.study.pending import write_pending_run
-from fedsim.study.plan import study_notes
+from fedsim.study.plan import say, study_notes
 from fedsim.system.locks import alone, can_lock
 
 if TYPE_CHECKING:
@@ -53,8 +53,10 @@ def create_folders(study: Study, root: Path, known: Container[str] = ()) -> None
             facts["reported"] = study.reported
         write_facts(root / TUNING / STUDY, {**facts, "sweep": {"axes": _axes_as_written(study)}})
         # An existing file of the same scenario and overrides stays, and keeps its selection.
-        earlier = StudyResult(root).facts.get("source") if (root / STUDY).exists() else None
-        if from_json(to_json(earlier)) != from_json(to_json(study.source)):
+        earlier = StudyResult(root).facts if (root / STUDY).exists() else {}
+        if from_json(to_json(earlier.get("source"))) != from_json(to_json(study.source)):
+            if earlier.get("select", {}).get("per_seed") and not study.select.per_seed:
+                say("warning", "this folder has tunings for each seed. To report them again, add select.per_seed")
             _write_study(study, root, runs=[], choices={})
 
 
@@ -70,7 +72,16 @@ def write_digests(root: Path, tuning: Sequence[Scenario] = ()) -> None:
     with alone(root):
         if tuning:
             write_study_digest(StudyResult(root / TUNING))
-        write_study_digest(StudyResult(root), [root / TUNING / run.folder for run in tuning])
+        study = StudyResult(root)
+        unreported = [root / TUNING / run.folder for run in tuning]
+        # The runs that further tunings have replaced were shown before, and so have spent privacy, too.
+        retuned = [name for name, origin in study.facts.get("tuned", {}).items() if origin["per_seed"]]
+        if privacy := {run.variant: run.settings.get("privacy") for run in study.runs if run.variant in retuned}:
+            for run in (Result(file.parent) for file in sorted(root.glob(f"*/{RUN}"))):
+                is_replaced = run.folder.name not in study.facts["runs"] and run.facts.get("privacy")
+                if is_replaced and run.settings.get("privacy") == privacy.get(run.variant):
+                    unreported.append(run.folder)
+        write_study_digest(study, unreported)
 
 
 def _write_pending_runs(runs: Sequence[Scenario], root: Path, keep: bool = True, known: Container[str] = ()) -> None:

@@ -3,6 +3,7 @@
 import json
 import re
 import shlex
+from unittest import mock
 
 import pytest
 from support.launching import launch, needs_mpi
@@ -37,6 +38,9 @@ def test_the_printed_command_reuses_the_first_tuning_and_shifts_the_others():
     assert (answer.views[0].winner, answer.views[0].ahead) == (None, "A, long")
     retimed = fedsim.run("a study", overrides=["cluster.file=phones", "cluster.compute.gradient_seconds=1"])
     assert fedsim.answer(retimed).views[0].ahead == "A, long"
+
+    with mock.patch("fedsim.results.comparison.retuning.__version__", "later"):
+        assert "run all of it again in a new folder" in str(answer)
 
     count, command = re.search(r"about (\d+) further runs: `fedsim resume (.*)`", str(answer)).groups()
     earlier = {run.folder: run.last("wall_seconds") for run in once.tuning.runs}
@@ -131,3 +135,16 @@ def test_the_key_is_never_ignored(variants, value, message):
     """It needs a tuning, and names of methods."""
     with pytest.raises(fedsim.InputError, match=message):
         load_study(TASK | {"variants": variants}, overrides=[f"select.per_seed={value}"])
+
+
+@pytest.mark.slow
+def test_replaced_runs_count_towards_the_privacy_and_a_lost_key_is_noticed(capsys):
+    """Two trials and three reported runs were made. Other keys than `per_seed` need the scenario."""
+    task = TASK | {"topology": {"kind": "server", "n": 2}, "privacy": {"epsilon": 3, "delta": 1e-5}, "seeds": 2}
+    task |= {"baselines": ["dp_gd"], "select": {"metric": "loss", "trials": 1}}
+    fedsim.run(task, folder="out")
+    with pytest.raises(fedsim.InputError, match=r"select\.seeds: resuming a sweep cannot change"):
+        fedsim.resume("out", overrides=["select.per_seed=true", "select.seeds=3"])
+    assert fedsim.resume("out", overrides=["select.per_seed=true"]).facts["privacy"]["runs"] == 5
+    fedsim.run(task, folder="out")
+    assert "add select.per_seed" in capsys.readouterr().err

@@ -7,6 +7,7 @@ import networkx as nx
 import pytest
 
 import fedsim
+from fedsim.algorithms.fzoos import FZooS
 from fedsim.scenario.load import load_study
 from fedsim.study.confirmation import finalists
 from fedsim.study.plan import fitted_to_problem, study_notes
@@ -92,6 +93,7 @@ BLACK_BOX = {"topology": {"kind": "server", "n": 3}, "problem": {"kind": "synthe
         (NOISY, {"sweep": {"algorithm.lr.decay": ["none"]}}, "eta order eta.decay"),
         ({"kind": "diff2_gd"}, PRIVATE, "eta clip_grad clip_diff restart_period eta.decay"),
         ({"kind": "fzoos", "active": 3}, BLACK_BOX, "optimiser.step local_steps server_active radius"),
+        (FZooS(active=0, radius=0.3), BLACK_BOX, "optimiser.step local_steps server_active"),
         ({"kind": "fd_sgd"}, BLACK_BOX, "step estimator.directions estimator.smoothing"),
         ({"kind": "fd_sgd", "estimator": {"kind": "sphere", "directions": 2}}, BLACK_BOX, "step estimator.smoothing"),
         ({"kind": "fedzo", "estimator": {"kind": "exact"}}, BLACK_BOX, "optimiser.step local_steps"),
@@ -144,3 +146,11 @@ def test_a_private_study_with_one_tuning_seed_gets_advice(n_seeds):
     """The note comes before the first run."""
     study = load_study(RECORDS | PRIVATE | {"baselines": ["dp_gd"], "select": {"metric": "loss", "seeds": n_seeds}})
     assert any("select.seeds: 3 helps" in note for note in study_notes(study)) == (n_seeds == 1)
+
+
+@pytest.mark.slow
+def test_a_search_makes_its_rounds_fit_into_the_budget(tmp_path):
+    """The first cell needs 30 queries for a round, and the cheapest one 6."""
+    select = {"metric": "loss", "at": {"queries": 20}, "trials": 2}
+    (run,) = fedsim.run(RECORDS | BLACK_BOX | {"baselines": ["fedzo"], "select": select}, folder=tmp_path).runs
+    assert run.last("round") == 3

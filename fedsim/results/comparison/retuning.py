@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import yaml
 
+from fedsim import __version__
 from fedsim.errors import shell_word
 from fedsim.results.comparison.caveats import stored_baselines
 from fedsim.results.comparison.origins import origins_of
@@ -28,6 +29,12 @@ def retuning_notes(result: Result | StudyResult, panels: Sequence[Standings]) ->
         return []
     methods = [*dict.fromkeys([*select.get("per_seed", ()), *leading])]
 
+    names = yaml.safe_dump(methods, default_flow_style=True, allow_unicode=True, width=10**6).strip()
+    override = shell_word(f"{PER_SEED_KEY}={names}")
+    if any(run.facts.get("started_with", __version__) != __version__ for run in result.runs):
+        advice = f"Another version made this study, so run all of it again in a new folder, with {override}"
+        return [f"One tuning may be lucky. {advice}"]
+
     origins = origins_of(result)
     stored = stored_baselines(result)
     n_runs = 0
@@ -37,11 +44,11 @@ def retuning_notes(result: Result | StudyResult, panels: Sequence[Standings]) ->
             n_runs += _further_runs(select, choice, len(runs), is_stored=choice["variant"] in stored)
 
     if any(run.facts.get("objects") for run in result.runs):
-        call = f"repeat the call with `overrides={ {PER_SEED_KEY: methods} }, folder={str(result.folder)!r}`"
+        call = f"add `{PER_SEED_KEY!r}: {methods}` to the overrides of your call, with `folder={str(result.folder)!r}`"
     else:
-        names = yaml.safe_dump(methods, default_flow_style=True, allow_unicode=True, width=10**6).strip()
-        call = f"`fedsim resume {shell_word(result.folder)} {shell_word(f'{PER_SEED_KEY}={names}')}`"
-    return [f"One tuning may be lucky. A tuning for each seed takes about {n_runs:,} further runs: {call}"]
+        call = f"`fedsim resume {shell_word(result.folder)} {override}`"
+    price = ", which spend privacy" if result.facts.get("privacy") else ""
+    return [f"One tuning may be lucky. A tuning for each seed takes about {n_runs:,} further runs{price}: {call}"]
 
 
 def _worth_tuning(standings: Standings) -> list[Result]:
