@@ -28,7 +28,7 @@ class Adaptive:
 
     Attributes:
         kind: rule for v.
-        step: step size, a number or a schedule. The default is 0.01.
+        step: step size, a number or a schedule.
         beta1: decay factor of m.
         beta2: decay factor of v, for adam and yogi.
         tau: number that is added to the denominator, for stability.

@@ -5,17 +5,22 @@ Keys that describe one particular graph, problem or data set do not stay: `name`
 
 from __future__ import annotations
 
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
+from fedsim.components import registry
+from fedsim.errors import InputError
 from fedsim.topology.search_path import find
 
 SPANNING_TREE = "topology.spanning_tree"  # the only key that also applies to a graph object
 KEYS_INSTEAD_OF_KIND = ("topology.file", "rates.file", "mixing.file", "mixing.matrix")
 _OF_GRAPHS = ("order", "spanning_tree")
+_OF_FILES = ("component", "directed", "costs", "header", "matrix")
+_OF_STEP_SCHEDULES = ("from", "warm_up")  # Any key of an algorithm may hold one.
 _KEPT_BY_KEY = {
     "topology.kind": _OF_GRAPHS,
-    "topology.file": (*_OF_GRAPHS, "component", "directed", "costs", "header", "matrix"),
+    "topology.file": (*_OF_GRAPHS, *_OF_FILES),
     "rates.kind": ("scale", "set", "caps"),
     "rates.file": ("scale",),
     **dict.fromkeys(("mixing.kind", "mixing.file", "mixing.matrix"), ("lazy",)),
@@ -25,6 +30,7 @@ _KEPT_BY_KEY = {
     "problem.partition.kind": ("seed", "held_out", "validation", "unseen", "noise"),
     "algorithm.batch.kind": ("size",),
     "algorithm.optimiser.kind": ("step",),
+    "algorithm.server.kind": ("step",),
     "adversary.kind": ("nodes", "strength", "records"),
     "schedule.kind": ("horizon",),
 }
@@ -37,16 +43,58 @@ def defines_kind(key: str) -> bool:
 
 def general_keys(key: str) -> tuple[str, ...]:
     """Return the keys of its section that can stay if this dotted key gets a new value."""
-    return _KEPT_BY_KEY.get(key, ())
+    is_kind_of_parameter = key.startswith("algorithm.") and key.endswith(".kind") and key != "algorithm.kind"
+    return _KEPT_BY_KEY.get(key, _OF_STEP_SCHEDULES if is_kind_of_parameter else ())
 
 
 def kept_values(section: dict[str, Any], key: str, value: Any, base: Path) -> dict[str, Any]:
     """Return the part of a section that stays if the dotted `key`, which defines its kind, gets this new value."""
-    names = general_keys(key)
+    names = set(general_keys(key))
     if key == "topology.file":
-        file = find(str(value), base)
-        if "file" not in section or (file and file.suffix.lower() in (".yaml", ".yml")):
-            names = _OF_GRAPHS
+        names -= _unsuited_to_file(section, str(value), base)
+    elif key == "problem.data.kind":
+        names -= _unsuited_to_data(value, base)
     elif key == "topology.kind" and value == "server":
-        names = ()
+        names.clear()
     return {name: kept for name, kept in section.items() if name in names}
+
+
+def _unsuited_to_file(section: dict[str, Any], name: str, base: Path) -> set[str]:
+    """Return the keys of a graph's section that do not apply to the new file of this name."""
+    file = find(name, base)
+    ending = (file or Path(name)).suffix.lower()
+    if "kind" in section or ending in (".yaml", ".yml"):
+        return set(_OF_FILES)
+    if "file" not in section:  # The keys were written for the files to come.
+        return set()
+
+    of_table = section.keys() & {"header", "matrix"}
+    if of_table and Path(str(section["file"])).suffix.lower() == ending:
+        return set()
+    costs = section.get("costs")
+    if file and isinstance(costs, str) and costs != "none" and _lacks_attribute(file, costs, file.stat().st_mtime_ns):
+        return {*of_table, "costs"}
+    return of_table
+
+
+@lru_cache  # Each cell of a sweep asks again.
+def _lacks_attribute(file: Path, attribute: str, _changed_at: int) -> bool:
+    from fedsim.topology.readers.files import listed
+
+    try:
+        return attribute.lower() not in map(str.lower, listed(file).attributes)
+    except (InputError, OSError):  # The run reports this when it builds the graph.
+        return False
+
+
+def _unsuited_to_data(kind: Any, base: Path) -> set[str]:
+    """Return the options that a built-in data set refuses, because it has text or classes."""
+    from fedsim.data.texts import Text
+
+    if kind not in registry.kinds("data"):
+        return set()
+    source = registry.find("data", kind, base)
+    if issubclass(source, Text):
+        return {"normalise", "bias", "target"}
+    has_classes = getattr(source, "classes", None) or getattr(source, "task", None) == "classification"
+    return {"target"} if has_classes else set()

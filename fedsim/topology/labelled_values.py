@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections import Counter
 from collections.abc import Mapping
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -51,7 +52,10 @@ def by_node_number(key: str, given: Any, topology: Topology) -> tuple[Any, list[
     names = dict.fromkeys(topology.names_in(counts))
     has_names = topology.labels is not None or topology.clients is not None
     is_unrelated = names.keys().isdisjoint(labels)
-    if (is_unrelated and is_numbering(labels)) if has_names else (is_unrelated or is_numbering(labels)):
+    # A filtered frame keeps the numbers of its rows.
+    ascends = all(map(str.isdecimal, labels)) and all(a < b for a, b in pairwise(map(int, labels)))
+    only_has_order = is_numbering(labels) or (ascends and len(labels) == topology.n)
+    if (is_unrelated and only_has_order) if has_names else (is_unrelated or only_has_order):
         return values, [f"{key}: the labels {few(labels)} are not the names of the nodes, so only their order counts"]
     faults = {
         "lacks": [name for name in names if name not in counts],

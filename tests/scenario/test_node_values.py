@@ -84,3 +84,14 @@ def test_the_caps_of_gossip_rates_belong_to_their_nodes():
     with pytest.raises(fedsim.InputError, match=r"rates\.caps: its index lacks Oslo, and has the unknown labels Olso"):
         fedsim.gossip_rates(GRAPH, caps=SERIES.rename({"Oslo": "Olso"}), **keys)
     assert "only their order counts" in fedsim.gossip_rates(nx.path_graph(4), caps=SERIES, **keys).notes[0]
+
+
+@pytest.mark.parametrize("graph", [GRAPH, nx.path_graph(4)])
+def test_the_column_of_a_filtered_frame_counts_by_its_order(graph):
+    """Its labels are the numbers of the remaining rows. If they are shuffled, the order is in doubt."""
+    keys = {"kind": "uniform", "set": "node_bandwidth", "scale": "none"}
+    filtered = fedsim.gossip_rates(graph, caps=pd.Series(IN_ORDER, [0, 2, 5, 11]), **keys)
+    assert filtered.rates == fedsim.gossip_rates(graph, caps=IN_ORDER, **keys).rates
+    assert "only their order counts" in filtered.notes[0]
+    with pytest.raises(fedsim.InputError, match="unknown labels"):
+        fedsim.gossip_rates(graph, caps=pd.Series(IN_ORDER, [2, 0, 5, 11]), **keys)

@@ -31,10 +31,59 @@ def test_general_keys_hold_in_every_panel(key, values, kept):
     section, name = key.split(".")
     scenario = SMALL | {"report": {key: values}, "algorithm": {"kind": "dadao" if section == "rates" else "nids"}}
     variants = {"mine": {f"{section}.{inner}": value for inner, value in kept.items()}}
-    for given in {section: {name: values[0], **kept}}, {section: {name: values[0]}, "variants": variants}:
+    first = {name: values[0]}
+    for given in {section: first | kept}, {section: kept}, {section: first, "variants": variants}:
         study = load_study(scenario | given)
         assert [run.sections[section] for run in study.runs] == [{name: value, **kept} for value in values]
         assert not study.warnings
+
+
+@pytest.mark.parametrize(
+    ("keys", "name", "stay"),
+    [
+        ({"header": True}, "plain.csv", True),
+        ({"header": True}, "weighted.graphml", False),
+        ({"matrix": True}, "plain.txt", False),
+        ({"costs": "weight"}, "weighted.graphml", True),
+        ({"costs": "weight"}, "plain.csv", False),
+    ],
+)
+def test_a_new_file_only_keeps_the_keys_that_apply_to_it(keys, name, stay, tmp_path):
+    """A warning names the others."""
+    nx.write_graphml(nx.Graph([(0, 1, {"weight": 2.0})]), tmp_path / "weighted.graphml")
+    for plain in "plain.csv", "plain.txt":
+        (tmp_path / plain).write_text("0,1\n1,2\n2,3\n")
+    file = str(tmp_path / name)
+    study = load_study(SMALL | {"topology": {"file": "old.csv", **keys}}, overrides={"topology.file": file})
+    assert study.runs[0].topology == {"file": file, **(keys if stay else {})}
+    assert bool(study.warnings) != stay
+
+
+@pytest.mark.parametrize(
+    ("kind", "kept"), [("bike", {"bias", "target"}), ("iris", {"bias"}), ("adult", {"bias"}), ("python_docs", set())]
+)
+def test_new_data_lose_the_options_that_they_would_refuse(kind, kept):
+    """Classes and characters cannot be scaled."""
+    problem = {"kind": "module", "model": "mlp", "data": {"kind": "diabetes", "bias": True, "target": "max"}}
+    study = load_study(SMALL | {"problem": problem}, overrides={"problem.data.kind": kind})
+    assert study.runs[0].problem["data"].keys() == {"kind", *kept}
+
+
+def test_schedules_and_servers_keep_their_steps_in_every_panel():
+    """All their kinds have these keys."""
+    step = {"kind": "cosine", "from": 0.3, "warm_up": 2}
+    optimisers = {"optimiser": {"kind": "sgd", "step": step}, "server": {"kind": "adam", "step": 0.2}}
+    sections = {"topology": {"kind": "server", "n": 4}, "algorithm": {"kind": "fedavg", "local_steps": 1, **optimisers}}
+    report = {"algorithm.lr.kind": ["cosine", "constant"], "algorithm.server.kind": ["adam", "yogi"]}
+    last = load_study(SMALL | sections | {"report": report}).runs[-1].algorithm
+    assert last["optimiser"]["step"] == step | {"kind": "constant"}
+    assert last["server"] == {"kind": "yogi", "step": 0.2}
+
+
+def test_a_later_graph_can_switch_off_the_tree_of_a_variant():
+    """The command line has the last word."""
+    graph = {"kind": "ring", "n": 5, "spanning_tree": False}
+    assert load_study(SMALL | {"variants": TREES}, overrides={"topology": graph}).runs[1].topology == graph
 
 
 def test_a_new_partition_keeps_the_held_out_share_and_loses_its_own_keys():
