@@ -393,11 +393,11 @@ def test_a_shipped_scenario_is_described_by_its_file(capsys):
 
 def test_what_is_sent_is_not_warned_of():
     """Buffers that torch.distributed sends may be read-only; nothing warns."""
-    from fedsim.parallel.torchrun import _to_send
+    from fedsim.parallel.gloo import sendable
 
     frozen = np.zeros(3, np.uint8)
     frozen.setflags(write=False)
-    assert torch.equal(_to_send(frozen), torch.zeros(3, dtype=torch.uint8))
+    assert torch.equal(sendable(frozen), torch.zeros(3, dtype=torch.uint8))
 
 
 def test_public_functions_outlive_the_import_of_their_modules():
