@@ -13,6 +13,7 @@ from functools import lru_cache
 import numpy as np
 from numpy.typing import NDArray
 
+from fedsim.api.search import Around
 from fedsim.scenario.grid import Axes, Cell
 from fedsim.study import walk
 from fedsim.study.octaves import RESOLUTION, scale_of
@@ -79,7 +80,12 @@ class _Space:
         self.low, self.high = np.array(limits).T
         self.n_numbers = len(self.scales)
         self.dim = len(limits)
-        self.shear = np.r_[np.full(self.n_numbers - 1, SHEAR), np.zeros(len(self._choices))]
+        # A share, such as a consensus step, damps an update. A lower one is not expected to allow a larger step size.
+        shares = [
+            key for key, axis in axes.items() if isinstance(axis, Around) and axis.high == 1 and not axis.momentum
+        ]
+        shears = [0.0 if key in shares else SHEAR for key in self.scales]
+        self.shear = np.r_[shears[1:], np.zeros(len(self._choices))]
 
     def snapped(self, points: Array) -> Array:
         """Return the nearest points within the limits whose counts and indices are whole numbers."""
