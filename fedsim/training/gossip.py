@@ -48,8 +48,11 @@ if TYPE_CHECKING:
     from fedsim.training.model import LoopModel
 
 WINDOW_SECONDS = 0.2
-WINDOW_UNITS = 2.0  # A window has at least this length, so that exchanges of large models fit into it.
-WINDOW_ROUND_TRIPS = 12  # It also lasts this many round trips, because the pause after it takes about two.
+WINDOW_UNITS = 2.0  # A window has at least this many unstretched units, so that slow steps fit into it.
+# It also lasts several round trips, because the pause after it takes about two. Epochs and meetings wait for its end,
+# so it has fewer of them if it would be long.
+FEWEST_ROUND_TRIPS, MOST_ROUND_TRIPS = 3, 12
+LONG_WINDOW_SECONDS = 1.5
 IDLE_SECONDS = 0.01  # between two comparisons while the clock stands still
 TIMED_STEPS = 15  # number of last steps whose median is the duration of a rank's step
 WEIGHED_STEPS = 5  # number of timed steps of every rank after which the weights stay fixed
@@ -417,8 +420,9 @@ class GossipDriver:
         self._cancelled_time += (time_of_steps - self._unstretched_time) * (1 - unit_of_steps / seconds_per_unit)
         self._unstretched_time = time_of_steps
 
-        window_seconds = max(WINDOW_SECONDS, WINDOW_ROUND_TRIPS * runner.links.round_trip)
-        window_length = max(window_seconds / seconds_per_unit, WINDOW_UNITS)
+        round_trip = runner.links.round_trip
+        for_links = min(max(LONG_WINDOW_SECONDS, FEWEST_ROUND_TRIPS * round_trip), MOST_ROUND_TRIPS * round_trip)
+        window_length = max(WINDOW_SECONDS, WINDOW_UNITS * unit_of_steps, for_links) / seconds_per_unit
         # The gossip may be at most one window ahead of the loops, so it pauses while scripts evaluate or load data.
         window_end = min(runner.now, time_of_steps - self._cancelled_time) + window_length
         if window_end > runner.now:

@@ -171,6 +171,17 @@ def test_a_loop_shares_its_schedule_and_stretches_its_unit(tmp_path):
         assert unit == pytest.approx(2**-0.5 * 0.16 / 0.8)
 
 
+@pytest.mark.parametrize(("round_trip", "seconds"), [(0.001, 0.2), (0.1, 1.2), (0.3, 1.5), (0.8, 2.4)])
+def test_a_stretched_unit_does_not_delay_the_end_of_an_epoch(round_trip, seconds):
+    """Ranks repeat their loaders until a window ends. It stays short, although a hub's unit has 24 round trips."""
+    driver = GossipDriver.__new__(GossipDriver)
+    vars(driver).update(_steps_per_unit=1.0, _cancelled_time=0.0, _unstretched_time=0.0)
+    runner = mock.Mock(now=0.0, links=mock.Mock(round_trip=round_trip))
+    driver._gossip_for_one_window(runner, [mock.Mock(steps=5, step_seconds=0.02)] * 20, 24 * round_trip)
+    end, unit = runner.gossip.call_args.args
+    assert (end * unit, unit) == pytest.approx((seconds, 24 * round_trip))
+
+
 def all_methods(rank):
     steps_without_gossip(rank)
     unequal_loops(rank)
