@@ -160,7 +160,12 @@ class LiveEvents(Events):
         self._choose_unit()
         # The nodes of one rank take turns, so their speeds are equal.
         if self._rule and (self._rule.is_on is True or (self._rule.is_on and layout.size > 1)):
-            self._equalise_speeds(self._rule)
+            speeds = self._trial()
+            if not self._is_unit_given:
+                self._unit = max(self._unit, self._ratio * self._rule.unit(speeds, usual=0.0))
+            self.set_weights(self._rule.weights(speeds, self._unit))
+        elif self._rule and self._has_gradient_events and layout.size > 1 and not self._is_unit_given:
+            self._trial()
 
     def _own_edges(self) -> NDArray[np.int64]:
         """Return the edges whose exchanges a node of this rank starts."""
@@ -384,8 +389,8 @@ class LiveEvents(Events):
         # The compiled events read this array.
         self._row_weights[:] = 1.0 if node_weights is None else node_weights[self._layout.nodes]
 
-    def _equalise_speeds(self, rule: SpeedRule) -> None:
-        """Measure the speeds in a trial that is then undone, and set the weights and the unit. All ranks call this.
+    def _trial(self) -> Speeds:
+        """Run until the unit suits the gossip, undo this, and return the measured speeds. All ranks call this.
 
         Single gradients would give wrong weights, because gossip takes a large share of a fast rank's time.
         """
@@ -395,16 +400,17 @@ class LiveEvents(Events):
         seconds = 0.0
         while True:
             seconds += self._compute_and_gossip(self._now + TRIAL_SECONDS / self._unit)
-            if self._for_each_node(self.state.gradients.min()).min() >= TRIAL_GRADIENTS:
+            unit = self._unit
+            # The links were timed while the ranks were idle. Ranks that compute may answer far more slowly.
+            exchanges = self._total(np.array([self._take_exchanges().sum(), self._gossip.n_planned]))
+            if not self._is_unit_given:
+                self._stretch_unit_if_behind(*exchanges.tolist())
+            if self._unit == unit and self._for_each_node(self.state.gradients.min()).min() >= TRIAL_GRADIENTS:
                 break
         speeds = Speeds(self._for_each_node(seconds * rows / self.state.gradients.sum()), is_measured=True)
         self._log.take()
-        self._take_exchanges()
         self.load(at_start)
-
-        if not self._is_unit_given:
-            self._unit = max(self._unit, self._ratio * rule.unit(speeds, usual=0.0))
-        self.set_weights(rule.weights(speeds, self._unit))
+        return speeds
 
     def _compare_speeds(self, rule: SpeedRule, gradients_now: NDArray[np.float64]) -> None:
         """Warn if the nodes' gradients since the last comparison do not suit the weights."""

@@ -329,6 +329,17 @@ def test_a_checkpoint_keeps_the_exchanges_and_the_stretch_of_the_unit(file):
 
 
 @pytest.mark.slow
+def test_the_trial_stretches_a_unit_that_was_timed_too_short(file):
+    """If only a third of its exchanges is completed, the run starts with three times the unit."""
+    runner = prepared_run(LIVE | {"algorithm": {"kind": "dadao", "equalise_speeds": True}}).runner()
+    runner._measure_seconds_per_unit = lambda: (np.array([1.0]), np.array([0.0]))
+    factors = iter([3.0])
+    runner._shortfall.stretch = lambda *_: next(factors, 1.0)
+    runner.start()
+    assert (runner.now, runner.seconds_per_unit) == (0, 3)
+
+
+@pytest.mark.slow
 @needs_mpi
 def test_a_sleeping_rank_gets_weights_for_replay_and_resume(file):
     """A rank that is 20 times slower gets the weight 1. The run converges, and keeps its weights in one process."""
