@@ -10,7 +10,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from copy import deepcopy
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
@@ -126,7 +126,8 @@ def _gradient_seconds(problem: Problem) -> float:
     """
     x = torch.zeros(1, problem.dim, dtype=problem.dtype)
     try:
-        with short_step():
+        # A gradient of all records may take far longer than the run's rounds with minibatches.
+        with nullcontext() if problem.records[0] > 1 else short_step():
             problem.gradient(x, np.zeros(1, np.int64))
         begin = time.perf_counter()
         problem.gradient(x, np.zeros(1, np.int64))

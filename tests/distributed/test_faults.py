@@ -289,6 +289,64 @@ def test_a_stuck_first_rank_ends_the_job_by_name(here, where):
         assert fedsim.load(here / "out").status == "failed"
 
 
+@slow
+@pytest.mark.long
+def test_a_rank_that_is_stuck_in_the_round_of_a_check_ends_the_job(here):
+    """A script checks its scenario before it runs it."""
+    (here / "own.py").write_text(OWN + STUCK.replace("k == 2", "f.n == 3"))
+    (here / "s.yaml").write_text(json.dumps(SLOW | {"algorithm": {"kind": "own.py:Stuck", "where": "trial"}}))
+    (here / "script.py").write_text("import fedsim; fedsim.check('s.yaml')")
+    done = subprocess.run(command("torch", 2, "script.py"), capture_output=True, text=True, timeout=90)
+    assert "rank 0 made no progress for 3 s" in done.stderr
+
+
+LONG_WORK = """
+import sys, time, fedsim, numpy as np, torch
+
+pending = {sys.argv[1]}
+
+def work(place, pause=0.01):
+    end = time.monotonic() + 6 * (place in pending)
+    pending.discard(place)
+    while time.monotonic() < end:
+        time.sleep(pause)
+
+class Large(fedsim.Problem):
+    n, dim, dtype, records = 3, 2, torch.float64, np.full(3, 50)
+
+    def loss(self, x, nodes, batch=None):
+        return x.square().sum(1).expand(len(nodes))
+
+    def gradient(self, x, nodes, batch=None):
+        work("minibatch" if batch else "all records")
+        return 2 * x.expand(len(nodes), -1)
+
+class Hook:
+    def __call__(self, *_):
+        work("hook")
+        work("blocked hook", pause=60)
+
+    def end(self, *_):
+        work("upload", pause=6)
+
+method = {"kind": "decentralized_sgd", "eta": 0.1, "batch": {"size": 2}}
+fedsim.run("s.yaml", problem=Large(), algorithm=method, schedule={"horizon": 2}, folder="out", progress=Hook())
+"""
+
+
+@slow
+@pytest.mark.long
+@pytest.mark.parametrize("place", ["all records", "hook", "upload", "blocked hook"])
+def test_work_outside_the_rounds_may_exceed_the_timeout(here, place):
+    """Of the gradient in a trial, a busy hook, an upload after the run and a blocked hook, only the last ends a job."""
+    (here / "script.py").write_text(LONG_WORK)
+    done = subprocess.run(command("torch", 2, "script.py", place), capture_output=True, text=True, timeout=200)
+    if place == "blocked hook":
+        assert "rank 0 made no progress for 3 s" in done.stderr
+    else:
+        assert done.returncode == 0, done.stderr[-3000:]
+
+
 @needs_mpi
 @slow
 @pytest.mark.long

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from fedsim.api.algorithm import DynamicsAlgorithm, has_state_metrics
 from fedsim.errors import Diverged
-from fedsim.parallel.collectives import reduce_counts
+from fedsim.parallel.collectives import reduce_counts, short_step
 from fedsim.problems.black_boxes.base import BlackBox
 from fedsim.problems.regularised import Regularised
 from fedsim.runtime.observing.gauge import Gauge, observer_of
@@ -83,7 +83,8 @@ def _try_until_first_active_round(runner: Runner, p: Prepared) -> None:
     """
     at_start = work_count(runner, p.layout)
     for k in range(int(min(MOST_ROUNDS, p.scenario.horizon))):
-        runner.advance(k + 1)
+        with short_step():
+            runner.advance(k + 1)
         if work_count(runner, p.layout) > at_start:
             return
 
