@@ -57,10 +57,12 @@ def slow_process(folder):
         if now == 0 and os.environ["RANK"] == "0":
             pauses.append(timeout + 4)
 
-    def slow_gradient(*args, **options):
-        if pauses:
-            time.sleep(pauses.pop())
-        return gradient(*args, **options)
+    def slow_gradient(problem, *args, **options):
+        # It reports progress meanwhile, as a black box does. Otherwise, it would be stuck itself.
+        for _ in range(pauses.pop() if pauses else 0):
+            time.sleep(1)
+            problem.evaluations += 1
+        return gradient(problem, *args, **options)
 
     case = CASES["diloco"]
     sections = {
