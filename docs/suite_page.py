@@ -43,7 +43,9 @@ again.
 
 Every method was tuned with the same effort, at most 64 cells for each value of the varied key, and had the same budget.
 No task was adjusted to make a method win. Tuned steps often exceed those that theory permits. Accelerated methods are
-tuned by the L and mu that they assume. `make suite` computes everything again.
+tuned by the L and mu that they assume. `make suite` computes everything again. The stored values and most answers on
+these pages come from version 0.7.0, so a method that is "best" here may only be
+[ahead](../reference/tuning.md#winner-or-ahead) when you run its task.
 
 Numbers are medians and quartiles on seeds that the tuning has not seen. The other costs are those up to the answer. A
 dual gradient is the exact solution of a local problem, and costs many gradients. A dagger, †, means that the search had

@@ -19,7 +19,17 @@ CORE = [
 # The other pages of the reference are generated.
 WRITTEN = [
     DOCS / "reference" / f"{name}.md"
-    for name in ("cluster", "custom-algorithms", "execution", "files", "limits", "network", "scenarios", "scores")
+    for name in (
+        "cluster",
+        "custom-algorithms",
+        "execution",
+        "files",
+        "limits",
+        "network",
+        "scenarios",
+        "scores",
+        "tuning",
+    )
 ]
 # The pages of the core follow one example, so they run in one folder. Every other page stands alone.
 SEQUENCES = {"core": CORE} | {

@@ -278,7 +278,8 @@ def test_stored_states_continue(name):
     """The files have format 1. Never write them again."""
     _, resumed = two_more_steps(name, torch.load(STORED / f"{name}.pt", weights_only=True))
     _, uninterrupted = two_more_steps(name)
-    torch.testing.assert_close(resumed, uninterrupted, rtol=0, atol=1e-12)
+    # Records and first weights are sampled in single precision, whose last bit depends on the processor.
+    torch.testing.assert_close(resumed, uninterrupted, rtol=0, atol=3e-6)
 
 
 def unfreeze(model, optimizer):
