@@ -13,7 +13,7 @@ from fedsim.engine.feature import Feature, Run
 from fedsim.engine.network.halo import Ints
 
 # An exchange may send so many bytes of headers and lengths to each other rank, which no simulation counts.
-HEADER_ALLOWANCE = 64
+HEADER_ALLOWANCE = 128
 
 
 class RealJob(Feature):
