@@ -75,7 +75,8 @@ def _keys_of_study() -> dict[str, Any]:
     methods = {"type": "array", "items": {"enum": known_baselines()}}
     section = {"type": "object", "additionalProperties": False}
     all_except = {**section, "properties": {"except": methods}, "required": ["except"]}
-    cells = {"type": "object", "additionalProperties": {"type": "object"}}
+    of_method = {"type": ["object", "array"], "items": {"type": "object"}, "minItems": 1}
+    cells = {"type": "object", "additionalProperties": of_method}
     names = {"type": "array", "items": {"type": "string"}}  # They may be those of variants.
     of_panel = {"report": {"type": "object"}, "values": cells, "unsettled": names}
     panels = {"type": "array", "items": {**section, "properties": of_panel, "required": ["report", "values"]}}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -19,9 +19,9 @@ _EFFORT = ("trials", "seeds", "per_seed")  # keys of `select`
 
 
 class Stored(NamedTuple):
-    """The values of a method in one panel, and whether its search had not settled."""
+    """The cell of each tuning of a method in one panel, and whether its search had not settled."""
 
-    cell: Mapping[str, Any]
+    cells: Sequence[Mapping[str, Any]]
     is_unsettled: bool
 
 
@@ -31,7 +31,7 @@ def is_store(section: Any) -> bool:
 
 
 def is_valid_store(section: Mapping[str, Any]) -> bool:
-    """Return whether every panel has a cell for each of its methods, and lists some of these as `unsettled`."""
+    """Return whether every panel has cells for each of its methods, and lists some of these as `unsettled`."""
     if section.keys() - {"tuned", "unsettled", "except", "task"} or not isinstance(section.get("except", []), list):
         return False
     if isinstance(section["tuned"], list):
@@ -46,10 +46,21 @@ def is_valid_store(section: Mapping[str, Any]) -> bool:
             return False
         if not isinstance(cells, Mapping) or not isinstance(unsettled, list):
             return False
-        are_cells = all(isinstance(cell, Mapping) and all("." in str(key) for key in cell) for cell in cells.values())
-        if not are_cells or not all(name in list(cells) for name in unsettled):
+        if not all(map(_are_cells, cells.values())) or not all(name in list(cells) for name in unsettled):
             return False
     return True
+
+
+def _are_cells(values: Any) -> bool:
+    """Return whether a method has one cell with dotted keys, or a list of cells that all have the same ones."""
+    cells = _as_list(values)
+    if not cells or not all(isinstance(cell, Mapping) and cell.keys() == cells[0].keys() for cell in cells):
+        return False
+    return all("." in str(key) for key in cells[0])
+
+
+def _as_list(values: Any) -> list[Any]:
+    return values if isinstance(values, list) else [values]
 
 
 def _panels(section: Mapping[str, Any]) -> list[Mapping[str, Any]]:
@@ -72,7 +83,7 @@ def stored_for(variant: Variant) -> Stored | None:
         return None
     for panel in _panels(variant.sections["baselines"]):
         if panel.get("report", variant.reported) == variant.reported and variant.baseline in panel["values"]:
-            return Stored(panel["values"][variant.baseline], variant.baseline in panel.get("unsettled", ()))
+            return Stored(_as_list(panel["values"][variant.baseline]), variant.baseline in panel.get("unsettled", ()))
     return None
 
 

@@ -19,6 +19,7 @@ from fedsim.scenario.grid import Axes, Axis, Range, axes_of, count_cells, count_
 from fedsim.scenario.learning_rate import algorithm_class, resolve_lr_key
 from fedsim.scenario.reported import UNSWEEPABLE_KEYS
 from fedsim.scenario.selection import DEFAULT_TRIALS, MOST_RUNS, SEARCH_ONLY_KEYS, Select, tuning_seeds
+from fedsim.scenario.stored_baselines import stored_for
 from fedsim.scenario.tunings import Tuning, tunings_of
 from fedsim.scenario.validate import ValidationErrors
 from fedsim.scenario.variants import Variant
@@ -95,10 +96,17 @@ def plan_of(variant: Variant, uses_builtin_search: bool, errors: ValidationError
         axes = {}
 
     seeds = _read_seeds(sections, variant_errors)
+    n_stored = len(stored.cells) if (stored := stored_for(variant)) else 0
+    if 1 < n_stored < len(seeds):
+        # Seeds that shared a tuning would not be independent.
+        warning = (
+            f"{variant.baseline} has stored values for {n_stored} seeds, so all {len(seeds)} get those of the first"
+        )
+        variant = replace(variant, warnings=(*variant.warnings, warning))
     tunings = []
     if select:
         with errors.at("select", "seeds"):
-            per_seed = variant.is_tuned_per_seed and count_cells(axes) > 1
+            per_seed = n_stored >= len(seeds) or (variant.is_tuned_per_seed and count_cells(axes) > 1)
             tunings = tunings_of(variant.variant, tuning_seeds(select, seeds), seeds, per_seed)
     budget = (str(select.cost), select.budget) if select and select.budget else None
     return VariantPlan(variant, axes, select, seeds, tunings, skipped_lr_keys, budget)

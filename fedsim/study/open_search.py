@@ -27,6 +27,7 @@ from fedsim.scenario.grid import (
     UNSETTLED_CAVEAT,
     Axes,
     Cell,
+    Choices,
     count_values,
     edge_descriptions,
     probe_cells,
@@ -182,6 +183,8 @@ def _shifted_axes(study: Study, tuning: Tuning) -> Axes:
     axes = study.axes[tuning.variant]
     if not tuning.number:
         return axes
+    if stored := study.baselines.get("cells", {}).get(tuning.variant):
+        axes = axes | {key: Choices([value]) for key, value in stored[tuning.number].items()}
     octaves = math.log2(LARGEST_SHIFT) * np.random.default_rng(tuning.seeds).uniform(-1, 1, len(axes))
     for (key, axis), shift in zip(axes.items(), octaves.tolist(), strict=True):
         if isinstance(axis, Around):

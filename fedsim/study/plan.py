@@ -231,7 +231,7 @@ def plan_lines(study: Study) -> Iterator[tuple[str, str]]:
         n_cells = max(map(study.select.n_cells_tried, study.axes.values()))
         effort = f"at most {n_cells} cells each on {_counted(len(study.tunings[0].seeds), 'seed')}"
         steps = [f"tune {_counted(len(axes_by_variant), 'variant')} with {effort}"] if axes_by_variant else []
-        n_repeated = sum(tuning.number == 1 for tuning in study.tunings)
+        n_repeated = sum(tuning.number == 1 and tuning.variant not in stored for tuning in study.tunings)
         steps += [f"repeat this for each reported seed of {_counted(n_repeated, 'variant')}"] if n_repeated else []
         steps += [f"take the stored values of {_counted(len(stored), 'variant')}"] if stored else []
         yield "question", str(Question.of(study.select))

@@ -179,3 +179,30 @@ def test_a_copy_in_one_panel_keeps_its_whole_line(tmp_path):
     study = fedsim.run(UNHASHED | {"variants": None, "baselines": {"tuned": panels}}, folder=tmp_path)
     assert fedsim.answer(study).views[0].standings.variants["gradient_tracking"].same_as == "dproxsgt"
     assert len(best_of(study).runs) == 4
+
+
+def with_cells(**steps):
+    tuned = {name: [{"algorithm.eta": eta} for eta in etas] for name, etas in steps.items()}
+    sections = {key: UNHASHED[key] for key in ("problem", "select", "schedule")}
+    return sections | {"topology": {"kind": "ring", "n": 4}, "baselines": {"tuned": tuned}}
+
+
+@pytest.mark.parametrize(("seeds", "steps", "winner"), [(3, [0.1, 0.11, 0.1], "nids"), (4, [0.1] * 4, None)])
+def test_a_list_of_cells_counts_as_a_tuning_for_each_seed(seeds, steps, winner, tmp_path):
+    """If the list is too short, all seeds get its first cell with a warning, and the leader is only ahead."""
+    scenario = with_cells(nids=[0.1, 0.11, 0.1], extra=[0.001, 0.002, 0.003])
+    study = fedsim.run(scenario | {"seeds": seeds}, folder=tmp_path)
+    assert [run.settings["algorithm"]["eta"] for run in study.runs if run.variant == "nids"] == steps
+    (view,) = fedsim.answer(study).views
+    assert (view.winner, view.winner or view.ahead) == (winner, "nids")
+    assert ("nids has stored values for 3 seeds" in str(study.facts["notes"])) == (winner is None)
+
+
+def test_every_cell_of_a_list_is_checked():
+    """Wrong values and different keys are errors before the first run."""
+    scenario = with_cells(nids=[0.1, -1])
+    with pytest.raises(fedsim.InputError, match="eta"):
+        load_study(scenario)
+    scenario["baselines"]["tuned"]["nids"][1] = {"algorithm.lazy": True}
+    with pytest.raises(fedsim.InputError, match="the same keys"):
+        load_study(scenario)
