@@ -6,7 +6,9 @@ Such a trial cannot be selected. But the search also learns from the worse cells
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -14,10 +16,10 @@ import numpy as np
 from fedsim.columns import CLOCKS, CONDITIONS, count_of
 from fedsim.results.comparison.curves import broke_off
 from fedsim.results.comparison.tuning import score_of
+from fedsim.results.result import Result
 
 if TYPE_CHECKING:
     from fedsim.results.comparison.question import Question
-    from fedsim.results.result import Result
     from fedsim.scenario.scenario import Scenario
 
 
@@ -58,6 +60,22 @@ def capped(question: Question, run: Scenario, cap: float) -> Scenario:
     if not 0 < cap < stop.get(key, math.inf):
         return run
     return replace(run, sections={**run.sections, "stop": {**stop, key: cap}})
+
+
+def ended_too_early(question: Question, folders: Mapping[int, Path], cap: float) -> list[int]:
+    """Return the numbers of a cell's capped runs, one for each seed, that must be repeated without the cap.
+
+    If most of them have reached the cap, the median cost is at least the cap, whatever they would have given.
+    Otherwise, the cell may be the best one.
+    """
+    cost = _limited_cost(question)
+
+    def has_reached_cap(run: Result) -> bool:
+        is_ended_by_cap = (run.ending.key, run.ending.bound) == (cost, cap) or "reached_limit" in run.facts
+        return not broke_off(run) and (is_ended_by_cap or run.last(cost) >= cap)
+
+    at_cap = [number for number, folder in folders.items() if has_reached_cap(Result(folder))]
+    return at_cap if 2 * len(at_cap) <= len(folders) else []
 
 
 def score_of_capped(question: Question, run: Result, cap: float, horizon: float, budget: float) -> list[float]:

@@ -35,7 +35,7 @@ from fedsim.scenario.grid import (
 )
 from fedsim.scenario.load import Study, load_study
 from fedsim.scenario.run_folders import with_folders
-from fedsim.study.capped_trials import cap_of_rival, capped, cost_to_beat, score_of_capped
+from fedsim.study.capped_trials import cap_of_rival, capped, cost_to_beat, ended_too_early, score_of_capped
 from fedsim.study.confirmation import finalists, mean_score, spare_cost
 from fedsim.study.octaves import scale_of
 from fedsim.study.plan import STEP_SAFETY_FACTOR, say, step_keys_to_reduce
@@ -137,9 +137,20 @@ def open_search(
             break
 
         # The proposed cells are simulated together, and their scores extend the histories.
-        proposed = _tuning_runs(study, {tuning: [cell] for tuning, cell in cells.items()})
-        new_runs = with_folders([capped(question, run, search_of(run).cap) for run in proposed], study.name, sweep=True)
+        proposed = [*_tuning_runs(study, {tuning: [cell] for tuning, cell in cells.items()})]
+        short_runs = [capped(question, run, search_of(run).cap) for run in proposed]
+        new_runs = [*with_folders(short_runs, study.name, sweep=True)]
         simulate(new_runs)
+        repeated = []
+        for search in (searches[tuning] for tuning in cells if len(tuning.seeds) > 1):
+            short = [k for k, run in enumerate(new_runs) if search_of(run) is search and run.stop != proposed[k].stop]
+            folders = {k: folder / new_runs[k].folder for k in short}
+            for k in on_root(partial(ended_too_early, question, folders, search.cap)):
+                search.runs.remove(new_runs[k])
+                new_runs[k] = proposed[k]
+                repeated.append(proposed[k])
+        if repeated:
+            simulate(repeated)
         for tuning, cell in cells.items():
             search = searches[tuning]
             runs = [run for run in new_runs if search_of(run) is search]
@@ -238,11 +249,13 @@ def _score_and_cap(select: Select, folder: Path, runs: Sequence[Scenario], cap: 
         return INVALID_SCORE, cap
     question = Question.of(select)
     results = [Result(folder / run.folder) for run in runs]
-    # With several seeds, one slow run does not decide the median.
-    if len(runs) > 1 or not question.compares_costs:
+    if not question.compares_costs:
         return score_of(question, results), cap
-    score = score_of_capped(question, results[0], cap, runs[0].horizon, select.budget or math.inf)
-    return score, min(cap, cost_to_beat(question, results[0]))
+    scores = [score_of_capped(question, each, cap, runs[0].horizon, select.budget or math.inf) for each in results]
+    misses, costs, metrics = zip(*scores, strict=True)
+    # The slowest seed bounds the median, and makes it rare that a run must be repeated.
+    slowest = max(cost_to_beat(question, each) for each in results)
+    return [sum(misses), float(np.median(costs)), float(np.median(metrics))], min(cap, slowest)
 
 
 def _choice_fields(select: Select, name: str, search: _Search, folder: Path, has_converged: bool) -> dict[str, Any]:

@@ -350,12 +350,13 @@ def test_further_seeds_select_among_noisy_cells_and_survive_more_reported_seeds(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cost", ["communications", "gradients_per_node", "round"])
-def test_trials_end_at_the_best_cost_and_select_the_same_step(tmp_path, cost):
-    """Two tuning seeds give the same runs in full length. Only a scenario with `record` observes all their metrics."""
+def test_trials_end_at_the_best_cost_and_select_the_same_step(tmp_path, cost, monkeypatch):
+    """Only a scenario with `record` observes all their metrics."""
     select = {"to": "distance=1e-4", "cost": cost, "trials": 7}
     task = GRAPH | {"baselines": ["extra"], "select": select}
     lean = fedsim.run(task, folder=tmp_path / "lean")
-    full = fedsim.run(task, select=select | {"seeds": 2}, record={"every": 1}, folder=tmp_path / "full")
+    monkeypatch.setattr("fedsim.study.open_search.capped", lambda question, run, cap: run)
+    full = fedsim.run(task, record={"every": 1}, folder=tmp_path / "full")
     assert lean.digest == full.digest
     best = 30
     for run in lean.tuning.runs:
@@ -365,6 +366,26 @@ def test_trials_end_at_the_best_cost_and_select_the_same_step(tmp_path, cost):
     assert not any(run.ending.cause == "limit" for run in full.tuning.runs)
     assert lean.tuning.runs[0].metrics["loss"].count() == 2
     assert not any(np.isnan(run.column("loss")).any() for run in (lean.runs[0], full.tuning.runs[0]))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cost", ["round", "gradients"])
+def test_with_several_seeds_no_cap_hides_the_best_cell(tmp_path, cost, monkeypatch):
+    """A grid of the tried steps, whose runs are never shortened, selects the same one at the same median cost."""
+    monkeypatch.setattr("fedsim.study.open_search.finalists", lambda selected, history: [selected])
+    select = {"to": "distance=0.05", "cost": cost, "seeds": 3}
+    task = GRAPH | {"problem": TABLE, "baselines": None, "seeds": 1, "record": {"every": 1}}
+    task["algorithm"] = {"kind": "decentralized_sgd", "batch": {"size": 8}}
+    sweep = {"algorithm.eta": {"around": 0.2}}
+    search = fedsim.run(task, select=select | {"trials": 10}, sweep=sweep, folder=tmp_path / "search")
+    ends = {}
+    for run in search.tuning.runs:
+        ends.setdefault(run.settings["algorithm"]["eta"], []).append(run.ending.cause == "limit")
+    assert max(map(sum, ends.values())) > 1
+    assert all(len(by_seed) == 3 and sum(by_seed) != 1 for by_seed in ends.values())
+    grid = fedsim.run(task, select=select, sweep={"algorithm.eta": [*ends]}, folder=tmp_path / "grid")
+    (chosen,), (expected,) = (study.facts["select"]["choices"] for study in (search, grid))
+    assert (chosen["cell"], chosen["value"]) == (expected["cell"], expected["value"])
 
 
 @pytest.mark.slow
