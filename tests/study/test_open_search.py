@@ -380,7 +380,8 @@ def test_with_several_seeds_no_cap_hides_the_best_cell(tmp_path, cost, monkeypat
     search = fedsim.run(task, select=select | {"trials": 10}, sweep=sweep, folder=tmp_path / "search")
     ends = {}
     for run in search.tuning.runs:
-        ends.setdefault(run.settings["algorithm"]["eta"], []).append(run.ending.cause == "limit")
+        is_at_cap = run.last(cost) >= run.settings["stop"].get(cost, np.inf)
+        ends.setdefault(run.settings["algorithm"]["eta"], []).append(is_at_cap)
     assert max(map(sum, ends.values())) > 1
     assert all(len(by_seed) == 3 and sum(by_seed) != 1 for by_seed in ends.values())
     grid = fedsim.run(task, select=select, sweep={"algorithm.eta": [*ends]}, folder=tmp_path / "grid")
