@@ -30,7 +30,10 @@ def challenge(study: Study, method: str, selected: Cell, n_cells: int) -> tuple[
     assert select
     assert not select.highest
     metric = select.compared_metric
-    source: dict[str, Any] = {**study.source, "overrides": {"baselines": [method]}}
+    source: dict[str, Any] = {
+        **study.source,
+        "overrides": {"baselines": [method] if method in study.baselines["kinds"] else []},
+    }
     source["survey"] = {"scales": source["survey"]["scales"]}
     objects: dict[str, Any] = {}
 

@@ -1,9 +1,9 @@
 """Tunes the tasks of `scenarios/suite` again: `python -m benchmarks.suite [TASK ...]`, or `make suite`.
 
 A small task runs with `baselines: all`, and `random_cells.py` then challenges its leaders. Any other task tunes the
-rivals that it names. Its scenario gets the selected values, `docs/suite` its numbers and its figure, and the pages are
-written again. After an interruption, repeat the command: the runs in `runs/suite` are reused as long as the code of
-fedsim is the same.
+rivals that it names, panel by panel. Its scenario gets the selected values, `docs/suite` its numbers and its figure,
+and the pages are written again. After an interruption, repeat the command: the runs in `runs/suite` are reused as long
+as the code of fedsim is the same.
 """
 
 import hashlib
@@ -13,9 +13,10 @@ import os
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import yaml
+from matplotlib.figure import Figure
 
 import fedsim
 from benchmarks.random_cells import challenge
@@ -39,10 +40,24 @@ N_RANDOM_CELLS = {
     **{"black-box": 30, "private": 60, "network": 100},
 }
 TOLERATED_GAIN = 0.25
+TRIALS = (64, 128)  # A panel gets the second number if one of its best two methods has not settled.
+# Their best two methods get a tuning for each seed. On the other tasks that compare values of the five main methods,
+# this takes over an hour.
+PER_SEED = ("attack", "experts")
 HEAD = """baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
   # the command, or a list of methods.
 """
+
+
+class Panel(NamedTuple):
+    """The tuning for one value of a task's varied key. `gains` are those of random cells."""
+
+    report: dict[str, Any]
+    trials: int
+    cells: dict[str, list[dict[str, Any]]]
+    unsettled: list[str]
+    gains: dict[str, float]
 
 
 def rows_of(view: View, other_metrics: list[str]) -> dict[str, dict[str, Any]]:
@@ -62,64 +77,94 @@ def rows_of(view: View, other_metrics: list[str]) -> dict[str, dict[str, Any]]:
             **{metric: spread_text(final_quartiles(standing.runs, metric)) for metric in other_metrics},
             **{cost: short(amount) for cost, amount in traffic.items()},
             "local work": work_text(question.spent(standing.runs, WORK_COSTS)),
+            "per_seed": standing.tuned.per_seed,
             "same_as": standing.same_as and without_edge_mark(standing.same_as),
             "replay": [float(f"{value:.6g}") if math.isfinite(value) else None for value in (answer, final)],
         }
     return rows
 
 
+def ranking(study: StudyResult) -> list[str]:
+    """Return the distinct methods of a study with one panel, the best first."""
+    (view,) = fedsim.answer(study).views
+    return [name for name, row in rows_of(view, []).items() if not row["same_as"]]
+
+
 def gains_of_random_cells(study: StudyResult, n_cells: int) -> dict[str, float]:
     """Return the share by which random cells improve on the tuning, for the leaders and the main methods."""
     cells = {choice["variant"]: choice["cell"] for choice in study.facts["select"]["choices"]}
-    (view,) = fedsim.answer(study).views
-    rows = rows_of(view, [])
-    leaders = [name for name, row in rows.items() if not row["same_as"]][:N_LEADERS]
     gains = {}
-    for name in rows:
-        if name in (*leaders, *MAIN_METHODS):
-            saved = study.folder / f"random-{name}-{n_cells}-{study.digest}.json"
-            if not saved.exists():
-                gain = challenge(load_study(**study.facts["source"]), name, cells[name], n_cells)
-                saved.write_text(json.dumps(gain))
-            gains[name], cell = json.loads(saved.read_text())
-            print(f"random cells improve {name} by {gains[name]:.0%}: {cell}", flush=True)
+    for name in dict.fromkeys([*ranking(study)[:N_LEADERS], *filter(cells.get, MAIN_METHODS)]):
+        digest = hashlib.sha256(flow([study.facts["source"]["source"], cells[name]]).encode()).hexdigest()[:8]
+        saved = study.folder / f"random-{name}-{n_cells}-{digest}.json"
+        if not saved.exists():
+            saved.write_text(json.dumps(challenge(load_study(**study.facts["source"]), name, cells[name], n_cells)))
+        gains[name], cell = json.loads(saved.read_text())
+        print(f"random cells improve {name} by {gains[name]:.0%}: {cell}", flush=True)
     return gains
+
+
+def tune(task: str, report: dict[str, Any], folder: Path) -> Panel:
+    """Tune one panel. Each further study reuses the runs of the earlier ones."""
+    scenario = yaml.safe_load((TASKS / f"{task}.yaml").read_text())
+    rivals = stored_names(scenario["baselines"]) or scenario["baselines"]
+    rivals = "all" if task in N_RANDOM_CELLS else [name for name in rivals if name not in scenario.get("variants", ())]
+    scenario["baselines"] = rivals
+    overrides: dict[str, Any] = {f"report.{key}": [value] for key, value in report.items()}
+    folder = folder.joinpath(*map(str, report.values()))
+    if task in PER_SEED:
+        overrides["select.per_seed"] = ranking(fedsim.sweep(scenario, overrides=overrides, folder=folder))[:2]
+    for trials in TRIALS:
+        study = fedsim.sweep(scenario, overrides=overrides | {"select.trials": trials}, folder=folder)
+        methods = {run.variant: run.facts.get("reported_as", {}).get("method", run.variant) for run in study.runs}
+        choices = {methods[choice["variant"]]: choice for choice in study.facts["select"]["choices"]}
+        gains = gains_of_random_cells(study, N_RANDOM_CELLS[task]) if task in N_RANDOM_CELLS else {}
+        unsettled = [name for name in choices if choices[name]["edges"] or gains.get(name, 0) > TOLERATED_GAIN]
+        print(f"{task} {report}, {trials} trials: {fedsim.answer(study).views[0].verdict}. † {unsettled}", flush=True)
+        if set(unsettled).isdisjoint(ranking(study)[:2]):
+            break
+    cells = {name: [each["cell"] for each in choice.get("per_seed", [choice])] for name, choice in choices.items()}
+    return Panel(report, trials, cells, unsettled, gains)
 
 
 def flow(value: Any) -> str:
     return yaml.safe_dump(value, default_flow_style=True, sort_keys=False, width=200).strip()
 
 
-def store(file: Path, study: StudyResult, gains: dict[str, float]) -> None:
-    """Replace the last section of a task, `baselines`, by the values that a study has selected."""
-    choices = study.facts["select"]["choices"]
-    cells = {choice["variant"]: choice["cell"] for choice in choices}
-    unsettled = {each["variant"] for each in choices if each["edges"] or gains.get(each["variant"], 0) > TOLERATED_GAIN}
-    panels: dict[str, dict[str, str]] = {}
-    for variant, run in {run.variant: run for run in study.runs}.items():
-        reported = run.facts.get("reported_as", {"method": variant, "numbers": {}})
-        panels.setdefault(flow(reported["numbers"]), {})[reported["method"]] = variant
-
+def store(file: Path, panels: list[Panel]) -> None:
+    """Replace the last section of a task, `baselines`, by the selected values."""
     lines = ["  tuned:"]
-    for report, variants in panels.items():
-        values = [f"{method}: {flow(cells[variant])}" for method, variant in variants.items()]
-        doubts = f"unsettled: {flow([method for method, variant in variants.items() if variant in unsettled])}"
-        if len(panels) == 1:
-            lines += [*(f"    {line}" for line in values), f"  {doubts}"]
-        else:
-            lines += [
-                f"    - report: {report}",
-                "      values:",
-                *(f"        {line}" for line in values),
-                f"      {doubts}",
-            ]
+    for panel in panels:
+        values = []
+        for method, cells in panel.cells.items():
+            listed = [f"{method}:", *(f"  - {flow(cell)}" for cell in cells)]
+            values += listed if len(cells) > 1 else [f"{method}: {flow(cells[0])}"]
+        indent = " " * (6 if panel.report else 2)
+        lines += [f"    - report: {flow(panel.report)}", "      values:"] if panel.report else []
+        lines += [*(f"{indent}  {line}" for line in values), f"{indent}unsettled: {flow(panel.unsettled)}"]
     task, _, _ = file.read_text().partition("\nbaselines:")
     text = f"{task}\n{HEAD}" + "".join(f"{line}\n" for line in lines)
     file.write_text(text)
     file.write_text(f"{text}  task: {load_study(file).baselines['task']}\n")
 
 
-def publish(task: str, gains: dict[str, float], folder: Path) -> None:
+def plot_trade_off(study: StudyResult, x: str, y: str, file: Path) -> None:
+    """Draw medians and quartiles of two final metrics. Variants named `METHOD, VALUE` form a line for each method."""
+    figure = Figure(figsize=(7, 4), layout="constrained")
+    axes = figure.subplots(subplot_kw={"xlabel": x, "ylabel": y, "xscale": "log"})
+    finals = study.metrics.groupby(["variant", "seed"], observed=True, sort=False)[[x, y]].last()
+    low, middle, high = (finals.groupby("variant", observed=True, sort=False).quantile(q) for q in (0.25, 0.5, 0.75))
+    for method, points in middle.groupby(lambda name: name.partition(", ")[0], sort=False):
+        below, above = points - low.loc[points.index], high.loc[points.index] - points
+        errors = {"xerr": (below[x], above[x]), "yerr": (below[y], above[y])}
+        line, *_ = axes.errorbar(points[x], points[y], **errors, marker="o", elinewidth=0.4, label=method)
+        for name, point in points.iterrows():
+            axes.annotate(name.partition(", ")[2], tuple(point), (4, 4), textcoords="offset points", c=line.get_color())
+    axes.legend()
+    figure.savefig(file, dpi=130)
+
+
+def publish(task: str, panels: list[Panel], folder: Path) -> None:
     """Run a task with its stored values, as its users do, and write its numbers, its figure and the pages."""
     file = TASKS / f"{task}.yaml"
     study = fedsim.sweep(file, folder=folder)
@@ -131,29 +176,33 @@ def publish(task: str, gains: dict[str, float], folder: Path) -> None:
         "other_metrics": other_metrics,
         "unsettled": sorted(grid_edges_by_variant(study)),
         "random_cells": N_RANDOM_CELLS.get(task, 0),
-        "random_gains": gains,
+        "random_gains": panels[0].gains if panels else {},
+        "trials": [panel.trials for panel in panels],
         "panels": [
             {"title": view.title, "answer": f"{view.verdict}.", "rows": rows_of(view, other_metrics)}
             for view in answer.views
         ],
     }
     (RESULTS / f"{task}.json").write_text(json.dumps(facts, indent=1) + "\n")
-    across = next(iter(scenario.get("report", ())), None)
-    fedsim.plot(best_of(study), out=RESULTS / f"{task}.png", theory=False, across=across)
+    if panels:
+        across = next(iter(scenario.get("report", ())), None)
+        fedsim.plot(best_of(study), out=RESULTS / f"{task}.png", theory=False, across=across)
+    else:
+        plot_trade_off(study, other_metrics[0], answer.metric, RESULTS / f"{task}.png")
     subprocess.run([sys.executable, ROOT / "docs" / "suite_page.py"], check=True)
 
 
 def compute(task: str, folder: Path) -> None:
     file = TASKS / f"{task}.yaml"
     scenario = yaml.safe_load(file.read_text())
-    rivals = stored_names(scenario["baselines"]) or scenario["baselines"]
-    rivals = "all" if task in N_RANDOM_CELLS else [name for name in rivals if name not in scenario.get("variants", ())]
-    seconds_before = sum(os.times()[:4])
-    study = fedsim.sweep(file, overrides={"baselines": rivals}, folder=folder)
-    print(f"{task}: tuned in {sum(os.times()[:4]) - seconds_before:.0f} CPU seconds", flush=True)
-    gains = gains_of_random_cells(study, N_RANDOM_CELLS[task]) if task in N_RANDOM_CELLS else {}
-    store(file, study, gains)
-    publish(task, gains, folder.with_name(f"{task}-stored"))
+    panels = []
+    if "baselines" in scenario:  # Otherwise, the task shows its whole grids.
+        reports = [{key: value} for key, values in scenario.get("report", {}).items() for value in values]
+        seconds_before = sum(os.times()[:4])
+        panels = [tune(task, report, folder) for report in reports or [{}]]
+        print(f"{task}: tuned in {sum(os.times()[:4]) - seconds_before:.0f} CPU seconds", flush=True)
+        store(file, panels)
+    publish(task, panels, folder.with_name(f"{task}-stored"))
 
 
 def main(tasks: list[str]) -> None:

@@ -10,14 +10,18 @@ import fedsim
 from fedsim.runtime.build import prepare
 from fedsim.runtime.observing.gauge import observations
 from fedsim.scenario.load import load_study
+from fedsim.scenario.selection import Select
 from fedsim.scenario.stored_baselines import is_store
 
 ROOT = Path(__file__).parents[1]
 SCENARIOS = {file.stem: yaml.safe_load(file.read_text()) for file in sorted(ROOT.glob("scenarios/suite/*.yaml"))}
-STORED = [task for task, scenario in SCENARIOS.items() if is_store(scenario["baselines"])]
+# A task without baselines shows its whole grids.
+STORED = [
+    task for task, scenario in SCENARIOS.items() if "baselines" not in scenario or is_store(scenario["baselines"])
+]
 # Other processors round differently. Networks, surrogates and methods that never settle amplify this.
 COST_TOLERANCE = 1.1
-VALUE_TOLERANCE = 1.3
+VALUE_TOLERANCE = 0.3
 MINE = """
 from dataclasses import dataclass
 from fedsim.algorithms.extra import NIDS
@@ -42,7 +46,7 @@ def test_no_baseline_has_become_worse(task):
     rows = {row["variant"]: row for panel in facts["panels"] for row in panel["rows"].values()}
     assert {run.variant for run in study.runs} == rows.keys()
     assert not study.warnings
-    select = study.select
+    select = Select(**SCENARIOS[task]["select"])
     metric = select.compared_metric.replace("validation_", "test_")
     objects, worse = {}, {}
     for run in study.runs:
@@ -52,7 +56,8 @@ def test_no_baseline_has_become_worse(task):
         prepared = prepare(run, objects)
         *_, last = observations(prepared, prepared.runner())
         has_cost = select.goal and answer is not None
-        value_limit = VALUE_TOLERANCE * (select.goal.value if has_cost else final)
+        value = select.goal.value if has_cost else final
+        value_limit = value + VALUE_TOLERANCE * abs(value)
         if last[metric] > value_limit or (has_cost and last[select.cost] > COST_TOLERANCE * answer):
             worse[run.variant] = answer, final, last
     assert not worse
