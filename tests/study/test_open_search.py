@@ -384,6 +384,7 @@ def test_with_several_seeds_no_cap_hides_the_best_cell(tmp_path, cost, monkeypat
         ends.setdefault(run.settings["algorithm"]["eta"], []).append(is_at_cap)
     assert max(map(sum, ends.values())) > 1
     assert all(len(by_seed) == 3 and sum(by_seed) != 1 for by_seed in ends.values())
+    task["stop"] = {"distance": 0.05}
     grid = fedsim.run(task, select=select, sweep={"algorithm.eta": [*ends]}, folder=tmp_path / "grid")
     (chosen,), (expected,) = (study.facts["select"]["choices"] for study in (search, grid))
     assert (chosen["cell"], chosen["value"]) == (expected["cell"], expected["value"])
