@@ -12,7 +12,8 @@ what it receives, and ends the job with a message that names the rank:
 
 - The connection closes: the process has exited, or its host has.
 - No sign of life arrives within the timeout: the process is stopped.
-- Signs of life arrive, but the progress stays the same and the rank does not wait for others: it is stuck.
+- Signs of life arrive, but the progress stays the same and the rank does not wait for others: it is stuck. While it
+  builds its inputs, it may wait for a file that another rank prepares, so it is only stuck if no rank works.
 - All ranks wait for each other, or two of them wait in different requests: an algorithm made them disagree.
 
 Rank 0 also checks its own progress, and the other ranks watch their connection to it. The connections also
@@ -42,8 +43,8 @@ from fedsim.parallel.transport import print_last_message
 if TYPE_CHECKING:
     from fedsim.parallel.transport import Transport
 
-# The kind, the progress, whether it waits for others, the quiet pieces of `Meetings`, and the length of the text.
-HEADER = struct.Struct("<cq?qi")
+# The fields of `_Heartbeat`, with the length of its text.
+HEADER = struct.Struct("<cq??qi")
 ALIVE = b"a"
 FAILED = b"f"
 DIVERGED = b"d"  # a failure because the run has diverged
@@ -59,17 +60,19 @@ class Watch:
     Args:
         transport: transport of a job with at least two processes. All processes create their watch at the same time.
         timeout: seconds without a sign of life after which a rank counts as failed.
+        clocks_of_commands: the caller keeps a clock of each open command here. They show progress between phases.
 
     Attributes:
         on_failure: function that is called with the error message before the job ends, for example to write the result.
             Rank 0 calls it. If rank 0 has failed, the other ranks do.
-        read_progress: returns a number that changes while this rank works. With None, it may take any time.
+        read_progress: returns a number that changes while this rank works. It is None between phases.
         host_suffix: host of this rank for messages, ` (NAME)`. It is empty on the host of rank 0.
         meetings: lets the ranks agree on where they meet. None if some rank cannot reach rank 0.
     """
 
-    def __init__(self, transport: Transport, timeout: float) -> None:
+    def __init__(self, transport: Transport, timeout: float, clocks_of_commands: list[Callable[[], int]]) -> None:
         self._transport = transport
+        self._clocks_of_commands = clocks_of_commands
         self.set_timeout(timeout)
         self._host_name = socket.gethostname()
         self._launcher_pid = os.getppid()
@@ -82,6 +85,7 @@ class Watch:
         self._signs_of_work: tuple[int, ...] = ()
         self._progress = 0  # the number of heartbeats at which these signs had changed
         self._last_progress_at = time.monotonic()  # the last time at which this rank made progress or waited
+        self._last_work_at = time.monotonic()  # the last time at which any rank made progress, and did not wait
 
         # Rank 0 detects deadlocks with these two.
         self._n_communications_seen = 0  # `transport.calls` at the last check
@@ -196,13 +200,18 @@ class Watch:
         read_progress = self.read_progress
         is_waiting = self._transport.waiting
         piece = self.meetings.piece if self.meetings else 0
-        signs = self._transport.calls, piece, self._n_phases, read_progress() if read_progress else 0
-        is_unlimited = COMPILATION.active or (read_progress is None and not is_waiting)
+        clocks = [read_progress] if read_progress else [*self._clocks_of_commands]
+        signs = self._transport.calls, piece, self._n_phases, *(clock() for clock in clocks)
+        is_unlimited = COMPILATION.active or not (clocks or is_waiting)
         has_progressed = is_unlimited or signs != self._signs_of_work
         self._signs_of_work = signs
         self._progress += has_progressed
         if has_progressed or is_waiting:
             self._last_progress_at = time.monotonic()
+        if has_progressed and not is_waiting:
+            self._last_work_at = time.monotonic()
+        if read_progress is None:
+            self._last_progress_at = max(self._last_progress_at, self._last_work_at)
 
     def _restart_timeouts(self, now: float) -> None:
         """Restart all timeouts, because no rank is responsible for the time in which this process was suspended."""
@@ -226,6 +235,10 @@ class Watch:
         # A peer is not stuck if it makes progress, or only waits for other ranks.
         if has_progressed or heartbeat.is_waiting:
             peer.last_progress_at = now
+        if has_progressed and not heartbeat.is_waiting:
+            self._last_work_at = now
+        if heartbeat.is_between_phases:
+            peer.last_progress_at = max(peer.last_progress_at, self._last_work_at)
         # There is no deadlock if the peer makes progress, or is computing.
         if has_progressed or not heartbeat.is_waiting:
             self._last_activity = now
@@ -340,7 +353,8 @@ class Watch:
             n_quiet = 0
             if self.meetings:
                 n_quiet = self.meetings.n_quiet if self._transport.rank else self.meetings.n_quiet_on_all
-            message = HEADER.pack(kind, self._progress, self._transport.waiting, n_quiet, len(text)) + text
+            flags = self._transport.waiting, self.read_progress is None
+            message = HEADER.pack(kind, self._progress, *flags, n_quiet, len(text)) + text
             for peer in list(self._peers.values()):
                 with contextlib.suppress(OSError):
                     peer.connection.sendall(message)
@@ -369,15 +383,18 @@ class _Heartbeat(NamedTuple):
     kind: bytes
     progress: int
     is_waiting: bool
+    is_between_phases: bool
     n_quiet: int
     text: str
 
 
 def _receive_heartbeat(connection: socket.socket) -> _Heartbeat:
     """Return the next heartbeat on a connection. Raise OSError if the connection has closed."""
-    kind, progress, is_waiting, n_quiet, length = HEADER.unpack(receive_exactly(connection, HEADER.size))
+    kind, progress, is_waiting, is_between_phases, n_quiet, length = HEADER.unpack(
+        receive_exactly(connection, HEADER.size)
+    )
     text = receive_exactly(connection, length).decode(errors="replace") if 0 < length <= MAX_TEXT_BYTES else ""
-    return _Heartbeat(kind, progress, is_waiting, n_quiet, text)
+    return _Heartbeat(kind, progress, is_waiting, is_between_phases, n_quiet, text)
 
 
 def _request_as_bytes(request: tuple[int, str]) -> bytes:

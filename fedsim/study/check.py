@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from fedsim.api.algorithm import DynamicsAlgorithm
 from fedsim.certify.answer import try_quick_proof
 from fedsim.errors import InputError, few
+from fedsim.parallel.collectives import watched_command
 from fedsim.parallel.machine import prepare as prepare_machine
 from fedsim.parallel.machine import within_memory
 from fedsim.privacy.joint_spending import refuse_mixtures
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
     from fedsim.runtime.prepared import Prepared
 
 
+@watched_command()
 def check(
     scenario: Source = None,
     *,

@@ -46,6 +46,8 @@ def refuse_disagreement(runs: Sequence[Scenario], transport: Transport) -> None:
     """
     if transport.size == 1:
         return
+    # This is the first step that reads data files, so the scenario's timeout applies from here on.
+    connected(timeout=max((run.engine["timeout"] for run in runs), default=None))
     descriptions = _gather_as_json(_description_of_rank(runs), transport)
     of_root = descriptions[0]
     for rank, of_rank in enumerate(descriptions):

@@ -17,7 +17,7 @@ from fedsim.api.algorithm import Algorithm
 from fedsim.api.problem import Problem, ProblemSpec
 from fedsim.components import user_code
 from fedsim.errors import Diverged, InputError, shell_word
-from fedsim.parallel.collectives import connected
+from fedsim.parallel.collectives import connected, watched_command
 from fedsim.parallel.machine import free_cores
 from fedsim.parallel.machine import prepare as prepare_machine
 from fedsim.results.comparison.choices import stated_question
@@ -60,6 +60,7 @@ MOST_THREADS = 8  # further threads would mostly wait for the interpreter
 
 
 @user_code.pinning()
+@watched_command()
 def run(
     scenario: str | PathLike[str] | Mapping[str, Any] | Study | None = None,
     *,
@@ -134,6 +135,7 @@ def run(
 
 
 @user_code.pinning()
+@watched_command()
 def resume(
     folder: str | Path,
     progress: Progress | None = None,

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from fedsim.components import user_code
 from fedsim.components.trust import is_distrusting
 from fedsim.errors import InputError
-from fedsim.parallel.collectives import connected
+from fedsim.parallel.collectives import connected, watched_command
 from fedsim.parallel.machine import prepare as prepare_machine
 from fedsim.results.comparison.curves import outcome_summary
 from fedsim.results.folder import RUN
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
 
 @user_code.pinning()
+@watched_command()
 def sweep(
     scenario: str | PathLike[str] | Mapping[str, Any] | None = None,
     *,

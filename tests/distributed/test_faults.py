@@ -300,6 +300,39 @@ def test_a_rank_that_is_stuck_in_the_round_of_a_check_ends_the_job(here):
     assert "rank 0 made no progress for 3 s" in done.stderr
 
 
+BUILDING = """
+import os, subprocess, sys, time, fedsim
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from fedsim.runtime import build
+
+SPIN = "import time\\nend = time.monotonic() + 6\\nwhile time.monotonic() < end: pass"
+usual = build._build_problem
+
+def slow(*arguments):
+    if os.environ["RANK"] == sys.argv[1]:
+        time.sleep(100)
+    if sys.argv[2] == "helpers":
+        subprocess.run([sys.executable, "-c", SPIN])
+        ThreadPoolExecutor().submit(exec, SPIN, {}).result()
+    Path("built").touch()
+    return usual(*arguments)
+
+build._build_problem = slow
+fedsim.run("s.yaml", folder="out")
+"""
+
+
+@slow
+@pytest.mark.parametrize(("rank", "work"), [("0", "none"), pytest.param("1", "helpers", marks=pytest.mark.long)])
+def test_a_rank_that_blocks_while_it_builds_its_data_ends_the_job(here, rank, work):
+    """But not while another rank still prepares data, even in a child process or a thread."""
+    (here / "script.py").write_text(BUILDING)
+    done = subprocess.run(command("torch", 2, "script.py", rank, work), capture_output=True, text=True, timeout=90)
+    assert f"rank {rank} made no progress for 3 s" in done.stderr
+    assert (here / "built").exists()
+
+
 LONG_WORK = """
 import sys, time, fedsim, numpy as np, torch
 
