@@ -16,16 +16,27 @@ if [[ "${1:-}" != resume ]]; then # `resume FOLDER` instead of a scenario contin
 fi
 # After SIGTERM, processes have 60 seconds to save a checkpoint (default: 30). Older versions of torch ignore this.
 export TORCH_ELASTIC_SHUTDOWN_TIMEOUT=60
-trap : TERM # the job must outlive the processes that save its checkpoint
-status=0
+describe() { SLURM_TIME_FORMAT=standard scontrol show job "$SLURM_JOB_ID"; }
+# The job must outlive the processes that save its checkpoint. They already have the signal of a cancellation or a
+# preemption, but not that of `scancel --batch`.
+pass_on() {
+  job=$(describe) && [[ $job == *JobState=RUNNING* && $job != *" PreemptTime="[0-9]* ]] &&
+    scancel --signal=TERM "$SLURM_JOB_ID"
+}
+trap 'signalled=1; pass_on || :' TERM
 set -x
 srun --kill-on-bad-exit=1 torchrun --nnodes "$SLURM_JOB_NUM_NODES" --nproc-per-node "$processes" \
     --rdzv-backend c10d --rdzv-id "$SLURM_JOB_ID" \
-    --rdzv-endpoint "${hosts%%$'\n'*}:$((20000 + SLURM_JOB_ID % 20000))" -m fedsim -- "$@" || status=$?
+    --rdzv-endpoint "${hosts%%$'\n'*}:$((20000 + SLURM_JOB_ID % 20000))" -m fedsim -- "$@" <&0 &
 { set +x; } 2> /dev/null
+signalled=1
+while ((signalled)); do # A signal interrupts `wait`.
+  signalled=0 status=0
+  wait $! || status=$?
+done
 ((status)) || exit 0
 # Slurm does not requeue a preempted job that exits within its grace time. A cancelled job is no longer running.
-job=$(SLURM_TIME_FORMAT=standard scontrol show job "$SLURM_JOB_ID") || exit "$status"
+job=$(describe) || exit "$status"
 if [[ $job == *JobState=RUNNING* && $job == *" Requeue=1"* && $job == *" PreemptTime="[0-9]* ]]; then
   scontrol requeue "$SLURM_JOB_ID"
 else

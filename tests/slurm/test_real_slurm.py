@@ -28,6 +28,8 @@ STUDY = SCENARIO | {
     "sweep": {"algorithm.eta": [0.001, 0.01, 0.03]},
     "select": {"metric": "distance", "seeds": [7]},
 }
+SLOW_STUDY = "study.yaml --folder out --hook hook.py:brake --no-plot"
+PREEMPT = "srun --partition urgent --nodes 2 --exclusive true"
 # A run is slow until its test lets it finish. This hook also shows that it has started.
 HOOK = """
 import pathlib, time
@@ -56,26 +58,37 @@ def shell(line, code=0):
     return done.stdout.strip()
 
 
+def wait_for_end_of(job):
+    while job in shell("squeue --noheader --format %A").split():
+        time.sleep(0.5)
+
+
 def wait_for_empty_queue():
     while shell("squeue --noheader"):
         time.sleep(1)
 
 
+def wait_for_observation():
+    """Return the number of the running job, once it has made a further observation."""
+    Path("running").unlink(missing_ok=True)
+    deadline = time.monotonic() + 300
+    while not Path("running").exists():
+        assert time.monotonic() < deadline
+        time.sleep(0.5)
+    return shell("squeue --noheader --states running --partition usual --format %A")
+
+
 def running_job(script, arguments):
     """Submit a job on both hosts, and return its number when it has made an observation."""
-    Path("running").unlink(missing_ok=True)
     options = "--parsable --nodes 2 --ntasks-per-node 1 --cpus-per-task 1 --time 30"
-    job = shell(f"sbatch {options} {LAUNCH / script} {arguments} --hook hook.py:brake --no-plot")
-    while not Path("running").exists():
-        assert shell("squeue --noheader")
-        time.sleep(0.5)
-    return job
+    shell(f"sbatch {options} {LAUNCH / script} {arguments} --hook hook.py:brake --no-plot")
+    return wait_for_observation()
 
 
 def rows_at_interruption():
-    result = fedsim.load("out")
+    (result,) = fedsim.load("out").runs
     assert result.status == "interrupted"
-    assert any(Path("out/checkpoint").glob("*.npz"))
+    assert any(result.folder.glob("checkpoint/*.npz"))
     return len(result.metrics)
 
 
@@ -83,12 +96,9 @@ def rows_at_interruption():
 def test_a_run_survives_a_preemption_a_cancellation_and_a_time_limit(script):
     """Each leaves a checkpoint, and only the preempted job comes back. The digest is that of a plain run."""
     job = running_job(script, "run.yaml --folder out")
-    shell("srun --partition urgent --nodes 2 --exclusive true")
+    shell(PREEMPT)
     preempted = rows_at_interruption()
-    Path("running").unlink()
-    while not Path("running").exists():
-        assert shell("squeue --noheader")
-        time.sleep(0.5)
+    assert wait_for_observation() == job
 
     shell(f"scancel {job}")
     wait_for_empty_queue()
@@ -96,9 +106,14 @@ def test_a_run_survives_a_preemption_a_cancellation_and_a_time_limit(script):
     cancelled = rows_at_interruption()
 
     job = running_job(script, "resume out")
+    shell(f"scancel --batch --signal=TERM {job}")
+    wait_for_empty_queue()
+    signalled = rows_at_interruption()
+
+    job = running_job(script, "resume out")
     shell(f"scontrol update job {job} TimeLimit=2")
     wait_for_empty_queue()
-    assert preempted < cancelled < rows_at_interruption()
+    assert preempted < cancelled < signalled < rows_at_interruption()
     assert "resume FOLDER" in Path(f"slurm-{job}.out").read_text().splitlines()[-1]
 
     Path("finish").touch()
@@ -117,6 +132,51 @@ def test_arrays_run_a_study():
     """Its digests are those of a plain sweep."""
     shell(f"{LAUNCH}/slurm-array.sh study.yaml --folder out --no-plot")
     wait_for_empty_queue()
+    assert_plain_digests()
+
+
+def test_an_array_survives_a_preemption_a_time_limit_and_a_cancellation():
+    """The preempted task comes back, the last job takes over after the time limit, and a second call finishes."""
+    Path("study.yaml").write_text(json.dumps(SCENARIO | {"sweep": {"algorithm.eta": [0.001]}}))
+    shell(f"SBATCH_TIMELIMIT=30 {LAUNCH}/slurm-array.sh {SLOW_STUDY}")
+    task = wait_for_observation()
+    shell(PREEMPT)
+    preempted = rows_at_interruption()
+    assert wait_for_observation() == task
+
+    shell(f"scontrol update job {task} TimeLimit=2")
+    wait_for_end_of(task)
+    assert wait_for_observation() != task
+    shell("scancel --me")
+    wait_for_empty_queue()
+    assert preempted < rows_at_interruption()
+
+    Path("finish").touch()
+    shell(f"{LAUNCH}/slurm-array.sh {SLOW_STUDY}")
+    wait_for_empty_queue()
+    assert_plain_digests()
+
+
+def test_a_sweep_on_slurm_survives_a_preemption_a_time_limit_and_a_cancellation():
+    """It replaces its interrupted jobs. If the command is stopped, it cancels them, and a second call finishes."""
+    Path("study.yaml").write_text(json.dumps(SCENARIO | {"sweep": {"algorithm.eta": [0.001]}}))
+    line = f"fedsim sweep {SLOW_STUDY} --on slurm --slurm signal-delay-s=120"
+    with subprocess.Popen(line.split()) as sweep:
+        try:
+            wait_for_observation()
+            shell(PREEMPT)
+            preempted = rows_at_interruption()
+            job = wait_for_observation()
+            shell(f"scontrol update job {job} TimeLimit=2")
+            wait_for_end_of(job)
+            assert wait_for_observation() != job
+        finally:
+            sweep.terminate()
+    wait_for_empty_queue()
+    assert preempted < rows_at_interruption()
+
+    Path("finish").touch()
+    shell(line)
     assert_plain_digests()
 
 
