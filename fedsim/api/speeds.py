@@ -129,7 +129,7 @@ class SpeedRule:
 
 
 @dataclass(frozen=True, eq=False)
-class Pacing:
+class GradientTiming:
     """The gradients of a simulated run of asynchronous gossip.
 
     Attributes:
@@ -152,3 +152,6 @@ class Pacing:
             return None
         weight = 1.0 if self.weights is None else self.weights.max()
         return float(f"{weight / self.speeds.mean.max():.12g}")
+
+
+Pacing = GradientTiming  # the name in version 0.7.0

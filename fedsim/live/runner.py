@@ -16,7 +16,7 @@ from fedsim.api.speeds import LONGEST_GAP, SpeedRule, Speeds, unit_for_links
 from fedsim.engine.events import kernel
 from fedsim.engine.events.clocks import Clocks
 from fedsim.engine.events.run import Events
-from fedsim.engine.features.pace import Pace
+from fedsim.engine.features.throttle import Throttle
 from fedsim.errors import Diverged, Unsupported
 from fedsim.live.gossip import CANCEL_POLL_SECONDS, Gossip, starts
 from fedsim.live.mesh import Mesh
@@ -84,7 +84,7 @@ class LiveEvents(Events):
     Args:
         unit: seconds of one unit of time. None: the average time that this job's ranks need for one gradient of each of
             their nodes, or longer if the measured transport could not sustain the gossip rates.
-        pace: minimal seconds of a gradient, and the slowness of this rank.
+        throttle: minimal seconds of a gradient, and the slowness of this rank.
         ratio: factor of the gradients in a unit of time.
         rule: the method's rule for unequal speeds, which gets the times that are measured at the start.
     """
@@ -93,7 +93,7 @@ class LiveEvents(Events):
         self,
         *arguments: Any,
         unit: float | None,
-        pace: Pace,
+        throttle: Throttle,
         ratio: float = 1.0,
         rule: SpeedRule | None = None,
         **named: Any,
@@ -108,7 +108,7 @@ class LiveEvents(Events):
             unit or 0.0
         )  # real seconds per unit of the run's time; measured at the start if not given
         self._is_unit_given = unit is not None
-        self._pace = pace
+        self._throttle = throttle
         self._ratio = ratio
         self._rule = rule
         self._node_weights: NDArray[np.float64] | None = None
@@ -261,7 +261,7 @@ class LiveEvents(Events):
                 read_time = now()
                 point = self.moves.read(row, read_time)
                 self._log.add(int(self._layout.nodes[row]), READ, read_time)
-            with self._pace.computing(1):
+            with self._throttle.computing(1):
                 gradient = gradient_of(self._gradients, row, point, self.moves)
             with self._lock:
                 apply_time = now()
@@ -347,7 +347,7 @@ class LiveEvents(Events):
         return by_rank[:, 0], by_rank[:, 1]
 
     def _gradient_seconds(self) -> float:
-        """Measure the seconds of one gradient on this rank. Return at least the scenario's minimum, `pace.seconds`.
+        """Measure the seconds of one gradient on this rank. Return at least `throttle.seconds`.
 
         The factor by which the scenario slows this particular rank down is not included.
         """
@@ -360,7 +360,7 @@ class LiveEvents(Events):
             started_at = time.perf_counter()
             gradient_of(gradients, row, self._x0[0].numpy().copy(), self.moves)
             best = min(best, time.perf_counter() - started_at)
-        return max(best, self._pace.seconds)
+        return max(best, self._throttle.seconds)
 
     def _update_seconds(self) -> float:
         """Measure the seconds of a node's update in an exchange."""

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedsim.api.algorithm import Algorithm, DynamicsAlgorithm
-from fedsim.api.speeds import LONGEST_GAP, Pacing, Reals, SpeedRule, Speeds
+from fedsim.api.speeds import LONGEST_GAP, GradientTiming, Reals, SpeedRule, Speeds
 from fedsim.topology.labelled_values import by_node_number
 
 if TYPE_CHECKING:
@@ -40,18 +40,18 @@ def node_rates_in(scenario: Scenario, topology: Topology) -> Reals:
     return per_node("schedule.node_rates", rates, topology, scenario.data_seed)
 
 
-def poisson_pacing(scenario: Scenario, topology: Topology, algorithm: Algorithm) -> Pacing:
+def poisson_pacing(scenario: Scenario, topology: Topology, algorithm: Algorithm) -> GradientTiming:
     rule = rule_of(algorithm, scenario) or NO_RULE
     has_rates = "node_rates" in scenario.schedule
     speeds = Speeds(1 / node_rates_in(scenario, topology) if has_rates else np.ones(topology.n))
     unit = rule.unit(speeds, usual=1.0)
     speeds = speeds.in_units(unit * ratio_of(scenario))
-    return Pacing(speeds, rule.weights(speeds, unit=1.0), unit)
+    return GradientTiming(speeds, rule.weights(speeds, unit=1.0), unit)
 
 
 def cluster_pacing(
     scenario: Scenario, platform: Platform, records: Ints, algorithm: Algorithm, least_unit: float = 0.0
-) -> Pacing:
+) -> GradientTiming:
     """Return the pacing on a cluster whose nodes have `records` in a gradient, and whose links need `least_unit`."""
     rule = rule_of(algorithm, scenario) or NO_RULE
     # The limit of a method with a flow does not depend on the numbers of gradients.
@@ -59,7 +59,7 @@ def cluster_pacing(
     speeds = platform.speeds_with_absences(records) if counts_absences else platform.speeds(records)
     planned = ratio_of(scenario) * (scenario.schedule.get("unit") or rule.unit(speeds, platform.unit(records)))
     unit = max(planned, least_unit)
-    return Pacing(speeds.in_units(unit), rule.weights(speeds, unit), unit, stretch=unit / planned)
+    return GradientTiming(speeds.in_units(unit), rule.weights(speeds, unit), unit, stretch=unit / planned)
 
 
 def schedule_follows_time(p: Prepared) -> bool:
@@ -190,7 +190,7 @@ def _warnings_on_nodes(p: Prepared) -> list[str]:
     return warnings
 
 
-def _warning_on_short_unit(p: Prepared, pacing: Pacing) -> str:
+def _warning_on_short_unit(p: Prepared, pacing: GradientTiming) -> str:
     schedule = p.scenario.schedule
     if p.scenario.tuned_on and "schedule.ratio" in p.scenario.cell:
         return (

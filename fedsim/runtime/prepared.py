@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     import torch
 
     from fedsim.api.problem import Problem
-    from fedsim.api.speeds import Pacing
+    from fedsim.api.speeds import GradientTiming
     from fedsim.cluster.events import GossipTime
     from fedsim.cluster.platform import Platform
     from fedsim.engine.rounds.stack import Siblings
@@ -79,7 +79,7 @@ class Prepared:
     device: Device
     platform: Platform | None = None
     gossip: GossipTime | None = None
-    pacing: Pacing | None = None  # of gossip on simulated clocks
+    pacing: GradientTiming | None = None  # of gossip on simulated clocks
     siblings: Siblings | None = None
     noise_seed: int | None = None  # of a private run that is resumed
     findings: dict[str, str | None] = field(default_factory=dict)  # of the checks of custom classes in this study

@@ -1,4 +1,4 @@
-"""Builds the features that the sections of a scenario ask for: guard, adversary, clock, deadline, pace and traffic."""
+"""Builds the features that a scenario asks for: guard, adversary, clock, deadline, throttle and traffic."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from fedsim.cluster.platform import Platform
     from fedsim.engine.feature import Feature
     from fedsim.engine.features.guard import Guard
-    from fedsim.engine.features.pace import Pace
+    from fedsim.engine.features.throttle import Throttle
     from fedsim.runtime.prepared import Prepared
     from fedsim.scenario.scenario import Scenario
 
@@ -37,9 +37,9 @@ def features_of(p: Prepared) -> Iterator[Feature]:
         yield Adversary(attack, p.scenario.base, p.scenario.seed)
     if p.platform is not None:
         yield from _features_of_cluster(p, p.platform)
-    pace = slowdown_of(p.scenario, p.layout)
-    if pace is not None:
-        yield pace
+    throttle = slowdown_of(p.scenario, p.layout)
+    if throttle is not None:
+        yield throttle
     if most_frames(p) > 0:
         yield Traffic()  # counts the bytes on each edge, for the snapshots (frames) of the run
 
@@ -110,10 +110,10 @@ def clock_of(p: Prepared, platform: Platform, layout: Layout) -> ClusterClock:
     return ClusterClock(platform, layout, p.scenario.seed, seconds_limit)
 
 
-def slowdown_of(scenario: Scenario, layout: Layout) -> Pace | None:
+def slowdown_of(scenario: Scenario, layout: Layout) -> Throttle | None:
     """Return the artificial slowdown of gradients, or None if there is none."""
     if not (scenario.engine.get("gradient_seconds") or scenario.engine.get("slow")):
         return None
-    from fedsim.engine.features import pace
+    from fedsim.engine.features import throttle
 
-    return pace.of(scenario.engine, layout.rank)
+    return throttle.of(scenario.engine, layout.rank)

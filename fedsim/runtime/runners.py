@@ -71,9 +71,9 @@ def _pooled_runner(p: Prepared, x0: torch.Tensor) -> Runner:
         single_node = Layout(Topology.server(1))
         fastest_machine = p.platform.fastest(problem.records)
         features.append(clock_of(p, fastest_machine, single_node))
-    pace = slowdown_of(p.scenario, p.layout)
-    if pace is not None:
-        features.append(pace)
+    throttle = slowdown_of(p.scenario, p.layout)
+    if throttle is not None:
+        features.append(throttle)
     return PooledRounds(p.algorithm, problem, p.layout, start, p.scenario.seed, p.scenario.stop, features)
 
 
@@ -215,11 +215,11 @@ def _gossip_runner(runner_class: Callable[..., Runner], p: Prepared, x0: torch.T
 
 
 def _live_gossip(p: Prepared, x0: torch.Tensor) -> Runner:
-    from fedsim.engine.features.pace import Pace
+    from fedsim.engine.features.throttle import Throttle
     from fedsim.live.runner import LiveEvents
 
-    pace = slowdown_of(p.scenario, p.layout) or Pace()
-    timing = {"unit": p.scenario.schedule.get("unit"), "ratio": ratio_of(p.scenario), "pace": pace}
+    throttle = slowdown_of(p.scenario, p.layout) or Throttle()
+    timing = {"unit": p.scenario.schedule.get("unit"), "ratio": ratio_of(p.scenario), "throttle": throttle}
     return _gossip_runner(LiveEvents, p, x0, rule=rule_of(p.algorithm, p.scenario), **timing)
 
 

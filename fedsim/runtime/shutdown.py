@@ -1,4 +1,4 @@
-"""Pauses a run on SIGTERM (a scheduler's preemption), on Ctrl-C, or for a checkpoint. Jobs use `job_pacer.py`."""
+"""Pauses a run on SIGTERM (a scheduler's preemption), on Ctrl-C, or for a checkpoint. Jobs use `job_advancer.py`."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class NotShort(Stopped):
     """The run does not fit into `Prepared.most_seconds`. It has saved nothing, and the caller repeats it elsewhere."""
 
 
-class Pacer:
+class Advancer:
     """Advances a runner in short pieces. Between them, it looks for signals, checkpoints and `stop.seconds`.
 
     A piece takes about `PIECE_SECONDS`, and may span many observations. Its length does not affect the results.

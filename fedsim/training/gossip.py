@@ -31,7 +31,7 @@ from fedsim.api.frozen import field_values
 from fedsim.api.speeds import SpeedRule, Speeds
 from fedsim.columns import Counts
 from fedsim.engine.events import kernel
-from fedsim.engine.features.pace import Pace
+from fedsim.engine.features.throttle import Throttle
 from fedsim.errors import Diverged, InputError, RunError
 from fedsim.live.node_events import ACCEPT, OFFER
 from fedsim.live.runner import LiveEvents, Shortfall
@@ -245,7 +245,7 @@ class GossipDriver:
             self._x0[None],
             method.seed,
             unit=None,
-            pace=Pace(),
+            throttle=Throttle(),
         )
         runner.start()
         del problem.ask

@@ -14,7 +14,7 @@ from fedsim.engine.network import halo
 from fedsim.engine.network.wire import Wire
 from fedsim.parallel.local import LocalTransport
 from fedsim.results.frames import read_frames
-from fedsim.runtime import build, job_pacer, play
+from fedsim.runtime import build, job_advancer, play
 from fedsim.runtime.previews.observation_costs import observation_costs
 from fedsim.study.check import as_text, describe
 
@@ -40,7 +40,7 @@ def rank(monkeypatch):
     local = threading.local()
     local.transport = LocalTransport()
     monkeypatch.setattr(build, "_transport", lambda scenario: local.transport)
-    monkeypatch.setattr(job_pacer.JobPacer, "handling_signals", lambda self: nullcontext())
+    monkeypatch.setattr(job_advancer.JobAdvancer, "handling_signals", lambda self: nullcontext())
     return local
 
 
@@ -158,8 +158,8 @@ def test_an_observation_takes_the_delays_that_check_expects(rank, tmp_path, sect
 @pytest.mark.parametrize(("every", "has_note"), [(1, True), (20, False)])
 def test_a_job_reports_the_share_of_its_observations(rank, monkeypatch, tmp_path, every, has_note):
     """If a delay is a second, a round takes one and an observation three. Above a half, a note names `record.every`."""
-    monkeypatch.setattr(job_pacer, "perf_counter", lambda: float(rank.transport.group.clock))
-    monkeypatch.setattr(job_pacer, "COMPILATION", SimpleNamespace(seconds=0.0))
+    monkeypatch.setattr(job_advancer, "perf_counter", lambda: float(rank.transport.group.clock))
+    monkeypatch.setattr(job_advancer, "COMPILATION", SimpleNamespace(seconds=0.0))
     monkeypatch.setattr("fedsim.runtime.shutdown.PIECE_SECONDS", 100)
     result, _ = job(rank, scenario() | {"schedule": {"horizon": 40}, "record": {"every": every}}, tmp_path)
     seconds, share = (result.facts["job"][key] for key in ("seconds", "observation_share"))

@@ -9,7 +9,7 @@ from fedsim.engine import sums
 from fedsim.parallel.layout import Layout
 from fedsim.parallel.transport import COLLECTIVE, PLAIN, Transport
 from fedsim.runtime import build
-from fedsim.runtime.job_pacer import JobPacer
+from fedsim.runtime.job_advancer import JobAdvancer
 from fedsim.runtime.observing.framing import Framer
 from fedsim.runtime.observing.gauge import Gauge, observer_of
 from fedsim.runtime.previews.rank_costs import costs_by_rank, notes_on_waiting, rank_cost_lines
@@ -69,14 +69,14 @@ def observed(p, runner, transport, folder):
     """Return the bytes of a round, and the bytes and the collectives of an observation with its meeting and frame."""
     gauge = Gauge(p, runner, observer_of(p))
     framer = Framer(p, gauge.observer, runner, folder, 0, None)
-    pacer = JobPacer(p, runner, folder, 0.0, lambda: False)
+    advancer = JobAdvancer(p, runner, folder, 0.0, lambda: False)
     before = transport.bytes_sent
     runner.advance_unchecked(1)
     of_round = transport.bytes_sent - before
 
     before, transport.n_collectives = transport.bytes_sent + of_round, 0
-    pacer.advance(2)
-    observation = gauge.observe(2, pacer.seconds, totals=pacer.totals)
+    advancer.advance(2)
+    observation = gauge.observe(2, advancer.seconds, totals=advancer.totals)
     if framer.is_active:
         framer.take(observation)
     return of_round, transport.bytes_sent - before, transport.n_collectives

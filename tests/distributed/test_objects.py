@@ -13,7 +13,7 @@ import fedsim
 from fedsim.errors import RunError
 from fedsim.parallel.local import LocalTransport
 from fedsim.runtime import build
-from fedsim.runtime.job_pacer import JobPacer
+from fedsim.runtime.job_advancer import JobAdvancer
 from fedsim.runtime.play import play
 from fedsim.scenario.load import load_study
 from fedsim.study.rank_agreement import refuse_disagreement
@@ -64,7 +64,7 @@ def test_other_data_and_initial_models_get_a_warning(monkeypatch, tmp_path, caps
     local = threading.local()
     in_turn = threading.Lock()
     monkeypatch.setattr(build, "_transport", lambda scenario: getattr(local, "transport", LocalTransport()))
-    monkeypatch.setattr(JobPacer, "handling_signals", lambda self: nullcontext())
+    monkeypatch.setattr(JobAdvancer, "handling_signals", lambda self: nullcontext())
 
     def of_rank(transport):
         local.transport = transport

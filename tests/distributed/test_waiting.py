@@ -17,7 +17,7 @@ import fedsim
 from fedsim.errors import Stopped
 from fedsim.parallel import leads
 from fedsim.parallel.collectives import connected
-from fedsim.runtime.job_pacer import JobPacer
+from fedsim.runtime.job_advancer import JobAdvancer
 from fedsim.runtime.play import Simulation
 
 N = 4
@@ -113,12 +113,12 @@ def run_all():
         calls.extend("beyond the neighbours" for peer in sources if abs(peer - transport.rank) > 1)
         return start(sends, sources, *channel)
 
-    def advance(pacer, until, advance=JobPacer.advance):
+    def advance(advancer, until, advance=JobAdvancer.advance):
         with pytest.MonkeyPatch.context() as patch:
             for name in ("all_gather", "gather_alike", "broadcast"):
                 patch.setattr(transport, name, counted(getattr(transport, name)))
             patch.setattr(transport, "start_any", start_any)
-            return advance(pacer, until)
+            return advance(advancer, until)
 
     cases = {event: (Pausing(event), {}) for event in ("none", "route", "signal", "overflow", "differs", "differed")}
     cases["dadao"] = {"kind": "dadao"}, {}
@@ -127,7 +127,7 @@ def run_all():
     cases["seconds"][1]["stop"] = {"seconds": 1}
     cases["default"] = {"kind": "extra"}, {"record": {}}
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(JobPacer, "advance", advance)
+        patch.setattr(JobAdvancer, "advance", advance)
         patch.setattr(leads, "CATCH_UP_SECONDS", 1e6)  # A rank that pauses would hold the others back.
         for name, (algorithm, sections) in cases.items():
             calls.clear()

@@ -109,7 +109,7 @@ FEATURES = (
     Entry("packets", "fedsim.engine.features.packet_costs:PacketStatistics", waits_for="compressed"),
     Entry("real_job", "fedsim.engine.features.real_job:RealJob", used=lambda run: run.layout.size > 1),
     Entry("traffic", "fedsim.engine.features.traffic:Traffic"),
-    Entry("pace", "fedsim.engine.features.pace:Pace"),
+    Entry("throttle", "fedsim.engine.features.throttle:Throttle"),
     Entry("training_loop"),
 )
 

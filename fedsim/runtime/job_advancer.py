@@ -13,7 +13,7 @@ import numpy as np
 from fedsim.parallel.collectives import meetings_of, totals_of_ranks
 from fedsim.parallel.machine import COMPILATION
 from fedsim.runtime import shutdown
-from fedsim.runtime.shutdown import CHECKPOINT, LEAST_PIECE_SHARE, LIVE_PIECE_SECONDS, MOST_GROWTH, SIGNAL, Pacer
+from fedsim.runtime.shutdown import CHECKPOINT, LEAST_PIECE_SHARE, LIVE_PIECE_SECONDS, MOST_GROWTH, SIGNAL, Advancer
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -30,7 +30,7 @@ _NEVER = np.iinfo(np.int64).max
 _NANOSECONDS = 1e9
 
 
-class JobPacer(Pacer):
+class JobAdvancer(Advancer):
     """Advances the runners of all ranks by the same pieces: single rounds, or events of about `PIECE_SECONDS`.
 
     A rank that gets a signal or diverges calls a meeting, and so does rank 0 for its clocks. `parallel/meetings.py`

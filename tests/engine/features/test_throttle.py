@@ -5,7 +5,7 @@ from contextlib import nullcontext
 import pytest
 
 import fedsim
-from fedsim.engine.features.pace import Pace
+from fedsim.engine.features.throttle import Throttle
 
 SERVER = {"topology": {"kind": "server", "n": 4}}
 RING = {"topology": {"kind": "ring", "n": 4}}
@@ -22,7 +22,7 @@ CASES = {
 def test_all_counted_gradients_are_slowed_down(name, monkeypatch, tmp_path):
     """Otherwise, a comparison of real times would favour some methods."""
     slowed = []
-    monkeypatch.setattr(Pace, "computing", lambda _, count: nullcontext(slowed.append(count)))
+    monkeypatch.setattr(Throttle, "computing", lambda _, count: nullcontext(slowed.append(count)))
     problem = {"kind": "ridge", "l2": 0.1, "data": {"kind": "synthetic_regression", "samples": 8, "dim": 3}}
     result = fedsim.run(
         CASES[name], problem=problem, schedule={"horizon": 2}, engine={"gradient_seconds": 0.2}, folder=tmp_path / "run"

@@ -12,13 +12,13 @@ from fedsim.engine.feature import Feature
 
 
 @dataclass(frozen=True)
-class Pace(Feature):
+class Throttle(Feature):
     """Each gradient takes at least `seconds`, and `slowness` times as long as it would.
 
     Only real time changes. Results and counts stay the same.
     """
 
-    name: ClassVar[str] = "pace"
+    name: ClassVar[str] = "throttle"
 
     seconds: float = 0.0
     slowness: float = 1.0
@@ -36,11 +36,11 @@ class Pace(Feature):
         time.sleep(wanted_duration - elapsed)
 
 
-def of(engine: dict[str, Any], rank: int) -> Pace | None:
-    """Return the pace of a rank from the scenario's `engine` section; None if it does not slow this rank down."""
+def of(engine: dict[str, Any], rank: int) -> Throttle | None:
+    """Return the throttle of a rank from the scenario's `engine` section; None if it does not slow this rank down."""
     seconds = float(engine.get("gradient_seconds") or 0.0)
     slowness_by_rank = {int(key): value for key, value in (engine.get("slow") or {}).items()}
     slowness = float(slowness_by_rank.get(rank, 1.0))
     if seconds == 0.0 and slowness == 1.0:
         return None
-    return Pace(seconds, slowness)
+    return Throttle(seconds, slowness)
