@@ -183,7 +183,7 @@ def _draw_topology_or_explain(run: Result, rates: dict[str, Any] | None) -> Pict
     """
     from fedsim.topology.build import build
 
-    with earlier_inputs(run.facts.get("keeps_earlier_inputs", True)):
+    with earlier_inputs(run.facts.get("predates_0_8", True)):
         graph = build(run.settings["topology"], run.base, seed=run.settings.get("data_seed", 0))
     graph = graph.with_clients(run.facts.get("topology", {}).get("clients", ()))
     if graph.is_server:

@@ -55,7 +55,7 @@ def cluster_pacing(
     """Return the pacing on a cluster whose nodes have `records` in a gradient, and whose links need `least_unit`."""
     rule = rule_of(algorithm, scenario) or NO_RULE
     # The limit of a method with a flow does not depend on the numbers of gradients.
-    counts_absences = scenario.adapts_clocks and not rule.has_flow
+    counts_absences = not (scenario.predates_0_8 or rule.has_flow)
     speeds = platform.speeds_with_absences(records) if counts_absences else platform.speeds(records)
     planned = ratio_of(scenario) * (scenario.schedule.get("unit") or rule.unit(speeds, platform.unit(records)))
     unit = max(planned, least_unit)
@@ -64,7 +64,7 @@ def cluster_pacing(
 
 def schedule_follows_time(p: Prepared) -> bool:
     """Return whether the time selects the step size, because the nodes' own gradients would not keep pace with it."""
-    if not (p.scenario.adapts_clocks and p.algorithm.varying):
+    if p.scenario.predates_0_8 or not p.algorithm.varying:
         return False
     rule = rule_of(p.algorithm, p.scenario) or NO_RULE
     if p.pacing is None:  # Real clocks never have equal speeds.
@@ -97,7 +97,7 @@ def pacing_facts(p: Prepared) -> dict[str, Any]:
     """Return the entries of `run.json` for asynchronous gossip. The weights of the gradients are by node number."""
     if not p.kind.gossips:
         return {}
-    facts: dict[str, Any] = {"adapts_clocks": p.scenario.adapts_clocks}
+    facts: dict[str, Any] = {}
     if rule_of(p.algorithm, p.scenario) is not None:
         facts["equalises_speeds"] = p.scenario.equalises_speeds
     if p.pacing is not None and p.pacing.weights is not None:

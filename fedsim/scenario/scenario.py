@@ -77,9 +77,9 @@ class Scenario:
         original_digest: the digest with which an earlier version started this run. Later versions may add defaults.
         pairs_by_name: False for a run that a version before 0.5.0 started, which paired clients and nodes by position.
         equalises_speeds: False for a run that a version before 0.7.0 started, which had no rule for unequal speeds.
-        adapts_clocks: False for gossip that a version before 0.8.0 started. Its simulated unit ignores slow links, its
-            weights ignore absences, and its schedules count each node's gradients.
-        keeps_earlier_inputs: True for a run that a version before 0.8.0 started; see `system/earlier_inputs.py`.
+        predates_0_8: True for a run that a version before 0.8.0 started. It keeps the inputs that
+            `system/earlier_inputs.py` lists. Its gossip has a unit that ignores slow links, weights that ignore
+            absences, and schedules that count each node's gradients.
     """
 
     name: str
@@ -109,8 +109,7 @@ class Scenario:
     original_digest: str | None = None
     pairs_by_name: bool = True
     equalises_speeds: bool = True
-    adapts_clocks: bool = True
-    keeps_earlier_inputs: bool = False
+    predates_0_8: bool = False
 
     def __getattr__(self, name: str) -> Any:
         if name in SECTIONS:
@@ -138,10 +137,9 @@ class Scenario:
             return self
         return replace(
             self,
-            keeps_earlier_inputs=facts.get("keeps_earlier_inputs", True),
+            predates_0_8=facts.get("predates_0_8", True),
             pairs_by_name=facts["topology"].get("pairs_by_name", False),
             equalises_speeds=facts.get("equalises_speeds", False),
-            adapts_clocks=facts.get("adapts_clocks", False),
         )
 
     def higher_is_better(self, column: str) -> bool:

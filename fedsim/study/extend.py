@@ -100,10 +100,9 @@ def _with_fields_of_study(new: Scenario, old: Scenario) -> Scenario:
         reported_as=old.reported_as,
         weights=old.weights,
         tuned_on=old.tuned_on,
-        keeps_earlier_inputs=old.keeps_earlier_inputs,
+        predates_0_8=old.predates_0_8,
         pairs_by_name=old.pairs_by_name,
         equalises_speeds=old.equalises_speeds,
-        adapts_clocks=old.adapts_clocks,
     )
 
 
