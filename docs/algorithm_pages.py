@@ -27,8 +27,9 @@ NETWORKS = """## Networks without a server
   data are heterogeneous. Other methods converge to a neighbourhood of the minimiser, which shrinks with the step size.
 - **sends:** how many numbers a node sends to each neighbour in a round. `dim` is the length of the model. Asynchronous
   methods have no rounds, so their numbers are per exchange, or per wake of a node.
-- **time-varying:** whether the method supports graphs that change during a run, for example because nodes fail.
-  `asy_sonata` and `swift` support failures, but need a fixed `mixing`.
+- **time-varying:** whether the method supports a `mixing` that changes from round to round, or failures of nodes and
+  links. Whatever this column says, asynchronous methods accept the failures of a `cluster`, but no changing
+  `mixing`.
 
 `dgd`, `atc` and `diging` are other names of `decentralized_sgd` and `gradient_tracking`, with a fixed value of
 `order`."""

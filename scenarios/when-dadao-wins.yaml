@@ -1,9 +1,8 @@
 # yaml-language-server: $schema=../fedsim/schema.json
 name: when-dadao-wins
 claim: >-
-  On a grid of 64 nodes with fast links, tuned DADAO needs 30 % and 18 % fewer seconds than OPAPC at the spreads 0.5 and 1
-  of the stragglers. OPAPC is faster with almost equal times (0.1) and with very heavy stragglers (1.5). NIDS and LED are
-  always slower.
+  DADAO and three synchronous methods are tuned for each spread of the stragglers, on a grid of 64 nodes with fast links.
+  The answer says between which spreads the fastest method changes. Replace the cluster by yours.
 topology: {kind: grid, rows: 8, columns: 8}
 problem: {kind: least_squares, data: {kind: dadao_regression}}
 cluster:

@@ -26,6 +26,7 @@ WRITTEN = [
         "files",
         "limits",
         "network",
+        "privacy",
         "scenarios",
         "scores",
         "tuning",
