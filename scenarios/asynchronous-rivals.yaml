@@ -2,7 +2,7 @@
 name: asynchronous-rivals
 claim: >-
   With unequal speeds, a latency of one gradient and 30 % lost messages, DADAO and ASY-SONATA approach the minimiser,
-  whereas SWIFT stays in a neighbourhood of it.
+  whereas SWIFT stays in a neighbourhood of it. The methods have fixed values, and are not tuned.
 topology: {kind: exponential, n: 8}
 problem: {kind: quadratic, dim: 10, condition: 10}
 cluster:

@@ -3,7 +3,7 @@ name: complete-baselines
 claim: >-
   On a complete graph, DADAO and ADOM+ need about as many gradients. DADAO needs far fewer communications, because
   ADOM+ activates every edge in every round. Multi-consensus changes nothing on this graph. (Nabli & Oyallon, JMLR
-  26(207), fig. 4, in a size that takes one minute.)
+  26(207), fig. 4, in a size that takes one minute.) All methods have their parameters from theory, without tuning.
 seed: 0
 topology: {kind: complete, n: 20}
 problem:

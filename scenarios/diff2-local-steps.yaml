@@ -2,7 +2,8 @@
 name: diff2-local-steps
 claim: >-
   With private local steps of one worker (DIFF2-BVR-L-SGD, K = 4), 300 rounds reach a loss that DP-GD and DIFF2-GD
-  with one step per round do not reach, with the same guarantee (3, 1e-5) under zero-out. Ten seconds.
+  with one step per round do not reach, with the same guarantee (3, 1e-5) under zero-out. Ten seconds. The methods
+  have fixed values, and are not tuned.
 seed: 0
 topology: {kind: server, n: 10}
 problem: {kind: shared_curvature}

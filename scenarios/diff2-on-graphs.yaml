@@ -1,10 +1,10 @@
 # yaml-language-server: $schema=../fedsim/schema.json
 name: diff2-on-graphs
 claim: >-
-  With (3, 1e-5) and local trust, the mean model of DIFF2 is about as good on a graph as with a server, and its
-  squared gradient is a quarter of that of private D-SGD. The values are 9e-5 on a ring, 7e-5 on a social network,
-  8e-5 with a server and 4e-4 for D-SGD, in the second half of 1,000 rounds. But the ring sends twice the bytes of the
-  server, and its nodes stay at a squared distance of 3e-3 from their mean. (One minute.)
+  With (3, 1e-5) and local trust, the mean model of DIFF2 is about as good on a graph as with a server. Its squared
+  gradient is 9e-5 on a ring, 7e-5 on a social network and 8e-5 with a server, in the second half of 1,000 rounds. But
+  the ring sends twice the bytes of the server, and its nodes stay at a squared distance of 3e-3 from their mean. All
+  three have the same fixed values. `suite/records` has tuned rivals. (One minute.)
 seeds: 3
 topology: {kind: ring, n: 15}
 problem: {kind: shared_curvature, records: 30000, dim: 10}
@@ -18,5 +18,4 @@ variants:  # The step (0.5 or 1) and the period (20 or 50) were selected on the 
     algorithm: {kind: diff2_gd, eta: 1.0, restart_period: 50, clip_grad: 1.5, clip_diff: 1.0}
   DIFF2, ring: {}
   DIFF2, Florentine families: {topology: {file: florentine-families.yaml}}
-  private D-SGD, ring: {algorithm: {kind: dp_gossip, eta: 0.5, clip_grad: 1.5}}
 short: {schedule.horizon: 10, seeds: 1}

@@ -5,7 +5,7 @@ claim: >-
   nodes (step size 0.5, batches of 4, clipping at 1). Texts differ less than digits do, so tracking does not improve
   the loss: all four methods go from 4.9 to 2.5 nats per character in 300 steps. D-PSGD sends half of the bytes of
   DProxSGT, and the squared distance between its nodes is twice as large. With the largest 10 % of the coordinates, an
-  eighth of the bytes is enough. Two minutes.
+  eighth of the bytes is enough. Two minutes. The methods have fixed values, and are not tuned.
 seed: 0
 seeds: 3
 topology: {kind: ring, n: 8}

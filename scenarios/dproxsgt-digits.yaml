@@ -7,7 +7,7 @@ claim: >-
   eight times smaller, for twice the bytes of D-PSGD. DEEPSTORM computes two gradients per record, so it takes half as
   many steps. Large batches (ProxGT-SA in the paper's figures: step size 0.3, here with batches of 128 instead of 256)
   allow few steps. One minute. To compare at equal samples and bytes: `fedsim plot FOLDER --metric test_loss --against
-  samples --against bytes`.
+  samples --against bytes`. The methods have fixed values, and are not tuned.
 seed: 0
 seeds: 3
 topology: {kind: ring, n: 5}

@@ -6,7 +6,7 @@ claim: >-
   After 400 steps, DProxSGT has the accuracy of all-reduce, 92 to 95 %, for the mean model and on every node,
   compressed or not. D-PSGD, which has no tracking, is at 80 to 89 %, and its nodes at 69 to 81 % (three seeds).
   Sending the largest 30 % of each tensor takes a third of the bytes. All methods leave the initial plateau of 10 %
-  within 100 steps. It needs `fedsim data get mnist`. Three minutes.
+  within 100 steps. It needs `fedsim data get mnist`. Three minutes. The methods have fixed values, and are not tuned.
 seed: 0
 seeds: 3
 topology: {kind: ring, n: 5}

@@ -3,7 +3,8 @@ name: fedavg-fashion
 claim: >-
   Label-sorted Fashion-MNIST, with ten of twenty clients in each round. After 60 rounds, twenty local steps reach an
   accuracy of 0.77, and one local step 0.68, with the same bytes. FedProx makes no difference here. SCAFFOLD reaches
-  0.82 for twice the bytes per round, and needs a third of FedAvg's rounds to 0.7. One minute.
+  0.82 for twice the bytes per round, and needs a third of FedAvg's rounds to 0.7. One minute. The methods have fixed
+  values, and are not tuned.
 seed: 0
 seeds: 2
 topology: {kind: server, n: 20}

@@ -3,7 +3,7 @@ name: fedbuff-phones
 claim: >-
   On fifty phones of different speed, a server that does not wait reaches 75 % test accuracy first (FedBuff after 7.6
   s, FedAvg after 15 s). It then oscillates around this value, because fast phones have more influence. FedAvg reaches
-  81 % within a minute.
+  81 % within a minute. The methods have fixed values, and are not tuned.
 seed: 0
 topology: {kind: server, n: 50}
 problem:

@@ -3,8 +3,8 @@ name: fzoos-on-graphs
 claim: >-
   FZooS reaches a squared distance of 0.001 with 12 % more queries on a ring than with a server, and with 6 % more on
   the Abilene network. For this, it mixes 10 and 13 times in each exchange, and a round sends 10 and 17 times the
-  bytes. After 20 rounds on the ring, the median is 0.00044, and 0.005 with one mixing. FedZO on the ring ends at
-  0.0042, with twice the queries of FZooS and 3 % of its bytes. (Default step sizes; two minutes.)
+  bytes. After 20 rounds on the ring, the median is 0.00044, and 0.005 with one mixing. The step sizes are the
+  defaults. `suite/attack` and `suite/black-box` have tuned rivals. (Two minutes.)
 seeds: 3
 data_seed: each
 topology: {kind: ring, n: 11}
@@ -20,5 +20,4 @@ variants:
   FZooS, ring: {}
   FZooS, ring, one mixing: {algorithm.gossip: 1}
   FZooS, Abilene: {topology: {file: abilene.yaml}}
-  FedZO, ring: {algorithm: {kind: fedzo_gossip}}
 short: {schedule.horizon: 1, seeds: 1, problem.dim: 5}

@@ -3,7 +3,7 @@ name: path-baselines
 claim: >-
   On a path, DADAO needs fewer gradients than ADOM+ without multi-consensus, and fewer communications than ADOM+ with
   it. The dual methods MSDA and Continuized have better constants, but need dual gradients. (Nabli & Oyallon, JMLR
-  26(207), fig. 4, in a size that takes one minute.)
+  26(207), fig. 4, in a size that takes one minute.) All methods have their parameters from theory, without tuning.
 seed: 0
 topology: {kind: path, n: 20}
 problem:

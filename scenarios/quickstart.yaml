@@ -1,9 +1,10 @@
 # yaml-language-server: $schema=../fedsim/schema.json
 name: quickstart
 claim: >-
-  DADAO, an asynchronous method, trains a logistic regression on a geometric graph of 50 nodes. SDP-optimal gossip rates
-  reach a squared distance of 1e-10 with 59 % fewer communications than uniform rates, and with 34 % fewer than rates
-  from the degrees, which need no solver. They take 7 % more gradients.
+  DADAO, an asynchronous method, trains a logistic regression on a geometric graph of 50 nodes. SDP-optimal gossip
+  rates reach a squared distance of 1e-10 with 59 % fewer communications than uniform rates, and with 34 % fewer than
+  rates from the degrees, which need no solver. They take 8 % and 7 % more gradients. All parameters come from theory,
+  without tuning.
 seed: 0
 topology: {file: geometric-50.yaml}
 problem:

@@ -3,7 +3,8 @@ name: tuning-svm
 claim: >-
   Five clinics tune one support vector machine without showing their patients' data. With 40 function values from each
   clinic, the common loss decreases from 0.21 (the library's defaults) to 0.13. The best cell of an 11 x 13 grid has
-  0.125, for 143 values from each. With two parameters, finite differences are as good as FZooS. Half a minute.
+  0.125, for 143 values from each. With two parameters, finite differences are as good as FZooS. Half a minute. The
+  methods have fixed values, and are not tuned.
 topology: {kind: server, n: 5}
 problem:
   kind: function

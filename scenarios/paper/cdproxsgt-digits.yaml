@@ -5,7 +5,7 @@ claim: >-
   samples, the loss of CDProxSGT differs by at most 1 % from that of the uncompressed method. It sends a third (top 30
   % of each tensor), a ninth (top 10 %), an eighth (scaled QSGD) and a sixtieth (signs) of the bytes. CHOCO-SGD, which
   has no tracking, sends half as much, and its loss is about 5 % higher. BEER with the same batches equals CDProxSGT.
-  Two minutes.
+  Two minutes. The methods have fixed values, and are not tuned.
 seed: 0
 seeds: 3
 topology: {kind: ring, n: 5}

@@ -3,7 +3,8 @@ name: dadao-stars
 claim: >-
   Stars of 10 to 1,000 nodes. Per gradient, DADAO's error decreases at about 1/14 of the rate of MSDA per dual
   gradient, for every size. Per communication, it decreases at sqrt(n)/14 of MSDA's rate, so DADAO communicates less
-  from about 200 nodes on. (Nabli & Oyallon, JMLR 26(207), fig. 5; 15 seconds.)
+  from about 200 nodes on. (Nabli & Oyallon, JMLR 26(207), fig. 5; 15 seconds.) All methods have their parameters from
+  theory, without tuning.
 seed: 0
 topology: {kind: star, n: 10}
 problem: {kind: least_squares, data: {kind: dadao_regression, dim: 2}}

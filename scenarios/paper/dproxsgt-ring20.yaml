@@ -5,7 +5,7 @@ claim: >-
   equal samples, DProxSGT is as close to a stationary point as all-reduce. D-PSGD is worse by an order of magnitude,
   and its nodes are a hundred times as far apart. Averaging fills zeros: the models before mixing (`nonzeros_half`)
   are sparser than those after it (`nonzeros_x`), and than their mean (`nonzeros`). A last proximal step (`final:
-  prox`) restores the zeros. 20 seconds.
+  prox`) restores the zeros. 20 seconds. The methods have fixed values, and are not tuned.
 seed: 0
 seeds: 3
 topology: {kind: ring, n: 20}

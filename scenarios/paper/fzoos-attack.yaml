@@ -3,7 +3,7 @@ name: fzoos-attack
 claim: >-
   Black-box attacks on the digit models of ten clients. After 2,230 function values, the perturbation of FZooS
   deceives all of them; that of FedZO needs about 6,300 (medians over five images). FedZO sends a twentieth of the
-  bytes. Two minutes.
+  bytes. Two minutes. The methods have fixed values, whereas `suite/attack` tunes them.
 seed: 0
 seeds: 5
 data_seed: each

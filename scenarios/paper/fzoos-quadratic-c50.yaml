@@ -3,7 +3,8 @@ name: fzoos-quadratic-c50
 claim: >-
   With heterogeneity C = 50, the default correction 1/t of FZooS forgets the other clients too fast, and the method
   ends farther away than all baselines. With gamma = 1 it is four times closer than the best baseline after 10,000
-  function values. A learned gamma lies between. (Shu et al., FZooS, 2023, section 6.1; six minutes.)
+  function values. A learned gamma lies between. (Shu et al., FZooS, 2023, section 6.1; six minutes.) The methods have
+  fixed values, whereas `suite/query-time` tunes them.
 seed: 1234
 seeds: 3
 data_seed: each
