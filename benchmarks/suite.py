@@ -172,6 +172,7 @@ def publish(task: str, panels: list[Panel], folder: Path) -> None:
     scenario = yaml.safe_load(file.read_text())
     other_metrics = [metric for metric in scenario.get("record", {}).get("metrics", ()) if metric != answer.metric]
     facts = {
+        "version": fedsim.__version__,
         "question": str(answer.question),
         "other_metrics": other_metrics,
         "unsettled": sorted(grid_edges_by_variant(study)),

@@ -140,7 +140,9 @@ def scenarios(kind: str) -> list[str]:
         if kind in kinds:
             claim = re.split(r"(?<!et al)\. (?=[A-Z])", " ".join(content["claim"].split()))[0].rstrip(".")
             lines.append(f"- [{file.stem}](../../{file.relative_to(ROOT)}): {claim}")
-    return lines or ["No scenario of fedsim uses this algorithm yet."]
+    if not lines:
+        return ["No scenario of fedsim uses this algorithm yet."]
+    return ["Most scenarios have fixed values. [The suite](../suite/README.md) compares tuned methods.", "", *lines]
 
 
 @cache

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import textwrap
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
@@ -14,11 +15,14 @@ from suite_lessons import ADVICE, LESSONS
 FOLDER = Path(__file__).parent / "suite"
 TASKS = FOLDER.parents[1] / "scenarios" / "suite"
 
+EARLIER = """the values of version 0.7.0, from a weaker search on one seed. A method that is called best may only be
+ahead when you run the task."""
+
 OVERVIEW = """# Which method when
 
 {advice}
 
-Each link leads to the figure and the tables of a task. Use them to choose candidates, and then
+{earlier}Each link leads to the figure and the tables of a task. Use them to choose candidates, and then
 [compare these on your problem](../guide/fair-comparison.md).
 
 ## Rank your method
@@ -41,19 +45,20 @@ again.
 
 ## How the numbers were made
 
-Every method was tuned with the same effort, at most 64 cells for each value of the varied key, and had the same budget.
-No task was adjusted to make a method win. Tuned steps often exceed those that theory permits. Accelerated methods are
-tuned by the L and mu that they assume. `make suite` computes everything again. The stored values and most answers on
-these pages come from version 0.7.0, so a method that is "best" here may only be
-[ahead](../reference/tuning.md#winner-or-ahead) when you run its task.
+All methods of a panel were tuned with the same effort, and had the same budget. They got at most 64 trials, or 128 if
+one of the best two had not settled by then. Noisy tasks have three tuning seeds. No task was adjusted to make a method
+win. Tuned steps often exceed those that theory permits. Accelerated methods are tuned by the L and mu that they assume.
+A method that is only [ahead](../reference/tuning.md#winner-or-ahead) may owe its lead to the luck of one tuning.
+`make suite` computes everything again.
 
 Numbers are medians and quartiles on seeds that the tuning has not seen. The other costs are those up to the answer. A
 dual gradient is the exact solution of a local problem, and costs many gradients. A dagger, †, means that the search had
 not settled.
 
-Eight tasks have selected rivals, and their pages give the reasons. The others have at most ten nodes, and every method
-that applies. There, random cells in wider ranges have challenged the tuning of the leaders, and a gain of more than a
-quarter also gives a dagger. If a method misses the target, this gain refers to its final value.
+A task with selected rivals gives the reasons on its page. The others have at most ten nodes, and every method that
+applies. There, the tuning of the best three methods and of the five main ones is checked against random values. If
+these lower the cost by more than a quarter, the method gets a dagger, too. If it misses the target, its final value
+counts instead.
 """
 
 
@@ -66,20 +71,37 @@ def page(task: str) -> str:
     shown = (
         "The answer of each method against the varied key" if "report" in scenario else "The curves of the best methods"
     )
+    if "baselines" not in scenario:
+        shown = "The final metrics of all variants"
     paragraphs = [
         f"# {task}",
         wrapped(f"[`suite/{task}`](../../scenarios/suite/{task}.yaml): {scenario['claim']}{budget}"),
         f"![{shown} on the task {task}]({task}.png)",
         *map(wrapped, LESSONS.get(task, "").split("\n\n")),
     ]
-    for panel in facts["panels"]:
+    if is_earlier(task):
+        paragraphs.append(wrapped(f"This task has {EARLIER}"))
+    for panel, trials in zip_longest(facts["panels"], facts.get("trials", ())):
         paragraphs += [f"## {panel['title'] or 'Results'}", *results(panel, facts, select.get("cost"))]
+        if trials:
+            paragraphs.append(wrapped(effort(panel, trials, len(select["seeds"]))))
     if gains := [f"`{name}` {100 * gain:.0f}\N{NO-BREAK SPACE}%" for name, gain in facts["random_gains"].items()]:
         paragraphs.append(
             wrapped(f"The best of {facts['random_cells']} random cells gained this much: {', '.join(gains)}.")
         )
     paragraphs.append("[Which method when](README.md#how-the-numbers-were-made) explains the numbers and the daggers.")
     return "\n\n".join(filter(None, paragraphs)) + "\n"
+
+
+def is_earlier(task: str) -> bool:
+    return json.loads((FOLDER / f"{task}.json").read_text(encoding="utf-8"))["version"] == "0.7.0"
+
+
+def effort(panel: dict[str, Any], trials: int, n_seeds: int) -> str:
+    text = f"Each method had up to {trials} trials on {n_seeds} tuning seed{'s' * (n_seeds > 1)}."
+    if repeated := [f"`{name}`" for name, row in panel["rows"].items() if row["per_seed"]]:
+        text += f" {' and '.join(repeated)} have such a tuning for each reported seed."
+    return text
 
 
 def results(panel: dict[str, Any], facts: dict[str, Any], compared_cost: str | None) -> list[str]:
@@ -120,8 +142,9 @@ def wrapped(text: str) -> str:
 
 def pages() -> dict[str, str]:
     """Return the text of each page in `docs/suite` by its name."""
-    rows = [[situation, method, f"[{task}]({task}.md)"] for situation, method, task in ADVICE]
-    overview = OVERVIEW.format(advice=table(["situation", "take", "figure"], ["---"] * 3, *rows))
+    rows = [[situation, method, f"[{task}]({task}.md){'‡' * is_earlier(task)}"] for situation, method, task in ADVICE]
+    earlier = wrapped(f"Tasks with ‡ have {EARLIER}") + "\n\n" if any(is_earlier(task) for *_, task in ADVICE) else ""
+    overview = OVERVIEW.format(earlier=earlier, advice=table(["situation", "take", "figure"], ["---"] * 3, *rows))
     return {"README": overview} | {file.stem: page(file.stem) for file in sorted(FOLDER.glob("*.json"))}
 
 
