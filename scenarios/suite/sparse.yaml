@@ -21,14 +21,14 @@ baselines:
   # the command, or a list of methods.
   tuned:
     dproxsgt: {algorithm.eta: 1.36, algorithm.order: atc}
-    cdproxsgt: {algorithm.eta: 1.02, algorithm.gamma_x: 1.0, algorithm.gamma_y: 0.523}
-    prox_gt_sa: {algorithm.eta: 1.36, algorithm.gossip: 1, algorithm.order: atc}
-    deepstorm: {algorithm.eta: 1.26, algorithm.beta: 0.867}
+    cdproxsgt: {algorithm.eta: 0.927, algorithm.gamma_x: 0.875, algorithm.gamma_y: 0.563}
+    prox_gt_sa: {algorithm.eta: 4.16, algorithm.gossip: 3, algorithm.order: atc}
+    deepstorm: {algorithm.eta: 1.26, algorithm.beta: 0.0917}
     decentralized_sgd: {algorithm.eta: 0.0627, algorithm.order: step_first}
     extra: {algorithm.eta: 1.02}
     exact_diffusion: {algorithm.eta: 1.8, algorithm.lazy: true}
     nids: {algorithm.eta: 2.28, algorithm.lazy: true}
-    choco_sgd: {algorithm.eta: 0.0196, algorithm.gamma: 0.942}
+    choco_sgd: {algorithm.eta: 0.0181, algorithm.gamma: 0.882}
     extragradient: {algorithm.eta: 0.0613}
-  unsettled: []
+  unsettled: [choco_sgd]
   task: xa2269a328b
