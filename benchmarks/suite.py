@@ -41,9 +41,9 @@ N_RANDOM_CELLS = {
 }
 TOLERATED_GAIN = 0.25
 TRIALS = (64, 128)  # A panel gets the second number if one of its best two methods has not settled.
-# Their best two methods get a tuning for each seed. On the other tasks that compare values of the five main methods,
-# this takes over an hour.
-PER_SEED = ("attack", "experts")
+# Their best two methods get a tuning for each seed. A task belongs here if it compares values of one of the five main
+# methods, and if this takes less than an hour.
+PER_SEED = ("attack", "experts", "private")
 HEAD = """baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
   # the command, or a list of methods.

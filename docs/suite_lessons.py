@@ -14,7 +14,7 @@ ADVICE = [
         "private D-SGD; DIFF2 is not clearly better",
         "epsilon",
     ),
-    ("The same for a non-convex problem", "DIFF2 has the lower median, but the lead is not proven", "private"),
+    ("The same for a non-convex problem", "private D-SGD with a decaying step; DIFF2 is not clearly better", "private"),
     ("Only slow function values are known, with a server", "`fd_sgd`, and then FZooS", "query-time"),
     ("Only function values are known, on a graph", "FZooS, whose only rival there is FedZO", "black-box"),
     ("Hosts balance their experts", "a global sum, or else gossip on a well-connected graph", "experts"),
@@ -114,7 +114,11 @@ LESSONS = {
         DIANA have no local steps, so a comparison after equally many rounds does not suit them. Twelve rounds only
         show the early phase of a training.""",
     "private": """DIFF2 has the lower median at the same epsilon, with twice the traffic, but five seeds do not prove a
-        difference. All records have the same curvature, which favours it. This epsilon does not cover the tuning.""",
+        difference. **Its tuning has selected the period 1, so it uses no differences,** and only its tracking of the
+        mean gradient sets it apart. `dp_gossip` keeps its dagger after twice the trials, so it may be as good.
+
+        Both methods start with steps that are too large to converge, and only settle as these decay. The values
+        therefore suit no other horizon. This epsilon does not cover the tuning.""",
     "black-box": """FZooS gets much further with the same queries. It sends hundreds of times more bytes, and fits
         Gaussian processes, so it suits expensive functions. Only the step sizes are tuned, and a smooth quadratic is
         easy for a surrogate.""",

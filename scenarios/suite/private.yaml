@@ -6,16 +6,16 @@ claim: >-
 topology: {kind: ring, n: 8}
 problem: {kind: shared_curvature, records: 2000, dim: 10}
 privacy: {epsilon: 3, delta: 1.0e-5, trust: local}
-select: {metric: stationarity, seeds: [100]}
+select: {metric: stationarity, seeds: [100, 101, 102]}
 schedule: {horizon: 200}
 record: {every: 23, metrics: [stationarity]}
 seeds: 5
-short: {baselines: [diff2_gossip], select.trials: 1, seeds: 1, schedule.horizon: 4}
+short: {baselines: [diff2_gossip], select.trials: 1, select.seeds: 1, seeds: 1, schedule.horizon: 4}
 baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
   # the command, or a list of methods.
   tuned:
-    diff2_gossip: {algorithm.eta: 1.2, algorithm.clip_grad: 0.437, algorithm.clip_diff: 0.285, algorithm.restart_period: 9}
-    dp_gossip: {algorithm.eta: 7.47, algorithm.clip_grad: 0.0787}
-  unsettled: [diff2_gossip, dp_gossip]
+    diff2_gossip: {algorithm.eta: 32.6, algorithm.clip_grad: 0.22, algorithm.clip_diff: 0.0793, algorithm.restart_period: 1, algorithm.eta.decay: cosine}
+    dp_gossip: {algorithm.eta: 4530.0, algorithm.clip_grad: 0.000422, algorithm.eta.decay: cosine}
+  unsettled: [dp_gossip]
   task: x9bfc02c19c
