@@ -17,6 +17,7 @@ ADVICE = [
     ("The same for a non-convex problem", "private D-SGD with a decaying step; DIFF2 is not clearly better", "private"),
     ("Only slow function values are known, with a server", "`fd_sgd`, and then FZooS", "query-time"),
     ("Only function values are known, on a graph", "FZooS, whose only rival there is FedZO", "black-box"),
+    ("A training must balance its experts", "a bias or an auxiliary loss; both need a tuned strength", "bias-or-loss"),
     ("Hosts balance their experts", "a global sum, or else gossip on a well-connected graph", "experts"),
     ("The problem is ill-conditioned, and messages are expensive", "LED, OPAPC or the continuized method", "quadratic"),
     ("Gradients are expensive", "OPAPC", "logistic"),
@@ -57,6 +58,14 @@ LESSONS = {
 
         The rivals are exact methods that accept failing links. DProxSGT stands for gradient tracking, which it equals
         here. OPAPC, NIDS and LED need fixed graphs, so they are missing, although they may be faster without losses.""",
+    "bias-or-loss": """**The bias ties with a tuned auxiliary loss.** Their best values of MaxVio on held-out text are 0.16
+        and 0.22, with overlapping quartiles and the same loss. The bias needs the right rate: it lags behind at the
+        paper's 0.001, and is worse again from 0.016 on. The auxiliary loss balances well for all weights from 0.016 on,
+        and does no visible harm.
+
+        This does not refute the paper, which trains a billion parameters for far more than these 150 steps. Its gain of
+        0.006 nats is smaller than the spread of these seeds. The figure shows both grids in full, with medians and
+        quartiles, so this task has no separate tuning seeds or stored baselines.""",
     "experts": """The key is the number of hosts. **Gossip never beats the global sum,** and sends 2 to 11 times its bytes.
         It is about as good on up to 16 hosts. On 64, an exponential graph still keeps the score of the optimum, whereas a
         ring loses 1.4 % of it within these 150 steps. Local loads can balance the experts, too, but they lose up to 4 %

@@ -10,15 +10,11 @@ import fedsim
 from fedsim.runtime.build import prepare
 from fedsim.runtime.observing.gauge import observations
 from fedsim.scenario.load import load_study
-from fedsim.scenario.selection import Select
 from fedsim.scenario.stored_baselines import is_store
 
 ROOT = Path(__file__).parents[1]
 SCENARIOS = {file.stem: yaml.safe_load(file.read_text()) for file in sorted(ROOT.glob("scenarios/suite/*.yaml"))}
-# A task without baselines shows its whole grids.
-STORED = [
-    task for task, scenario in SCENARIOS.items() if "baselines" not in scenario or is_store(scenario["baselines"])
-]
+STORED = [task for task, scenario in SCENARIOS.items() if is_store(scenario.get("baselines"))]
 # Other processors round differently. Networks, surrogates and methods that never settle amplify this.
 COST_TOLERANCE = 1.1
 VALUE_TOLERANCE = 0.3
@@ -34,7 +30,7 @@ class Mine(NIDS):
 
 def test_the_page_has_exactly_the_tasks_with_stored_values():
     """A task that has not been computed has no results."""
-    assert {file.stem for file in ROOT.glob("docs/suite/*.json")} == set(STORED)
+    assert {file.stem for file in ROOT.glob("docs/suite/*.json")} == {*STORED, "bias-or-loss"}
 
 
 @pytest.mark.slow
@@ -46,7 +42,7 @@ def test_no_baseline_has_become_worse(task):
     rows = {row["variant"]: row for panel in facts["panels"] for row in panel["rows"].values()}
     assert {run.variant for run in study.runs} == rows.keys()
     assert not study.warnings
-    select = Select(**SCENARIOS[task]["select"])
+    select = study.select
     metric = select.compared_metric.replace("validation_", "test_")
     objects, worse = {}, {}
     for run in study.runs:
@@ -61,6 +57,17 @@ def test_no_baseline_has_become_worse(task):
         if last[metric] > value_limit or (has_cost and last[select.cost] > COST_TOLERANCE * answer):
             worse[run.variant] = answer, final, last
     assert not worse
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("variant", ["bias, 0.004", "auxiliary loss, 0.064"])
+def test_the_best_strengths_still_balance_a_training(variant):
+    """The first seed has its stored loss. MaxVio varies between processors, but exceeds 3 if a rule is too weak."""
+    (panel,) = json.loads((ROOT / "docs" / "suite" / "bias-or-loss.json").read_text())["panels"]
+    prepared = prepare(next(run for run in load_study("suite/bias-or-loss").runs if run.variant == variant))
+    *_, last = observations(prepared, prepared.runner())
+    assert last["val_loss"] == pytest.approx(panel["rows"][variant]["replay"][0], rel=0.05)
+    assert last["maxvio_global"] < 1
 
 
 @pytest.mark.slow

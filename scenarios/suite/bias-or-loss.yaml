@@ -23,4 +23,4 @@ variants:  # Both grids start at the value of the paper.
   auxiliary loss, 0.016: {algorithm.bias_rule: none, algorithm.aux_loss_coeff: 0.016}
   auxiliary loss, 0.064: {algorithm.bias_rule: none, algorithm.aux_loss_coeff: 0.064}
   auxiliary loss, 0.256: {algorithm.bias_rule: none, algorithm.aux_loss_coeff: 0.256}
-short: {seeds: 1, schedule.horizon: 1, problem.validation: 8}
+short: {seeds: 1, schedule.horizon: 2, algorithm.warmup: 0, problem.validation: 8}
