@@ -20,6 +20,7 @@ from matplotlib.figure import Figure
 
 import fedsim
 from benchmarks.random_cells import challenge
+from benchmarks.rivals_values import better_cells
 from fedsim.algorithms.spaces import MAIN_METHODS
 from fedsim.results.answer import WORK_COSTS, View, work_text
 from fedsim.results.comparison.caveats import grid_edges_by_variant, without_edge_mark
@@ -124,6 +125,11 @@ def tune(task: str, report: dict[str, Any], folder: Path) -> Panel:
         if set(unsettled).isdisjoint(ranking(study)[:2]):
             break
     cells = {name: [each["cell"] for each in choice.get("per_seed", [choice])] for name, choice in choices.items()}
+    if "privacy" in scenario:
+        borrowed = {methods[variant]: [cell] for variant, cell in better_cells(study, TOLERATED_GAIN).items()}
+        print(f"{task} {report}: values from rivals: {borrowed}", flush=True)
+        cells |= borrowed
+        unsettled = [name for name in cells if name in unsettled or name in borrowed]
     return Panel(report, trials, cells, unsettled, gains)
 
 

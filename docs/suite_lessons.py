@@ -15,6 +15,8 @@ ADVICE = [
         "epsilon",
     ),
     ("The same for a non-convex problem", "private D-SGD with a decaying step; DIFF2 is not clearly better", "private"),
+    ("The same with few or many records for each parameter", "private D-SGD with a decaying step; DIFF2 ties", "records"),
+    ("A classifier is attacked with few queries", "FZooS", "attack"),
     ("Only slow function values are known, with a server", "`fd_sgd`, and then FZooS", "query-time"),
     ("Only function values are known, on a graph", "FZooS, whose only rival there is FedZO", "black-box"),
     ("A training must balance its experts", "a bias or an auxiliary loss; both need a tuned strength", "bias-or-loss"),
@@ -94,10 +96,29 @@ LESSONS = {
 
         The rivals are private D-SGD, which is the only other private method on a graph, and the baselines of the
         DIFF2 paper with a server. These epsilons do not cover the tuning.""",
+    "records": """**DIFF2 ties with private D-SGD for every number of records,** and sends twice its bytes. Both are well
+        ahead of a constant step, which the rivals in DIFF2's paper have. The gain comes from the decay: the best DIFF2
+        has the period 1 in all panels, so it uses no differences. The paper has 2,000 rounds, and this task only 200.
+
+        Daggers remain in all panels, so better values may exist. With 30,000 records, the search alone leaves `dp_gossip`
+        90 times behind, and it only catches up with the very large first step of DIFF2. So if you tune a private
+        method, also try the values of its rivals. This epsilon does not cover the tuning.""",
+    "attack": """FZooS gets the lowest margin from these few queries, but sends over ten times the bytes of `fd_sgd`.
+        **This is the only one of five black boxes on which it beat its rivals** in a coarse comparison, and the task was
+        chosen for that reason. The others were a quadratic, an epidemic simulator with and without noise, and the F1
+        score of a network. On the quadratic of [`query-time`](query-time.md), a central solver needs fewer queries.
+
+        The rivals are FedZO and SCAFFOLD from the paper of FZooS, and single steps with finite differences along random
+        directions or coordinates. The search also tunes the queries of a round.""",
     "query-time": """The key `gradient_seconds` is the time of a query. With fast queries, SCAFFOLD has the lowest median.
         **FZooS wins nowhere on this task.** It needs less than a third of the queries of SCAFFOLD, and a tenth of
         those of FedZO, so it gains on these rivals of its paper as queries become slower. But `fd_sgd`, which takes one
-        step with finite differences in each round, needs still fewer. This quadratic is well-conditioned, which suits it.
+        step with finite differences in each round, needs still fewer.
+
+        **One exact gradient step solves this quadratic,** because the mean Hessian is a multiple of the identity. So
+        `fd_sgd` with the step 0.375 and differences of 0.02 along all 30 coordinates needs only 310 queries. SciPy's
+        central solver COBYQA needs 320, if it pays five queries for each value of the mean
+        (`python -m benchmarks.central_solver`). But it waits for the clients 64 times.
 
         Only the step sizes and SCAFFOLD's option are tuned, and the other three methods have ten local steps. The
         seconds leave out the time in which FZooS fits its Gaussian processes. It has 1,000 features instead of 10,000,

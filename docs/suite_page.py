@@ -23,7 +23,8 @@ OVERVIEW = """# Which method when
 {advice}
 
 {earlier}Each link leads to the figure and the tables of a task. Use them to choose candidates, and then
-[compare these on your problem](../guide/fair-comparison.md).
+[compare these on your problem](../guide/fair-comparison.md). No task has directed edges, or absent nodes that can cut the
+graph. The asynchronous method for these cases is [`asy_sonata`](../algorithms/asy_sonata.md).
 
 ## Rank your method
 
@@ -59,6 +60,9 @@ A task with selected rivals gives the reasons on its page. The others have at mo
 applies. There, the tuning of the best three methods and of the five main ones is checked against random values. If
 these lower the cost by more than a quarter, the method gets a dagger, too. If it misses the target, its final value
 counts instead.
+
+Private methods contain each other as special cases. After their searches, each also tries the values of its rivals on new
+seeds. If these lower its error by more than a quarter, it takes them, and gets a dagger.
 """
 
 

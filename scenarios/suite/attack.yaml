@@ -16,4 +16,14 @@ variants:
   fzoos with 500 features: {algorithm: {kind: fzoos, features: 500}}
   fd_sgd along coordinates: {algorithm: {kind: fd_sgd, estimator: {kind: coordinate}}}
 short: {baselines: [], select.trials: 1, select.seeds: 1, seeds: 1, schedule.horizon: 2}
-baselines: [fd_sgd, fedzo, scaffold_zo]
+baselines:
+  # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
+  # the command, or a list of methods.
+  tuned:
+    fzoos with 500 features: {algorithm.optimiser.step: 17.6, algorithm.local_steps: 1, algorithm.active: 1, algorithm.server_active: 4, algorithm.radius: 0.00224}
+    fd_sgd along coordinates: {algorithm.step: 0.784, algorithm.estimator.directions: 42, algorithm.estimator.smoothing: 0.00854}
+    fd_sgd: {algorithm.step: 0.09, algorithm.estimator.directions: 8, algorithm.estimator.smoothing: 0.01}
+    fedzo: {algorithm.optimiser.step: 0.171, algorithm.local_steps: 1, algorithm.estimator.directions: 10, algorithm.estimator.smoothing: 0.01}
+    scaffold_zo: {algorithm.optimiser.step: 0.211, algorithm.local_steps: 1, algorithm.estimator.directions: 9, algorithm.estimator.smoothing: 0.00376, algorithm.option: 2}
+  unsettled: [fedzo, scaffold_zo]
+  task: x2ed0452ee7

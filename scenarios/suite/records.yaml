@@ -20,4 +20,26 @@ short:
   select.trials: 1
   select.seeds: 1
   seeds: 1
-baselines: [diff2_gossip, dp_gossip]
+baselines:
+  # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
+  # the command, or a list of methods.
+  tuned:
+    - report: {problem.records: 300}
+      values:
+        dp_gossip with a constant step: {algorithm.eta: 4.54, algorithm.clip_grad: 0.0394, algorithm.eta.decay: none}
+        diff2_gossip: {algorithm.eta: 6070.0, algorithm.clip_grad: 0.000265, algorithm.clip_diff: 0.162, algorithm.restart_period: 1, algorithm.eta.decay: cosine}
+        dp_gossip: {algorithm.eta: 3.92, algorithm.clip_grad: 0.291, algorithm.eta.decay: cosine}
+      unsettled: [diff2_gossip, dp_gossip]
+    - report: {problem.records: 3000}
+      values:
+        dp_gossip with a constant step: {algorithm.eta: 1.56, algorithm.clip_grad: 0.322, algorithm.eta.decay: none}
+        diff2_gossip: {algorithm.eta: 6.92, algorithm.clip_grad: 0.403, algorithm.clip_diff: 0.621, algorithm.restart_period: 1, algorithm.eta.decay: cosine}
+        dp_gossip: {algorithm.eta: 6.92, algorithm.clip_grad: 0.403, algorithm.eta.decay: cosine}
+      unsettled: [diff2_gossip]
+    - report: {problem.records: 30000}
+      values:
+        dp_gossip with a constant step: {algorithm.eta: 1.99, algorithm.clip_grad: 0.366, algorithm.eta.decay: none}
+        diff2_gossip: {algorithm.eta: 1460.0, algorithm.clip_grad: 0.0189, algorithm.clip_diff: 0.307, algorithm.restart_period: 1, algorithm.eta.decay: cosine}
+        dp_gossip: {algorithm.eta: 1460.0, algorithm.clip_grad: 0.0189, algorithm.eta.decay: cosine}
+      unsettled: [diff2_gossip, dp_gossip]
+  task: x60d5831414

@@ -1,0 +1,48 @@
+"""Lets private methods try each other's tuned values.
+
+They contain each other: DIFF2 with the period 1 is private SGD, apart from its tracking. A lead would be false
+if only one of their searches had found a distant valley, such as that of very large decaying steps.
+"""
+
+import math
+from statistics import median
+from typing import Any
+
+import fedsim
+from benchmarks.random_cells import NEW_SEEDS, Cell
+from fedsim.results.result import StudyResult
+from fedsim.runtime.build import prepare
+from fedsim.runtime.observing.gauge import observations
+from fedsim.scenario.load import load_study
+
+WITHOUT_DIFFERENCES = {"algorithm.restart_period": 1}
+
+
+def better_cells(study: StudyResult, least_gain: float) -> dict[str, Cell]:
+    """Return the variants with one tuning whose final error a rival's values lower by this share, on new seeds."""
+    source, select = study.facts["source"], study.facts["select"]
+    axes = load_study(**source).axes
+    objects: dict[str, Any] = {}
+
+    def error(variant: str, cell: Cell) -> float:
+        errors = []
+        try:
+            for run in load_study(**source, cells={variant: [cell]}, tuning_seeds=NEW_SEEDS).tuning:
+                prepared = prepare(run, objects)
+                *_, last = observations(prepared, prepared.runner())
+                errors.append(last[select["metric"]])
+        except fedsim.Diverged:
+            return math.inf
+        return median(errors)
+
+    better = {}
+    for choice in (each for each in select["choices"] if "per_seed" not in each):
+        variant, selected = choice["variant"], choice["cell"]
+        lists = {key: axis for key, axis in axes[variant].items() if isinstance(axis, tuple)}
+        offers = [selected | WITHOUT_DIFFERENCES | rival["cell"] for rival in select["choices"] if rival is not choice]
+        offers = [offer for offer in offers if all(offer[key] in axis for key, axis in lists.items())]
+        to_beat = (1 - least_gain) * error(variant, selected) if offers else 0.0
+        for cell in ({key: offer[key] for key in selected} for offer in offers):
+            if (found := error(variant, cell)) < to_beat:
+                better[variant], to_beat = cell, found
+    return better
