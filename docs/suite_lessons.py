@@ -2,7 +2,7 @@
 
 # The situation, the method to take, and the task that shows it.
 ADVICE = [
-    ("The times of gradients vary, on 64 nodes", "OPAPC; DADAO is as fast if they vary moderately", "stragglers"),
+    ("The times of gradients vary, on 64 nodes", "DADAO if they vary moderately, and otherwise OPAPC", "stragglers"),
     ("They vary moderately, on 196 nodes", "DADAO", "stragglers-196"),
     ("Links lose messages", "DADAO", "lost-messages"),
     ("Messages are expensive, and the graph is dense", "DADAO with SDP rates", "density"),
@@ -16,7 +16,7 @@ ADVICE = [
     ),
     ("The same for a non-convex problem", "private D-SGD with a decaying step; DIFF2 is not clearly better", "private"),
     ("The same with few or many records for each parameter", "private D-SGD with a decaying step; DIFF2 ties", "records"),
-    ("A classifier is attacked with few queries", "FZooS", "attack"),
+    ("A classifier is attacked with few queries", "FZooS, which is ahead", "attack"),
     ("Only slow function values are known, with a server", "`fd_sgd`, and then FZooS", "query-time"),
     ("Only function values are known, on a graph", "FZooS, whose only rival there is FedZO", "black-box"),
     ("A training must balance its experts", "a bias or an auxiliary loss; both need a tuned strength", "bias-or-loss"),
@@ -40,9 +40,8 @@ ADVICE = [
 
 LESSONS = {
     "stragglers": """The key is the spread, the standard deviation of the logarithm of a gradient's time.
-        **DADAO has no clear win on this task.** It ties with OPAPC at the spreads 0.5 and 1, with four to six times its
-        communications, and is slower at the others. OPAPC needs only nine gradients on each node, so its nodes seldom
-        wait. DADAO does win on [a grid, with a more precise target](../guide/dadao.md#when-to-take-another-method). Its
+        **DADAO wins at the spread 0.5,** ties with OPAPC at 0.1 and 1, and loses at 1.5. It always has three to seven times
+        the communications. OPAPC needs only nine gradients on each node, so its nodes seldom wait. DADAO's
         tuned `schedule.ratio` is below 1, so these values may diverge on other data.
 
         The synchronous rivals are the accelerated OPAPC, and NIDS and LED, which send one model in a round. ASY-SONATA
@@ -104,7 +103,7 @@ LESSONS = {
         90 times behind, and it only catches up with the very large first step of DIFF2. So if you tune a private
         method, also try the values of its rivals. This epsilon does not cover the tuning.""",
     "attack": """FZooS gets the lowest margin from these few queries, but sends over ten times the bytes of `fd_sgd`.
-        **This is the only one of five black boxes on which it beat its rivals** in a coarse comparison, and the task was
+        **This is the only one of five black boxes on which it beat fedsim's other methods** in a coarse comparison, and the task was
         chosen for that reason. The others were a quadratic, an epidemic simulator with and without noise, and the F1
         score of a network. On the quadratic of [`query-time`](query-time.md), a central solver needs fewer queries.
 

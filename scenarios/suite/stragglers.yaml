@@ -9,7 +9,7 @@ cluster:
   compute: {gradient_seconds: 0.1}
   links: {upload: 1000, latency: 0.00005}
 report: {cluster.compute.straggler.lognormal: [0.1, 0.5, 1.0, 1.5]}
-select: {to: relative_error=0.003, cost: cluster_seconds, budget: 120, seeds: [100]}
+select: {to: relative_error=0.003, cost: cluster_seconds, budget: 120, seeds: [100, 101, 102]}
 record: {metrics: [relative_error]}
 seeds: 5
 short:
@@ -18,6 +18,7 @@ short:
   baselines: [dadao]
   select.budget: 1
   select.trials: 1
+  select.seeds: 1
   seeds: 1
 baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
@@ -25,34 +26,34 @@ baselines:
   tuned:
     - report: {cluster.compute.straggler.lognormal: 0.1}
       values:
-        dadao: {problem.L: 4.92, problem.mu: 2.07, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 0.238}
-        opapc: {problem.L: 1.36, problem.mu: 0.886}
+        dadao: {problem.L: 3.02, problem.mu: 2.23, algorithm.init: local, algorithm.equalise_speeds: true, schedule.ratio: 0.105}
+        opapc: {problem.L: 0.968, problem.mu: 0.779}
         nids: {algorithm.eta: 0.16, algorithm.lazy: true}
-        led: {algorithm.eta: 0.16, algorithm.local_steps: 1, mixing.lazy: true}
+        led: {algorithm.eta: 0.161, algorithm.local_steps: 1, mixing.lazy: true}
         asy_sonata: {algorithm.eta: 0.416}
       unsettled: []
     - report: {cluster.compute.straggler.lognormal: 0.5}
       values:
-        dadao: {problem.L: 6.87, problem.mu: 1.55, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 0.191}
-        opapc: {problem.L: 1.36, problem.mu: 0.886}
+        dadao: {problem.L: 1.84, problem.mu: 1.69, algorithm.init: local, algorithm.equalise_speeds: true, schedule.ratio: 0.197}
+        opapc: {problem.L: 1.47, problem.mu: 0.914}
         nids: {algorithm.eta: 0.16, algorithm.lazy: true}
-        led: {algorithm.eta: 0.16, algorithm.local_steps: 1, mixing.lazy: true}
+        led: {algorithm.eta: 0.161, algorithm.local_steps: 1, mixing.lazy: true}
         asy_sonata: {algorithm.eta: 0.434}
-      unsettled: [dadao]
+      unsettled: []
     - report: {cluster.compute.straggler.lognormal: 1.0}
       values:
-        dadao: {problem.L: 2.35, problem.mu: 1.4, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 0.284}
-        opapc: {problem.L: 1.36, problem.mu: 0.886}
+        dadao: {problem.L: 1.48, problem.mu: 1.01, algorithm.init: local, algorithm.equalise_speeds: true, schedule.ratio: 0.275}
+        opapc: {problem.L: 0.968, problem.mu: 0.779}
         nids: {algorithm.eta: 0.16, algorithm.lazy: true}
-        led: {algorithm.eta: 0.16, algorithm.local_steps: 1, mixing.lazy: true}
-        asy_sonata: {algorithm.eta: 0.563}
+        led: {algorithm.eta: 0.157, algorithm.local_steps: 1, mixing.lazy: true}
+        asy_sonata: {algorithm.eta: 0.539}
       unsettled: []
     - report: {cluster.compute.straggler.lognormal: 1.5}
       values:
-        dadao: {problem.L: 1.04, problem.mu: 1.02, algorithm.init: local, algorithm.equalise_speeds: true, schedule.ratio: 0.583}
-        opapc: {problem.L: 1.36, problem.mu: 0.886}
+        dadao: {problem.L: 0.779, problem.mu: 0.75, algorithm.init: local, algorithm.equalise_speeds: true, schedule.ratio: 0.686}
+        opapc: {problem.L: 1.4, problem.mu: 0.901}
         nids: {algorithm.eta: 0.16, algorithm.lazy: true}
-        led: {algorithm.eta: 0.16, algorithm.local_steps: 1, mixing.lazy: true}
-        asy_sonata: {algorithm.eta: 0.907}
+        led: {algorithm.eta: 0.161, algorithm.local_steps: 1, mixing.lazy: true}
+        asy_sonata: {algorithm.eta: 0.947}
       unsettled: []
   task: xbcb3ed16fd
