@@ -21,6 +21,7 @@ ADVICE = [
     ("Only function values are known, on a graph", "FZooS, whose only rival there is FedZO", "black-box"),
     ("A training must balance its experts", "a bias or an auxiliary loss; both need a tuned strength", "bias-or-loss"),
     ("Hosts balance their experts", "a global sum, or else gossip on a well-connected graph", "experts"),
+    ("The same if the latency limits their steps", "gossip on a ring, which loses some score on many hosts", "experts-seconds"),
     ("The problem is ill-conditioned, and messages are expensive", "LED, OPAPC or the continuized method", "quadratic"),
     ("Gradients are expensive", "OPAPC", "logistic"),
     (
@@ -67,13 +68,20 @@ LESSONS = {
         This does not refute the paper, which trains a billion parameters for far more than these 150 steps. Its gain of
         0.006 nats is smaller than the spread of these seeds. The figure shows both grids in full, with medians and
         quartiles, so this task has no separate tuning seeds or stored baselines.""",
-    "experts": """The key is the number of hosts. **Gossip never beats the global sum,** and sends 2 to 11 times its bytes.
+    "experts": """The key is the number of hosts. **After equal steps, gossip never beats the global sum,** and sends 2 to 11 times its bytes.
         It is about as good on up to 16 hosts. On 64, an exponential graph still keeps the score of the optimum, whereas a
         ring loses 1.4 % of it within these 150 steps. Local loads can balance the experts, too, but they lose up to 4 %
         of the score, which MaxVio does not show. They need no messages.
 
         All variants use the sign rule of the paper with a tuned rate, so that only the source of the loads differs. To
         try another rule, add `algorithm.kind=router_replay algorithm.bias_sync=gossip algorithm.bias_rule=prop`.""",
+    "experts-seconds": """The key is the number of hosts. **Gossip on a ring needs less than half the time of a global sum,**
+        mainly because a step waits for one delay, and a sum through a server for two. On 64 hosts, the ring is faster
+        still, but it has lost 3 % of the score when it reaches the target. The tuned rates are large, so MaxVio may rise
+        above the target again.
+
+        These steps only exchange loads. A real training also sends tokens and gradients to all hosts, so it gains far
+        less. Local loads are left out, because they take no time at all; [`experts`](experts.md) shows their price.""",
     "density": """The SDP's rates save 14 to 35 % of the communications of the free `degree` rates, and 25 to 63 % of
         those of uniform rates, which plain `dadao` has. They gain most on sparse graphs. But there, LED on a spanning
         tree needs still fewer communications. DADAO with SDP rates wins on the two densest graphs, and always needs more

@@ -25,4 +25,26 @@ short:
   select.trials: 1
   select.seeds: 1
   seeds: 1
-baselines: []
+baselines:
+  # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
+  # the command, or a list of methods.
+  tuned:
+    - report: {topology.n: 4}
+      values:
+        global loads: {algorithm.bias_update_rate: 0.0104}
+        gossip on a ring: {algorithm.bias_update_rate: 0.0126}
+        gossip on an exponential graph: {algorithm.bias_update_rate: 0.0104}
+      unsettled: []
+    - report: {topology.n: 16}
+      values:
+        global loads: {algorithm.bias_update_rate: 0.0104}
+        gossip on a ring: {algorithm.bias_update_rate: 0.016}
+        gossip on an exponential graph: {algorithm.bias_update_rate: 0.0141}
+      unsettled: []
+    - report: {topology.n: 64}
+      values:
+        global loads: {algorithm.bias_update_rate: 0.0104}
+        gossip on a ring: {algorithm.bias_update_rate: 0.032}
+        gossip on an exponential graph: {algorithm.bias_update_rate: 0.0174}
+      unsettled: []
+  task: x7f3b8e6f5d
