@@ -131,9 +131,10 @@ LESSONS = {
         seconds leave out the time in which FZooS fits its Gaussian processes. It has 1,000 features instead of 10,000,
         which makes the task affordable.""",
     "quadratic": """Acceleration and local steps both save more than half of the communications of NIDS, and OPAPC needs
-        by far the fewest gradients. Its curve oscillates, and may leave the target again. On this small ring, the step
-        size limits many methods more than the graph does, so they tie near 1,630. DADAO never waits for a slow
-        node, which only counts in [`stragglers`](stragglers.md).""",
+        by far the fewest gradients. Its curve oscillates, and may leave the target again. LT-ADMM ties with the
+        leaders, but keeps a dagger, and needs six times the gradients of LED. On this small ring, the step size limits
+        many methods more than the graph does, so they tie near 1,630. DADAO never waits for a slow node, which only
+        counts in [`stragglers`](stragglers.md).""",
     "logistic": """Several gossip steps for each gradient pay off here. OPAPC needs little more than half the gradients
         of NIDS, with similar communications. Dual methods are left out, because gradients do not count their work.""",
     "barbell": """The continuized method communicates least, but solves two local problems for each exchange. With plain

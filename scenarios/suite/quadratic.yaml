@@ -19,39 +19,39 @@ baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
   # the command, or a list of methods.
   tuned:
-    dadao: {problem.L: 11.0, problem.mu: 2.25, algorithm.init: local, algorithm.equalise_speeds: true, schedule.ratio: 16.0}
-    a2cid2: {algorithm.step: 0.00166, algorithm.momentum: 0.305, algorithm.equalise_speeds: true, schedule.ratio: 1.0}
-    gossip_sgd: {algorithm.step: 0.00234, algorithm.momentum: 0.0, algorithm.equalise_speeds: true, schedule.ratio: 1.0}
+    dadao: {problem.L: 5.63, problem.mu: 2.72, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 16.0}
+    a2cid2: {algorithm.step: 0.00234, algorithm.momentum: 0.037, algorithm.equalise_speeds: true, schedule.ratio: 1.0}
+    gossip_sgd: {algorithm.step: 0.00293, algorithm.momentum: 0.244, algorithm.equalise_speeds: true, schedule.ratio: 0.638}
     asy_sonata: {algorithm.eta: 0.0718}
     swift: {algorithm.eta: 0.00297}
-    continuized: {problem.L: 77.1, problem.mu: 1.0}
-    msda: {problem.L: 132.0, problem.mu: 1.23}
-    opapc: {problem.L: 52.0, problem.mu: 0.581}
-    adom_plus: {problem.L: 4.5, problem.mu: 4.3, algorithm.multi_consensus: false}
+    continuized: {problem.L: 73.5, problem.mu: 0.973}
+    msda: {problem.L: 138.0, problem.mu: 1.28}
+    opapc: {problem.L: 36.7, problem.mu: 0.622}
+    adom_plus: {problem.L: 946.0, problem.mu: 0.0605, algorithm.multi_consensus: false}
     dproxsgt: {algorithm.eta: 0.0213, algorithm.order: semi_atc}
-    cdproxsgt: {algorithm.eta: 0.0228, algorithm.gamma_x: 0.894, algorithm.gamma_y: 0.682}
+    cdproxsgt: {algorithm.eta: 0.0219, algorithm.gamma_x: 0.965, algorithm.gamma_y: 0.64}
     gradient_tracking: {algorithm.eta: 0.0213, algorithm.order: semi_atc}
-    prox_gt_sa: {algorithm.eta: 0.0213, algorithm.gossip: 1, algorithm.order: semi_atc}
-    deepstorm: {algorithm.eta: 0.0215, algorithm.beta: 0.821}
+    prox_gt_sa: {algorithm.eta: 0.0214, algorithm.gossip: 1, algorithm.order: semi_atc}
+    deepstorm: {algorithm.eta: 0.0214, algorithm.beta: 0.268}
     decentralized_sgd: {algorithm.eta: 0.00197, algorithm.order: step_first}
     extra: {algorithm.eta: 0.0114}
     exact_diffusion: {algorithm.eta: 0.0213, algorithm.lazy: true}
     nids: {algorithm.eta: 0.0213, algorithm.lazy: true}
-    led: {algorithm.eta: 0.0213, algorithm.local_steps: 3, mixing.lazy: false}
-    proxskip: {algorithm.eta: 0.0203, algorithm.probability: 0.475}
-    k_gt: {algorithm.eta: 0.00707, algorithm.local_steps: 4}
+    led: {algorithm.eta: 0.0202, algorithm.local_steps: 3, mixing.lazy: false}
+    proxskip: {algorithm.eta: 0.0175, algorithm.probability: 0.407}
+    k_gt: {algorithm.eta: 0.00933, algorithm.local_steps: 3}
     admm: {algorithm.penalty: 4.82}
-    dlm: {algorithm.eta: 0.018, algorithm.penalty: 2.69}
-    lt_admm: {algorithm.eta: 0.0158, algorithm.penalty: 13.7, algorithm.local_steps: 3}
-    decentlam: {algorithm.eta: 0.000131, algorithm.momentum: 0.98}
-    qg_dsgdm: {algorithm.eta: 0.000143, algorithm.momentum: 0.929}
-    lead: {algorithm.eta: 0.0213, algorithm.gamma: 1.0, algorithm.alpha: 0.587}
+    dlm: {algorithm.eta: 0.0178, algorithm.penalty: 2.67}
+    lt_admm: {algorithm.eta: 0.00339, algorithm.penalty: 11.4, algorithm.local_steps: 16}
+    decentlam: {algorithm.eta: 0.000123, algorithm.momentum: 0.981}
+    qg_dsgdm: {algorithm.eta: 0.000138, algorithm.momentum: 0.94}
+    lead: {algorithm.eta: 0.0212, algorithm.gamma: 1.0, algorithm.alpha: 0.62}
     sgp: {algorithm.eta: 0.00197}
     push_diging: {algorithm.eta: 0.0213}
     ab: {algorithm.eta: 0.0228}
-    choco_sgd: {algorithm.eta: 0.00169, algorithm.gamma: 0.969}
-    beer: {algorithm.eta: 0.0114, algorithm.gamma: 0.5}
-    dfedavg: {algorithm.eta: 0.000672, algorithm.local_steps: 3, algorithm.momentum: 0.0}
+    choco_sgd: {algorithm.eta: 0.00206, algorithm.gamma: 1.0}
+    beer: {algorithm.eta: 0.0108, algorithm.gamma: 0.539}
+    dfedavg: {algorithm.eta: 0.000126, algorithm.local_steps: 16, algorithm.momentum: 0.0}
     extragradient: {algorithm.eta: 0.00215}
-  unsettled: [dadao, lt_admm, qg_dsgdm]
+  unsettled: [lt_admm]
   task: xd0aab0bba7
