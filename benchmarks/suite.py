@@ -109,8 +109,9 @@ def tune(task: str, report: dict[str, Any], folder: Path) -> Panel:
     """Tune one panel. Each further study reuses the runs of the earlier ones."""
     scenario = yaml.safe_load((TASKS / f"{task}.yaml").read_text())
     rivals = stored_names(scenario["baselines"]) or scenario["baselines"]
-    rivals = "all" if task in N_RANDOM_CELLS else [name for name in rivals if name not in scenario.get("variants", ())]
-    scenario["baselines"] = rivals
+    rivals = [name for name in rivals if name not in scenario.get("variants", ())]
+    # Methods without gossip ignore `rates`, and would only repeat their results of the task without them.
+    scenario["baselines"] = "all" if task in N_RANDOM_CELLS and "rates" not in scenario else rivals
     overrides: dict[str, Any] = {f"report.{key}": [value] for key, value in report.items()}
     folder = folder.joinpath(*map(str, report.values()))
     if task in PER_SEED:
