@@ -89,13 +89,13 @@ LESSONS = {
 
         The rivals are OPAPC and LED, which communicate least on `quadratic` among the methods with plain gradients. A
         synchronous method pays for every edge in every round, so both also run on a tree.""",
-    "latency": """Compressed DProxSGT sends little more than a third of the bytes of DProxSGT, but needs 3.4 times its
+    "latency": """Compressed DProxSGT sends about two fifths of the bytes of DProxSGT, but needs almost four times its
         communications, each of which waits for the latency. So compression pays until the latency is about twice the
         time to send a model.
 
-        The rivals are the exact methods with a proximal step that lead on `sparse`, and EXTRA as their usual
-        baseline. None of them compresses: LEAD and BEER have no proximal step, and CHOCO-SGD is not exact. The
-        compressor, top-k with a fifth of the numbers, is not tuned.""",
+        The rivals are the exact methods with a proximal step that lead on `sparse`, and EXTRA as their usual baseline.
+        None of them compresses: LEAD and BEER have no proximal step, and CHOCO-SGD is not exact. The compressor, top-k
+        with a fifth of the numbers, is not tuned.""",
     "epsilon": """**DIFF2 has no clear win on this task.** On the graph, it has the lowest median at epsilon 3, but the highest
         at epsilon 1, and it sends twice the bytes of `dp_gossip`. The noise between seeds is as large as most
         differences, and it also misleads the tuning. DIFF2's gain in theory is for non-convex problems and many rounds,
@@ -136,7 +136,8 @@ LESSONS = {
         many methods more than the graph does, so they tie near 1,630. DADAO never waits for a slow node, which only
         counts in [`stragglers`](stragglers.md).""",
     "logistic": """Several gossip steps for each gradient pay off here. OPAPC needs little more than half the gradients
-        of NIDS, with similar communications. Dual methods are left out, because gradients do not count their work.""",
+        of NIDS, with similar communications. `prox_gt_sa` ties with it, but communicates 16 times as often. Dual
+        methods are left out, because gradients do not count their work.""",
     "barbell": """The continuized method communicates least, but solves two local problems for each exchange. With plain
         gradients, take exact diffusion or NIDS. Gradient tracking needs almost five times their communications.""",
     "barbell-sdp": """These rates about halve the communications of DADAO and of the continuized method. The gain comes

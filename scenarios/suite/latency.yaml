@@ -31,7 +31,7 @@ baselines:
   tuned:
     - report: {cluster.links.latency: 0.001}
       values:
-        cdproxsgt: {algorithm.eta: 0.382, algorithm.gamma_x: 0.718, algorithm.gamma_y: 0.473}
+        cdproxsgt: {algorithm.eta: 0.368, algorithm.gamma_x: 0.761, algorithm.gamma_y: 0.371}
         dproxsgt: {algorithm.eta: 0.685, algorithm.order: semi_atc}
         nids: {algorithm.eta: 0.276, algorithm.lazy: true}
         exact_diffusion: {algorithm.eta: 0.282, algorithm.lazy: true}
@@ -39,7 +39,7 @@ baselines:
       unsettled: []
     - report: {cluster.links.latency: 0.1}
       values:
-        cdproxsgt: {algorithm.eta: 0.382, algorithm.gamma_x: 0.718, algorithm.gamma_y: 0.473}
+        cdproxsgt: {algorithm.eta: 0.378, algorithm.gamma_x: 0.722, algorithm.gamma_y: 0.458}
         dproxsgt: {algorithm.eta: 0.685, algorithm.order: semi_atc}
         nids: {algorithm.eta: 0.276, algorithm.lazy: true}
         exact_diffusion: {algorithm.eta: 0.282, algorithm.lazy: true}
@@ -47,7 +47,7 @@ baselines:
       unsettled: []
     - report: {cluster.links.latency: 0.3}
       values:
-        cdproxsgt: {algorithm.eta: 0.382, algorithm.gamma_x: 0.718, algorithm.gamma_y: 0.473}
+        cdproxsgt: {algorithm.eta: 0.365, algorithm.gamma_x: 0.725, algorithm.gamma_y: 0.474}
         dproxsgt: {algorithm.eta: 0.685, algorithm.order: semi_atc}
         nids: {algorithm.eta: 0.276, algorithm.lazy: true}
         exact_diffusion: {algorithm.eta: 0.282, algorithm.lazy: true}
@@ -55,7 +55,7 @@ baselines:
       unsettled: []
     - report: {cluster.links.latency: 1.0}
       values:
-        cdproxsgt: {algorithm.eta: 0.382, algorithm.gamma_x: 0.718, algorithm.gamma_y: 0.473}
+        cdproxsgt: {algorithm.eta: 0.324, algorithm.gamma_x: 0.596, algorithm.gamma_y: 0.464}
         dproxsgt: {algorithm.eta: 0.685, algorithm.order: semi_atc}
         nids: {algorithm.eta: 0.276, algorithm.lazy: true}
         exact_diffusion: {algorithm.eta: 0.282, algorithm.lazy: true}
