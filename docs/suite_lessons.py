@@ -139,7 +139,8 @@ LESSONS = {
         of NIDS, with similar communications. `prox_gt_sa` ties with it, but communicates 16 times as often. Dual
         methods are left out, because gradients do not count their work.""",
     "barbell": """The continuized method communicates least, but solves two local problems for each exchange. With plain
-        gradients, take exact diffusion or NIDS. Gradient tracking needs almost five times their communications.""",
+        gradients, take exact diffusion or NIDS. LT-ADMM saves one of their 34 rounds, but computes 15 times their
+        gradients. Gradient tracking needs almost five times their communications.""",
     "barbell-sdp": """These rates about halve the communications of DADAO and of the continuized method. The gain comes
         from the bottleneck: on a ring, uniform rates are already optimal. The search has failed for A2CiD2, since a
         random cell with a much smaller step and 16 times the gradients reaches the target.""",
