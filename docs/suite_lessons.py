@@ -36,7 +36,7 @@ ADVICE = [
         "DADAO, A2CiD2 or ProxSkip; LEAD or CHOCO-SGD for fewer gradients",
         "network",
     ),
-    ("A server has clients with very different data", "FedDyn or DiLoCo", "federated"),
+    ("A server has clients with very different data", "DiLoCo, FedDyn or FedAvgM", "federated"),
 ]
 
 LESSONS = {
@@ -150,9 +150,9 @@ LESSONS = {
         ProxSkip tune how often they communicate, and use three to five times the gradients of LEAD and CHOCO-SGD. Other
         methods have at most two local steps. The theory of DADAO does not cover networks, and that of LEAD does not
         cover top-k. This is the training loss of the mean model, which says nothing about generalisation.""",
-    "federated": """FedDyn and a server with momentum improve on FedAvg, whereas FedProx and MOON hardly do. EF21 and
-        DIANA have no local steps, so a comparison after equally many rounds does not suit them. Twelve rounds only
-        show the early phase of a training.""",
+    "federated": """FedDyn and a server with momentum are ahead of FedAvg. The searches of FedProx and MOON set their
+        additional terms to 0, so both are FedAvg with another step. EF21 and DIANA have no local steps, so a comparison
+        after equally many rounds does not suit them. Twelve rounds only show the early phase of a training.""",
     "private": """DIFF2 has the lower median at the same epsilon, with twice the traffic, but five seeds do not prove a
         difference. **Its tuning has selected the period 1, so it uses no differences,** and only its tracking of the
         mean gradient sets it apart. `dp_gossip` keeps its dagger after twice the trials, so it may be as good.

@@ -11,24 +11,24 @@ problem:
   weights: uniform
   partition: {kind: dirichlet, alpha: 0.05, min_size: 20, validation: 0.2, seed: 0}
 algorithm: {participants: 5, local_steps: 5, batch: {size: 16}}
-select: {metric: validation_loss, seeds: [100]}
+select: {metric: validation_loss, seeds: [100, 101, 102]}
 schedule: {horizon: 12}
 seeds: 5
-short: {baselines: [fedavg], select.trials: 1, seeds: 1, schedule.horizon: 4}
+short: {baselines: [fedavg], select.trials: 1, select.seeds: 1, seeds: 1, schedule.horizon: 4}
 baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
   # the command, or a list of methods.
   tuned:
-    fedavg: {algorithm.optimiser.step: 1.6}
-    fedprox: {algorithm.optimiser.step: 2.29, algorithm.gamma: 0.00341}
-    scaffold: {algorithm.optimiser.step: 0.972, algorithm.option: 2}
-    fednova: {algorithm.optimiser.step: 1.6}
-    feddyn: {algorithm.optimiser.step: 0.851, algorithm.alpha: 0.0688}
-    diloco: {algorithm.optimiser.step: 0.66, algorithm.server.step: 1.26, algorithm.server.momentum: 0.664}
-    moon: {algorithm.optimiser.step: 1.69, algorithm.gamma: 0.0106}
-    ef21: {algorithm.eta: 1.6}
-    diana: {algorithm.eta: 0.835}
-    fedavgm: {algorithm.optimiser.step: 0.667, algorithm.server.step: 2.25, algorithm.server.momentum: 0.339}
-    fedadam: {algorithm.optimiser.step: 0.397, algorithm.server.step: 0.0613}
+    fedavg: {algorithm.optimiser.step: 2.26, algorithm.optimiser.step.decay: none}
+    fedprox: {algorithm.optimiser.step: 1.6, algorithm.gamma: 0.0, algorithm.optimiser.step.decay: none}
+    scaffold: {algorithm.optimiser.step: 1.18, algorithm.option: 2, algorithm.optimiser.step.decay: none}
+    fednova: {algorithm.optimiser.step: 2.26, algorithm.optimiser.step.decay: none}
+    feddyn: {algorithm.optimiser.step: 0.6, algorithm.alpha: 0.0704, algorithm.optimiser.step.decay: none}
+    diloco: {algorithm.optimiser.step: 0.429, algorithm.server.step: 1.54, algorithm.server.momentum: 0.658, algorithm.optimiser.step.decay: none}
+    moon: {algorithm.optimiser.step: 1.6, algorithm.gamma: 0.0, algorithm.optimiser.step.decay: none}
+    ef21: {algorithm.eta: 1.6, algorithm.eta.decay: none}
+    diana: {algorithm.eta: 0.835, algorithm.eta.decay: none}
+    fedavgm: {algorithm.optimiser.step: 0.258, algorithm.server.step: 5.06, algorithm.server.momentum: 0.172, algorithm.optimiser.step.decay: none}
+    fedadam: {algorithm.optimiser.step: 0.5, algorithm.server.step: 0.0576, algorithm.optimiser.step.decay: none}
   unsettled: []
   task: x2f0b868d52
