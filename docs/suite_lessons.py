@@ -16,7 +16,7 @@ ADVICE = [
     ),
     ("The same for a non-convex problem", "private D-SGD with a decaying step; DIFF2 is not clearly better", "private"),
     ("The same with few or many records for each parameter", "private D-SGD with a decaying step; DIFF2 ties", "records"),
-    ("A classifier is attacked with few queries", "FZooS, which is ahead", "attack"),
+    ("A classifier is attacked with few queries", "FZooS", "attack"),
     ("Only slow function values are known, with a server", "`fd_sgd`, and then FZooS", "query-time"),
     ("Only function values are known, on a graph", "FZooS, whose only rival there is FedZO", "black-box"),
     ("A training must balance its experts", "a bias or an auxiliary loss; both need a tuned strength", "bias-or-loss"),
@@ -110,13 +110,15 @@ LESSONS = {
         Daggers remain in all panels, so better values may exist. With 30,000 records, the search alone leaves `dp_gossip`
         90 times behind, and it only catches up with the very large first step of DIFF2. So if you tune a private
         method, also try the values of its rivals. This epsilon does not cover the tuning.""",
-    "attack": """FZooS gets the lowest margin from these few queries, but sends over ten times the bytes of `fd_sgd`.
-        **This is the only one of five black boxes on which it beat fedsim's other methods** in a coarse comparison, and the task was
-        chosen for that reason. The others were a quadratic, an epidemic simulator with and without noise, and the F1
-        score of a network. On the quadratic of [`query-time`](query-time.md), a central solver needs fewer queries.
+    "attack": """FZooS gets the lowest margin from these few queries, but sends 18 times the bytes of `fd_sgd`. **This
+        is the only one of five black boxes on which it beat fedsim's other methods** in a coarse comparison, and the
+        task was chosen for that reason. The others were a quadratic, an epidemic simulator with and without noise, and
+        the F1 score of a network. On the quadratic of [`query-time`](query-time.md), a central solver needs fewer
+        queries.
 
         The rivals are FedZO and SCAFFOLD from the paper of FZooS, and single steps with finite differences along random
-        directions or coordinates. The search also tunes the queries of a round.""",
+        directions or coordinates. The search also tunes the queries of a round. All five tunings of FZooS select a
+        single local step. FedZO and SCAFFOLD keep their daggers.""",
     "query-time": """The key `gradient_seconds` is the time of a query. With fast queries, SCAFFOLD has the lowest median.
         **FZooS wins nowhere on this task.** It needs less than a third of the queries of SCAFFOLD, and a tenth of
         those of FedZO, so it gains on these rivals of its paper as queries become slower. But `fd_sgd`, which takes one
