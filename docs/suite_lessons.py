@@ -143,9 +143,10 @@ LESSONS = {
     "barbell": """The continuized method communicates least, but solves two local problems for each exchange. With plain
         gradients, take exact diffusion or NIDS. LT-ADMM saves one of their 34 rounds, but computes 15 times their
         gradients. Gradient tracking needs almost five times their communications.""",
-    "barbell-sdp": """These rates about halve the communications of DADAO and of the continuized method. The gain comes
-        from the bottleneck: on a ring, uniform rates are already optimal. The search has failed for A2CiD2, since a
-        random cell with a much smaller step and 16 times the gradients reaches the target.""",
+    "barbell-sdp": """These rates save 54 % of the communications of DADAO on [`barbell`](barbell.md), and 42 % of those
+        of the continuized method. The gain comes from the bottleneck: on a ring, uniform rates are already optimal.
+        DADAO still needs more communications than exact diffusion does there, and far more gradients. Methods without
+        gossip rates are left out, because their results are those of `barbell`.""",
     "sparse": """Compression saves two thirds of the bytes of DProxSGT. The lead over exact diffusion, which does not
         compress, is small, and costs almost four times the communications. So it may vanish if latency matters.""",
     "network": """Compression and rare communication both beat plain gossip at this budget. The asynchronous leaders and

@@ -10,18 +10,18 @@ problem:
   l2: 0.1
   data: {kind: breast_cancer, normalise: columns}
   partition: {kind: sorted}
-select: {to: distance=1e-4, cost: communications, budget: 10000, seeds: [100]}
+select: {to: distance=1e-4, cost: communications, budget: 10000, seeds: [100, 101, 102]}
 schedule: {horizon: 20000}  # for methods that need one
 record: {metrics: [distance]}
 seeds: 3
-short: {baselines: [dadao], select.trials: 1, seeds: 1, schedule.horizon: 4}
+short: {baselines: [dadao], select.trials: 1, select.seeds: 1, seeds: 1, schedule.horizon: 4}
 baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
   # the command, or a list of methods.
   tuned:
-    dadao: {problem.L: 0.183, problem.mu: 0.164, algorithm.init: local, algorithm.equalise_speeds: true, schedule.ratio: 2.07}
-    a2cid2: {algorithm.step: 0.0215, algorithm.momentum: 0.333, algorithm.equalise_speeds: true, schedule.ratio: 1.8}
-    gossip_sgd: {algorithm.step: 0.0182, algorithm.momentum: 0.622, algorithm.equalise_speeds: true, schedule.ratio: 1.03}
-    continuized: {problem.L: 0.417, problem.mu: 0.129}
-  unsettled: [dadao, a2cid2, gossip_sgd]
+    dadao: {problem.L: 0.215, problem.mu: 0.182, algorithm.init: local, algorithm.equalise_speeds: true, schedule.ratio: 15.4}
+    a2cid2: {algorithm.step: 0.000113, algorithm.momentum: 0.987, algorithm.equalise_speeds: false, schedule.ratio: 7.88}
+    gossip_sgd: {algorithm.step: 0.0342, algorithm.momentum: 0.0, algorithm.equalise_speeds: false, schedule.ratio: 1.49}
+    continuized: {problem.L: 0.457, problem.mu: 0.13}
+  unsettled: []
   task: x10f11d5984
