@@ -5,6 +5,7 @@ if only one of their searches had found a distant valley, such as that of very l
 """
 
 import math
+from functools import partial
 from statistics import median
 from typing import Any
 
@@ -16,6 +17,8 @@ from fedsim.runtime.observing.gauge import observations
 from fedsim.scenario.load import load_study
 
 WITHOUT_DIFFERENCES = {"algorithm.restart_period": 1}
+# The best of several noisy offers looks better than it is, so it meets the selected cell on seeds of their own.
+DECIDING_SEEDS = range(2000, 2015)
 
 
 def better_cells(study: StudyResult, least_gain: float) -> dict[str, Cell]:
@@ -24,10 +27,10 @@ def better_cells(study: StudyResult, least_gain: float) -> dict[str, Cell]:
     axes = load_study(**source).axes
     objects: dict[str, Any] = {}
 
-    def error(variant: str, cell: Cell) -> float:
+    def error(variant: str, cell: Cell, seeds: range = NEW_SEEDS) -> float:
         errors = []
         try:
-            for run in load_study(**source, cells={variant: [cell]}, tuning_seeds=NEW_SEEDS).tuning:
+            for run in load_study(**source, cells={variant: [cell]}, tuning_seeds=seeds).tuning:
                 prepared = prepare(run, objects)
                 *_, last = observations(prepared, prepared.runner())
                 errors.append(last[select["metric"]])
@@ -41,8 +44,11 @@ def better_cells(study: StudyResult, least_gain: float) -> dict[str, Cell]:
         lists = {key: axis for key, axis in axes[variant].items() if isinstance(axis, tuple)}
         offers = [selected | WITHOUT_DIFFERENCES | rival["cell"] for rival in select["choices"] if rival is not choice]
         offers = [offer for offer in offers if all(offer[key] in axis for key, axis in lists.items())]
-        to_beat = (1 - least_gain) * error(variant, selected) if offers else 0.0
-        for cell in ({key: offer[key] for key in selected} for offer in offers):
-            if (found := error(variant, cell)) < to_beat:
-                better[variant], to_beat = cell, found
+        offers = [{key: offer[key] for key in selected} for offer in offers]
+        best = min([selected, *offers], key=partial(error, variant))
+        if best is selected:
+            continue
+        if error(variant, best, DECIDING_SEEDS) < (1 - least_gain) * error(variant, selected, DECIDING_SEEDS):
+            better[variant] = best
+            print(f"{variant} takes values from rivals: {best}", flush=True)
     return better

@@ -121,17 +121,15 @@ def tune(task: str, report: dict[str, Any], folder: Path) -> Panel:
         methods = {run.variant: run.facts.get("reported_as", {}).get("method", run.variant) for run in study.runs}
         choices = {methods[choice["variant"]]: choice for choice in study.facts["select"]["choices"]}
         gains = gains_of_random_cells(study, N_RANDOM_CELLS[task]) if task in N_RANDOM_CELLS else {}
-        unsettled = [name for name in choices if choices[name]["edges"] or gains.get(name, 0) > TOLERATED_GAIN]
+        of_rivals = better_cells(study, TOLERATED_GAIN) if "privacy" in scenario else {}
+        borrowed = {methods[variant]: [cell] for variant, cell in of_rivals.items()}
+        beaten = {name for name, gain in gains.items() if gain > TOLERATED_GAIN}.union(borrowed)
+        unsettled = [name for name in choices if choices[name]["edges"] or name in beaten]
         print(f"{task} {report}, {trials} trials: {fedsim.answer(study).views[0].verdict}. † {unsettled}", flush=True)
         if set(unsettled).isdisjoint(ranking(study)[:2]):
             break
     cells = {name: [each["cell"] for each in choice.get("per_seed", [choice])] for name, choice in choices.items()}
-    if "privacy" in scenario:
-        borrowed = {methods[variant]: [cell] for variant, cell in better_cells(study, TOLERATED_GAIN).items()}
-        print(f"{task} {report}: values from rivals: {borrowed}", flush=True)
-        cells |= borrowed
-        unsettled = [name for name in cells if name in unsettled or name in borrowed]
-    return Panel(report, trials, cells, unsettled, gains)
+    return Panel(report, trials, cells | borrowed, unsettled, gains)
 
 
 def flow(value: Any) -> str:

@@ -62,7 +62,7 @@ these lower the cost by more than a quarter, the method gets a dagger, too. If i
 counts instead.
 
 Private methods contain each other as special cases. After their searches, each also tries the values of its rivals on new
-seeds. If these lower its error by more than a quarter, it takes them, and gets a dagger.
+seeds. If the best of these lower its error by more than a quarter on 15 further seeds, it takes them, and gets a dagger.
 """
 
 
