@@ -11,7 +11,7 @@ ADVICE = [
     ("Links are thin, and the latency is longer", "DProxSGT without compression", "latency"),
     (
         "Every message must be private, and the problem is convex",
-        "private D-SGD; DIFF2 is not clearly better",
+        "private D-SGD; DIFF2 ties",
         "epsilon",
     ),
     ("The same for a non-convex problem", "private D-SGD with a decaying step; DIFF2 is not clearly better", "private"),
@@ -96,13 +96,17 @@ LESSONS = {
         The rivals are the exact methods with a proximal step that lead on `sparse`, and EXTRA as their usual baseline.
         None of them compresses: LEAD and BEER have no proximal step, and CHOCO-SGD is not exact. The compressor, top-k
         with a fifth of the numbers, is not tuned.""",
-    "epsilon": """**DIFF2 has no clear win on this task.** On the graph, it has the lowest median at epsilon 3, but the highest
-        at epsilon 1, and it sends twice the bytes of `dp_gossip`. The noise between seeds is as large as most
-        differences, and it also misleads the tuning. DIFF2's gain in theory is for non-convex problems and many rounds,
-        as in [`private`](private.md), whereas this problem is convex and has 100 rounds.
+    "epsilon": """**DIFF2 has no win on this task.** On the graph, it ties with `dp_gossip` at every epsilon, and sends
+        twice its bytes. Five of its six tunings end with the period 1, which uses no differences. DIFF2's gain in
+        theory is for non-convex problems and many rounds, whereas this problem is convex and has 100 rounds.
+        [`records`](records.md) has a non-convex one.
 
-        The rivals are private D-SGD, which is the only other private method on a graph, and the baselines of the
-        DIFF2 paper with a server. These epsilons do not cover the tuning.""",
+        The noise between seeds is as large as most differences. At epsilon 3, `diff2_gd` and `dp_gd` are the same
+        method with the same values, and still differ by a third. The noise also hampers the tuning: daggers remain
+        behind the best two methods, and `diff2_gd` has a rival's values in all panels.
+
+        The rivals are private D-SGD, which is the only other private method on a graph, and the baselines of the DIFF2
+        paper with a server. These epsilons do not cover the tuning.""",
     "records": """**DIFF2 ties with private D-SGD for every number of records,** and sends twice its bytes. Both are well
         ahead of a constant step, which the rivals in DIFF2's paper have. The gain comes from the decay: the best DIFF2
         has the period 1 in all panels, so it uses no differences. The paper has 2,000 rounds, and this task only 200.

@@ -10,7 +10,7 @@ problem:
   data: {kind: synthetic_classification, samples: 200, dim: 10, heterogeneity: 0.5, normalise: rows}
 privacy: {delta: 1.0e-5, trust: local}
 report: {privacy.epsilon: [1, 3, 10]}
-select: {metric: suboptimality, seeds: [100]}
+select: {metric: suboptimality, seeds: [100, 101, 102]}
 schedule: {horizon: 100}
 record: {every: 23, metrics: [suboptimality]}
 seeds: 5
@@ -23,6 +23,7 @@ short:
   baselines: [diff2_gossip]
   schedule.horizon: 2
   select.trials: 1
+  select.seeds: 1
   seeds: 1
 baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
@@ -30,26 +31,26 @@ baselines:
   tuned:
     - report: {privacy.epsilon: 1}
       values:
-        diff2_gd with a server: {algorithm.eta: 3.34, algorithm.clip_grad: 0.209, algorithm.clip_diff: 0.0207}
-        dp_gd with a server: {algorithm.eta: 18.2, algorithm.clip_grad: 0.0398}
-        dp_srm with a server: {algorithm.eta: 1.88, algorithm.clip_grad: 0.394, algorithm.clip_diff: 0.0528, algorithm.momentum: 0.0885}
-        diff2_gossip: {algorithm.eta: 1.73, algorithm.clip_grad: 0.624, algorithm.clip_diff: 0.0404, algorithm.restart_period: 15}
-        dp_gossip: {algorithm.eta: 2.38, algorithm.clip_grad: 0.273}
-      unsettled: [dp_srm with a server, diff2_gossip]
+        diff2_gd with a server: {algorithm.eta: 6.91, algorithm.clip_grad: 0.0757, algorithm.clip_diff: 0.00589, algorithm.restart_period: 1, algorithm.eta.decay: none}
+        dp_gd with a server: {algorithm.eta: 4.88, algorithm.clip_grad: 0.0972, algorithm.eta.decay: none}
+        dp_srm with a server: {algorithm.eta: 17.8, algorithm.clip_grad: 0.0592, algorithm.clip_diff: 0.0201, algorithm.momentum: 1.0, algorithm.eta.decay: cosine}
+        diff2_gossip: {algorithm.eta: 2.51, algorithm.clip_grad: 0.233, algorithm.clip_diff: 0.0104, algorithm.restart_period: 13, algorithm.eta.decay: none}
+        dp_gossip: {algorithm.eta: 6.91, algorithm.clip_grad: 0.0757, algorithm.eta.decay: none}
+      unsettled: [diff2_gd with a server, dp_srm with a server]
     - report: {privacy.epsilon: 3}
       values:
-        diff2_gd with a server: {algorithm.eta: 2.48, algorithm.clip_grad: 0.551, algorithm.clip_diff: 0.0705}
-        dp_gd with a server: {algorithm.eta: 3.01, algorithm.clip_grad: 0.354}
-        dp_srm with a server: {algorithm.eta: 3.01, algorithm.clip_grad: 1.0, algorithm.clip_diff: 0.0381, algorithm.momentum: 0.283}
-        diff2_gossip: {algorithm.eta: 2.52, algorithm.clip_grad: 0.265, algorithm.clip_diff: 0.0287, algorithm.restart_period: 12}
-        dp_gossip: {algorithm.eta: 2.88, algorithm.clip_grad: 0.447}
-      unsettled: [diff2_gossip]
+        diff2_gd with a server: {algorithm.eta: 2.69, algorithm.clip_grad: 0.264, algorithm.clip_diff: 0.116, algorithm.restart_period: 1, algorithm.eta.decay: none}
+        dp_gd with a server: {algorithm.eta: 2.69, algorithm.clip_grad: 0.264, algorithm.eta.decay: none}
+        dp_srm with a server: {algorithm.eta: 2.69, algorithm.clip_grad: 0.264, algorithm.clip_diff: 0.116, algorithm.momentum: 0.279, algorithm.eta.decay: none}
+        diff2_gossip: {algorithm.eta: 2.69, algorithm.clip_grad: 0.264, algorithm.clip_diff: 0.116, algorithm.restart_period: 1, algorithm.eta.decay: none}
+        dp_gossip: {algorithm.eta: 8.49, algorithm.clip_grad: 0.114, algorithm.eta.decay: cosine}
+      unsettled: [diff2_gd with a server, dp_gd with a server, diff2_gossip]
     - report: {privacy.epsilon: 10}
       values:
-        diff2_gd with a server: {algorithm.eta: 7.79, algorithm.clip_grad: 1.02, algorithm.clip_diff: 0.113}
-        dp_gd with a server: {algorithm.eta: 4.81, algorithm.clip_grad: 0.739}
-        dp_srm with a server: {algorithm.eta: 4.64, algorithm.clip_grad: 1.0, algorithm.clip_diff: 0.0381, algorithm.momentum: 0.1}
-        diff2_gossip: {algorithm.eta: 4.77, algorithm.clip_grad: 0.749, algorithm.clip_diff: 0.0729, algorithm.restart_period: 7}
-        dp_gossip: {algorithm.eta: 4.46, algorithm.clip_grad: 0.669}
-      unsettled: [dp_gd with a server]
+        diff2_gd with a server: {algorithm.eta: 42.0, algorithm.clip_grad: 0.0421, algorithm.clip_diff: 0.17, algorithm.restart_period: 1, algorithm.eta.decay: cosine}
+        dp_gd with a server: {algorithm.eta: 22.0, algorithm.clip_grad: 0.0529, algorithm.eta.decay: cosine}
+        dp_srm with a server: {algorithm.eta: 4.55, algorithm.clip_grad: 0.814, algorithm.clip_diff: 0.0834, algorithm.momentum: 0.0545, algorithm.eta.decay: none}
+        diff2_gossip: {algorithm.eta: 9.43, algorithm.clip_grad: 0.8, algorithm.clip_diff: 0.213, algorithm.restart_period: 1, algorithm.eta.decay: cosine}
+        dp_gossip: {algorithm.eta: 42.0, algorithm.clip_grad: 0.0421, algorithm.eta.decay: cosine}
+      unsettled: [diff2_gd with a server, dp_srm with a server]
   task: x81a2422c23
