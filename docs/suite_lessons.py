@@ -3,7 +3,7 @@
 # The situation, the method to take, and the task that shows it.
 ADVICE = [
     ("The times of gradients vary, on 64 nodes", "DADAO if they vary moderately, and otherwise OPAPC", "stragglers"),
-    ("They vary moderately, on 196 nodes", "DADAO", "stragglers-196"),
+    ("They vary with the spread 1, on 196 nodes", "DADAO", "stragglers-196"),
     ("Links lose messages", "DADAO", "lost-messages"),
     ("Messages are expensive, and the graph is dense", "DADAO with SDP rates", "density"),
     ("Messages are expensive, and the graph is sparse", "LED on a spanning tree", "density"),
@@ -48,7 +48,7 @@ LESSONS = {
         The synchronous rivals are the accelerated OPAPC, and NIDS and LED, which send one model in a round. ASY-SONATA
         is the only other asynchronous method with plain gradients that converges to the minimiser. A2CiD2, gossip SGD
         and SWIFT are left out, because they only reach a neighbourhood of it, as on [`quadratic`](quadratic.md).""",
-    "stragglers-196": """DADAO wins on this larger graph, with 3.4 times the communications of OPAPC. A synchronous round
+    "stragglers-196": """DADAO wins on this larger graph, with 3.3 times the communications of OPAPC. A synchronous round
         waits for the slowest of more nodes. DADAO's tuned values may diverge on other data, as in
         [`stragglers`](stragglers.md). The rivals are those of that task, except for ASY-SONATA, which was slowest
         there and takes long to simulate.""",
