@@ -27,9 +27,9 @@ baselines:
     - report: {problem.records: 300}
       values:
         dp_gossip with a constant step: {algorithm.eta: 4.54, algorithm.clip_grad: 0.0394, algorithm.eta.decay: none}
-        diff2_gossip: {algorithm.eta: 6070.0, algorithm.clip_grad: 0.000265, algorithm.clip_diff: 0.162, algorithm.restart_period: 1, algorithm.eta.decay: cosine}
-        dp_gossip: {algorithm.eta: 3.92, algorithm.clip_grad: 0.291, algorithm.eta.decay: cosine}
-      unsettled: [diff2_gossip, dp_gossip]
+        diff2_gossip: {algorithm.eta: 3.92, algorithm.clip_grad: 0.291, algorithm.clip_diff: 0.162, algorithm.restart_period: 1, algorithm.eta.decay: cosine}
+        dp_gossip: {algorithm.eta: 6070.0, algorithm.clip_grad: 0.000265, algorithm.eta.decay: cosine}
+      unsettled: [diff2_gossip]
     - report: {problem.records: 3000}
       values:
         dp_gossip with a constant step: {algorithm.eta: 1.56, algorithm.clip_grad: 0.322, algorithm.eta.decay: none}
