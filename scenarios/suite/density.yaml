@@ -6,7 +6,7 @@ claim: >-
 topology: {kind: random_geometric, n: 50, radius: 0.25, seed: 0}
 problem: {kind: least_squares, data: {kind: dadao_regression}}
 report: {topology.radius: [0.25, 0.35, 0.5, 0.8]}
-select: {to: relative_error=0.003, cost: communications, budget: 2.0e+5, seeds: [100]}
+select: {to: relative_error=0.003, cost: communications, budget: 2.0e+5, seeds: [100, 101, 102]}
 record: {metrics: [relative_error]}
 seeds: 5
 variants:
@@ -20,6 +20,7 @@ short:
   baselines: []
   select.budget: 40
   select.trials: 1
+  select.seeds: 1
   seeds: 1
 baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
@@ -27,42 +28,42 @@ baselines:
   tuned:
     - report: {topology.radius: 0.25}
       values:
-        dadao with SDP rates: {problem.L: 1.1, problem.mu: 1.08, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 2.05}
-        dadao with degree rates: {problem.L: 1.19, problem.mu: 1.07, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 16.0}
-        opapc on a tree: {problem.L: 0.917, problem.mu: 0.779}
-        led on a tree: {algorithm.eta: 0.0498, algorithm.local_steps: 1, mixing.lazy: false}
-        dadao: {problem.L: 0.92, problem.mu: 0.92, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 2.49}
-        opapc: {problem.L: 0.917, problem.mu: 0.779}
-        led: {algorithm.eta: 0.124, algorithm.local_steps: 1, mixing.lazy: false}
-      unsettled: [dadao with SDP rates, dadao with degree rates]
+        dadao with SDP rates: {problem.L: 1.5, problem.mu: 1.39, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 4.18}
+        dadao with degree rates: {problem.L: 1.47, problem.mu: 1.47, algorithm.init: local, algorithm.equalise_speeds: true, schedule.ratio: 0.71}
+        opapc on a tree: {problem.L: 0.968, problem.mu: 0.779}
+        led on a tree: {algorithm.eta: 0.0494, algorithm.local_steps: 1, mixing.lazy: false}
+        dadao: {problem.L: 1.48, problem.mu: 1.4, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 3.79}
+        opapc: {problem.L: 0.929, problem.mu: 0.748}
+        led: {algorithm.eta: 0.125, algorithm.local_steps: 1, mixing.lazy: false}
+      unsettled: []
     - report: {topology.radius: 0.35}
       values:
-        dadao with SDP rates: {problem.L: 0.945, problem.mu: 0.886, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 1.61}
-        dadao with degree rates: {problem.L: 0.944, problem.mu: 0.892, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 2.1}
-        opapc on a tree: {problem.L: 0.888, problem.mu: 0.849}
-        led on a tree: {algorithm.eta: 0.0467, algorithm.local_steps: 1, mixing.lazy: false}
-        dadao: {problem.L: 0.935, problem.mu: 0.92, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 2.49}
-        opapc: {problem.L: 0.917, problem.mu: 0.779}
-        led: {algorithm.eta: 0.196, algorithm.local_steps: 1, mixing.lazy: false}
-      unsettled: []
+        dadao with SDP rates: {problem.L: 2.14, problem.mu: 2.1, algorithm.init: local, algorithm.equalise_speeds: true, schedule.ratio: 1.29}
+        dadao with degree rates: {problem.L: 2.56, problem.mu: 2.16, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 2.27}
+        opapc on a tree: {problem.L: 0.968, problem.mu: 0.779}
+        led on a tree: {algorithm.eta: 0.0468, algorithm.local_steps: 1, mixing.lazy: false}
+        dadao: {problem.L: 1.93, problem.mu: 1.17, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 14.1}
+        opapc: {problem.L: 0.968, problem.mu: 0.779}
+        led: {algorithm.eta: 0.197, algorithm.local_steps: 1, mixing.lazy: false}
+      unsettled: [dadao with degree rates]
     - report: {topology.radius: 0.5}
       values:
-        dadao with SDP rates: {problem.L: 0.9, problem.mu: 0.9, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 2.52}
-        dadao with degree rates: {problem.L: 0.945, problem.mu: 0.886, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 1.61}
-        opapc on a tree: {problem.L: 0.888, problem.mu: 0.849}
-        led on a tree: {algorithm.eta: 0.0464, algorithm.local_steps: 1, mixing.lazy: false}
-        dadao: {problem.L: 1.53, problem.mu: 1.43, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 1.16}
-        opapc: {problem.L: 0.868, problem.mu: 0.779}
-        led: {algorithm.eta: 0.282, algorithm.local_steps: 1, mixing.lazy: false}
-      unsettled: [dadao]
+        dadao with SDP rates: {problem.L: 2.31, problem.mu: 2.27, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 15.3}
+        dadao with degree rates: {problem.L: 1.4, problem.mu: 1.37, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 14.1}
+        opapc on a tree: {problem.L: 1.38, problem.mu: 1.09}
+        led on a tree: {algorithm.eta: 0.0456, algorithm.local_steps: 1, mixing.lazy: false}
+        dadao: {problem.L: 2.27, problem.mu: 2.25, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 2.7}
+        opapc: {problem.L: 1.02, problem.mu: 0.937}
+        led: {algorithm.eta: 0.285, algorithm.local_steps: 1, mixing.lazy: false}
+      unsettled: []
     - report: {topology.radius: 0.8}
       values:
-        dadao with SDP rates: {problem.L: 0.941, problem.mu: 0.902, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 1.38}
-        dadao with degree rates: {problem.L: 0.902, problem.mu: 0.897, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 1.73}
-        opapc on a tree: {problem.L: 0.888, problem.mu: 0.849}
-        led on a tree: {algorithm.eta: 0.086, algorithm.local_steps: 1, mixing.lazy: false}
-        dadao: {problem.L: 0.945, problem.mu: 0.886, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 1.61}
+        dadao with SDP rates: {problem.L: 1.62, problem.mu: 1.58, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 15.1}
+        dadao with degree rates: {problem.L: 2.48, problem.mu: 2.18, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 1.93}
+        opapc on a tree: {problem.L: 1.36, problem.mu: 1.11}
+        led on a tree: {algorithm.eta: 0.0854, algorithm.local_steps: 1, mixing.lazy: false}
+        dadao: {problem.L: 1.58, problem.mu: 1.39, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 4.81}
         opapc: {problem.L: 0.822, problem.mu: 0.779}
-        led: {algorithm.eta: 0.398, algorithm.local_steps: 1, mixing.lazy: false}
-      unsettled: []
+        led: {algorithm.eta: 0.401, algorithm.local_steps: 1, mixing.lazy: false}
+      unsettled: [opapc on a tree]
   task: x1bdb1e7a95
