@@ -83,11 +83,13 @@ LESSONS = {
         These steps only exchange loads. A real training also sends tokens and gradients to all hosts, so it gains far
         less. Local loads are left out, because they take no time at all; [`experts`](experts.md) shows their price.""",
     "density": """The SDP's rates save 17 to 46 % of the communications of the free `degree` rates, and 29 to 61 % of
-        those of uniform rates, which plain `dadao` has. They gain most on sparse graphs. But there, LED on a spanning
-        tree needs still fewer communications. DADAO with SDP rates wins at the radius 0.5, and is ahead at 0.8, where
-        its best synchronous rival keeps a dagger. On both graphs, it computes at least ten times the gradients of any
-        synchronous rival, because the tuning does not count them. The problem is well-conditioned, so acceleration has
-        little to gain.
+        those of uniform rates, which plain `dadao` has. These shares depend on the tuning: another search found values
+        with 11,549 communications for `degree` rates at the radius 0.25, which turns 46 % into 40 %.
+
+        The SDP gains most on sparse graphs. But there, LED on a spanning tree needs still fewer communications. DADAO
+        with SDP rates wins at the radius 0.5, and is ahead at 0.8, where its best synchronous rival keeps a dagger. On
+        both graphs, it computes at least ten times the gradients of any synchronous rival, because the tuning does not
+        count them. The problem is well-conditioned, so acceleration has little to gain.
 
         The rivals are OPAPC and LED, which communicate least on `quadratic` among the methods with plain gradients. A
         synchronous method pays for every edge in every round, so both also run on a tree.""",
