@@ -32,9 +32,9 @@ baselines:
       unsettled: [diff2_gossip]
     - report: {problem.records: 3000}
       values:
-        dp_gossip with a constant step: {algorithm.eta: 1.56, algorithm.clip_grad: 0.322, algorithm.eta.decay: none}
-        diff2_gossip: {algorithm.eta: 6.92, algorithm.clip_grad: 0.403, algorithm.clip_diff: 0.621, algorithm.restart_period: 1, algorithm.eta.decay: cosine}
-        dp_gossip: {algorithm.eta: 6.92, algorithm.clip_grad: 0.403, algorithm.eta.decay: cosine}
+        dp_gossip with a constant step: {algorithm.eta: 2.13, algorithm.clip_grad: 0.266, algorithm.eta.decay: none}
+        diff2_gossip: {algorithm.eta: 973.0, algorithm.clip_grad: 0.0116, algorithm.clip_diff: 0.695, algorithm.restart_period: 1, algorithm.eta.decay: cosine}
+        dp_gossip: {algorithm.eta: 973.0, algorithm.clip_grad: 0.0116, algorithm.eta.decay: cosine}
       unsettled: [diff2_gossip]
     - report: {problem.records: 30000}
       values:
