@@ -45,7 +45,7 @@ def better_cells(study: StudyResult, least_gain: float) -> dict[str, Cell]:
         offers = [selected | WITHOUT_DIFFERENCES | rival["cell"] for rival in select["choices"] if rival is not choice]
         offers = [offer for offer in offers if all(offer[key] in axis for key, axis in lists.items())]
         offers = [{key: offer[key] for key in selected} for offer in offers]
-        best = min([selected, *offers], key=partial(error, variant))
+        best = min([selected, *offers], key=partial(error, variant)) if offers else selected
         if best is selected:
             continue
         if error(variant, best, DECIDING_SEEDS) < (1 - least_gain) * error(variant, selected, DECIDING_SEEDS):

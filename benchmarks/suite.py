@@ -40,6 +40,8 @@ N_RANDOM_CELLS = {
     **dict.fromkeys(("quadratic", "logistic", "barbell", "barbell-sdp", "sparse", "federated"), 200),
     **{"black-box": 30, "private": 60, "network": 100},
 }
+# On `barbell-sdp`, methods without gossip would only repeat their results of `barbell`.
+WITH_ALL_BASELINES = N_RANDOM_CELLS.keys() - {"barbell-sdp"}
 TOLERATED_GAIN = 0.25
 TRIALS = (64, 128)  # A panel gets the second number if one of its best two methods has not settled.
 # Their best two methods get a tuning for each seed. A task belongs here if it compares values of one of the five main
@@ -110,8 +112,7 @@ def tune(task: str, report: dict[str, Any], folder: Path) -> Panel:
     scenario = yaml.safe_load((TASKS / f"{task}.yaml").read_text())
     rivals = stored_names(scenario["baselines"]) or scenario["baselines"]
     rivals = [name for name in rivals if name not in scenario.get("variants", ())]
-    # Methods without gossip ignore `rates`, and would only repeat their results of the task without them.
-    scenario["baselines"] = "all" if task in N_RANDOM_CELLS and "rates" not in scenario else rivals
+    scenario["baselines"] = "all" if task in WITH_ALL_BASELINES else rivals
     overrides: dict[str, Any] = {f"report.{key}": [value] for key, value in report.items()}
     folder = folder.joinpath(*map(str, report.values()))
     if task in PER_SEED:
@@ -120,13 +121,16 @@ def tune(task: str, report: dict[str, Any], folder: Path) -> Panel:
         study = fedsim.sweep(scenario, overrides=overrides | {"select.trials": trials}, folder=folder)
         methods = {run.variant: run.facts.get("reported_as", {}).get("method", run.variant) for run in study.runs}
         choices = {methods[choice["variant"]]: choice for choice in study.facts["select"]["choices"]}
+        leaders = ranking(study)[:2]
+        if trials != TRIALS[-1] and any(choices[name]["edges"] for name in leaders if name in choices):
+            continue  # The challenges are expensive, and cannot remove this dagger.
         gains = gains_of_random_cells(study, N_RANDOM_CELLS[task]) if task in N_RANDOM_CELLS else {}
         of_rivals = better_cells(study, TOLERATED_GAIN) if "privacy" in scenario else {}
         borrowed = {methods[variant]: [cell] for variant, cell in of_rivals.items()}
         beaten = {name for name, gain in gains.items() if gain > TOLERATED_GAIN}.union(borrowed)
         unsettled = [name for name in choices if choices[name]["edges"] or name in beaten]
         print(f"{task} {report}, {trials} trials: {fedsim.answer(study).views[0].verdict}. † {unsettled}", flush=True)
-        if set(unsettled).isdisjoint(ranking(study)[:2]):
+        if set(unsettled).isdisjoint(leaders):
             break
     cells = {name: [each["cell"] for each in choice.get("per_seed", [choice])] for name, choice in choices.items()}
     return Panel(report, trials, cells | borrowed, unsettled, gains)

@@ -146,7 +146,7 @@ LESSONS = {
         many methods more than the graph does, so they tie near 1,630. DADAO never waits for a slow node, which only
         counts in [`stragglers`](stragglers.md).""",
     "logistic": """Several gossip steps for each gradient pay off here. OPAPC needs little more than half the gradients
-        of NIDS, with similar communications. `prox_gt_sa` ties with it, but communicates 16 times as often. Dual
+        of NIDS, with similar communications. `prox_gt_sa` ties with OPAPC, but communicates 16 times as often. Dual
         methods are left out, because gradients do not count their work.""",
     "barbell": """The continuized method communicates least, but solves two local problems for each exchange. With plain
         gradients, take exact diffusion or NIDS. LT-ADMM saves one of their 34 rounds, but computes 15 times their
