@@ -79,10 +79,18 @@ def check(
         of_runs = {warning for run in study.runs for warning in run.warnings}
         announce(study, prints_plan=True, omitted=of_runs)
     refuse_mixtures((run.variant or run.folder, run.privacy) for run in (*study.tuning, *study.runs))
-    baselines = {*study.baselines.get("kinds", ()), *study.baselines.get("stored", ())}
-    return map_variants(
-        study, lambda p: describe(p, precision, ranks, p.scenario.parent_variant in baselines), shared={}
-    )
+    stored = study.baselines.get("stored", ())
+    baselines = {*study.baselines.get("kinds", ()), *stored}
+
+    def facts_of(p: Prepared) -> dict[str, Any]:
+        run = p.scenario
+        facts = describe(p, precision, ranks, run.parent_variant in baselines)
+        if run.tuned_on and run.cell and run.parent_variant not in stored:
+            note = "the values above belong to the first cell of the tuning, which may select another one"
+            facts["warnings"].append(note)
+        return facts
+
+    return map_variants(study, facts_of, shared={})
 
 
 def describe(p: Prepared, precision: float, ranks: int | None = None, is_baseline: bool = False) -> dict[str, Any]:
@@ -201,8 +209,6 @@ def _expected_costs(p: Prepared, time: float) -> dict[str, float]:
 def _warnings(p: Prepared) -> list[str]:
     """Return the notes that a run prints at its start, and remarks on the figures of `check`."""
     warnings = notes_at_start(p)
-    if p.scenario.tuned_on and p.scenario.cell:
-        warnings.append("the values above belong to the first cell of the tuning, which may select another one")
     if p.setting.mu == 0:
         warnings.append("mu = 0: the theory guarantees no linear convergence for this problem")
     if p.problem.intercept:  # a sentence about the penalty on the model's intercept

@@ -57,6 +57,12 @@ def test_each_panel_has_its_values_and_only_the_users_method_is_tuned(task, tmp_
     assert (resumed.digest, resumed.facts.get("notes")) == (study.digest, None)
 
 
+def test_check_takes_stored_values_as_final(task):
+    """Only the user's method has the note that its tuning may select other values."""
+    noted = [facts["variant"] for facts in check(task, overrides=[MINE]) if "first cell" in str(facts["warnings"])]
+    assert noted == ["dlm, n = 4", "dlm, n = 5"]
+
+
 def test_a_value_without_a_panel_is_tuned(task):
     """The other value keeps its panel, and the rival that is a variant is still no method of the user."""
     study = load_study(task, overrides=["report.topology.n=5,6"])
