@@ -73,7 +73,7 @@ def dip_notes(result: Result | StudyResult) -> list[str]:
     if not names:
         return []
     finding = f"The curves of {few(names)} are unsteady, and end when they first reach the target"
-    return [f"{finding}. They may not stay there, so also compare at a budget, with select.at."]
+    return [f"{finding}. They may not stay there, so also compare at a cost, with select.at."]
 
 
 def _has_late_setback(run: Result, question: Question) -> bool:

@@ -219,7 +219,7 @@ def test_a_drift_that_may_have_started_after_the_budget_does_not_decide(tmp_path
     runs = [one for s in range(3) for one in (("a", s, [9, 4, 3]), ("b", s, losses, {"diverged": True}))]
     answer = fedsim.answer(study(tmp_path, runs, question=AT_20))
     assert answer.views[0].winner == winner
-    assert ("perhaps only after the budget" in str(answer)) == (winner is None)
+    assert ("perhaps only after the compared cost" in str(answer)) == (winner is None)
     assert (r"^{\S}" in latex(fedsim.compare(answer.result))) == (winner is None)
 
 
