@@ -15,7 +15,7 @@ ADVICE = [
         "epsilon",
     ),
     ("The same for a non-convex problem", "private D-SGD with a decaying step; DIFF2 is not clearly better", "private"),
-    ("The same with few or many records for each parameter", "private D-SGD with a decaying step; DIFF2 ties", "records"),
+    ("The same with few or many records for each parameter", "private D-SGD with a decaying step; DIFF2 ties, but daggers remain", "records"),
     ("A classifier is attacked with few queries", "FZooS", "attack"),
     ("Only slow function values are known, with a server", "`fd_sgd`, and then FZooS", "query-time"),
     ("Only function values are known, on a graph", "FZooS, whose only rival there is FedZO", "black-box"),
@@ -29,7 +29,7 @@ ADVICE = [
         "exact diffusion, NIDS, or the continuized method if local problems are cheap",
         "barbell",
     ),
-    ("The same, with an asynchronous method", "the continuized method or DADAO, with SDP rates", "barbell-sdp"),
+    ("The same, with an asynchronous method", "SDP rates, with the continuized method if local problems are cheap, and otherwise with DADAO", "barbell-sdp"),
     ("The objective has an l1 term, and bytes are expensive", "compressed DProxSGT, which is ahead by 15 %", "sparse"),
     (
         "A neural network is trained on a graph, with few bytes",
@@ -101,13 +101,14 @@ LESSONS = {
         None of them compresses: LEAD and BEER have no proximal step, and CHOCO-SGD is not exact. The compressor, top-k
         with a fifth of the numbers, is not tuned.""",
     "epsilon": """**DIFF2 has no win on this task.** On the graph, it ties with `dp_gossip` at every epsilon, and sends
-        twice its bytes. Five of its six tunings end with the period 1, which uses no differences. DIFF2's gain in
+        twice its bytes. In four of its six rows, a rival's values with the period 1, which uses no differences, beat
+        its own search: for `diff2_gd` in all panels, and for `diff2_gossip` at epsilon 3. DIFF2's gain in
         theory is for non-convex problems and many rounds, whereas this problem is convex and has 100 rounds.
         [`records`](records.md) has a non-convex one.
 
         The noise between seeds is as large as most differences. At epsilon 3, `diff2_gd` and `dp_gd` are the same
         method with the same values, and still differ by a third. The noise also hampers the tuning: daggers remain
-        behind the best two methods, and `diff2_gd` has a rival's values in all panels.
+        behind the best two methods.
 
         The rivals are private D-SGD, which is the only other private method on a graph, and the baselines of the DIFF2
         paper with a server. These epsilons do not cover the tuning.""",
@@ -121,7 +122,8 @@ LESSONS = {
     "attack": """FZooS gets the lowest margin from these few queries, but sends 18 times the bytes of `fd_sgd`. **This
         is the only one of five black boxes on which it beat fedsim's other methods** in a coarse comparison, and the
         task was chosen for that reason. The others were a quadratic, an epidemic simulator with and without noise, and
-        the F1 score of a network. On the quadratic of [`query-time`](query-time.md), a central solver needs fewer
+        the F1 score of a network. In that comparison, a greedy search over the pixels, which fedsim does not have, even led
+        on the attack, with -3.2 against -2.7 for a FZooS with at most 20 trials. On the quadratic of [`query-time`](query-time.md), a central solver needs fewer
         queries.
 
         The rivals are FedZO and SCAFFOLD from the paper of FZooS, and single steps with finite differences along random
@@ -152,7 +154,8 @@ LESSONS = {
         gradients, take exact diffusion or NIDS. LT-ADMM saves one of their 34 rounds, but computes 15 times their
         gradients. Gradient tracking needs almost five times their communications.""",
     "barbell-sdp": """These rates save 54 % of the communications of DADAO on [`barbell`](barbell.md), and 42 % of those
-        of the continuized method. The gain comes from the bottleneck: on a ring, uniform rates are already optimal.
+        of the continuized method. These shares may be somewhat too high, because `barbell` has only one tuning seed.
+        The gain comes from the bottleneck: on a ring, uniform rates are already optimal.
         DADAO still needs more communications than exact diffusion does there, and far more gradients. Methods without
         gossip rates are left out, because their results are those of `barbell`.""",
     "sparse": """Compression saves two thirds of the bytes of DProxSGT. The lead over exact diffusion, which does not

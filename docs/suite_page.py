@@ -38,7 +38,10 @@ fedsim run suite/quadratic algorithm.kind=mine.py:Mine
 Your class gets the task's `batch`, `participants`, `local_steps` and `compress` if it has these keys. If it requires
 one that the task lacks, [give it to your method alone](../reference/tuning.md#stored-baselines). Tasks with an l1 term
 need a proximal step. If a task varies a key, your method is tuned for each value, and `report.cluster.loss=0.3` takes
-only one value of `suite/lost-messages`.
+only one value of `suite/lost-messages`. The task `bias-or-loss` tunes nothing, and has no such ranking.
+
+Your method gets one tuning with 64 trials. For an equal effort, add `select.trials=128` where a panel names this number.
+On private tasks, also try the stored values of the rivals, as these have done with each other's.
 
 The stored values only hold for their task, so fedsim warns if you change the graph, the problem or the question. Then
 add `baselines=all` or a list such as `baselines=[dadao,opapc]`, which tunes these methods and the task's `variants`
@@ -47,14 +50,16 @@ again.
 ## How the numbers were made
 
 All methods of a panel were tuned with the same effort, and had the same budget. They got at most 64 trials, or 128 if
-one of the best two had not settled by then. Noisy tasks have three tuning seeds. No task was adjusted to make a method
-win. Tuned steps often exceed those that theory permits. Accelerated methods are tuned by the L and mu that they assume.
+one of the best two had not settled by then. Tasks with random data, values or times have three tuning seeds. Most
+others have one, even for methods with random clocks, and each page gives the number. No task was adjusted to make a method win.
+Tuned steps often exceed those that theory permits. Accelerated methods are tuned by the L and mu that they assume.
 A method that is only [ahead](../reference/tuning.md#winner-or-ahead) may owe its lead to the luck of one tuning.
 `make suite` computes everything again.
 
 Numbers are medians and quartiles on seeds that the tuning has not seen. The other costs are those up to the answer. A
-dual gradient is the exact solution of a local problem, and costs many gradients. A dagger, †, means that the search had
-not settled.
+dual gradient is the exact solution of a local problem, and costs many gradients. A communication is an exchange of two
+messages, but a single message for `asy_sonata` and `swift`, so compare these by their bytes. A dagger, †, means that the
+search had not settled.
 
 A task with selected rivals gives the reasons on its page. The others have at most ten nodes, and every method that
 applies. There, the tuning of the best three methods and of the five main ones is checked against random values. If
