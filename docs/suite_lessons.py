@@ -52,11 +52,10 @@ LESSONS = {
         waits for the slowest of more nodes. DADAO's tuned values may diverge on other data, as in
         [`stragglers`](stragglers.md). The rivals are those of that task, except for ASY-SONATA, which was slowest
         there and takes long to simulate.""",
-    "lost-messages": """DADAO is fastest at every share, and losses hardly slow it down, because a failed exchange
-        takes no time, and it gossips as fast as the links allow.
-        It is slower without losses than with them only because that search had not settled. DProxSGT and
-        Push-DIGing need 2.6 times as long if 60 % of the exchanges fail. In this model, a failed exchange fails in both
-        directions, except for the one-way messages of ASY-SONATA.
+    "lost-messages": """**DADAO wins at every share.** Losses hardly slow it down, because a failed exchange takes no
+        time in this model, and it gossips as fast as the links allow. DProxSGT and Push-DIGing need 2.6 times as long
+        if 60 % of the exchanges fail. A failed exchange fails in both directions, except for the one-way messages of
+        ASY-SONATA.
 
         The rivals are exact methods that accept failing links. DProxSGT stands for gradient tracking, which it equals
         here. OPAPC, NIDS and LED need fixed graphs, so they are missing, although they may be faster without losses.""",
