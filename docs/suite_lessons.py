@@ -33,7 +33,7 @@ ADVICE = [
     ("The objective has an l1 term, and bytes are expensive", "compressed DProxSGT, which is ahead by 15 %", "sparse"),
     (
         "A neural network is trained on a graph, with few bytes",
-        "DADAO, A2CiD2 or ProxSkip; LEAD or CHOCO-SGD for fewer gradients",
+        "A2CiD2 or DADAO; CHOCO-SGD or LEAD for fewer gradients",
         "network",
     ),
     ("A server has clients with very different data", "DiLoCo, FedDyn or FedAvgM", "federated"),
@@ -159,10 +159,13 @@ LESSONS = {
         gossip rates are left out, because their results are those of `barbell`.""",
     "sparse": """Compression saves two thirds of the bytes of DProxSGT. The lead over exact diffusion, which does not
         compress, is small, and costs almost four times the communications. So it may vanish if latency matters.""",
-    "network": """Compression and rare communication both beat plain gossip at this budget. The asynchronous leaders and
-        ProxSkip tune how often they communicate, and use three to five times the gradients of LEAD and CHOCO-SGD. Other
-        methods have at most two local steps. The theory of DADAO does not cover networks, and that of LEAD does not
-        cover top-k. This is the training loss of the mean model, which says nothing about generalisation.""",
+    "network": """Compression and rare communication both beat plain gossip after equal bytes. The three asynchronous
+        leaders tie, and gossip SGD keeps a dagger. They and ProxSkip communicate as rarely as the search allows, so
+        they use three to five times the gradients of LEAD and CHOCO-SGD, and might gain from still rarer exchanges.
+        Other methods have at most two local steps.
+
+        The theory of DADAO does not cover networks, and that of LEAD does not cover top-k. This is the training loss
+        of the mean model, which says nothing about generalisation.""",
     "federated": """FedDyn and a server with momentum are ahead of FedAvg. The searches of FedProx and MOON set their
         additional terms to 0, so both are FedAvg with another step. EF21 and DIANA have no local steps, so a comparison
         after equally many rounds does not suit them. Twelve rounds only show the early phase of a training.""",
