@@ -18,7 +18,7 @@ ADVICE = [
     ("The same with few or many records for each parameter", "private D-SGD with a decaying step; DIFF2 ties, but daggers remain", "records"),
     ("A classifier is attacked with few queries", "FZooS", "attack"),
     ("Only slow function values are known, with a server", "`fd_sgd`, and then FZooS", "query-time"),
-    ("Only function values are known, on a graph", "FZooS, whose only rival there is FedZO", "black-box"),
+    ("Only function values are known, on a graph", "FZooS, which is ahead; FedZO along coordinates for far fewer bytes", "black-box"),
     ("A training must balance its experts", "a bias or an auxiliary loss; both need a tuned strength", "bias-or-loss"),
     ("Hosts balance their experts", "a global sum, or else gossip on a well-connected graph", "experts"),
     ("The same if the latency limits their steps", "gossip on a ring, which loses some score on many hosts", "experts-seconds"),
@@ -175,7 +175,13 @@ LESSONS = {
 
         Both methods start with steps that are too large to converge, and only settle as these decay. The values
         therefore suit no other horizon. This epsilon does not cover the tuning.""",
-    "black-box": """FZooS gets much further with the same queries. It sends hundreds of times more bytes, and fits
-        Gaussian processes, so it suits expensive functions. Only the step sizes are tuned, and a smooth quadratic is
-        easy for a surrogate.""",
+    "black-box": """FZooS is ahead after these 2,500 queries, and its curve passes that of its best rival after about
+        half of them. It sends 2,800 times the bytes, and fits Gaussian processes, so it only suits expensive
+        functions. A smooth quadratic with ten variables is easy for a surrogate, and FZooS loses on the larger one of
+        [`query-time`](query-time.md).
+
+        The only other method for graphs is FedZO. It runs with its default of Adam and random directions, and with
+        plain steps along coordinates. All methods have two local steps, and FZooS is not given the `noise_level`. Its
+        error finally fluctuates between 0.0002 and 0.0016, so a single run ends elsewhere on another processor. Each
+        method has one tuning, because that of FZooS takes two CPU hours.""",
 }

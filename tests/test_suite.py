@@ -18,6 +18,8 @@ STORED = [task for task, scenario in SCENARIOS.items() if is_store(scenario.get(
 # Other processors round differently. Networks, surrogates and methods that never settle amplify this.
 COST_TOLERANCE = 1.1
 VALUE_TOLERANCE = 0.3
+# FZooS ends in the noise of its queries, where its error fluctuates tenfold, and rounding decides the last value.
+NOISE_FLOORS = {"black-box": 0.002}
 MINE = """
 from dataclasses import dataclass
 from fedsim.algorithms.extra import NIDS
@@ -52,7 +54,7 @@ def test_no_baseline_has_become_worse(task):
         prepared = prepare(run, objects)
         *_, last = observations(prepared, prepared.runner())
         has_cost = select.goal and answer is not None
-        value = select.goal.value if has_cost else final
+        value = select.goal.value if has_cost else max(final, NOISE_FLOORS.get(task, final))
         value_limit = value + VALUE_TOLERANCE * abs(value)
         if last[metric] > value_limit or (has_cost and last[select.cost] > COST_TOLERANCE * answer):
             worse[run.variant] = answer, final, last

@@ -7,15 +7,18 @@ topology: {kind: ring, n: 5}
 problem: {kind: synthetic_quadratic, dim: 10, heterogeneity: 5, noise: 0.001}
 start: {kind: problem}
 algorithm: {local_steps: 2}
-select: {metric: suboptimality, at: {queries: 2500}, seeds: [100]}
+select: {metric: suboptimality, at: {queries: 2500}, seeds: [100, 101, 102]}
 schedule: {horizon: 300}
 seeds: 5
-short: {baselines: [fedzo_gossip], select.trials: 1, seeds: 1, schedule.horizon: 4}
+variants:
+  fedzo_gossip along coordinates: {algorithm: {kind: fedzo_gossip, optimiser: {kind: sgd}, estimator: {kind: coordinate}}}
+short: {baselines: [fedzo_gossip], select.trials: 1, select.seeds: 1, seeds: 1, schedule.horizon: 4}
 baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
   # the command, or a list of methods.
   tuned:
-    fzoos_gossip: {algorithm.optimiser.step: 0.0351}
-    fedzo_gossip: {algorithm.optimiser.step: 0.0617}
-  unsettled: []
-  task: x7f48489388
+    fedzo_gossip along coordinates: {algorithm.optimiser.step: 0.00913, algorithm.estimator.directions: 6, algorithm.estimator.smoothing: 0.00467}
+    fzoos_gossip: {algorithm.optimiser.step: 0.00434, algorithm.active: 1, algorithm.server_active: 1, algorithm.radius: 0.206}
+    fedzo_gossip: {algorithm.optimiser.step: 0.0223, algorithm.estimator.directions: 1, algorithm.estimator.smoothing: 0.0116}
+  unsettled: [fedzo_gossip]
+  task: x896c24245d
