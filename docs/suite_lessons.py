@@ -17,7 +17,7 @@ ADVICE = [
     ("The same for a non-convex problem", "private D-SGD with a decaying step; DIFF2 is not clearly better", "private"),
     ("The same with few or many records for each parameter", "private D-SGD with a decaying step; DIFF2 ties, but daggers remain", "records"),
     ("A classifier is attacked with few queries", "FZooS", "attack"),
-    ("Only slow function values are known, with a server", "`fd_sgd`, and then FZooS", "query-time"),
+    ("Only slow function values are known, with a server", "`fd_sgd` along coordinates", "query-time"),
     ("Only function values are known, on a graph", "FZooS, which is ahead; FedZO along coordinates for far fewer bytes", "black-box"),
     ("A training must balance its experts", "a bias or an auxiliary loss; both need a tuned strength", "bias-or-loss"),
     ("Hosts balance their experts", "a global sum, or else gossip on a well-connected graph", "experts"),
@@ -128,19 +128,21 @@ LESSONS = {
         The rivals are FedZO and SCAFFOLD from the paper of FZooS, and single steps with finite differences along random
         directions or coordinates. The search also tunes the queries of a round. All five tunings of FZooS select a
         single local step. FedZO and SCAFFOLD keep their daggers.""",
-    "query-time": """The key `gradient_seconds` is the time of a query. With fast queries, SCAFFOLD has the lowest median.
-        **FZooS wins nowhere on this task.** It needs less than a third of the queries of SCAFFOLD, and a tenth of
-        those of FedZO, so it gains on these rivals of its paper as queries become slower. But `fd_sgd`, which takes one
-        step with finite differences in each round, needs still fewer.
+    "query-time": """The key `gradient_seconds` is the time of a query. **FZooS wins nowhere on this task.** With the
+        slowest queries, it needs less than a third of the queries of SCAFFOLD and FedZO, the rivals in its paper. But
+        `fd_sgd`, which takes one step with finite differences in each round, is faster in all panels.
 
         **One exact gradient step solves this quadratic,** because the mean Hessian is a multiple of the identity. So
         `fd_sgd` with the step 0.375 and differences of 0.02 along all 30 coordinates needs only 310 queries. SciPy's
-        central solver COBYQA needs 320, if it pays five queries for each value of the mean
-        (`python -m benchmarks.central_solver`). But it waits for the clients 64 times.
+        central solver COBYQA needs 320, if it pays five queries for each value of the mean (`python -m
+        benchmarks.central_solver`). But it waits for the clients 64 times.
 
-        Only the step sizes and SCAFFOLD's option are tuned, and the other three methods have ten local steps. The
-        seconds leave out the time in which FZooS fits its Gaussian processes. It has 1,000 features instead of 10,000,
-        which makes the task affordable.""",
+        **At least four searches have missed better values, although they have no dagger.** With its values of the
+        first panel, `fd_sgd along coordinates` takes 14.4 and 36.3 s in the other two, and so leads there, too. With
+        their values of the second panel, SCAFFOLD and FZooS take 22.2 and 44.7 s in the first.
+
+        The seconds leave out the time in which FZooS fits its Gaussian processes. It has 1,000 features instead of
+        10,000, which makes the task affordable.""",
     "quadratic": """Acceleration and local steps both save more than half of the communications of NIDS, and OPAPC needs
         by far the fewest gradients. Its curve oscillates, and may leave the target again. LT-ADMM ties with the
         leaders, but keeps a dagger, and needs six times the gradients of LED. On this small ring, the step size limits
