@@ -6,7 +6,7 @@ The best ones then meet the selected cell on new seeds, so that luck counts for 
 
 import math
 from statistics import median_low
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -15,21 +15,55 @@ from benchmarks.baselines import moved
 from fedsim.runtime.build import prepare
 from fedsim.runtime.observing.gauge import observations
 from fedsim.scenario.load import Study, load_study
+from fedsim.scenario.scenario import Scenario
 
 OCTAVES = (8.0, 2.0)
 N_FINALISTS = 3
 NEW_SEEDS = range(1000, 1005)
+# The best of several noisy offers looks better than it is, so it only replaces a cell after a win on these seeds.
+DECIDING_SEEDS = range(2000, 2015)
 HOPELESS_GROWTH = 1e12
 
 Cell = dict[str, Any]
 
 
-def challenge(study: Study, method: str, selected: Cell, n_cells: int) -> tuple[float, Cell]:
-    """Return the share by which a random cell lowers the cost to the target, or else the error, and this cell."""
+class Score(NamedTuple):
+    """The cost to the target, which is infinite without one, and the last error."""
+
+    cost: float = math.inf
+    error: float = math.inf
+
+
+def score(study: Study, run: Scenario, objects: dict[str, Any], cap: float = math.inf) -> Score:
+    """Compute a run without a folder, until it reaches the study's target or its cost exceeds `cap`."""
     select = study.select
     assert select
     assert not select.highest
     metric = select.compared_metric
+    errors = []
+    try:
+        prepared = prepare(run, objects)
+        for row in observations(prepared, prepared.runner()):
+            if row[metric] is None:
+                continue
+            errors.append(row[metric])
+            cost = row[str(select.cost)] if select.goal else 0
+            if select.goal and errors[-1] <= select.goal.value:
+                return Score(cost, errors[-1])
+            if cost > cap or errors[-1] > HOPELESS_GROWTH * errors[0]:
+                break
+    except fedsim.FedsimError:
+        return Score()
+    return Score(error=errors[-1])
+
+
+def gain(own: Score, best: Score) -> float:
+    """Return the share by which the best score lowers the cost to the target, or else the error."""
+    return 1 - (best.cost / own.cost if best.cost < math.inf else best.error / own.error)
+
+
+def challenge(study: Study, method: str, selected: Cell, n_cells: int) -> tuple[float, Cell]:
+    """Return the gain of the best random cell, and this cell."""
     source: dict[str, Any] = {
         **study.source,
         "overrides": {"baselines": [method] if method in study.baselines["kinds"] else []},
@@ -37,23 +71,12 @@ def challenge(study: Study, method: str, selected: Cell, n_cells: int) -> tuple[
     source["survey"] = {"scales": source["survey"]["scales"]}
     objects: dict[str, Any] = {}
 
-    def score(cell: Cell, seed: int, cap: float = math.inf) -> tuple[float, float]:
-        """Return the cost to the target, which is infinite without one, and the last error."""
-        errors = []
+    def score_of(cell: Cell, seed: int, cap: float = math.inf) -> Score:
         try:
-            run = prepare(load_study(**source, cells={method: [cell]}, tuning_seeds=[seed]).tuning[0], objects)
-            for row in observations(run, run.runner()):
-                if row[metric] is None:
-                    continue
-                errors.append(row[metric])
-                cost = row[str(select.cost)] if select.goal else 0
-                if select.goal and errors[-1] <= select.goal.value:
-                    return cost, errors[-1]
-                if cost > cap or errors[-1] > HOPELESS_GROWTH * errors[0]:
-                    break
+            run = load_study(**source, cells={method: [cell]}, tuning_seeds=[seed]).tuning[0]
         except fedsim.FedsimError:
-            return math.inf, math.inf
-        return math.inf, errors[-1]
+            return Score()
+        return score(study, run, objects, cap)
 
     random = np.random.default_rng(0)
     cells = []
@@ -66,10 +89,8 @@ def challenge(study: Study, method: str, selected: Cell, n_cells: int) -> tuple[
                 cell[key] = axis[random.integers(len(axis))]
         cells.append(cell)
     tuning_seed = study.tuning[0].seed
-    cost_to_beat, _ = score(selected, tuning_seed)
-    finalists = [selected, *sorted(cells, key=lambda cell: score(cell, tuning_seed, cost_to_beat))[:N_FINALISTS]]
+    cost_to_beat, _ = score_of(selected, tuning_seed)
+    finalists = [selected, *sorted(cells, key=lambda cell: score_of(cell, tuning_seed, cost_to_beat))[:N_FINALISTS]]
 
-    medians = [median_low(score(cell, seed) for seed in NEW_SEEDS) for cell in finalists]
-    (cost, error), (best_cost, best_error) = medians[0], min(medians)
-    ratio = best_cost / cost if best_cost < math.inf else best_error / error
-    return round(1 - ratio, 3), finalists[medians.index(min(medians))]
+    medians = [median_low(score_of(cell, seed) for seed in NEW_SEEDS) for cell in finalists]
+    return round(gain(medians[0], min(medians)), 3), finalists[medians.index(min(medians))]

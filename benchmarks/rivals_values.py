@@ -10,15 +10,13 @@ from statistics import median
 from typing import Any
 
 import fedsim
-from benchmarks.random_cells import NEW_SEEDS, Cell
+from benchmarks.random_cells import DECIDING_SEEDS, NEW_SEEDS, Cell
 from fedsim.results.result import StudyResult
 from fedsim.runtime.build import prepare
 from fedsim.runtime.observing.gauge import observations
 from fedsim.scenario.load import load_study
 
 WITHOUT_DIFFERENCES = {"algorithm.restart_period": 1}
-# The best of several noisy offers looks better than it is, so it meets the selected cell on seeds of their own.
-DECIDING_SEEDS = range(2000, 2015)
 
 
 def better_cells(study: StudyResult, least_gain: float) -> dict[str, Cell]:

@@ -19,6 +19,7 @@ import yaml
 from matplotlib.figure import Figure
 
 import fedsim
+from benchmarks.other_panels import better_offer
 from benchmarks.random_cells import challenge
 from benchmarks.rivals_values import better_cells
 from fedsim.algorithms.spaces import MAIN_METHODS
@@ -45,8 +46,8 @@ WITH_ALL_BASELINES = N_RANDOM_CELLS.keys() - {"barbell-sdp"}
 TOLERATED_GAIN = 0.25
 TRIALS = (64, 128)  # A panel gets the second number if one of its best two methods has not settled.
 # Their best two methods get a tuning for each seed. A task belongs here if it compares values of one of the five main
-# methods, and if this takes less than an hour.
-PER_SEED = ("attack", "experts", "private")
+# methods, and if this takes less than a CPU hour.
+PER_SEED = ("attack", "experts")
 HEAD = """baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
   # the command, or a list of methods.
@@ -136,6 +137,18 @@ def tune(task: str, report: dict[str, Any], folder: Path) -> Panel:
     return Panel(report, trials, cells | borrowed, unsettled, gains)
 
 
+def with_values_of_others(scenario: dict[str, Any], panel: Panel, panels: list[Panel]) -> Panel:
+    """Return a panel in which methods with one tuning have taken much better values of their other panels."""
+    alone = scenario | {"report": {key: [value] for key, value in panel.report.items()}}
+    taken = {}
+    for method, (selected, *of_further_seeds) in panel.cells.items():
+        offers = [] if of_further_seeds else [other.cells[method][0] for other in panels]
+        if cell := better_offer(alone, method, selected, offers, TOLERATED_GAIN):
+            taken[method] = [cell]
+            print(f"{panel.report}: {method} takes the values of another panel: {cell}", flush=True)
+    return panel._replace(cells=panel.cells | taken, unsettled=[*dict.fromkeys([*panel.unsettled, *taken])])
+
+
 def flow(value: Any) -> str:
     return yaml.safe_dump(value, default_flow_style=True, sort_keys=False, width=200).strip()
 
@@ -210,6 +223,7 @@ def compute(task: str, folder: Path) -> None:
         reports = [{key: value} for key, values in scenario.get("report", {}).items() for value in values]
         seconds_before = sum(os.times()[:4])
         panels = [tune(task, report, folder) for report in reports or [{}]]
+        panels = [with_values_of_others(scenario, panel, panels) for panel in panels]
         print(f"{task}: tuned in {sum(os.times()[:4]) - seconds_before:.0f} CPU seconds", flush=True)
         store(file, panels)
     publish(task, panels, folder.with_name(f"{task}-stored"))

@@ -101,3 +101,19 @@ def test_a_missing_class_names_the_folder_in_which_it_was_sought(tmp_path, monke
 def test_a_method_without_the_minibatches_of_a_task_gets_a_warning():
     """Its gradients would have no noise."""
     assert "opapc has no key batch" in str(load_study("suite/network", overrides=["algorithm.kind=opapc"]).warnings)
+
+
+@pytest.mark.slow
+def test_a_method_takes_only_much_better_values_of_another_panel(monkeypatch):
+    """For short steps, the time of NIDS is inverse to the step. So 0.11 gains a tenth, and 0.3 two thirds."""
+    monkeypatch.syspath_prepend(ROOT)
+    from benchmarks.other_panels import better_offer
+
+    panel = {
+        "topology": {"kind": "ring", "n": 3},
+        "problem": {"kind": "quadratic", "curvatures": [[0.5], [0.4], [0.6]], "centres": [[1.0], [2.0], [4.0]]},
+        "select": {"to": "distance=1e-3", "cost": "communications", "budget": 1000},
+    }
+    own, similar, better, diverging = ({"algorithm.eta": eta} for eta in (0.1, 0.11, 0.3, 100.0))
+    assert better_offer(panel, "nids", own, [diverging, better, similar], 0.25) == better
+    assert better_offer(panel, "nids", own, [diverging, own, similar], 0.25) is None
