@@ -28,26 +28,26 @@ baselines:
   tuned:
     - report: {cluster.compute.gradient_seconds: 0.003}
       values:
-        fzoos with 1000 features: {algorithm.optimiser.step: 0.0199, algorithm.local_steps: 15, algorithm.active: 3, algorithm.server_active: 2, algorithm.radius: 0.00374}
+        fzoos with 1000 features: {algorithm.optimiser.step: 0.0158, algorithm.local_steps: 11, algorithm.active: 2, algorithm.server_active: 7, algorithm.radius: 0.00751}
         fd_sgd along coordinates: {algorithm.step: 0.338, algorithm.estimator.directions: 26, algorithm.estimator.smoothing: 0.0191}
         fedzo: {algorithm.optimiser.step: 0.00648, algorithm.local_steps: 32, algorithm.estimator.directions: 2, algorithm.estimator.smoothing: 0.00726}
         scaffold_zo: {algorithm.optimiser.step: 0.0115, algorithm.local_steps: 32, algorithm.estimator.directions: 5, algorithm.estimator.smoothing: 0.0385, algorithm.option: 2}
         fd_sgd: {algorithm.step: 0.264, algorithm.estimator.directions: 43, algorithm.estimator.smoothing: 0.00311}
-      unsettled: []
+      unsettled: [fzoos with 1000 features]
     - report: {cluster.compute.gradient_seconds: 0.03}
       values:
         fzoos with 1000 features: {algorithm.optimiser.step: 0.0158, algorithm.local_steps: 11, algorithm.active: 2, algorithm.server_active: 7, algorithm.radius: 0.00751}
-        fd_sgd along coordinates: {algorithm.step: 0.115, algorithm.estimator.directions: 9, algorithm.estimator.smoothing: 0.0267}
+        fd_sgd along coordinates: {algorithm.step: 0.338, algorithm.estimator.directions: 26, algorithm.estimator.smoothing: 0.0191}
         fedzo: {algorithm.optimiser.step: 0.0211, algorithm.local_steps: 7, algorithm.estimator.directions: 5, algorithm.estimator.smoothing: 0.00753}
         scaffold_zo: {algorithm.optimiser.step: 0.0184, algorithm.local_steps: 12, algorithm.estimator.directions: 11, algorithm.estimator.smoothing: 0.00133, algorithm.option: 2}
         fd_sgd: {algorithm.step: 0.197, algorithm.estimator.directions: 38, algorithm.estimator.smoothing: 0.00416}
-      unsettled: []
+      unsettled: [fd_sgd along coordinates]
     - report: {cluster.compute.gradient_seconds: 0.3}
       values:
         fzoos with 1000 features: {algorithm.optimiser.step: 0.0236, algorithm.local_steps: 5, algorithm.active: 2, algorithm.server_active: 3, algorithm.radius: 0.00744}
-        fd_sgd along coordinates: {algorithm.step: 0.13, algorithm.estimator.directions: 9, algorithm.estimator.smoothing: 0.0225}
+        fd_sgd along coordinates: {algorithm.step: 0.338, algorithm.estimator.directions: 26, algorithm.estimator.smoothing: 0.0191}
         fedzo: {algorithm.optimiser.step: 0.033, algorithm.local_steps: 3, algorithm.estimator.directions: 6, algorithm.estimator.smoothing: 0.00322}
         scaffold_zo: {algorithm.optimiser.step: 0.0264, algorithm.local_steps: 6, algorithm.estimator.directions: 8, algorithm.estimator.smoothing: 0.00791, algorithm.option: 2}
         fd_sgd: {algorithm.step: 0.173, algorithm.estimator.directions: 19, algorithm.estimator.smoothing: 0.00488}
-      unsettled: []
+      unsettled: [fd_sgd along coordinates]
   task: x1c3ab710d3
