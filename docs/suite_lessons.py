@@ -67,8 +67,8 @@ LESSONS = {
         This does not refute the paper, which trains a billion parameters for far more than these 150 steps. Its gain of
         0.006 nats is smaller than the spread of these seeds. The figure shows both grids in full, with medians and
         quartiles, so this task has no separate tuning seeds or stored baselines.""",
-    "experts": """The key is the number of hosts. **After equal steps, gossip never beats the global sum,** and sends 2 to 11 times its bytes.
-        It is about as good on up to 16 hosts. On 64, an exponential graph still keeps the score of the optimum, whereas a
+    "experts": """The key is the number of hosts. **After equal steps, the best gossip ties with the global sum,** and gossip sends
+        2 to 11 times its bytes. One token changes MaxVio by 0.004, so most differences are a few tokens. On 64 hosts, an exponential graph still keeps the score of the optimum, whereas a
         ring loses 1.4 % of it within these 150 steps. Local loads can balance the experts, too, but they lose up to 4 %
         of the score, which MaxVio does not show. They need no messages.
 
@@ -100,14 +100,14 @@ LESSONS = {
         None of them compresses: LEAD and BEER have no proximal step, and CHOCO-SGD is not exact. The compressor, top-k
         with a fifth of the numbers, is not tuned.""",
     "epsilon": """**DIFF2 has no win on this task.** On the graph, it ties with `dp_gossip` at every epsilon, and sends
-        twice its bytes. In four of its six rows, a rival's values with the period 1, which uses no differences, beat
-        its own search: for `diff2_gd` in all panels, and for `diff2_gossip` at epsilon 3. DIFF2's gain in
+        twice its bytes. In five of its six rows, values with the period 1, which uses no differences, beat its own search.
+        They come from a rival or from another panel. DIFF2's gain in
         theory is for non-convex problems and many rounds, whereas this problem is convex and has 100 rounds.
         [`records`](records.md) has a non-convex one.
 
         The noise between seeds is as large as most differences. At epsilon 3, `diff2_gd` and `dp_gd` are the same
         method with the same values, and still differ by a third. The noise also hampers the tuning: daggers remain
-        behind the best two methods.
+        in all panels. At epsilon 10, the best two methods have them, because they took their values of epsilon 3.
 
         The rivals are private D-SGD, which is the only other private method on a graph, and the baselines of the DIFF2
         paper with a server. These epsilons do not cover the tuning.""",
@@ -137,9 +137,9 @@ LESSONS = {
         central solver COBYQA needs 320, if it pays five queries for each value of the mean (`python -m
         benchmarks.central_solver`). But it waits for the clients 64 times.
 
-        **At least four searches have missed better values, although they have no dagger.** With its values of the
-        first panel, `fd_sgd along coordinates` takes 14.4 and 36.3 s in the other two, and so leads there, too. With
-        their values of the second panel, SCAFFOLD and FZooS take 22.2 and 44.7 s in the first.
+        The daggers mark values from another panel. `fd_sgd along coordinates` has settled in the first panel, and wins
+        the others with the same values. SCAFFOLD's time depends strongly on the seed: in the first panel, its median
+        on five other seeds is 18 s, so FZooS has no reliable lead over it there.
 
         The seconds leave out the time in which FZooS fits its Gaussian processes. It has 1,000 features instead of
         10,000, which makes the task affordable.""",
@@ -176,7 +176,8 @@ LESSONS = {
         mean gradient sets it apart. `dp_gossip` keeps its dagger after twice the trials, so it may be as good.
 
         Both methods start with steps that are too large to converge, and only settle as these decay. The values
-        therefore suit no other horizon. This epsilon does not cover the tuning.""",
+        therefore suit no other horizon. This epsilon does not cover the tuning. Each method has one tuning, because
+        five would take about two CPU hours.""",
     "black-box": """FZooS is ahead after these 2,500 queries, and its curve passes that of its best rival after about
         half of them. It sends 2,800 times the bytes, and fits Gaussian processes, so it only suits expensive
         functions. A smooth quadratic with ten variables is easy for a surrogate, and FZooS loses on the larger one of

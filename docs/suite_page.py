@@ -15,14 +15,11 @@ from suite_lessons import ADVICE, LESSONS
 FOLDER = Path(__file__).parent / "suite"
 TASKS = FOLDER.parents[1] / "scenarios" / "suite"
 
-EARLIER = """the values of version 0.7.0, from a weaker search on one seed. A method that is called best may only be
-ahead when you run the task."""
-
 OVERVIEW = """# Which method when
 
 {advice}
 
-{earlier}Each link leads to the figure and the tables of a task. Use them to choose candidates, and then
+Each link leads to the figure and the tables of a task. Use them to choose candidates, and then
 [compare these on your problem](../guide/fair-comparison.md). No task has directed edges, or absent nodes that can cut the
 graph. The asynchronous method for these cases is [`asy_sonata`](../algorithms/asy_sonata.md).
 
@@ -41,7 +38,7 @@ need a proximal step. If a task varies a key, your method is tuned for each valu
 only one value of `suite/lost-messages`. The task `bias-or-loss` tunes nothing, and has no such ranking.
 
 Your method gets one tuning with 64 trials. For an equal effort, add `select.trials=128` where a panel names this number.
-On private tasks, also try the stored values of the rivals, as these have done with each other's.
+Also try its values in the other panels, and on private tasks the stored values of the rivals, as these have done.
 
 The stored values only hold for their task, so fedsim warns if you change the graph, the problem or the question. Then
 add `baselines=all` or a list such as `baselines=[dadao,opapc]`, which tunes these methods and the task's `variants`
@@ -68,6 +65,8 @@ counts instead.
 
 Private methods contain each other as special cases. After their searches, each also tries the values of its rivals on new
 seeds. If the best of these lower its error by more than a quarter on 15 further seeds, it takes them, and gets a dagger.
+In the same way, every method with one tuning finally tries its own values from the other panels of its task. These must
+gain a quarter on both sets of seeds. A dagger from this last step does not lead to more trials.
 """
 
 
@@ -88,9 +87,7 @@ def page(task: str) -> str:
         f"![{shown} on the task {task}]({task}.png)",
         *map(wrapped, LESSONS.get(task, "").split("\n\n")),
     ]
-    if is_earlier(task):
-        paragraphs.append(wrapped(f"This task has {EARLIER}"))
-    for panel, trials in zip_longest(facts["panels"], facts.get("trials", ())):
+    for panel, trials in zip_longest(facts["panels"], facts["trials"]):
         paragraphs += [f"## {panel['title'] or 'Results'}", *results(panel, facts, select.get("cost"))]
         if trials:
             paragraphs.append(wrapped(effort(panel, trials, len(select["seeds"]))))
@@ -100,10 +97,6 @@ def page(task: str) -> str:
         )
     paragraphs.append("[Which method when](README.md#how-the-numbers-were-made) explains the numbers and the daggers.")
     return "\n\n".join(filter(None, paragraphs)) + "\n"
-
-
-def is_earlier(task: str) -> bool:
-    return json.loads((FOLDER / f"{task}.json").read_text(encoding="utf-8"))["version"] == "0.7.0"
 
 
 def effort(panel: dict[str, Any], trials: int, n_seeds: int) -> str:
@@ -151,9 +144,8 @@ def wrapped(text: str) -> str:
 
 def pages() -> dict[str, str]:
     """Return the text of each page in `docs/suite` by its name."""
-    rows = [[situation, method, f"[{task}]({task}.md){'‡' * is_earlier(task)}"] for situation, method, task in ADVICE]
-    earlier = wrapped(f"Tasks with ‡ have {EARLIER}") + "\n\n" if any(is_earlier(task) for *_, task in ADVICE) else ""
-    overview = OVERVIEW.format(earlier=earlier, advice=table(["situation", "take", "figure"], ["---"] * 3, *rows))
+    rows = [[situation, method, f"[{task}]({task}.md)"] for situation, method, task in ADVICE]
+    overview = OVERVIEW.format(advice=table(["situation", "take", "figure"], ["---"] * 3, *rows))
     return {"README": overview} | {file.stem: page(file.stem) for file in sorted(FOLDER.glob("*.json"))}
 
 

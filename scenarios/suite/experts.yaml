@@ -6,7 +6,7 @@ claim: >-
 topology: {kind: ring, n: 4}
 problem: {kind: router_scores, tokens: 2048, moe_num_experts: 16, moe_top_k: 2, shard: favourite}
 report: {topology.n: [4, 16, 64]}
-select: {metric: maxvio, seeds: [100]}
+select: {metric: maxvio, seeds: [100, 101, 102]}
 schedule: {horizon: 150}
 record: {every: 10, metrics: [maxvio, score_ratio]}
 seeds: 5
@@ -22,6 +22,7 @@ short:
   baselines: []
   schedule.horizon: 3
   select.trials: 1
+  select.seeds: 1
   seeds: 1
 baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
@@ -29,23 +30,53 @@ baselines:
   tuned:
     - report: {topology.n: 4}
       values:
-        global loads: {algorithm.bias_update_rate: 0.00148}
-        gossip on a ring: {algorithm.bias_update_rate: 0.00141}
-        gossip on an exponential graph: {algorithm.bias_update_rate: 0.00148}
-        local loads: {algorithm.bias_update_rate: 0.004}
+        global loads:
+          - {algorithm.bias_update_rate: 0.00148}
+          - {algorithm.bias_update_rate: 0.00125}
+          - {algorithm.bias_update_rate: 0.00185}
+          - {algorithm.bias_update_rate: 0.00187}
+          - {algorithm.bias_update_rate: 0.00168}
+        gossip on a ring: {algorithm.bias_update_rate: 0.00238}
+        gossip on an exponential graph:
+          - {algorithm.bias_update_rate: 0.00148}
+          - {algorithm.bias_update_rate: 0.00125}
+          - {algorithm.bias_update_rate: 0.00185}
+          - {algorithm.bias_update_rate: 0.00187}
+          - {algorithm.bias_update_rate: 0.00168}
+        local loads: {algorithm.bias_update_rate: 0.00168}
       unsettled: []
     - report: {topology.n: 16}
       values:
-        global loads: {algorithm.bias_update_rate: 0.00148}
-        gossip on a ring: {algorithm.bias_update_rate: 0.002}
-        gossip on an exponential graph: {algorithm.bias_update_rate: 0.002}
+        global loads:
+          - {algorithm.bias_update_rate: 0.00148}
+          - {algorithm.bias_update_rate: 0.00125}
+          - {algorithm.bias_update_rate: 0.00185}
+          - {algorithm.bias_update_rate: 0.00187}
+          - {algorithm.bias_update_rate: 0.00168}
+        gossip on a ring:
+          - {algorithm.bias_update_rate: 0.00168}
+          - {algorithm.bias_update_rate: 0.0025}
+          - {algorithm.bias_update_rate: 0.00369}
+          - {algorithm.bias_update_rate: 0.00158}
+          - {algorithm.bias_update_rate: 0.00175}
+        gossip on an exponential graph: {algorithm.bias_update_rate: 0.00283}
         local loads: {algorithm.bias_update_rate: 0.00566}
       unsettled: []
     - report: {topology.n: 64}
       values:
-        global loads: {algorithm.bias_update_rate: 0.00148}
+        global loads:
+          - {algorithm.bias_update_rate: 0.00148}
+          - {algorithm.bias_update_rate: 0.00125}
+          - {algorithm.bias_update_rate: 0.00185}
+          - {algorithm.bias_update_rate: 0.00187}
+          - {algorithm.bias_update_rate: 0.00168}
         gossip on a ring: {algorithm.bias_update_rate: 0.004}
-        gossip on an exponential graph: {algorithm.bias_update_rate: 0.00336}
-        local loads: {algorithm.bias_update_rate: 0.00271}
+        gossip on an exponential graph:
+          - {algorithm.bias_update_rate: 0.00168}
+          - {algorithm.bias_update_rate: 0.00125}
+          - {algorithm.bias_update_rate: 0.00185}
+          - {algorithm.bias_update_rate: 0.00133}
+          - {algorithm.bias_update_rate: 0.00161}
+        local loads: {algorithm.bias_update_rate: 0.00476}
       unsettled: []
   task: x97867a76cf
