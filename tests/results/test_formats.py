@@ -100,6 +100,17 @@ def test_the_table_of_trials_of_an_earlier_version_is_read(version, saved):
     assert "Selected cells" in write(study.folder).read_text(encoding="utf-8")
 
 
+@pytest.mark.parametrize("version", [version for version in VERSIONS if (FORMATS / version / "per-seed").exists()])
+def test_the_tunings_for_each_seed_of_an_earlier_version_are_read(version, saved):
+    """Each reported run has the step of its own tuning, and the answer knows this."""
+    study = fedsim.load(saved(version, "per-seed"))
+    (choice,) = study.facts["select"]["choices"]
+    steps = [tuning["cell"]["algorithm.eta"] for tuning in choice["per_seed"]]
+    assert [run.settings["algorithm"]["eta"] for run in study.runs] == steps
+    (standing,) = fedsim.answer(study).views[0].standings.variants.values()
+    assert standing.tuned.per_seed
+
+
 def test_reading_a_missing_run_creates_no_folder(tmp_path):
     """A misspelt name leaves nothing behind."""
     with pytest.raises(fedsim.InputError, match=r"there is no run\.json"):

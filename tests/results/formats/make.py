@@ -101,6 +101,7 @@ TUNED = {
     "baselines": ["nids"],
     "select": {"to": "distance=1e-3", "cost": "communications", "budget": 200, "trials": 3},
 }
+PER_SEED = {**TUNED, "name": "per-seed", "seeds": 2, "select": {**TUNED["select"], "per_seed": ["nids"]}}
 
 
 def interrupt(run, now, horizon, row):
@@ -140,6 +141,7 @@ def main(root: Path) -> None:
     fedsim.sweep(SWEEP, folder=root / "sweep")
     fedsim.sweep(SEARCH, folder=root / "search")
     fedsim.sweep(TUNED, folder=root / "tuned")
+    fedsim.sweep(PER_SEED, folder=root / "per-seed")
     (root / "expected.json").write_text(json.dumps(expected, indent=1) + "\n")
 
 
