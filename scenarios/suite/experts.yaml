@@ -59,9 +59,9 @@ baselines:
           - {algorithm.bias_update_rate: 0.00369}
           - {algorithm.bias_update_rate: 0.00158}
           - {algorithm.bias_update_rate: 0.00175}
-        gossip on an exponential graph: {algorithm.bias_update_rate: 0.00283}
-        local loads: {algorithm.bias_update_rate: 0.00566}
-      unsettled: []
+        gossip on an exponential graph: {algorithm.bias_update_rate: 0.00148}
+        local loads: {algorithm.bias_update_rate: 0.00168}
+      unsettled: [gossip on an exponential graph, local loads]
     - report: {topology.n: 64}
       values:
         global loads:
