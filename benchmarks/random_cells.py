@@ -59,6 +59,8 @@ def score(study: Study, run: Scenario, objects: dict[str, Any], cap: float = mat
 
 def gain(own: Score, best: Score) -> float:
     """Return the share by which the best score lowers the cost to the target, or else the error."""
+    if best == own:  # Also if both have failed.
+        return 0.0
     return 1 - (best.cost / own.cost if best.cost < math.inf else best.error / own.error)
 
 

@@ -12,6 +12,7 @@ import math
 import os
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -19,9 +20,8 @@ import yaml
 from matplotlib.figure import Figure
 
 import fedsim
-from benchmarks.other_panels import better_offer
-from benchmarks.random_cells import challenge
-from benchmarks.rivals_values import better_cells
+from benchmarks.borrowing import better_offer, offers_of_rivals
+from benchmarks.random_cells import Cell, challenge
 from fedsim.algorithms.spaces import MAIN_METHODS
 from fedsim.results.answer import WORK_COSTS, View, work_text
 from fedsim.results.comparison.caveats import grid_edges_by_variant, without_edge_mark
@@ -44,7 +44,10 @@ N_RANDOM_CELLS = {
 # On `barbell-sdp`, methods without gossip would only repeat their results of `barbell`.
 WITH_ALL_BASELINES = N_RANDOM_CELLS.keys() - {"barbell-sdp"}
 TOLERATED_GAIN = 0.25
-TRIALS = (64, 128)  # A panel gets the second number if one of its best two methods has not settled.
+TRIALS = 64
+# A panel gets twice the trials if one of its best two methods has not settled. The searches of these tasks end long
+# before their last trial, so they get twice the tuning seeds instead.
+WITH_MORE_SEEDS = ("experts",)
 # Their best two methods get a tuning for each seed. A task belongs here if it compares values of one of the five main
 # methods, and if this takes less than a CPU hour.
 PER_SEED = ("attack", "experts")
@@ -58,7 +61,7 @@ class Panel(NamedTuple):
     """The tuning for one value of a task's varied key. `gains` are those of random cells."""
 
     report: dict[str, Any]
-    trials: int
+    doubled: bool
     cells: dict[str, list[dict[str, Any]]]
     unsettled: list[str]
     gains: dict[str, float]
@@ -108,45 +111,86 @@ def gains_of_random_cells(study: StudyResult, n_cells: int) -> dict[str, float]:
     return gains
 
 
-def tune(task: str, report: dict[str, Any], folder: Path) -> Panel:
+def effort(task: str, scenario: dict[str, Any], doubled: bool) -> dict[str, Any]:
+    """Return the overrides with a panel's trials and tuning seeds."""
+    trials, seeds = TRIALS, scenario["select"]["seeds"]
+    if doubled and task in WITH_MORE_SEEDS:
+        seeds = [*seeds, *(seed + len(seeds) for seed in seeds)]
+    elif doubled:
+        trials *= 2
+    return {"select.trials": trials, "select.seeds": seeds}
+
+
+def alone(scenario: dict[str, Any], report: dict[str, Any]) -> dict[str, Any]:
+    """Return a task with only this panel."""
+    return scenario | {"report": {key: [value] for key, value in report.items()}} if report else scenario
+
+
+def tune(task: str, scenario: dict[str, Any], report: dict[str, Any], folder: Path, doubled: bool = False) -> Panel:
     """Tune one panel. Each further study reuses the runs of the earlier ones."""
-    scenario = yaml.safe_load((TASKS / f"{task}.yaml").read_text())
     rivals = stored_names(scenario["baselines"]) or scenario["baselines"]
     rivals = [name for name in rivals if name not in scenario.get("variants", ())]
-    scenario["baselines"] = "all" if task in WITH_ALL_BASELINES else rivals
-    overrides: dict[str, Any] = {f"report.{key}": [value] for key, value in report.items()}
-    folder = folder.joinpath(*map(str, report.values()))
+    untuned = alone(scenario, report) | {"baselines": "all" if task in WITH_ALL_BASELINES else rivals}
+    sweep = partial(fedsim.sweep, untuned, folder=folder.joinpath(*map(str, report.values())))
+    overrides = effort(task, scenario, doubled)
+    study = sweep(overrides=overrides)
     if task in PER_SEED:
-        overrides["select.per_seed"] = ranking(fedsim.sweep(scenario, overrides=overrides, folder=folder))[:2]
-    for trials in TRIALS:
-        study = fedsim.sweep(scenario, overrides=overrides | {"select.trials": trials}, folder=folder)
-        methods = {run.variant: run.facts.get("reported_as", {}).get("method", run.variant) for run in study.runs}
-        choices = {methods[choice["variant"]]: choice for choice in study.facts["select"]["choices"]}
-        leaders = ranking(study)[:2]
-        if trials != TRIALS[-1] and any(choices[name]["edges"] for name in leaders if name in choices):
-            continue  # The challenges are expensive, and cannot remove this dagger.
-        gains = gains_of_random_cells(study, N_RANDOM_CELLS[task]) if task in N_RANDOM_CELLS else {}
-        of_rivals = better_cells(study, TOLERATED_GAIN) if "privacy" in scenario else {}
-        borrowed = {methods[variant]: [cell] for variant, cell in of_rivals.items()}
-        beaten = {name for name, gain in gains.items() if gain > TOLERATED_GAIN}.union(borrowed)
-        unsettled = [name for name in choices if choices[name]["edges"] or name in beaten]
-        print(f"{task} {report}, {trials} trials: {fedsim.answer(study).views[0].verdict}. † {unsettled}", flush=True)
-        if set(unsettled).isdisjoint(leaders):
-            break
+        study = sweep(overrides=overrides | {"select.per_seed": ranking(study)[:2]})
+    methods = {run.variant: run.facts.get("reported_as", {}).get("method", run.variant) for run in study.runs}
+    choices = {methods[choice["variant"]]: choice for choice in study.facts["select"]["choices"]}
+    must_settle = set() if doubled else set(ranking(study)[:2])
+    # The challenges are expensive, and cannot remove such a dagger.
+    if any(choices[name]["edges"] for name in must_settle.intersection(choices)):
+        return tune(task, scenario, report, folder, doubled=True)
+
     cells = {name: [each["cell"] for each in choice.get("per_seed", [choice])] for name, choice in choices.items()}
-    return Panel(report, trials, cells | borrowed, unsettled, gains)
+    gains = gains_of_random_cells(study, N_RANDOM_CELLS[task]) if task in N_RANDOM_CELLS else {}
+    unsettled = [name for name in choices if choices[name]["edges"] or gains.get(name, 0) > TOLERATED_GAIN]
+    panel = Panel(report, doubled, cells, unsettled, gains)
+    if "privacy" in scenario:
+        axes = load_study(**study.facts["source"]).axes
+        offers = {}
+        for name, choice in choices.items():
+            of_rivals = [rival["cell"] for rival in choices.values() if rival is not choice]
+            offers[name] = offers_of_rivals(choice["cell"], axes[choice["variant"]], of_rivals)
+        panel = with_better_offers(scenario, panel, offers, (0, TOLERATED_GAIN))
+    print(f"{task} {report}, {overrides}: {fedsim.answer(study).views[0].verdict}. † {panel.unsettled}", flush=True)
+    return panel if must_settle.isdisjoint(panel.unsettled) else tune(task, scenario, report, folder, doubled=True)
 
 
-def with_values_of_others(scenario: dict[str, Any], panel: Panel, panels: list[Panel]) -> Panel:
-    """Return a panel in which methods with one tuning have taken much better values of their other panels."""
-    alone = scenario | {"report": {key: [value] for key, value in panel.report.items()}}
+def with_better_offers(
+    scenario: dict[str, Any], panel: Panel, offers: dict[str, list[Cell]], least_gains: tuple[float, float]
+) -> Panel:
+    """Return a panel in which methods with one tuning have taken much better offers, and a dagger for them."""
     taken = {}
     for method, (selected, *of_further_seeds) in panel.cells.items():
-        offers = [] if of_further_seeds else [other.cells[method][0] for other in panels]
-        if cell := better_offer(alone, method, selected, offers, TOLERATED_GAIN):
+        if of_further_seeds:
+            continue
+        if cell := better_offer(alone(scenario, panel.report), method, selected, offers[method], least_gains):
             taken[method] = [cell]
-            print(f"{panel.report}: {method} takes the values of another panel: {cell}", flush=True)
     return panel._replace(cells=panel.cells | taken, unsettled=[*dict.fromkeys([*panel.unsettled, *taken])])
+
+
+def needs_more_effort(scenario: dict[str, Any], panel: Panel, folder: Path) -> bool:
+    """Rank a panel with its final values, because borrowed ones can bring a dagger to the top."""
+    if panel.doubled or not panel.unsettled:
+        return False
+    tuned = {method: cells if len(cells) > 1 else cells[0] for method, cells in panel.cells.items()}
+    folder = folder.joinpath(*map(str, panel.report.values()))
+    study = fedsim.sweep(alone(scenario, panel.report) | {"baselines": {"tuned": tuned}}, folder=folder)
+    return not set(panel.unsettled).isdisjoint(ranking(study)[:2])
+
+
+def settle(task: str, scenario: dict[str, Any], panels: list[Panel], folder: Path) -> list[Panel]:
+    """Let the panels try each other's values, until each leading dagger has had the double effort."""
+    while True:
+        offers = {method: [panel.cells[method][0] for panel in panels] for method in panels[0].cells}
+        panels = [with_better_offers(scenario, panel, offers, (TOLERATED_GAIN, TOLERATED_GAIN)) for panel in panels]
+        weak = [number for number, panel in enumerate(panels) if needs_more_effort(scenario, panel, folder)]
+        if not weak:
+            return panels
+        for number in weak:
+            panels[number] = tune(task, scenario, panels[number].report, folder, doubled=True)
 
 
 def flow(value: Any) -> str:
@@ -193,6 +237,7 @@ def publish(task: str, panels: list[Panel], folder: Path) -> None:
     answer = fedsim.answer(study)
     scenario = yaml.safe_load(file.read_text())
     other_metrics = [metric for metric in scenario.get("record", {}).get("metrics", ()) if metric != answer.metric]
+    efforts = [effort(task, scenario, panel.doubled) for panel in panels]
     facts = {
         "version": fedsim.__version__,
         "question": str(answer.question),
@@ -200,7 +245,8 @@ def publish(task: str, panels: list[Panel], folder: Path) -> None:
         "unsettled": sorted(grid_edges_by_variant(study)),
         "random_cells": N_RANDOM_CELLS.get(task, 0),
         "random_gains": panels[0].gains if panels else {},
-        "trials": [panel.trials for panel in panels],
+        "trials": [each["select.trials"] for each in efforts],
+        "tuning_seeds": [len(each["select.seeds"]) for each in efforts],
         "panels": [
             {"title": view.title, "answer": f"{view.verdict}.", "rows": rows_of(view, other_metrics)}
             for view in answer.views
@@ -222,8 +268,8 @@ def compute(task: str, folder: Path) -> None:
     if "baselines" in scenario:  # Otherwise, the task shows its whole grids.
         reports = [{key: value} for key, values in scenario.get("report", {}).items() for value in values]
         seconds_before = sum(os.times()[:4])
-        panels = [tune(task, report, folder) for report in reports or [{}]]
-        panels = [with_values_of_others(scenario, panel, panels) for panel in panels]
+        panels = [tune(task, scenario, report, folder) for report in reports or [{}]]
+        panels = settle(task, scenario, panels, folder)
         print(f"{task}: tuned in {sum(os.times()[:4]) - seconds_before:.0f} CPU seconds", flush=True)
         store(file, panels)
     publish(task, panels, folder.with_name(f"{task}-stored"))

@@ -37,8 +37,8 @@ one that the task lacks, [give it to your method alone](../reference/tuning.md#s
 need a proximal step. If a task varies a key, your method is tuned for each value, and `report.cluster.loss=0.3` takes
 only one value of `suite/lost-messages`. The task `bias-or-loss` tunes nothing, and has no such ranking.
 
-Your method gets one tuning with 64 trials. For an equal effort, add `select.trials=128` where a panel names this number.
-Also try its values in the other panels, and on private tasks the stored values of the rivals, as these have done.
+Your method gets one tuning with 64 trials. For an equal effort, add `select.trials=128` or `select.seeds=6` where a
+panel names this number. Also try its values in the other panels, and on private tasks the stored values of the rivals, as these have done.
 
 The stored values only hold for their task, so fedsim warns if you change the graph, the problem or the question. Then
 add `baselines=all` or a list such as `baselines=[dadao,opapc]`, which tunes these methods and the task's `variants`
@@ -47,7 +47,8 @@ again.
 ## How the numbers were made
 
 All methods of a panel were tuned with the same effort, and had the same budget. They got at most 64 trials, or 128 if
-one of the best two had not settled by then. Tasks with random data, values or times have three tuning seeds. Most
+one of the best two had not settled by then. The searches of `experts` end early, so there the tuning seeds double instead.
+Tasks with random data, values or times have three tuning seeds. Most
 others have one, even for methods with random clocks, and each page gives the number. No task was adjusted to make a method win.
 Tuned steps often exceed those that theory permits. Accelerated methods are tuned by the L and mu that they assume.
 A method that is only [ahead](../reference/tuning.md#winner-or-ahead) may owe its lead to the luck of one tuning.
@@ -66,7 +67,7 @@ counts instead.
 Private methods contain each other as special cases. After their searches, each also tries the values of its rivals on new
 seeds. If the best of these lower its error by more than a quarter on 15 further seeds, it takes them, and gets a dagger.
 In the same way, every method with one tuning finally tries its own values from the other panels of its task. These must
-gain a quarter on both sets of seeds. A dagger from this last step does not lead to more trials.
+gain a quarter on both sets of seeds.
 """
 
 
@@ -87,10 +88,10 @@ def page(task: str) -> str:
         f"![{shown} on the task {task}]({task}.png)",
         *map(wrapped, LESSONS.get(task, "").split("\n\n")),
     ]
-    for panel, trials in zip_longest(facts["panels"], facts["trials"]):
+    for panel, trials, n_seeds in zip_longest(facts["panels"], facts["trials"], facts["tuning_seeds"]):
         paragraphs += [f"## {panel['title'] or 'Results'}", *results(panel, facts, select.get("cost"))]
         if trials:
-            paragraphs.append(wrapped(effort(panel, trials, len(select["seeds"]))))
+            paragraphs.append(wrapped(effort(panel, trials, n_seeds)))
     if gains := [f"`{name}` {100 * gain:.0f}\N{NO-BREAK SPACE}%" for name, gain in facts["random_gains"].items()]:
         paragraphs.append(
             wrapped(f"The best of {facts['random_cells']} random cells gained this much: {', '.join(gains)}.")

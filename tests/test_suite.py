@@ -20,6 +20,11 @@ COST_TOLERANCE = 1.1
 VALUE_TOLERANCE = 0.3
 # FZooS ends in the noise of its queries, where its error fluctuates tenfold, and rounding decides the last value.
 NOISE_FLOORS = {"black-box": 0.002}
+TINY_TASK = {
+    "topology": {"kind": "ring", "n": 3},
+    "problem": {"kind": "quadratic", "curvatures": [[0.5], [0.4], [0.6]], "centres": [[1.0], [2.0], [4.0]]},
+    "select": {"to": "distance=1e-3", "cost": "communications", "budget": 1000, "seeds": [100]},
+}
 MINE = """
 from dataclasses import dataclass
 from fedsim.algorithms.extra import NIDS
@@ -107,13 +112,27 @@ def test_a_method_without_the_minibatches_of_a_task_gets_a_warning():
 def test_a_method_takes_only_much_better_values_of_another_panel(monkeypatch):
     """For short steps, the time of NIDS is inverse to the step. So 0.11 gains a tenth, and 0.3 two thirds."""
     monkeypatch.syspath_prepend(ROOT)
-    from benchmarks.other_panels import better_offer
+    from benchmarks.borrowing import better_offer
 
-    panel = {
-        "topology": {"kind": "ring", "n": 3},
-        "problem": {"kind": "quadratic", "curvatures": [[0.5], [0.4], [0.6]], "centres": [[1.0], [2.0], [4.0]]},
-        "select": {"to": "distance=1e-3", "cost": "communications", "budget": 1000},
-    }
     own, similar, better, diverging = ({"algorithm.eta": eta} for eta in (0.1, 0.11, 0.3, 100.0))
-    assert better_offer(panel, "nids", own, [diverging, better, similar], 0.25) == better
-    assert better_offer(panel, "nids", own, [diverging, own, similar], 0.25) is None
+    assert better_offer(TINY_TASK, "nids", own, [diverging, better, similar], (0.25, 0.25)) == better
+    assert better_offer(TINY_TASK, "nids", own, [diverging, own, similar], (0, 0.25)) is None
+    assert better_offer(TINY_TASK, "nids", {"algorithm.eta": 1e300}, [{"algorithm.eta": 1e301}], (0, 0.25)) is None
+
+
+@pytest.mark.slow
+def test_a_panel_is_tuned_again_if_borrowed_values_lead_it(tmp_path, monkeypatch):
+    """NIDS is last with the step 0.03, and first with the other panel's 0.3. So all methods there get new values."""
+    monkeypatch.syspath_prepend(ROOT)
+    from benchmarks import suite
+
+    monkeypatch.setattr(suite, "TRIALS", 4)
+    rivals = {name: [{"algorithm.eta": 0.1}] for name in ("extra", "gradient_tracking")}
+    scenario = TINY_TASK | {"baselines": ["nids", *rivals], "seeds": 1}
+    poor, good = (
+        suite.Panel({"record.every": every}, False, {"nids": [{"algorithm.eta": eta}], **rivals}, [], {})
+        for every, eta in ((1, 0.03), (2, 0.3))
+    )
+    repeated, _ = suite.settle("tiny", scenario, [poor, good], tmp_path)
+    assert repeated.doubled
+    assert all(cell["algorithm.eta"] > 0.3 for (cell,) in repeated.cells.values())
