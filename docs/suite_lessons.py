@@ -101,14 +101,14 @@ LESSONS = {
         None of them compresses: LEAD and BEER have no proximal step, and CHOCO-SGD is not exact. The compressor, top-k
         with a fifth of the numbers, is not tuned.""",
     "epsilon": """**DIFF2 has no win on this task.** On the graph, it ties with `dp_gossip` at every epsilon, and sends
-        twice its bytes. In five of its six rows, values with the period 1, which uses no differences, beat its own search.
-        They come from a rival or from another panel. DIFF2's gain in
-        theory is for non-convex problems and many rounds, whereas this problem is convex and has 100 rounds.
-        [`records`](records.md) has a non-convex one.
+        twice its bytes. In five of its six rows, values with the period 1, which uses no differences, beat its own
+        search. They come from its rivals. DIFF2's gain in theory is for non-convex problems and many rounds, whereas
+        this problem is convex and has 100 rounds. [`records`](records.md) has a non-convex one.
 
         The noise between seeds is as large as most differences. At epsilon 3, `diff2_gd` and `dp_gd` are the same
-        method with the same values, and still differ by a third. The noise also hampers the tuning: daggers remain
-        in all panels. At epsilon 10, the best two methods have them, because they took their values of epsilon 3.
+        method with the same values, and still differ by a third. The noise also hampers the tuning: daggers remain in
+        all panels. At epsilon 10, only `dp_gossip` has none. Three methods took its values, and `dp_srm` took its own
+        of epsilon 3.
 
         The rivals are private D-SGD, which is the only other private method on a graph, and the baselines of the DIFF2
         paper with a server. These epsilons do not cover the tuning.""",

@@ -47,10 +47,10 @@ baselines:
       unsettled: [diff2_gd with a server, dp_gd with a server, diff2_gossip]
     - report: {privacy.epsilon: 10}
       values:
-        diff2_gd with a server: {algorithm.eta: 42.0, algorithm.clip_grad: 0.0421, algorithm.clip_diff: 0.17, algorithm.restart_period: 1, algorithm.eta.decay: cosine}
-        dp_gd with a server: {algorithm.eta: 2.69, algorithm.clip_grad: 0.264, algorithm.eta.decay: none}
-        dp_srm with a server: {algorithm.eta: 4.55, algorithm.clip_grad: 0.814, algorithm.clip_diff: 0.0834, algorithm.momentum: 0.0545, algorithm.eta.decay: none}
-        diff2_gossip: {algorithm.eta: 2.69, algorithm.clip_grad: 0.264, algorithm.clip_diff: 0.116, algorithm.restart_period: 1, algorithm.eta.decay: none}
-        dp_gossip: {algorithm.eta: 42.0, algorithm.clip_grad: 0.0421, algorithm.eta.decay: cosine}
-      unsettled: [diff2_gd with a server, dp_srm with a server, dp_gd with a server, diff2_gossip]
+        diff2_gd with a server: {algorithm.eta: 5.53, algorithm.clip_grad: 0.461, algorithm.clip_diff: 0.0876, algorithm.restart_period: 1, algorithm.eta.decay: cosine}
+        dp_gd with a server: {algorithm.eta: 5.53, algorithm.clip_grad: 0.461, algorithm.eta.decay: cosine}
+        dp_srm with a server: {algorithm.eta: 2.69, algorithm.clip_grad: 0.264, algorithm.clip_diff: 0.116, algorithm.momentum: 0.279, algorithm.eta.decay: none}
+        diff2_gossip: {algorithm.eta: 5.53, algorithm.clip_grad: 0.461, algorithm.clip_diff: 0.156, algorithm.restart_period: 1, algorithm.eta.decay: cosine}
+        dp_gossip: {algorithm.eta: 5.53, algorithm.clip_grad: 0.461, algorithm.eta.decay: cosine}
+      unsettled: [dp_srm with a server, diff2_gossip, diff2_gd with a server, dp_gd with a server]
   task: x81a2422c23
