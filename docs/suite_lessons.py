@@ -67,11 +67,12 @@ LESSONS = {
         This does not refute the paper, which trains a billion parameters for far more than these 150 steps. Its gain of
         0.006 nats is smaller than the spread of these seeds. The figure shows both grids in full, with medians and
         quartiles, so this task has no separate tuning seeds or stored baselines.""",
-    "experts": """The key is the number of hosts. **After equal steps, gossip balances about as well as the global sum,** and sends
-        2 to 11 times its bytes. One token changes MaxVio by 0.004, so the medians of a panel differ by at most four
-        tokens. The daggers on 16 hosts mark rates from another panel, so the lead there may be luck. On 64 hosts, an exponential graph still keeps the score of the optimum, whereas a
-        ring loses 1.4 % of it within these 150 steps. Local loads can balance the experts, too, but they lose up to 4 %
-        of the score, which MaxVio does not show. They need no messages.
+    "experts": """The key is the number of hosts. **After equal steps, gossip balances about as well as the global
+        sum,** and sends 2 to 11 times its bytes. One token changes MaxVio by 0.004, so the medians of a panel differ by
+        at most four tokens. The global sum is last on 16 hosts, where it has only one tuning. The dagger marks a rate
+        from another panel. On 64 hosts, an exponential graph still keeps the score of the optimum, whereas a ring loses
+        1.4 % of it within these 150 steps. Local loads can balance the experts, too, but they lose up to 4 % of the
+        score, which MaxVio does not show. They need no messages.
 
         All variants use the sign rule of the paper with a tuned rate, so that only the source of the loads differs. To
         try another rule, add `algorithm.kind=router_replay algorithm.bias_sync=gossip algorithm.bias_rule=prop`.""",

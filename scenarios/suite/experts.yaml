@@ -47,21 +47,21 @@ baselines:
       unsettled: []
     - report: {topology.n: 16}
       values:
-        global loads:
-          - {algorithm.bias_update_rate: 0.00148}
-          - {algorithm.bias_update_rate: 0.00125}
-          - {algorithm.bias_update_rate: 0.00185}
-          - {algorithm.bias_update_rate: 0.00187}
-          - {algorithm.bias_update_rate: 0.00168}
+        global loads: {algorithm.bias_update_rate: 0.00228}
         gossip on a ring:
           - {algorithm.bias_update_rate: 0.00168}
-          - {algorithm.bias_update_rate: 0.0025}
-          - {algorithm.bias_update_rate: 0.00369}
-          - {algorithm.bias_update_rate: 0.00158}
-          - {algorithm.bias_update_rate: 0.00175}
-        gossip on an exponential graph: {algorithm.bias_update_rate: 0.00148}
+          - {algorithm.bias_update_rate: 0.0022}
+          - {algorithm.bias_update_rate: 0.00205}
+          - {algorithm.bias_update_rate: 0.0014}
+          - {algorithm.bias_update_rate: 0.00217}
+        gossip on an exponential graph:
+          - {algorithm.bias_update_rate: 0.00168}
+          - {algorithm.bias_update_rate: 0.00131}
+          - {algorithm.bias_update_rate: 0.00122}
+          - {algorithm.bias_update_rate: 0.0014}
+          - {algorithm.bias_update_rate: 0.00282}
         local loads: {algorithm.bias_update_rate: 0.00168}
-      unsettled: [gossip on an exponential graph, local loads]
+      unsettled: [local loads]
     - report: {topology.n: 64}
       values:
         global loads:
