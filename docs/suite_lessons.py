@@ -131,8 +131,9 @@ LESSONS = {
         directions or coordinates. The search also tunes the queries of a round. All five tunings of FZooS select a
         single local step. FedZO and SCAFFOLD keep their daggers.""",
     "query-time": """The key `gradient_seconds` is the time of a query. **FZooS wins nowhere on this task.** With the
-        slowest queries, it needs less than a third of the queries of SCAFFOLD and FedZO, the rivals in its paper. But
-        `fd_sgd`, which takes one step with finite differences in each round, is faster in all panels.
+        slowest queries, it needs a fifth of the queries of SCAFFOLD and FedZO, the rivals in its paper. But `fd_sgd`,
+        which takes one step with finite differences in each round, is faster in all panels if its differences follow
+        the coordinates.
 
         **One exact gradient step solves this quadratic,** because the mean Hessian is a multiple of the identity. So
         `fd_sgd` with the step 0.375 and differences of 0.02 along all 30 coordinates needs only 310 queries. SciPy's
@@ -140,8 +141,9 @@ LESSONS = {
         benchmarks.central_solver`). But it waits for the clients 64 times.
 
         The daggers mark values from another panel. `fd_sgd along coordinates` has settled in the first panel, and wins
-        the others with the same values. SCAFFOLD's time depends strongly on the seed: in the first panel, its median
-        on five other seeds is 18 s, so FZooS has no reliable lead over it there.
+        the others with the same values. There, 128 trials of its own search only reach 56 and 70 s, so its daggers
+        remain. SCAFFOLD's time depends strongly on the seed: in the first two panels, its medians on five other seeds
+        are 18 and 40 s, so FZooS has no reliable lead over it there.
 
         The seconds leave out the time in which FZooS fits its Gaussian processes. It has 1,000 features instead of
         10,000, which makes the task affordable.""",

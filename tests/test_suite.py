@@ -136,3 +136,13 @@ def test_a_panel_is_tuned_again_if_borrowed_values_lead_it(tmp_path, monkeypatch
     repeated, _ = suite.settle("tiny", scenario, [poor, good], tmp_path)
     assert repeated.doubled
     assert all(cell["algorithm.eta"] > 0.3 for (cell,) in repeated.cells.values())
+
+
+@pytest.mark.parametrize("task", STORED)
+def test_a_leading_dagger_has_had_the_double_effort(task):
+    """This holds for the best two methods of every published panel."""
+    facts = json.loads((ROOT / "docs" / "suite" / f"{task}.json").read_text())
+    for panel, trials, n_seeds in zip(facts["panels"], facts["trials"], facts["tuning_seeds"], strict=True):
+        leaders = [row["variant"] for row in panel["rows"].values() if not row["same_as"]][:2]
+        is_doubled = trials * n_seeds == 2 * 64 * len(SCENARIOS[task]["select"]["seeds"])
+        assert is_doubled or set(leaders).isdisjoint(facts["unsettled"]), panel["title"]

@@ -38,16 +38,16 @@ baselines:
       values:
         fzoos with 1000 features: {algorithm.optimiser.step: 0.0158, algorithm.local_steps: 11, algorithm.active: 2, algorithm.server_active: 7, algorithm.radius: 0.00751}
         fd_sgd along coordinates: {algorithm.step: 0.338, algorithm.estimator.directions: 26, algorithm.estimator.smoothing: 0.0191}
-        fedzo: {algorithm.optimiser.step: 0.0211, algorithm.local_steps: 7, algorithm.estimator.directions: 5, algorithm.estimator.smoothing: 0.00753}
-        scaffold_zo: {algorithm.optimiser.step: 0.0184, algorithm.local_steps: 12, algorithm.estimator.directions: 11, algorithm.estimator.smoothing: 0.00133, algorithm.option: 2}
-        fd_sgd: {algorithm.step: 0.197, algorithm.estimator.directions: 38, algorithm.estimator.smoothing: 0.00416}
+        fedzo: {algorithm.optimiser.step: 0.0221, algorithm.local_steps: 7, algorithm.estimator.directions: 6, algorithm.estimator.smoothing: 0.00337}
+        scaffold_zo: {algorithm.optimiser.step: 0.0187, algorithm.local_steps: 11, algorithm.estimator.directions: 11, algorithm.estimator.smoothing: 0.00205, algorithm.option: 2}
+        fd_sgd: {algorithm.step: 0.235, algorithm.estimator.directions: 36, algorithm.estimator.smoothing: 0.00928}
       unsettled: [fd_sgd along coordinates]
     - report: {cluster.compute.gradient_seconds: 0.3}
       values:
-        fzoos with 1000 features: {algorithm.optimiser.step: 0.0236, algorithm.local_steps: 5, algorithm.active: 2, algorithm.server_active: 3, algorithm.radius: 0.00744}
+        fzoos with 1000 features: {algorithm.optimiser.step: 0.0222, algorithm.local_steps: 5, algorithm.active: 2, algorithm.server_active: 3, algorithm.radius: 0.0177}
         fd_sgd along coordinates: {algorithm.step: 0.338, algorithm.estimator.directions: 26, algorithm.estimator.smoothing: 0.0191}
-        fedzo: {algorithm.optimiser.step: 0.033, algorithm.local_steps: 3, algorithm.estimator.directions: 6, algorithm.estimator.smoothing: 0.00322}
-        scaffold_zo: {algorithm.optimiser.step: 0.0264, algorithm.local_steps: 6, algorithm.estimator.directions: 8, algorithm.estimator.smoothing: 0.00791, algorithm.option: 2}
-        fd_sgd: {algorithm.step: 0.173, algorithm.estimator.directions: 19, algorithm.estimator.smoothing: 0.00488}
+        fedzo: {algorithm.optimiser.step: 0.0307, algorithm.local_steps: 3, algorithm.estimator.directions: 6, algorithm.estimator.smoothing: 0.00259}
+        scaffold_zo: {algorithm.optimiser.step: 0.0318, algorithm.local_steps: 6, algorithm.estimator.directions: 6, algorithm.estimator.smoothing: 0.00343, algorithm.option: 2}
+        fd_sgd: {algorithm.step: 0.166, algorithm.estimator.directions: 18, algorithm.estimator.smoothing: 0.00664}
       unsettled: [fd_sgd along coordinates]
   task: x1c3ab710d3
