@@ -19,6 +19,7 @@ HELLO = struct.Struct("<32si")  # token, rank
 # Request of Linux for the IPv4 address of a network card.
 SIOCGIFADDR = 0x8915
 BOOT = "/proc/sys/kernel/random/boot_id"  # differs between machines
+ROUTES = Path("/proc/net/route")
 REACH = 10.0  # seconds until all connections must be open
 
 
@@ -129,9 +130,9 @@ def _accept_ranks(server: socket.socket, missing: set[int], token: bytes) -> dic
 
 def _addresses(host: str) -> list[str]:
     """Return this host's IPv4 addresses without loopback, from its name, its routes and its network cards."""
-    addresses = [*_addresses_of_name(host), *_addresses_of_default_route()]
     # A cluster's internal network may have neither names nor a route to other networks.
-    addresses += _addresses_of_network_cards()
+    of_cards = _addresses_of_network_cards() if sys.platform == "linux" else _addresses_of_default_route()
+    addresses = [*_addresses_of_name(host), *of_cards]
     distinct_addresses = dict.fromkeys(addresses)
     return [address for address in distinct_addresses if not address.startswith("127.")]
 
@@ -144,7 +145,7 @@ def _addresses_of_name(host: str) -> list[str]:
 
 
 def _addresses_of_default_route() -> Iterator[str]:
-    """Yield the address from which this host would send to other networks, if it has a route to them."""
+    """Yield the address from which this host would send to other networks, on systems without `ROUTES`."""
     with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         # This address is reserved for documentation. Nothing is sent to it, only the route is looked up.
         probe.connect(("203.0.113.1", 9))
@@ -152,17 +153,29 @@ def _addresses_of_default_route() -> Iterator[str]:
 
 
 def _addresses_of_network_cards() -> Iterator[str]:
-    """Yield the first IPv4 address of every network card, on Linux."""
+    """Yield the first IPv4 address of every network card on Linux, starting with those of the default routes."""
     if sys.platform != "linux":
         return
     import fcntl
 
+    cards = [*_cards_of_default_routes(), *(card for _, card in socket.if_nameindex())]
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
-        for _, card in socket.if_nameindex():
+        for card in dict.fromkeys(cards):
             # The card may have no address.
             with contextlib.suppress(OSError):
                 answer = fcntl.ioctl(asking, SIOCGIFADDR, struct.pack("256s", card.encode()))
                 yield socket.inet_ntoa(answer[20:24])  # the place of the address in `struct ifreq`
+
+
+def _cards_of_default_routes() -> list[str]:
+    """Return the network cards that lead to other networks, in the order in which Linux prefers them."""
+    try:
+        header, *lines = map(str.split, ROUTES.read_text(encoding="utf-8").splitlines())
+    except (OSError, ValueError):
+        return []
+    routes = [dict(zip(header, line, strict=False)) for line in lines]
+    default_routes = [route for route in routes if route.get("Mask") == "00000000"]
+    return [route["Iface"] for route in sorted(default_routes, key=lambda route: int(route["Metric"]))]
 
 
 def is_within_host(connection: socket.socket) -> bool:

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from fedsim.errors import InputError, Stopped
-from fedsim.parallel import launchers
+from fedsim.parallel import launchers, sockets
 from fedsim.parallel.detect import (
     _refuse_stale_variables,
     _refuse_unconnected_processes,
@@ -18,7 +18,6 @@ from fedsim.parallel.detect import (
 )
 from fedsim.parallel.heartbeat import Watch
 from fedsim.parallel.launchers import probe
-from fedsim.parallel.sockets import _addresses_of_network_cards
 from fedsim.tools import doctor
 
 TORCH = {"RANK": "0", "WORLD_SIZE": "4", "MASTER_ADDR": "localhost", "MASTER_PORT": "1"}
@@ -152,11 +151,17 @@ def test_a_job_that_slept_blames_nobody():
     assert "rank 1 has not answered for 5 s" in said[0]
 
 
-def test_hosts_without_names_and_routes_have_addresses():
-    """What leads out of this machine is found on its network cards, too, which a closed network has alone."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as out:
-        try:
-            out.connect(("203.0.113.1", 9))  # nothing is sent
-        except OSError:
-            pytest.skip("nothing leads out of this machine")
-        assert out.getsockname()[0] in [*_addresses_of_network_cards()]
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has this routing table")
+def test_addresses_come_from_cards_and_routes(tmp_path, monkeypatch):
+    """The cheapest default route comes first, cards without a route count, and finding them connects to nothing."""
+    monkeypatch.setattr(socket.socket, "connect", lambda *_: pytest.fail("a socket was connected"))
+    monkeypatch.setattr(sockets, "ROUTES", tmp_path / "route")
+    assert "127.0.0.1" in sockets._addresses_of_network_cards()
+    sockets.ROUTES.write_text(
+        "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n"
+        "wlan7\t00000000\t0102A8C0\t0003\t0\t0\t1000\t00000000\t0\t0\t0\n"
+        "ib7\t0003A8C0\t00000000\t0001\t0\t0\t0\t00FFFFFF\t0\t0\t0\n"
+        "eth7\t00000000\t0101A8C0\t0003\t0\t0\t200\t00000000\t0\t0\t0\n"
+    )
+    assert sockets._cards_of_default_routes() == ["eth7", "wlan7"]
+    assert "127.0.0.1" not in sockets._addresses("localhost")
