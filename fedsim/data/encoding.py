@@ -9,7 +9,8 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.data.missing import Missing, complete_records, filled, missing_cells, places_of, refuse_missing
+from fedsim.data.missing import Missing, complete_records, filled, missing_cells, places_of, refuse_missing, removed_by
+from fedsim.data.ranges import NO_RANGES, Ranges
 from fedsim.data.readers.categories import (
     MAX_LEVELS,
     as_numbers_if_distinct,
@@ -42,6 +43,7 @@ def encode(
     missing: Missing | None = None,
     categorical: Collection[str] | None = None,
     add_common_sets: Callable[[Data], Data] | None = None,
+    ranges: Ranges = NO_RANGES,
 ) -> Data:
     """Return the table as numbers. Numeric columns stay unchanged, and text columns are one-hot encoded.
 
@@ -63,6 +65,7 @@ def encode(
         categorical: columns of codes, which are one-hot encoded whatever they look like. A source without this key
             passes None, so that messages do not recommend it.
         add_common_sets: function that adds test or validation records, before cells are filled and columns dropped.
+        ranges: public intervals and categories, which fill and encode their columns. They are not scaled here.
 
     Raises:
         InputError: there are no records or features, a column is unknown, values are missing or infinite, a column is
@@ -73,6 +76,10 @@ def encode(
         _check_names(columns, keys, option, name)
     if codes:
         columns = {key: as_numbers_if_distinct(cells) if key in codes else cells for key, cells in columns.items()}
+    if missing != "drop":
+        columns = ranges.with_filled_cells(columns, skipped=(label, *drop), categorical=codes)
+    if ranges and constant == "refuse":  # A public category need not occur.
+        constant = "keep"
     # For a large table, the CSV reader has already built one array of the numeric features.
     matrix: Matrix | None = getattr(columns, "matrix", None)
     notes = total_row(columns)
@@ -86,6 +93,7 @@ def encode(
         if key == label or (key not in drop and not (text_gets_zeros and values.dtype.kind == "O"))
     }
     places = None
+    removed = {}
     if missing in (None, "refuse"):
         unchecked = {
             key: values for key, values in must_be_complete.items() if not matrix or key not in matrix.complete
@@ -96,6 +104,7 @@ def encode(
         notes += notes_on_dropping
         if len(kept) < len(columns[label]):
             places = places_of(kept, len(columns[label]))
+            removed = removed_by(f"missing: {missing}", columns, places)
             columns = {key: values[kept] for key, values in columns.items()}
             matrix = None
 
@@ -105,7 +114,7 @@ def encode(
         )
     labels, found_task, classes = encode_labels(columns[label], name, label, task, categorical)
     data = Data(np.empty((0, 0)), labels, dict(columns), name, found_task, classes, label=label, places=places)
-    data = _with_features(data, feature_keys, matrix, categorical)
+    data = _with_features(replace(data, removed=removed), feature_keys, matrix, categorical, ranges)
 
     gaps = tuple(gap for gap in data.gaps if not (gap.text and text_gets_zeros))
     notes += [*notes_on_filling(gaps), *data.notes]
@@ -131,7 +140,9 @@ def _check_names(columns: Mapping[str, Any], keys: Collection[str], option: str,
         )
 
 
-def _with_features(data: Data, keys: list[str], matrix: Matrix | None, categorical: Collection[str] | None) -> Data:
+def _with_features(
+    data: Data, keys: list[str], matrix: Matrix | None, categorical: Collection[str] | None, ranges: Ranges
+) -> Data:
     """Return `data` with the features of its columns `keys`, and with their names, gaps and notes."""
     # A numeric column becomes one feature, and any other one a feature for each category.
     names: list[str] = []
@@ -141,9 +152,12 @@ def _with_features(data: Data, keys: list[str], matrix: Matrix | None, categoric
     for key in keys:
         values = data.columns[key]
         first_feature[key] = len(names)
-        is_text = values.dtype.kind not in "fiub" or key in (categorical or ())
+        is_text = values.dtype.kind not in "fiub" or key in (categorical or ()) or key in ranges.categories
         if is_text:
-            levels, category_of_cell[key], notes_on_column = _categories(key, values, data.name, categorical)
+            if key in ranges.categories:
+                levels, category_of_cell[key], notes_on_column = ranges.encoded(key, values, data.name)
+            else:
+                levels, category_of_cell[key], notes_on_column = _categories(key, values, data.name, categorical)
             names += [f"{key}={level}" for level in levels]
             one_hot.append((key, len(levels)))
             notes += notes_on_column
@@ -154,7 +168,10 @@ def _with_features(data: Data, keys: list[str], matrix: Matrix | None, categoric
             if len(missing_records):
                 gaps.append(Gap(key, is_text, np.arange(first_feature[key], len(names)), missing_records))
 
-    if matrix is not None and matrix.names == tuple(keys):
+    if unlisted := [key for key in category_of_cell if key not in ranges.categories]:
+        data = data.with_statistic(f"the categories of {few(map(repr, unlisted))}")
+
+    if matrix is not None and matrix.names == tuple(keys) and not category_of_cell:
         features = matrix.values
     else:
         features = np.zeros((len(data), len(names)))

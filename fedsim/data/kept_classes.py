@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.data.batches import Unloaded
-from fedsim.data.missing import places_of
+from fedsim.data.missing import places_of, removed_by
 from fedsim.data.readers.categories import PLAIN_NUMBER, places_among
 from fedsim.data.records import Data
 from fedsim.data.table import select_records
@@ -46,6 +46,7 @@ def with_classes(data: Data, labels: Sequence[int | float | str]) -> Data:
             label_values=None,
             has_ignored_class=data.has_ignored_class and data.classes[-1] in names,
             places=places if table.places is None else np.where(table.places >= 0, places[table.places], -1),
+            removed={**table.removed, **removed_by("data.keep_classes", table.columns, places)},
             own_tests=[places[own][places[own] >= 0] for own in table.own_tests],
             own_validation=[places[own][places[own] >= 0] for own in table.own_validation],
         )

@@ -192,6 +192,7 @@ class PackagedTable(KnownSource):
             task=self.task,
             missing_text=self.missing_text,
             missing=self.missing,
+            ranges=self._public_ranges(),
         )
 
 

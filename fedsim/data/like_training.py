@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from fedsim.data.encoding import class_name, notes_on_filling
 from fedsim.data.in_memory import as_data
 from fedsim.data.missing import Missing, complete_records, missing_cells, refuse_missing
+from fedsim.data.ranges import EMPTY
 from fedsim.data.readers.categories import declared_categories, levels_of, places_among
 from fedsim.data.records import Data, Gap
 from fedsim.data.table import usable_extremes
@@ -57,7 +58,9 @@ def table(columns: Mapping[str, NDArray[Any]], train: Data, name: str, drop: Col
         places = np.append(place_of_level, -1)[codes]  # The code -1 of a missing cell selects the appended -1.
         is_known = places >= 0
         features[is_known, begin + places[is_known]] = 1.0
-        if unknown := [level for level, place in zip(levels, place_of_level, strict=True) if place < 0]:
+        if unknown := [
+            level for level, place in zip(levels, place_of_level, strict=True) if place < 0 and level != EMPTY
+        ]:
             notes.append(
                 f"column {key!r} has categories that the training file lacks ({few(map(repr, unknown), 5)}), so all its"
                 f" features are 0 in {np.count_nonzero(~is_known & ~is_missing)} of {len(labels)} records"

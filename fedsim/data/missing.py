@@ -126,6 +126,8 @@ def filled(data: Data, training: NDArray[np.int64] | None = None) -> Data:
         is_training = np.zeros(len(data), bool)
         is_training[training] = True
     fill_values = [_fill_value(data, gap, is_training) for gap in data.gaps]
+    if any(len(gap.records) for gap in data.gaps):
+        data = data.with_statistic("missing: mean")
     return data.map_sets(lambda records: _with_gaps_filled(records, fill_values))
 
 
@@ -170,6 +172,12 @@ def places_of(records: NDArray[np.int64], count: int) -> NDArray[np.int64]:
     places = np.full(count, -1)
     places[records] = np.arange(len(records))
     return places
+
+
+def removed_by(key: str, columns: Mapping[str, NDArray[Any]], places: NDArray[np.int64]) -> dict[str, Any]:
+    """Return the entry of `Data.removed` for a key that has removed the records whose place is -1, if there are any."""
+    is_removed = places < 0
+    return {key: {name: values[is_removed] for name, values in columns.items()}} if is_removed.any() else {}
 
 
 def gaps_of_records(gaps: tuple[Gap, ...], records: NDArray[np.int64], count: int) -> tuple[Gap, ...]:

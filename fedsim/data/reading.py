@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
+from collections.abc import Callable, Mapping, Sequence, Sized
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -63,24 +63,6 @@ def is_pair(data: Any) -> bool:
     inputs, labels = data
     may_be_inputs = isinstance(inputs, Mapping) or hasattr(inputs, "shape")
     return may_be_inputs and (isinstance(labels, list | tuple) or bool(np.ndim(labels)))
-
-
-def refuse_moved_columns(splits: Iterable[Any]) -> None:
-    """Raise an InputError if splits of the form `(features frame, labels frame)` order their columns differently.
-
-    Such frames become plain arrays, so their columns are later matched by position, and not by name.
-    """
-    positions_of_features_and_labels: list[dict[Any, int]] = [{}, {}]
-    for pair in filter(is_pair, splits):
-        for frame, known_positions in zip(pair, positions_of_features_and_labels, strict=True):
-            positions = {name: position for position, name in enumerate(getattr(frame, "columns", ()))}
-            for name, position in positions.items():
-                earlier = known_positions.setdefault(name, position)
-                if earlier != position:
-                    raise InputError(
-                        f"data: {name!r} is column {earlier} of one split or client, and column {position} of another. "
-                        "Give all the same order, as with test[train.columns]"
-                    )
 
 
 def refuse_other_than_dataset(given: Any, split_name: str) -> None:

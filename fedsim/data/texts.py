@@ -86,6 +86,7 @@ def records(sections: Mapping[str, str], sequence: int, name: str) -> Data:
         classes=tuple(long_sections),
         feature_names=tuple(f"character{j}" for j in range(sequence + 1)),
         vocabulary=vocabulary,
+        statistics=("the vocabulary",),
     )
 
 

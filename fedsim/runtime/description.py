@@ -27,6 +27,7 @@ from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 from fedsim.api.problem import Problem
 from fedsim.components import user_code
+from fedsim.data.records import PROVENANCE
 from fedsim.system.authors import is_of_fedsim, is_user_module
 from fedsim.system.tensor_bytes import tensor_bytes
 
@@ -210,7 +211,8 @@ def _settings(value: Any) -> dict[str, Any]:
     """Return the attributes of an object that are no caches. Of a library's object, only its arguments are known."""
     cls = type(value)
     if is_dataclass(cls) and not is_user_module(cls.__module__):
-        return {field.name: getattr(value, field.name) for field in fields(cls) if field.init}
+        names = [field.name for field in fields(cls) if field.init and field.metadata != PROVENANCE]
+        return {name: getattr(value, name) for name in names}
     state: Any = object.__getstate__(value)  # a pair if there are slots
     in_dict, in_slots = state if isinstance(state, tuple) else (state, {})
     ignored = {name for base, names in _NO_SETTINGS.items() if isinstance(value, base) for name in names}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -14,6 +14,7 @@ from fedsim.components import registry
 from fedsim.data.readers.categories import remarks_on_spellings
 from fedsim.errors import InputError, few
 from fedsim.invariants.own_classes import block_dependence_warning
+from fedsim.problems.build import notes_on_uncovered_preparation
 from fedsim.problems.held_out import records_of
 from fedsim.results.comparison.question import Question
 from fedsim.runtime.build import prepare
@@ -198,7 +199,7 @@ def notes(prepared: Prepared) -> list[str]:
         *pacing_notes(prepared),
         *_warning_on_restart_phase(prepared),
         *_warning_on_changing_graph(prepared),
-        *_warnings_on_private_scaling(prepared),
+        *(notes_on_uncovered_preparation(prepared.problem) if prepared.setting.privacy is not None else ()),
     ]
     if prepared.platform is not None and isinstance(prepared.algorithm, OwnClient):
         lines.append(NOTE_ON_CLIENT_TIME)
@@ -277,21 +278,6 @@ def _warning_on_changing_graph(p: Prepared) -> list[str]:
     if supports_changing_mixing or not p.setting.mixing_changes:
         return []
     return [f"{p.algorithm.called} is made for a fixed mixing matrix, and may not converge with this time-varying one"]
-
-
-def _warnings_on_private_scaling(p: Prepared) -> list[str]:
-    """Return a warning if the records of a private run are scaled by statistics of all records."""
-    data = (p.scenario.problem or {}).get("data")
-    if p.setting.privacy is None or not isinstance(data, Mapping):
-        return []
-    # These keys of the `data` section, with these values, scale by statistics of all records.
-    data_dependent_options = {"normalise": ("columns", "both", "channels"), "target": ("max",)}
-    used_options = [f"{key}: {data[key]}" for key, values in data_dependent_options.items() if data.get(key) in values]
-    return [
-        f"epsilon does not cover data.{option}, which scales by exact statistics of all records. Use constants that do"
-        " not depend on the data, or normalise: rows for features"
-        for option in used_options
-    ]
 
 
 def _warning_on_restart_phase(p: Prepared) -> list[str]:

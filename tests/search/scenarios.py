@@ -38,6 +38,7 @@ VALUES = {
     "arguments": [{"norm": True}, {"dropout": 0.3}, {"frozen": True}, {"norm": True, "dropout": 0.3}, {"counts": True}],
     "local": [["head"], ["norm"], ["norm", "head"]],
     "keep_classes": [[0, 1], [2, 0]],
+    "ranges": [{"*": [-2, 3]}],
     "attempts": [1, 20],
     "hidden": [[3], [3, 3]],
     "size": [4, 2, 5, 1],

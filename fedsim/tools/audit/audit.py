@@ -26,6 +26,7 @@ from fedsim.errors import InputError
 from fedsim.privacy.bounds import certified_epsilon, separation, simulated_delta
 from fedsim.privacy.ledger import FILE, Ledger, read
 from fedsim.privacy.noise_multipliers import multipliers
+from fedsim.problems.build import notes_on_uncovered_preparation
 from fedsim.tools.audit.observer import CanaryRun, NoiseStatistics, Tally
 from fedsim.tools.audit.record_influence import reach_of_own_records
 
@@ -62,6 +63,7 @@ class Verdict:
         noise: measured standard deviation relative to the claimed one, by kind of release. It should be 1.
         correlation: correlation of the noise between rounds, coordinates and, if each worker adds noise, workers. It
             should be 0.
+        notes: remarks on the preparation of the records, which neither the claim nor the audit covers.
     """
 
     claimed: float
@@ -77,6 +79,7 @@ class Verdict:
     own_reach: dict[str, float] = field(default_factory=dict)
     noise: dict[str, float] = field(default_factory=dict)
     correlation: dict[str, float] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
 
     def text(self) -> str:
         """Return the verdict as lines for a terminal.
@@ -101,6 +104,7 @@ class Verdict:
         lines += [
             f"noise      {_listed(self.noise)} (measured / claimed; should be 1)",
             f"correlated {_listed(self.correlation)} (correlation of the noise; should be 0)",
+            *(f"note       {note}" for note in self.notes),
             f"BROKEN     {self.broken}" if self.broken else "nothing contradicts the claim",
         ]
         return "\n".join(lines)
@@ -210,6 +214,7 @@ def audit(prepared: Prepared, trials: int = 10_000, seed: int = 0, rounds: int |
         own_reach=own_reach,
         noise={kind: estimate.value for kind, estimate in noises.deviations().items()},
         correlation={sources: estimate.value for sources, estimate in noises.correlations().items()},
+        notes=notes_on_uncovered_preparation(prepared.problem),
     )
 
 

@@ -1,0 +1,89 @@
+"""Compares the names of columns and classes between clients and splits, whose records are joined by position."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from torch.utils.data import ConcatDataset, Subset
+
+from fedsim.data.reading import is_pair
+from fedsim.errors import InputError, few
+
+
+def compare_names(parts: Mapping[str, Any]) -> list[str]:
+    """Return notes if a column or a class number means different things in two parts. The keys name the parts.
+
+    Neither is an error, because users may have renamed a column, or matched their labels by a `target_transform`.
+    """
+    return [*_notes_on_columns(parts), *_notes_on_classes(parts)]
+
+
+def refuse_moved_columns(parts: Mapping[str, Any]) -> None:
+    """Raise an InputError if parts of the form `(features frame, labels frame)` order their columns differently."""
+    for columns_by_part in _columns(parts):
+        known_positions: dict[Any, int] = {}
+        for columns in columns_by_part.values():
+            positions = {name: position for position, name in enumerate(columns)}
+            for name, position in positions.items():
+                earlier = known_positions.setdefault(name, position)
+                if earlier != position:
+                    raise InputError(
+                        f"data: {name!r} is column {earlier} of one split or client, and column {position} of another. "
+                        "Give all the same order, as with test[train.columns]"
+                    )
+
+
+def _columns(parts: Mapping[str, Any]) -> Iterator[dict[str, list[Any]]]:
+    """Yield the column names of each pair of frames: first those of the features, then those of the labels."""
+    pairs = {title: part for title, part in parts.items() if is_pair(part)}
+    for side in (0, 1):
+        yield {title: list(pair[side].columns) for title, pair in pairs.items() if hasattr(pair[side], "columns")}
+
+
+def _notes_on_columns(parts: Mapping[str, Any]) -> Iterator[str]:
+    for columns_by_part in filter(None, _columns(parts)):
+        (first, of_first), *others = columns_by_part.items()
+        for title, columns in others:
+            if differences := [names for names in zip(of_first, columns, strict=False) if names[0] != names[1]]:
+                in_first, in_other = (few(map(repr, names), 5) for names in zip(*differences, strict=True))
+                yield (
+                    f"data: columns are joined by position, and {first} has {in_first} where {title} has {in_other}. "
+                    "Give all the same columns, as with frame.reindex(columns=all_columns, fill_value=0)"
+                )
+                break
+
+
+def _notes_on_classes(parts: Mapping[str, Any]) -> list[str]:
+    first_use: dict[tuple[str, Any], tuple[str, Any, Any]] = {}  # by ("name", name) and ("number", number)
+    compared = set()  # Thousands of clients may be subsets of one Dataset.
+    numberings = [(title, numbering) for title, part in parts.items() for numbering in _class_numberings(part)]
+    for title, numbering in numberings:
+        if id(numbering) in compared:
+            continue
+        compared.add(id(numbering))
+        uses = {}
+        for name, number in numbering.items():
+            uses["name", name] = uses["number", str(number)] = title, name, number
+        for key, (_, name, number) in uses.items():
+            first, first_name, first_number = first_use.setdefault(key, uses[key])
+            # Several names may share a number on purpose.
+            if str(numbering.get(first_name)) != str(first_number):
+                return [
+                    f"data: class_to_idx has {first_name!r}: {first_number} in {first}, but {name!r}: {number} in "
+                    f"{title}, and classes are joined by number. Give all the same class_to_idx, unless a "
+                    "target_transform already matches their labels"
+                ]
+    return []
+
+
+def _class_numberings(dataset: Any) -> Iterator[Mapping[Any, Any]]:
+    """Yield the attribute `class_to_idx` of a Dataset, as torchvision defines it, or those inside torch's wrappers."""
+    numbering = getattr(dataset, "class_to_idx", None)
+    if isinstance(numbering, Mapping):
+        yield numbering
+    elif isinstance(dataset, Subset):
+        yield from _class_numberings(dataset.dataset)
+    elif isinstance(dataset, ConcatDataset):
+        for part in dataset.datasets:
+            yield from _class_numberings(part)

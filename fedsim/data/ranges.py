@@ -1,0 +1,152 @@
+"""The key `data.ranges`: a preparation by public facts, in which no record affects another one.
+
+A private run can therefore clip, scale, fill and encode its columns without leaving its guarantee. Readers call
+`with_filled_cells` before they look for missing cells, and `Source.load` calls `scaled` on the encoded records.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedsim.data.batches import Unloaded
+from fedsim.data.missing import missing_cells
+from fedsim.data.readers.categories import declared_categories, places_among
+from fedsim.data.records import Data
+from fedsim.data.sparse_features import densified
+from fedsim.errors import InputError, did_you_mean, few
+
+OTHER_COLUMNS = "*"
+UNNAMED_TARGET = "target"
+EMPTY = "(missing)"  # fills a column with listed categories, and is none of them
+
+Interval = tuple[float, float]
+
+
+@dataclass(frozen=True)
+class Ranges:
+    """The public intervals of numeric columns, and the public categories of the others, by column name."""
+
+    intervals: Mapping[str, Interval] = field(default_factory=dict)
+    categories: Mapping[str, Sequence[str]] = field(default_factory=dict)
+
+    @classmethod
+    def of(cls, section: Mapping[Any, Sequence[Any]] | None, categorical: Collection[str] = ()) -> Ranges:
+        """Read the key. A list names categories if it contains text, or if its column is `categorical`."""
+        intervals, categories = {}, {}
+        for key, values in (section or {}).items():
+            name = str(key)
+            if name in categorical or any(isinstance(value, str) for value in values):
+                categories[name] = [str(value) for value in values]
+                if not values or len(set(categories[name])) < len(values):
+                    raise InputError(f"data.ranges: got {list(values)} for {name!r}. List each category once")
+            elif len(values) == 2 and 0 < values[1] - values[0] < math.inf:
+                intervals[name] = float(values[0]), float(values[1])
+            else:
+                raise InputError(
+                    f"data.ranges: got {list(values)} for {name!r}. Give [smallest, largest], or put the numbers in "
+                    "quotes if they are categories"
+                )
+        return cls(intervals, categories)
+
+    def __bool__(self) -> bool:
+        return bool(self.intervals or self.categories)
+
+    def interval(self, column: str) -> Interval | None:
+        """Return the interval of a numeric feature, if it has one."""
+        return self.intervals.get(column, self.intervals.get(OTHER_COLUMNS))
+
+    def with_filled_cells(
+        self, columns: Mapping[str, NDArray[Any]], skipped: Collection[str] = (), categorical: Collection[str] = ()
+    ) -> Mapping[str, NDArray[Any]]:
+        """Return a table whose missing cells have the middle of their interval, or `EMPTY` in place of a category."""
+        filled = {}
+        for name, values in columns.items() if self else ():
+            is_missing = np.isnan(values) if values.dtype.kind == "f" else missing_cells(values)
+            if name in skipped or not is_missing.any():
+                continue
+            interval = None if name in categorical else self.interval(name)
+            if name in self.categories:
+                levels, codes = declared_categories(name, values, "ranges")
+                filled[name] = np.array([*levels, EMPTY], object)[codes]  # The code -1 selects the last entry.
+            elif interval and (values.dtype.kind == "f" or is_missing.all()):
+                filled[name] = np.where(is_missing, sum(interval) / 2, values.astype(np.float64))
+        return {**columns, **filled} if filled else columns
+
+    def encoded(self, column: str, values: NDArray[Any], name: str) -> tuple[list[str], NDArray[np.int64], list[str]]:
+        """Return the listed categories of a column, that of each cell or -1, and a note on any others."""
+        listed = list(self.categories[column])
+        levels, codes = declared_categories(column, values, name)
+        places = places_among(listed, levels)
+        notes = []
+        if others := [level for level, place in zip(levels, places, strict=True) if place < 0 and level != EMPTY]:
+            notes.append(
+                f"data.ranges: column {column!r} also has {few(map(repr, others), 5)}, for which all its features are "
+                "0. Add the categories that are public"
+            )
+        return listed, np.append(places, -1)[codes], notes
+
+    def scaled(self, data: Data) -> Data:
+        """Return the data with each interval mapped to [-1, 1]. Values outside of it are clipped.
+
+        The targets of common test and validation sets are not clipped, because that would hide errors of the model.
+
+        Raises:
+            InputError: a name is unknown, or its column has another type.
+        """
+        if isinstance(data.features, Unloaded) or data.vocabulary or not data.feature_names or data.features.ndim != 2:
+            raise InputError(f"data.ranges: the records of {data.name!r} are no rows of a table. Remove this key")
+        numeric = numeric_features(data)
+        target = data.label or UNNAMED_TARGET
+        self._check_names(data, numeric, target)
+        intervals = {name: interval for name in numeric if (interval := self.interval(name))}
+        if intervals:
+            data = densified(data, reason="data.ranges: this key")
+
+        def with_scaled_columns(records: Data) -> Data:
+            features = records.features.astype(np.float64)
+            for name, interval in intervals.items():
+                features[:, numeric[name]] = _mapped(features[:, numeric[name]], interval).clip(-1, 1)
+            return replace(records, features=features, room=[])
+
+        data = replace(data.map_sets(with_scaled_columns), ranged=(*intervals, *self.categories))
+        if of_target := self.intervals.get(target):
+            data = data.map_sets(lambda records: replace(records, labels=_mapped(records.labels, of_target)))
+            data = replace(data, labels=data.labels.clip(-1, 1), ranged=(*data.ranged, target))
+        return data
+
+    def _check_names(self, data: Data, numeric: Collection[str], target: str) -> None:
+        """Raise an InputError for an entry that would have no effect. Dropped columns may keep theirs."""
+        texts = dict(data.one_hot)
+        known = dict.fromkeys([*numeric, *texts, target, *data.columns])
+        for name in (*self.intervals, *self.categories):
+            if name not in known and name != OTHER_COLUMNS:
+                raise InputError(
+                    f"data.ranges: there is no column {name!r}{did_you_mean(name, known)}. Use {few(map(repr, known))}"
+                )
+            if name == target and data.task != "regression":
+                raise InputError(f"data.ranges: the label {name!r} has classes, whose names are public. Remove it")
+            if name in self.intervals and name in texts:
+                raise InputError(f"data.ranges: got two numbers for the text column {name!r}. List its categories")
+            if name in self.categories and name in (*numeric, target, OTHER_COLUMNS):
+                raise InputError(f"data.ranges: got categories for {name!r}. Give two numbers: [smallest, largest]")
+
+
+NO_RANGES = Ranges()
+
+
+def numeric_features(data: Data) -> dict[str, int]:
+    """Return the index of each feature that is not one-hot, by name."""
+    prefixes = tuple(f"{column}=" for column, _ in data.one_hot)
+    names = enumerate(data.feature_names)
+    return {name: place for place, name in names if name in data.columns or not name.startswith(prefixes)}
+
+
+def _mapped(values: NDArray[Any], interval: Interval) -> NDArray[np.float64]:
+    low, high = interval
+    return (2 * values - (low + high)) / (high - low)

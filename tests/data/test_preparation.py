@@ -1,0 +1,119 @@
+"""Public ranges, and the notes on preparations that may spoil a result."""
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from support.runs import prepared_run
+
+import fedsim
+from fedsim.problems.build import OnArrays, build, notes_on_uncovered_preparation
+from fedsim.tools.audit.audit import audit
+
+RANGES = {"age": [20, 60], "ward": ["west", "east", "north"], "code": ["7", "9"], "cost": [100, 300]}
+TABLE = "age,ward,code,cost\n30,east,7,150\n,west,,400\n90,,9,200\n55,south,9,0\n"
+
+
+def ridge(folder, text=TABLE, n=1, partition="round_robin", **keys):
+    (folder / "table.csv").write_text(text)
+    data = {"kind": "csv", "file": "table.csv", "label": "cost", "task": "regression", **keys}
+    return build({"kind": "ridge", "l2": 0.1, "data": data, "partition": partition}, n, 0, folder)
+
+
+def test_ranges_clip_scale_fill_and_encode(tmp_path):
+    """Training and test records have the values of a calculation on paper. Only test targets are not clipped."""
+    problem = ridge(tmp_path, ranges=RANGES, test_file="table.csv", bias=True)
+    expected = [[-0.5, 0, 1, 0, 1, 0, 1], [0, 1, 0, 0, 0, 0, 1], [1, 0, 0, 0, 0, 1, 1], [0.75, 0, 0, 0, 0, 1, 1]]
+    assert problem.data.features.tolist() == problem.data.held_out.features.tolist() == expected
+    assert problem.data.labels.tolist() == [-0.5, 1, 0, -1]
+    assert problem.data.held_out.labels.tolist() == [-0.5, 2, 0, -2]
+    assert not notes_on_uncovered_preparation(problem)
+    assert any("also has 'south'" in note for note in problem.notes)
+    assert len(ridge(tmp_path, ranges=RANGES, missing="drop").data) == 2
+
+
+def test_ranges_of_arrays(tmp_path):
+    """A star stands for the other features, but not for the target."""
+    data = np.array([[1, np.nan], [9, 5]]), np.array([3.5, 8.5]), {"ranges": {"X[0]": [0, 4], "*": [0, 20]}}
+    problem = OnArrays({"kind": "ridge", "l2": 0.1, "data": data}).problem(1, 0, tmp_path)
+    assert problem.data.features.tolist() == [[-0.5, 0], [1, -0.5]]
+    assert problem.data.labels.tolist() == [3.5, 8.5]
+
+
+@pytest.mark.parametrize(
+    ("entry", "message"),
+    [
+        ({"agee": [0, 1]}, "no column 'agee'.*age"),
+        ({"age": [5, 5]}, "smallest, largest"),
+        ({"code": [7, 8, 9]}, "in quotes"),
+        ({"ward": [0, 1]}, "text column 'ward'"),
+        ({"*": ["low", "high"]}, "got categories"),
+    ],
+)
+def test_unsuitable_ranges_are_errors(tmp_path, entry, message):
+    """No entry is ignored."""
+    with pytest.raises(fedsim.InputError, match=message):
+        ridge(tmp_path, ranges=RANGES | entry, missing="mean")
+
+
+def test_one_note_lists_all_statistics(tmp_path):
+    """Each step that lets records affect each other is named."""
+    problem = ridge(tmp_path, missing="mean", normalise="columns", target="max", constant="drop")
+    (note,) = notes_on_uncovered_preparation(problem)
+    for step in ("categories of 'ward'", "missing: mean", "normalise: columns", "target: max", "constant: drop"):
+        assert step in note
+
+
+@pytest.mark.slow
+def test_run_and_audit_report_statistics_of_arrays():
+    """The note comes from the data, and not from the keys of a file."""
+    data = np.random.default_rng(0).normal(size=(20, 2)), np.arange(20) % 2, {"normalise": "columns"}
+    scenario = {
+        "topology": {"kind": "server", "n": 2},
+        "problem": {"kind": "logistic", "data": data},
+        "algorithm": {"kind": "dp_gd", "eta": 1.0, "clip_grad": 1.0},
+        "privacy": {"epsilon": 1, "delta": 1e-5},
+        "schedule": {"horizon": 2},
+    }
+    (note,) = [note for note in fedsim.check(scenario)[0]["warnings"] if "not cover data.normalise" in note]
+    assert note in audit(prepared_run(scenario), trials=50).text()
+
+
+def test_a_site_without_complete_records_is_named(tmp_path):
+    """Key and site are in the error, or in a note if enough other sites remain."""
+    text = "site,dose,cost\neast,1,2\nnorth,,3\nwest,4,7\n"
+    keys = {"partition": {"kind": "column", "column": "site"}, "missing": "drop", "drop": ["site"]}
+    message = "missing: drop leaves no record whose 'site' is 'north'"
+    with pytest.raises(fedsim.InputError, match=message) as raised:
+        ridge(tmp_path, text + "west,5,9\n", n=3, **keys)
+    assert "held_out" not in str(raised.value)
+    assert any(message in note for note in ridge(tmp_path, text, n=2, **keys).notes)
+
+
+def folder_of(*classes):
+    dataset = torch.utils.data.TensorDataset(torch.eye(3)[: len(classes)], torch.arange(len(classes)))
+    dataset.class_to_idx = {name: number for number, name in enumerate(classes)}
+    return dataset
+
+
+def notes_on_names(folder, **data):
+    notes = fedsim.Network("softmax", **data).problem(2, 0, folder).notes
+    return [note for note in notes if "joined by" in note]
+
+
+def test_other_class_numbers_get_a_note(tmp_path):
+    """One note names both sites or splits, also inside a Subset. A site that only lacks the last class gets none."""
+    whole, shifted = folder_of("ash", "birch", "elm"), torch.utils.data.Subset(folder_of("ash", "elm"), [0, 1])
+    (note,) = notes_on_names(tmp_path, clients={"north": whole, "east": shifted}, test=whole)
+    assert "class_to_idx has 'elm': 2 in client north (train), but 'elm': 1 in client east (train)" in note
+    (note,) = notes_on_names(tmp_path, train=whole, test=shifted)
+    assert "in train, but 'elm': 1 in test" in note
+    assert not notes_on_names(tmp_path, clients=[whole, folder_of("ash", "birch")])
+
+
+def test_other_column_names_get_a_note(tmp_path):
+    """The note names both sites and their columns."""
+    first, second = ((pd.DataFrame(np.eye(2), columns=["age", name]), np.arange(2)) for name in ("dose", "pulse"))
+    (note,) = notes_on_names(tmp_path, clients=[first, second])
+    assert "client 0 (train) has 'dose' where client 1 (train) has 'pulse'" in note
+    assert not notes_on_names(tmp_path, clients=[first, first])
