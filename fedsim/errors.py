@@ -6,12 +6,12 @@ import difflib
 import shlex
 import subprocess
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from traceback import FrameSummary, extract_tb, format_exception_only, format_list
-from typing import Any
+from typing import Any, Self
 
 from fedsim.system.authors import is_user_file
 
@@ -23,10 +23,12 @@ class FedsimError(Exception):
 
     Attributes:
         on_all_ranks: whether all processes of the job raise this error, so that they can end together.
+        advice: the overrides that correct a refused or diverged run, by dotted key. It is empty if fedsim knows none.
     """
 
     exit_code = 1
     on_all_ranks = False
+    advice: Mapping[str, Any] = {}
 
     def _render_traceback_(self) -> list[str]:
         """Show only the message and the lines of user code in IPython, without the internal traceback."""
@@ -39,11 +41,18 @@ class InputError(FedsimError, ValueError):
     Attributes:
         placed: whether the message already contains file and line.
         mistakes: errors in keys of a scenario, each with the path of the key and a description.
+        remedy: overrides that get past this error. `study/refusals.py` completes them, and fits them to the problem.
     """
 
     exit_code = 2
     placed = False
     mistakes: Sequence[Mistake] = ()
+    remedy: Mapping[str, Any] = {}
+
+    def with_remedy(self, overrides: Mapping[str, Any]) -> Self:
+        """Set `remedy`, and return the error."""
+        self.remedy = overrides
+        return self
 
 
 class Unsupported(InputError):
@@ -56,6 +65,10 @@ class NeedsNetwork(Unsupported):
 
 class Unavailable(InputError):
     """The scenario is valid, but this machine lacks something that it needs, such as a GPU or an unchanged file."""
+
+
+class AmbiguousLabels(InputError):
+    """The labels are a few whole numbers, which can be classes or amounts."""
 
 
 class MissingModel(InputError):

@@ -38,7 +38,7 @@ class Privacy:
             sets its contribution to zero and keeps all sizes, and `add_remove` adds or removes it.
         trust: trust model. With `central`, the server sees the messages and adds the noise. With `secagg` (secure
             aggregation), workers add shares of the noise and the server only sees sums. With `local`, every single
-            message is private.
+            message is private. Methods on graphs only support `local`, which is their default.
         honest: number of workers that certainly add their share of the noise, by default all. Needs `secagg`.
         calibration: `exact`, or `paper` for the closed formula of the DIFF2 paper. The latter is for comparisons, and
             needs `replace_one` and `central`.

@@ -10,7 +10,7 @@ from typing import Any
 
 from fedsim.cli.job import is_rank_zero
 
-MESSAGE = "Compiling numerical code. This takes some seconds, and later runs read it from a cache."
+MESSAGE = "Compiling numerical code. This can take a minute, but only once."
 SECONDS_BEFORE_MESSAGE = 0.5  # seconds of compilation after which the message is shown
 
 

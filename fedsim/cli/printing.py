@@ -3,24 +3,27 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from fedsim.cli.job import is_rank_zero
-from fedsim.columns import column_of, with_guarantee_kept, without_unused_costs
+from fedsim.columns import CLOCKS, column_of, with_guarantee_kept
 from fedsim.errors import InputError, few, printable, shell_word
 from fedsim.files import writing
-from fedsim.results.folder import RUN, to_json
+from fedsim.results.folder import to_json
 from fedsim.system.wrapping import labelled, wrapped
 
 LABEL_BY_SUFFIX = {".tex": "table", ".html": "page"}
+MOST_METRICS = 4
+MOST_COORDINATES = 20
 
 
 def print_result(result: Any, as_json: bool, with_figures: bool) -> None:
     """Print a result, and optionally draw its figures. In a job, only rank 0 does this.
 
-    The answer of a study, or the last values of a single run, come first. The notes and the files follow.
+    The answer of a study, or the result of a single run, comes first. The notes and the files follow.
     """
     if not is_rank_zero():
         return
@@ -50,14 +53,38 @@ def print_result(result: Any, as_json: bool, with_figures: bool) -> None:
             print(f"the run took {job['seconds']:,.1f} s, {100 * job['observation_share']:.0f} % for observations")
     if is_sweep or len(result.runs) > 1:
         _print_answer(result, n_lines_below=sum(line.count("\n") + 1 for line in lines_below))
-    elif sys.stdout.isatty():
-        from fedsim.cli.terminal import print_last
-
-        print_last(result)
-    if len(result.runs) == 1 and not sys.stdout.isatty():
-        last = without_unused_costs(result.runs[0].summary()["last"])
-        print("  ".join(f"{name}={_piped_text(name, value)}" for name, value in last.items()))
+    if len(result.runs) == 1:
+        for label, text in _result_lines(result.runs[0]):
+            print(labelled(label, printable(text), sys.stdout))
     print("\n".join(lines_below))
+
+
+def _result_lines(run: Any) -> Iterator[tuple[str, str]]:
+    """Yield labels and texts: the main metrics of a run from start to end, a black box's point, and the main costs."""
+    from fedsim.results.comparison.choices import default_costs, default_metric, has_spent
+    from fedsim.results.comparison.curves import known_values
+
+    if not run.observations:
+        return
+    # The distance to the optimum and the balance of experts do not tell how well a model predicts.
+    scores = [name for name in ("test_accuracy", "test_loss", "val_loss") if run.has(name)]
+    requested = (run.settings.get("record") or {}).get("metrics") or ()
+    names = dict.fromkeys([default_metric([run]), *scores[:1], *requested])
+    metrics = [name for name in names if run.has(name) and column_of(name).kind == "metric"]
+    for place, name in enumerate(metrics[:MOST_METRICS]):
+        values = known_values(run, name)
+        course = f"went from {_as_text(name, values[0])} to" if len(values) > 1 else "is"
+        yield "" if place else "result", f"{name} {course} {_as_text(name, run.last(name))}"
+
+    if has_spent(run, "queries"):
+        with suppress(InputError):  # The run has not kept its model.
+            point = run.model()
+            if getattr(point, "ndim", None) == 1:
+                yield "point", f"[{few((f'{value:.6g}' for value in point), MOST_COORDINATES)}]"
+
+    costs = dict.fromkeys([*CLOCKS, *default_costs([run]), "bytes", "epsilon", "wall_seconds"])
+    if spent := [f"{name} {_as_text(name, run.last(name))}" for name in costs if has_spent(run, name)]:
+        yield "costs", "; ".join(spent)
 
 
 def _print_answer(result: Any, n_lines_below: int) -> None:
@@ -134,25 +161,13 @@ def _note_lines(result: Any, further: Iterable[str]) -> list[str]:
     from fedsim.study.plan import ANNOUNCED
 
     notes = [*notes_of(result), *overlap_notes(result), *identical_seed_notes(result)]
-    notes += [*notes_on_versions(result.runs), *_stale_notes(result), *further]
+    notes += [*notes_on_versions(result.runs), *further]
     lines = [labelled("note", note, sys.stdout) for note in dict.fromkeys(notes) if note not in ANNOUNCED]
     return lines + [wrapped(line, sys.stdout) for line in statement(result.facts)]
 
 
-def _stale_notes(result: Any) -> list[str]:
-    """Return a note if a study's folder has runs of earlier commands, which a reader could take for its results."""
-    is_study = "runs" in result.facts
-    if not is_study:
-        return []
-    runs_in_folder = {file.parent.name for file in result.folder.glob(f"*/{RUN}")}
-    stale = sorted(runs_in_folder - set(result.facts["runs"]))
-    return [f"these runs are from earlier commands, and no part of the results: {few(stale)}"] if stale else []
-
-
-def _piped_text(name: str, value: float) -> str:
-    """Return a value of the column `name`: a count with all its digits, and any other with six significant ones."""
+def _as_text(name: str, value: float) -> str:
+    """Return a value of the column `name`: a count with all its digits, and any other with at least four."""
     is_count = column_of(name).kind != "metric" and float(value).is_integer()
-    if is_count:
-        return str(int(value))
-    shown_value = with_guarantee_kept(name, value, digits=6)  # This rounds a privacy loss up, and leaves other values.
-    return f"{shown_value:.6g}"
+    value = with_guarantee_kept(name, value, digits=4)  # This rounds a privacy loss up, and leaves other values.
+    return f"{value:,.0f}" if is_count or 1000 <= abs(value) < 1e9 else f"{value:.4g}"

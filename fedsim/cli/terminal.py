@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
@@ -11,14 +12,15 @@ from rich.table import Table
 from rich.text import Text
 
 from fedsim.errors import printable
+from fedsim.parallel.detect import launcher_sizes
 from fedsim.results.comparison.section import Section, split_columns
+from fedsim.system.wrapping import wrapped
 
 if TYPE_CHECKING:
     import pandas as pd
 
     from fedsim.results.answer import Answer
     from fedsim.results.comparison.curves import Spread
-    from fedsim.results.result import Result
 
     Rows = Sequence[tuple[str, Sequence[Spread]]]
 
@@ -58,25 +60,31 @@ def _styled_cell(cell: Cell) -> Text:
     return Text.assemble(printable(first), (f"\n{second}" if second else "", "dim"))
 
 
+def _console() -> Console:
+    """Return the console. mpirun poses as a terminal even if it writes to a file, so it gets no styles."""
+    return Console(highlight=False, color_system=None if launcher_sizes() else "auto")
+
+
 def _print_lines(console: Console, lines: Iterable[str], style: str = "") -> None:
     for line in lines:
-        console.print(Text(printable(line), style))
+        console.print(Text(wrapped(printable(line), sys.stdout, indent=0), style), soft_wrap=True)
 
 
 def print_answer(study_answer: Answer, n_lines_below: int) -> None:
     """Print the conclusion, one table and its notes. The table has as many variants as keep the conclusion visible."""
     from fedsim.results.answer import MAX_TABLE_ROWS
 
-    console = Console(highlight=False)
+    console = _console()
     for n_variants in range(MAX_TABLE_ROWS, MIN_VARIANTS - 1, -1):
-        rendered = _rendered_answer(study_answer, n_variants, console.width)
-        fits_screen = len(console.render_lines(rendered)) <= console.height - n_lines_below - PROMPT_LINES
-        if fits_screen or n_variants == MIN_VARIANTS:
+        rendered, notes = _rendered_answer(study_answer, n_variants, console.width)
+        n_lines = len(console.render_lines(Group(rendered, *map(Text, notes))))
+        if n_lines <= console.height - n_lines_below - PROMPT_LINES or n_variants == MIN_VARIANTS:
             console.print(rendered)
+            _print_lines(console, notes, "dim")
             return
 
 
-def _rendered_answer(study_answer: Answer, count: int, width: int) -> Group:
+def _rendered_answer(study_answer: Answer, count: int, width: int) -> tuple[Group, list[str]]:
     """Return the answer of a study for the terminal: the conclusion, a table of the `count` best variants, and notes.
 
     Each of the answer's `views` compares the variants at one value of a swept key, such as the number of nodes.
@@ -89,8 +97,7 @@ def _rendered_answer(study_answer: Answer, count: int, width: int) -> Group:
         sentences = [sentence.replace(f"{study_answer.question}: ", "", 1) for sentence in sentences]
     conclusion += [Text(printable(sentence), "bold") for sentence in (*sentences, *study_answer.changes)]
     tables, n_shown = _tables_of_answer(study_answer, count, width)
-    notes = [Text(printable(note), "dim") for note in _notes_below_table(study_answer, n_shown)]
-    return Group(*conclusion, Text(), *tables, *notes, Text())  # An empty text is a blank line.
+    return Group(*conclusion, Text(), *tables), [*_notes_below_table(study_answer, n_shown), ""]
 
 
 def _tables_of_answer(study_answer: Answer, count: int, width: int) -> tuple[list[Table], int]:
@@ -148,20 +155,38 @@ def _tables_with_selected_values(study_answer: Answer, heads: list[str], rows: R
     fit continue in a further table.
     """
     selected = study_answer.selected_values(study_answer.views[0])
-    padding = 2 * COLUMN_GAP * len(heads)
-    cells = _fitting_cells(rows, room=width - NAME_WIDTH - padding)
-    # Names and selected values may be wrapped, but a number may not.
-    text_width = NAME_WIDTH * (1.5 if selected else 1)
-    widths = [int(text_width)]
+    # Names and selected values may be wrapped between their words, but a number may not.
+    text_columns = [[heads[0], *(name for name, _ in rows)], *([["selected", *selected.values()]] if selected else [])]
+    longest_words = [max(map(len, " ".join(column).split())) for column in text_columns]
+    text_width = sum(min(length, NAME_WIDTH) + COLUMN_GAP for length in longest_words) - COLUMN_GAP
+    cells = _fitting_cells(rows, room=width - NAME_WIDTH * len(text_columns) - 2 * COLUMN_GAP * len(heads))
+    widths = [text_width]
     for k in range(1, len(heads)):
         widths.append(COLUMN_GAP + _width_of_numbers(heads[k], [_styled_cell(row[k]) for row in cells]))
-    first_part, *further_parts = split_columns(widths, width)
-    further_tables = [_table_of_columns(heads, cells, columns) for columns in further_parts]
-    if not selected:
-        return [_table_of_columns(heads, cells, first_part), *further_tables]
-    first_heads = [heads[0], "selected", *heads[1 : len(first_part)]]
-    first_rows = [[row[0], selected[str(row[0])], *row[1 : len(first_part)]] for row in cells]
-    return [table(first_heads, first_rows, n_text_columns=2), *further_tables]
+    tables = []
+    for columns in split_columns(widths, width):
+        headings = [heads[k] for k in columns]
+        lines = [[row[k] for k in columns] for row in cells]
+        if with_selected := bool(selected and not tables):
+            headings.insert(1, "selected")
+            lines = [[name, selected[str(name)], *numbers] for name, *numbers in lines]
+        tables.append(_fitted(table(headings, lines, n_text_columns=1 + with_selected), width))
+    return tables
+
+
+def _fitted(rich_table: Table, width: int) -> Table:
+    """Give each column its smallest width, and the remaining room from the left. rich itself would crop numbers."""
+    lines = [[line for cell in (c.header, *c.cells) for line in str(cell).splitlines()] for c in rich_table.columns]
+    smallest = [
+        column.min_width or min(NAME_WIDTH, max(map(len, " ".join(texts).split())))
+        for column, texts in zip(rich_table.columns, lines, strict=True)
+    ]
+    room = width - sum(smallest) - COLUMN_GAP * (len(smallest) - 1)
+    if room >= 0:
+        for column, texts, least in zip(rich_table.columns, lines, smallest, strict=True):
+            column.width = min(max(map(len, texts)), least + room)
+            room -= column.width - least
+    return rich_table
 
 
 def _fitting_cells(rows: Rows, room: int) -> list[list[Cell]]:
@@ -179,24 +204,11 @@ def _fitting_cells(rows: Rows, room: int) -> list[list[Cell]]:
     return [[name, *map(as_cell, spreads)] for name, spreads in rows]
 
 
-def print_last(result: Result) -> None:
-    """Print the last observation of a single run: its metrics, and then its costs."""
-    from fedsim.columns import column_of, with_guarantee_kept, without_unused_costs
-    from fedsim.report.parts import text_of
-
-    last = without_unused_costs(result.summary()["last"])
-    outcomes = [name for name in last if column_of(name).kind in ("metric", "budget")]
-    costs = [name for name in last if name not in outcomes]
-    names = outcomes + costs
-    rows = [[name, text_of(with_guarantee_kept(name, last[name]))] for name in names]
-    Console(highlight=False).print(table([result.variant, "final"], rows), "")
-
-
 def print_comparison(frame: pd.DataFrame) -> None:
     """Print all columns of `compare`. A table that is wider than the terminal is split between its columns."""
     from fedsim.results.comparison.tables import final_values, tables
 
-    console = Console(highlight=False)
+    console = _console()
     for section in (*final_values(frame), *tables(frame)):
         _print_lines(console, [section.title or frame.attrs["question"]], "bold")
         rows = [[name, *map(_on_two_lines, values)] for name, *values in section.rows]

@@ -25,7 +25,7 @@ from fedsim.data.readers.categories import (
 from fedsim.data.readers.columns import Matrix
 from fedsim.data.records import Data, Gap, Task
 from fedsim.data.table import Constant, checked
-from fedsim.errors import InputError, did_you_mean, few
+from fedsim.errors import AmbiguousLabels, InputError, did_you_mean, few
 
 LABEL_SAMPLE_SIZE = 10_000  # number of first labels that are inspected before all labels are sorted
 RECORDS_PER_BLOCK = 4096  # The features of so many records fit into the processor's cache.
@@ -261,7 +261,7 @@ def encode_labels(
         levels, codes = levels_of(values)
         if task == "auto" and len(levels) > 2:
             if may_be_classes_or_amounts(np.asarray(levels)):
-                raise InputError(
+                raise AmbiguousLabels(
                     f"{where} has {len(levels)} different whole numbers, "
                     "which can be classes or amounts. Set task: classification or task: regression"
                 )

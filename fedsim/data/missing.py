@@ -49,10 +49,13 @@ def refuse_missing(columns: Mapping[str, NDArray[Any]], name: str, label: str, r
     # The key `missing` does not help against infinite values.
     if remedy and not any(_has_infinite(columns[key]) for key in findings):
         advice = "set missing: drop (leave out these records) or missing: mean (fill them)"
+        overrides = {"problem.data.missing": "mean"}
     else:
         advice = "fill them, remove those records"
+        overrides = {}
     droppable = [key for key in findings if key != label]
-    raise InputError(f"data {name!r}: {few(findings.values())}; {advice}{_advice_to_drop(droppable)}")
+    message = f"data {name!r}: {few(findings.values())}; {advice}{_advice_to_drop(droppable)}"
+    raise InputError(message).with_remedy(overrides)
 
 
 def _has_infinite(values: NDArray[Any]) -> bool:

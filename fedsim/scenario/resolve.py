@@ -17,6 +17,7 @@ from fedsim.errors import printable, quoted
 from fedsim.scenario.apps import complete_flower_app
 from fedsim.scenario.budget import check_spacing_and_horizon
 from fedsim.scenario.defaults import weighs_samples, with_weights
+from fedsim.scenario.learning_rate import algorithm_class
 from fedsim.scenario.node_values import labelled_in, series_in_objects
 from fedsim.scenario.overrides import with_values
 from fedsim.scenario.provided_objects import (
@@ -70,7 +71,7 @@ def resolve(
     # This module imports torch, which is not needed before.
     from fedsim.scenario.combinations import complete_and_check_schedule
 
-    merged = complete_flower_app(merged, errors)
+    merged = _with_only_trust(complete_flower_app(merged, errors), base)
     for key in REQUIRED_SECTIONS:
         if merged.get(key) is None:
             text = "this section is missing. Every scenario needs topology, problem, algorithm and schedule"
@@ -160,6 +161,17 @@ def in_node_order(scenario: Scenario, topology: Topology) -> Scenario:
     errors.raise_if_any()
     provided = replace(scenario.provided, **objects)
     return replace(scenario, components=components, provided=provided, warnings=tuple(warnings))
+
+
+def _with_only_trust(sections: dict[str, Any], base: Path) -> dict[str, Any]:
+    """Add a missing `privacy.trust` for a private method on a graph, which only accepts `local`."""
+    privacy = sections.get("privacy")
+    if not isinstance(privacy, dict) or "trust" in privacy:
+        return sections
+    from fedsim.algorithms.private_gossip import PrivateOnGraph
+
+    is_on_graph = issubclass(algorithm_class(sections.get("algorithm"), base) or object, PrivateOnGraph)
+    return with_values(sections, {"privacy.trust": "local"}) if is_on_graph else sections
 
 
 def _may_be_custom_metric(algorithm: Any, record: Mapping[str, Any], name: str) -> bool:

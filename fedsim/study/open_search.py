@@ -31,14 +31,13 @@ from fedsim.scenario.grid import (
     count_values,
     edge_descriptions,
     probe_cells,
-    value_as_text,
 )
 from fedsim.scenario.load import Study, load_study
 from fedsim.scenario.run_folders import with_folders
 from fedsim.study.capped_trials import cap_of_rival, capped, cost_to_beat, ended_too_early, score_of_capped
 from fedsim.study.confirmation import finalists, mean_score, spare_cost
 from fedsim.study.octaves import scale_of
-from fedsim.study.plan import STEP_SAFETY_FACTOR, say, step_keys_to_reduce
+from fedsim.study.plan import STEP_SAFETY_FACTOR, step_keys_to_reduce
 from fedsim.study.rank_agreement import on_root
 from fedsim.study.surrogate_search import next_cell
 
@@ -94,7 +93,6 @@ def open_search(
     search_by_seed = {
         (each.variant, seed): searches[each] for each in searches for seed in each.seeds + each.confirming
     }
-    tuned = {tuning for tuning in searches if tuning.variant not in study.baselines.get("stored", ())}
     choices: dict[Tuning, Choice] = {}  # of the searches that have ended
 
     def search_of(run: Scenario) -> _Search:
@@ -108,10 +106,6 @@ def open_search(
             search_of(run).runs.append(run)
         on_root(partial(create_folders, study_so_far()))
         simulate_runs(runs)
-
-    def title(tuning: Tuning) -> str:
-        name = tuning.variant or study.name
-        return f"{name} for seed {tuning.reported[0]}" if tuning.number else name
 
     while True:
         # Each search proposes its next cell, or ends here if it has converged or has no trials left.
@@ -130,9 +124,6 @@ def open_search(
                 best = replace(best, edges=[*best.edges, UNSETTLED_CAVEAT])
             choices[tuning] = best
             on_unused_trials(select.n_cells_tried(search.axes) - len(search.history))
-            if tuning in tuned:
-                progress = f"{len(tuned.intersection(choices))} of {len(tuned)}"
-                say("tuned", f"{progress}: {title(tuning)} in {best.cells} cells: {_as_text(best.cell)}")
         if not cells:
             break
 
@@ -177,8 +168,7 @@ def open_search(
         for tuning in noisy:
             runs = [run for run in unbeaten if search_of(run) is searches[tuning]]
             confirm = partial(_confirmed_fields, select, choices[tuning], searches[tuning], runs, folder)
-            choices[tuning] = best = Choice(**on_root(confirm))
-            say("selected", f"{title(tuning)} on {n_seeds} further seeds: {_as_text(best.cell)}")
+            choices[tuning] = Choice(**on_root(confirm))
     step_keys = step_keys_to_reduce(study)
     choices = {tuning: _with_smaller_step(choices[tuning], step_keys.get(tuning.variant)) for tuning in searches}
 
@@ -416,9 +406,3 @@ def _with_smaller_step(choice: Choice, key: str | None) -> Choice:
         return choice
     smaller_step = float(f"{STEP_SAFETY_FACTOR * choice.cell[key]:.3g}")  # rounded to three digits
     return replace(choice, cell={**choice.cell, key: smaller_step}, tuned=choice.cell)
-
-
-def _as_text(cell: Cell) -> str:
-    """Return the values of a cell for the line of progress, such as `lr=0.1, momentum=0.9`."""
-    texts = [f"{key.removeprefix('algorithm.')}={value_as_text(value)}" for key, value in cell.items()]
-    return ", ".join(texts) or "no keys"

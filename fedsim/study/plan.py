@@ -32,6 +32,9 @@ if TYPE_CHECKING:
 
 # The best step size is next to one that diverges. Other data may move this border, so they get a smaller step size.
 STEP_SAFETY_FACTOR = 0.9
+ON_SMALLER_STEPS = (
+    f"the data depend on the seed, so the reported runs have {STEP_SAFETY_FACTOR} times the tuned step sizes"
+)
 COMPUTATION_COSTS = ("gradients", "samples", "dual_gradients", "hessian_products", "queries")
 TRAFFIC = ("communications", "messages", "bytes", "bytes_up", "bytes_down", "exchanges")
 MOST_LISTED_VARIANTS = 40  # variants that the plan shows
@@ -187,9 +190,7 @@ def study_notes(study: Study) -> list[str]:
     """Return the warnings of a study, and the notes on its tuning."""
     notes = list(study.warnings)
     if study.uses_builtin_search and step_keys_to_reduce(study):
-        notes.append(
-            f"the data depend on the seed, so the reported runs have {STEP_SAFETY_FACTOR} times the tuned step sizes"
-        )
+        notes.append(ON_SMALLER_STEPS)
     private = {run.parent_variant for run in study.tuning if run.privacy is not None}
     if any(count_cells(study.axes[variant]) > 1 for variant in private) and len(study.tunings[0].seeds) == 1:
         notes.append(
@@ -209,7 +210,8 @@ def announce(study: Study, prints_plan: bool, notes: Sequence[str] = (), omitted
     ANNOUNCED.update(warnings)
     announce_notes(notes)
     for warning in warnings:
-        say("warning", warning)
+        if warning != ON_SMALLER_STEPS:  # The table shows the steps that were used, and the page explains them.
+            say("warning", warning)
 
 
 def announce_notes(notes: Sequence[str]) -> None:

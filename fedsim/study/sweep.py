@@ -184,9 +184,9 @@ def _copied_folders(root: Path) -> list[Path]:
 
 
 def counts(study: StudyResult) -> str:
-    """Return one line: how many cells there are and how they ended."""
+    """Return one line: how many runs there are, and how they ended."""
     cells = study.cells
-    return f"{len(cells)} cells: {outcome_summary(cells)}"
+    return f"{len(cells)} in all: {outcome_summary(cells)}"
 
 
 def cell_facts(study: StudyResult, number: int) -> dict[str, Any]:

@@ -8,13 +8,16 @@ import textwrap
 from typing import TextIO
 
 LABEL = 9  # characters before the text of a labelled line
+# A command stands in backticks, or ends a line that has at most a label before it.
+COMMAND = re.compile(r"`fedsim [^`]*`|^(\w*  +)?fedsim (run|resume|sweep|report|watch|data) .*")
+_GLUE = "\0"  # stands for a space at which no line may break
 
 
 def wrapped(text: str, stream: TextIO, indent: int | None = None) -> str:
     """Break the lines of a text to the width of the terminal. If `stream` is no terminal, return the text unchanged.
 
     Continuation lines are indented by `indent` spaces. By default, they align with the text after the first gap of two
-    or more spaces, as in a table, or else with the start of the line's text.
+    or more spaces, as in a table, or else with the start of the line's text. Commands are never broken.
     """
     if not stream.isatty():
         return text
@@ -33,7 +36,9 @@ def _wrapped_line(line: str, width: int, indent: int | None) -> str:
         indent = prefix.end() if prefix else 0
     margin = " " * min(indent, width // 3)
     # Paths and options must stay whole, so that they can be copied.
-    return textwrap.fill(line, width, subsequent_indent=margin, break_long_words=False, break_on_hyphens=False)
+    glued = COMMAND.sub(lambda command: command[0].replace(" ", _GLUE), line)
+    filled = textwrap.fill(glued, width, subsequent_indent=margin, break_long_words=False, break_on_hyphens=False)
+    return filled.replace(_GLUE, " ")
 
 
 def labelled(label: str, text: str, stream: TextIO) -> str:

@@ -1,5 +1,6 @@
 """Tables in a terminal, and drawings of the graph."""
 
+import json
 import sys
 
 import networkx as nx
@@ -10,9 +11,9 @@ from support import written_results
 import fedsim
 from fedsim.cli.presenting import compare
 from fedsim.cli.printing import print_result
-from fedsim.cli.terminal import print_last
 from fedsim.errors import InputError
 from fedsim.scenario.load import load_study
+from fedsim.system.wrapping import wrapped
 
 STUDY = {
     "topology": {"kind": "ring", "n": 5},
@@ -55,7 +56,7 @@ def test_a_terminal_and_a_log_get_the_answer_first_and_aligned_tables(study, cap
 
 @pytest.mark.slow
 def test_the_end_of_a_large_study_fits_on_one_screen(tmp_path, capsys, monkeypatch):
-    """The answer is first, notes break between words, and runs of earlier commands are named."""
+    """The answer is first, notes break between words, and runs of earlier commands are not listed."""
     note = "several words that are longer than a line of the terminal " * 2
     runs = [(f"method {k}", seed, [99, 1 + k + seed / 9]) for k in range(30) for seed in range(3)]
     result = written_results.study(tmp_path, runs, notes=[note.strip()])
@@ -68,8 +69,7 @@ def test_the_end_of_a_large_study_fits_on_one_screen(tmp_path, capsys, monkeypat
     assert len(lines) <= 24
     assert max(len(line) for line in lines if str(tmp_path) not in line) <= 80
     assert "method 0 is best" in lines[0]
-    assert " ".join(lines[-5:-3]).split() == ["note", *note.split()]
-    assert lines[-3].endswith("no part of the results: old")
+    assert " ".join(lines[-4:-2]).split() == ["note", *note.split()]
 
 
 def test_a_warning_before_the_runs_is_not_repeated_as_a_note(tmp_path, capsys):
@@ -138,10 +138,44 @@ def test_an_override_that_one_variant_lacks_names_it():
         load_study("slow-links", overrides=["algorithm.local_steps=100"])
 
 
-def test_the_end_of_a_run_shows_a_metric_of_zero(tmp_path, capsys):
-    """Clients of a server agree exactly. Costs that the run does not have are left out."""
-    scenario = {"topology": {"kind": "server", "n": 2}, "problem": STUDY["problem"], "schedule": {"horizon": 2}}
-    print_last(fedsim.run(**scenario, algorithm={"kind": "fedavg", "lr": 0.1}, folder=tmp_path))
-    printed = capsys.readouterr().out
-    assert "consensus" in printed
-    assert "queries" not in printed
+def test_a_black_box_ends_with_its_point_in_the_units_of_the_user(tmp_path, capsys):
+    """Its lists of bounds give `dim`."""
+    (tmp_path / "box.py").write_text("def cost(x, node):\n    return float((x[0] - 13) ** 2 + (x[1] + 4) ** 2)\n")
+    problem = {"kind": "function", "function": f"{tmp_path}/box.py:cost", "lower": [10, -10], "upper": [20, 0]}
+    sections = {"topology": {"kind": "server", "n": 2}, "algorithm": {"kind": "fedzo"}, "schedule": {"horizon": 8}}
+    print_result(fedsim.run(sections, problem=problem, folder=tmp_path / "out"), as_json=False, with_figures=False)
+    result, point, costs = capsys.readouterr().out.splitlines()[:3]
+    assert result.startswith("result   loss went from 5 to ")
+    assert json.loads(point.removeprefix("point")) == pytest.approx([13, -4], abs=0.3)
+    assert costs.startswith("costs    round 8; queries ")
+
+
+@pytest.mark.parametrize("line", ["{}", "report   {}", "The run has stopped. `{}` continues it"])
+def test_a_terminal_gets_commands_without_a_line_break(line, monkeypatch):
+    """The prose around them is still wrapped."""
+    command = "fedsim resume 'my runs/a study' 'select.per_seed=[dproxsgt, decentralized_sgd]'"
+    monkeypatch.setenv("COLUMNS", "30")
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    text = wrapped("many words " * 5 + "\n" + line.format(command), sys.stdout)
+    assert command in text
+    assert all(len(part) <= 30 for part in text.splitlines() if command not in part)
+
+
+def test_a_tuned_study_has_one_table_in_80_columns(tmp_path, capsys, monkeypatch):
+    """No name or value is broken. Under mpirun, whose output may be a file, there are no colour codes."""
+    names = "dproxsgt", "decentralized_sgd"
+    runs = [(name, seed, [99, 1.234e-13 * (1 + seed)]) for name in names for seed in range(3)]
+    cell = {"algorithm.eta": 0.0225, "algorithm.order": "step_first"}
+    choices = [{"variant": name, "cell": cell, "edges": [], "value": 50.0} for name in names]
+    runs[0][2][1] *= 0.7
+    select = {"metric": "loss", "best": "lowest", "at": "end", "choices": choices}
+    result = written_results.study(tmp_path, runs, select=select)
+    for name, value in {"COLUMNS": "80", "TERM": "xterm", "OMPI_COMM_WORLD_SIZE": "1"}.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    print_result(result, as_json=False, with_figures=False)
+    text = capsys.readouterr().out
+    assert "\x1b" not in text
+    assert text.split().count("variant") == 1
+    assert set(" ".join(fedsim.answer(result).plain_lines()[-2:]).split()) <= set(text.split())
+    assert text.split().count("order=step_first") == 2

@@ -6,8 +6,7 @@ import pandas as pd
 from support import written_results
 
 import fedsim
-from fedsim.cli.printing import print_result
-from fedsim.cli.terminal import print_last
+from fedsim.cli.printing import _result_lines, print_result
 from fedsim.columns import rounded_up
 from fedsim.report import runs, sources, sweeps
 from fedsim.report.page import _headlines
@@ -17,7 +16,7 @@ from fedsim.results.comparison.tables import swept_values_text
 from fedsim.study.check import _guarantee_lines
 
 
-def test_epsilon_is_rounded_up(tmp_path, capsys):
+def test_epsilon_is_rounded_up(tmp_path):
     """No text or table claims more privacy than the run has. Exact values stay."""
     total = {"runs": 2, "epsilon_of_private_runs": 10.0004, "delta": 1e-5, "unprotected_runs": 0}
     total |= {"unit": "record", "relation": "zero_out"}
@@ -27,8 +26,7 @@ def test_epsilon_is_rounded_up(tmp_path, capsys):
     assert [row[1] for row in sources._privacy_table({"A": study.runs[0]}).rows] == ["10.01", "0.1"]
     assert "| 10.1 |" in repr(study.compare(columns="epsilon"))
     assert "10.1" in str(fedsim.answer(study)).split()
-    print_last(study.runs[0])
-    assert "10.01" in capsys.readouterr().out
+    assert "epsilon 10.01;" in dict(_result_lines(study.runs[0]))["costs"]
     study.facts["select"] = {}
     assert "(10.01, 1e-05)-DP" in privacy_notes(study)[0]
 
@@ -75,8 +73,11 @@ def test_a_pipe_gets_metrics_of_zero_and_exact_counts(tmp_path, capsys):
     """Only unused costs are left out."""
     written_results.run(tmp_path, "A", 0, [9, 0], bytes_each=123_456_789)
     print_result(fedsim.load(tmp_path), as_json=False, with_figures=False)
-    first_line = capsys.readouterr().out.splitlines()[0]
-    assert first_line == "round=1  loss=0  gradients=1  bytes=123456789  wall_seconds=0.5"
+    lines = capsys.readouterr().out.splitlines()
+    assert lines[:2] == [
+        "result   loss went from 9 to 0",
+        "costs    round 1; gradients 1; bytes 123,456,789; wall_seconds 0.5",
+    ]
 
 
 def test_a_headline_names_the_variant_whose_value_it_shows(tmp_path):

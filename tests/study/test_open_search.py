@@ -108,7 +108,7 @@ def test_a_custom_method_is_tuned_like_the_baseline_that_it_equals(tmp_path, cap
     assert all("no clear difference between" in sentence for sentence in fedsim.answer(study).sentences)
     assert all(run.facts["stopped_by"] == "distance <= 0.0001" for run in study.runs)
     printed = capsys.readouterr().err
-    assert printed.index("Mine: these keys are not tuned: half.") < printed.index("tuned    1 of 4")
+    assert "Mine: these keys are not tuned: half." in printed
 
 
 @pytest.mark.slow

@@ -42,7 +42,7 @@ def test_the_printed_command_reuses_the_first_tuning_and_shifts_the_others():
     with mock.patch("fedsim.results.comparison.retuning.__version__", "later"):
         assert "run all of it again in a new folder" in str(answer)
 
-    count, command = re.search(r"about (\d+) further runs: `fedsim resume (.*)`", str(answer)).groups()
+    count, command = re.search(r"about (\d+) further runs:\nfedsim resume (.*)", str(answer)).groups()
     earlier = {run.folder: run.last("wall_seconds") for run in once.tuning.runs}
     folder, override = shlex.split(command)
     study = fedsim.resume(folder, overrides=[override])

@@ -81,7 +81,7 @@ def test_a_cell_equals_the_lone_run_with_its_values(tmp_path):
     assert study.metrics.groupby("algorithm.eta")["round"].max()[[0.05, 0.5]].tolist() == [12, 12]
     assert study.runs[2].status == "failed"
     assert study.runs[2].facts["diverged"]
-    assert counts(study) == "3 cells: 2 finished, 1 diverged"
+    assert counts(study) == "3 in all: 2 finished, 1 diverged"
 
 
 @pytest.mark.slow

@@ -19,8 +19,9 @@ from numpy.typing import NDArray
 
 from fedsim.api.problem import Nodes
 from fedsim.api.ranges import Count, NonNegativeFloat, Positive
+from fedsim.components.mistakes import MISSING
 from fedsim.components.trust import refuse_code
-from fedsim.errors import InputError
+from fedsim.errors import InputError, refusal
 from fedsim.problems.black_boxes.base import BlackBox, Failures
 from fedsim.problems.black_boxes.constraints import Box, Constraints, import_user_function
 from fedsim.problems.black_boxes.evaluation import (
@@ -59,7 +60,7 @@ class OwnParameters(Parameters):
     """Common options of functions and commands.
 
     Attributes:
-        dim: length of x.
+        dim: length of x. By default, it is that of the lists in `lower`, `upper` or `start`.
         lower: lower bounds of x, in your units: one number for all coordinates, or a list `[dim]`.
         upper: upper bounds of x, in the same form.
         constraints: further constraints on x, by default none. `{kind: linear, matrix, upper}` requires
@@ -72,7 +73,7 @@ class OwnParameters(Parameters):
             `penalty`. Without a penalty, the method continues without a value.
     """
 
-    dim: Count
+    dim: Count | None = None
     lower: float | list[float] = 0.0
     upper: float | list[float] = 1.0
     constraints: Constraints | None = None
@@ -80,6 +81,16 @@ class OwnParameters(Parameters):
     workers: Count = 1
     noise: NonNegativeFloat = 0.0
     failures: OwnFailures = field(default_factory=OwnFailures)
+
+    def __post_init__(self) -> None:
+        if not self.n_coordinates:
+            raise refusal([(("dim",), f"{MISSING}. Give the length of x, or lists as lower and upper")])
+
+    @property
+    def n_coordinates(self) -> int:
+        """The length of x, or 0 if no key tells it."""
+        lengths = [len(values) for values in (self.lower, self.upper, self.start) if isinstance(values, list)]
+        return self.dim or max(lengths, default=0)
 
 
 @dataclass(frozen=True)
@@ -223,7 +234,7 @@ class OwnBlackBox(BlackBox):
         `code_facts` describes that code in reports, as in `{"function": "f.py:loss"}`. Unless the code is a command,
         it is the `function`.
         """
-        super().__init__(n, p.dim, p.noise)
+        super().__init__(n, p.n_coordinates, p.noise)
         if function is not None:
             # With this mark, the engine tells the problem the round.
             self._calls_user_code = "round" in requested(function, 2, OFFERED, "problem.function")

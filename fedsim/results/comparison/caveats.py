@@ -94,7 +94,7 @@ def _panels_by_doubt(result: Result | StudyResult) -> dict[_TuningDoubt, list[st
         advice = "more select.trials may find a better cell"
         if variant in stored:
             advice = "better values than the stored ones may exist"
-        elif variant in noisy:
+        elif variant in noisy and (select.get("trials") or DEFAULT_TRIALS) >= DEFAULT_TRIALS:
             seeds = (
                 f"select.seeds: {ADVISED_SEEDS}" if len(select["seeds"]) < ADVISED_SEEDS else "a higher select.seeds"
             )

@@ -44,11 +44,11 @@ def retuning_notes(result: Result | StudyResult, panels: Sequence[Standings]) ->
             n_runs += _further_runs(select, choice, len(runs), is_stored=choice["variant"] in stored)
 
     if any(run.facts.get("objects") for run in result.runs):
-        call = f"add `{PER_SEED_KEY!r}: {methods}` to the overrides of your call, with `folder={str(result.folder)!r}`"
+        call = f" add `{PER_SEED_KEY!r}: {methods}` to the overrides of your call, with `folder={str(result.folder)!r}`"
     else:
-        call = f"`fedsim resume {shell_word(result.folder)} {override}`"
+        call = f"\nfedsim resume {shell_word(result.folder)} {override}"
     price = ", which spend privacy" if result.facts.get("privacy") else ""
-    return [f"One tuning may be lucky. A tuning for each seed takes about {n_runs:,} further runs{price}: {call}"]
+    return [f"One tuning may be lucky. A tuning for each seed takes about {n_runs:,} further runs{price}:{call}"]
 
 
 def _worth_tuning(standings: Standings) -> list[Result]:
