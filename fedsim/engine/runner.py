@@ -71,7 +71,7 @@ class Runner(Protocol):
 
     @property
     def may_run_ahead(self) -> bool:
-        """Whether the run may continue before the metrics of an observation have been computed.
+        """Whether a single process may continue before the metrics of an observation have been computed.
 
         These metrics may then show that the run had already diverged. The steps since that observation must then be
         removed from the result. fedsim keeps the counts and the `local_facts` of each observation, but nothing else. So
@@ -118,6 +118,10 @@ class Runner(Protocol):
     @abstractmethod
     def state_metrics(self) -> Mapping[str, float | None]:
         """Return further columns for the table of metrics."""
+
+    def local_state_metrics(self) -> Mapping[str, Any]:
+        """Return `state_metrics`, but leave means over the nodes to `complete_means`, which needs all ranks."""
+        return self.state_metrics()
 
     @abstractmethod
     def facts(self) -> dict[str, Any]:

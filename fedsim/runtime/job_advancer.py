@@ -1,10 +1,11 @@
-"""Advances a run on several ranks, which only meet where it is observed or saved, or if one calls the others."""
+"""Advances a run on several ranks, which only meet to record or save it, or if one calls the others."""
 
 from __future__ import annotations
 
 import math
 from collections import deque
 from collections.abc import Callable
+from itertools import chain
 from time import perf_counter
 from typing import TYPE_CHECKING, Any
 
@@ -13,7 +14,15 @@ import numpy as np
 from fedsim.parallel.collectives import meetings_of, totals_of_ranks
 from fedsim.parallel.machine import COMPILATION
 from fedsim.runtime import shutdown
-from fedsim.runtime.shutdown import CHECKPOINT, LEAST_PIECE_SHARE, LIVE_PIECE_SECONDS, MOST_GROWTH, SIGNAL, Advancer
+from fedsim.runtime.shutdown import (
+    CHECKPOINT,
+    LEAST_PIECE_SHARE,
+    LIVE_PIECE_SECONDS,
+    MOST_GROWTH,
+    OLD_ROWS,
+    SIGNAL,
+    Advancer,
+)
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -26,6 +35,8 @@ if TYPE_CHECKING:
 FIRST_PIECE_SHARE = 1 / 1024
 # Observations that take less time in all are not worth a note.
 NOTABLE_SECONDS = 1.0
+# After this time without a meeting, rank 0 calls one for the observations that wait.
+OLD_ROWS_SECONDS = 10.0
 _NEVER = np.iinfo(np.int64).max
 _NANOSECONDS = 1e9
 
@@ -36,6 +47,12 @@ class JobAdvancer(Advancer):
     A rank that gets a signal or diverges calls a meeting, and so does rank 0 for its clocks. `parallel/meetings.py`
     finds the first piece after which all can meet. Without its connections, and in live runs, the ranks meet after
     every piece. A meeting is a single collective, from which all ranks draw the same conclusion.
+
+    If the ranks pass an observation without a meeting, each notes its clocks and counts for the next one.
+
+    Attributes:
+        passed: the counts of all ranks and `wall_seconds` at each such observation, from the latest meeting. It ends
+            before a divergence. The backlog empties it.
     """
 
     def __init__(
@@ -48,6 +65,9 @@ class JobAdvancer(Advancer):
             self._length = LIVE_PIECE_SECONDS / runner.seconds_per_unit
         self._has_fixed_length = bool(runner.seconds_per_unit or (self._in_rounds and self._meetings))
 
+        self.passed: list[dict[str, float]] = []
+        self._readings: list[tuple[int, list[int]]] = []  # the last piece and the `_reading` of each passed observation
+        self._latest_piece = -1
         self._n_pieces = 0
         self._unchecked: deque[tuple[int, Unchecked]] = deque()  # the pieces in which some rank may have diverged
         self._first_diverged = _NEVER  # the number of the piece in which this rank has diverged
@@ -58,8 +78,7 @@ class JobAdvancer(Advancer):
             self._meetings.begin_run(0.0 if self._has_fixed_length else shutdown.PIECE_SECONDS)
         # The clocks of the ranks are compared by the time since their last meeting.
         p.layout.transport.barrier()
-        self._met_at = self._resumed_at = perf_counter()
-        self._compiled_before = COMPILATION.seconds
+        self._restart_clocks()
 
         self._started_at = self._met_at - COMPILATION.seconds
         self._n_observations = 0
@@ -71,6 +90,7 @@ class JobAdvancer(Advancer):
             started = perf_counter() - COMPILATION.seconds
             observation = observe(target)
             self._observing_seconds += perf_counter() - COMPILATION.seconds - started + self._meeting_seconds
+            self._meeting_seconds = 0.0
             self._n_observations += 1
             return observation
 
@@ -86,10 +106,10 @@ class JobAdvancer(Advancer):
                 " out. Increase record.every"
             )
 
-    def advance(self, until: float) -> str | None:
+    def advance(self, until: float, meets: bool = True) -> str | None:
         runner = self._runner
-        self._resumed_at = perf_counter()
-        self._compiled_before = COMPILATION.seconds
+        self._idle_seconds += perf_counter() - self._paused_at
+        self._compiled_before += COMPILATION.seconds - self._compiled_at_pause
         if not self._length:
             self._length = max(min((until - runner.now) * FIRST_PIECE_SHARE, 1.0), runner.now * LEAST_PIECE_SHARE)
         while True:
@@ -97,10 +117,18 @@ class JobAdvancer(Advancer):
             is_meeting_due = self._run_piece(min(until, before + self._length))
             # A runner that stands still has used up a budget.
             has_arrived = not before < runner.now < until
+            if runner.now >= until and not (meets or is_meeting_due or runner.reached_limit or runner.reason):
+                self._readings.append((self._latest_piece, self._reading()))
+                self.totals = None
+                self._paused_at = perf_counter()
+                self._compiled_at_pause = COMPILATION.seconds
+                return None
             if is_meeting_due or has_arrived:
                 pause = self._meet()
                 if pause or has_arrived or self.seconds >= self._seconds_limit:
                     break
+                if self.passed:
+                    return OLD_ROWS
         if runner.seconds_per_unit:
             runner.write_trace(self._folder)
         return pause
@@ -108,7 +136,7 @@ class JobAdvancer(Advancer):
     def _run_piece(self, end: float) -> bool:
         """Simulate up to `end`, and return whether the ranks meet there."""
         meetings = self._meetings
-        number = meetings.piece if meetings else self._n_pieces
+        number = self._latest_piece = meetings.piece if meetings else self._n_pieces
         if meetings:
             meetings.begin_piece()
         started = perf_counter() - COMPILATION.seconds
@@ -139,8 +167,25 @@ class JobAdvancer(Advancer):
             return True
         if self._layout.rank:
             return False
-        running_seconds = perf_counter() - self._resumed_at - (COMPILATION.seconds - self._compiled_before)
+        since_last_meeting = perf_counter() - self._met_at
+        if self._readings and since_last_meeting > OLD_ROWS_SECONDS:
+            return True
+        running_seconds = since_last_meeting - self._idle_seconds - (COMPILATION.seconds - self._compiled_before)
         return self.seconds + running_seconds >= self._seconds_limit or self._is_checkpoint_due()
+
+    def _restart_clocks(self) -> None:
+        self._met_at = self._paused_at = perf_counter()
+        self._compiled_before = self._compiled_at_pause = COMPILATION.seconds
+        self._idle_seconds = 0.0  # outside `advance`
+
+    def _reading(self) -> list[int]:
+        """Return the total, idle and compiling nanoseconds since the last meeting, followed by the counts."""
+        times = (
+            perf_counter() - self._met_at,
+            0.0 if self._layout.rank else self._idle_seconds,
+            COMPILATION.seconds - self._compiled_before,
+        )
+        return [*(round(seconds * _NANOSECONDS) for seconds in times), *vars(self._runner.counts).values()]
 
     def _meet(self) -> str | None:
         """Exchange the clocks, flags and counts of all ranks. Return the reason to save a checkpoint, if there is one.
@@ -149,36 +194,36 @@ class JobAdvancer(Advancer):
             Diverged: a value of some rank is no longer finite.
         """
         runner = self._runner
-        is_leader = self._layout.rank == 0
-        counts = vars(runner.counts)
-        times = (
-            perf_counter() - self._met_at,
-            self._resumed_at - self._met_at if is_leader else 0.0,
-            COMPILATION.seconds - self._compiled_before,
-            self._seconds_in_pieces,
-        )
-        flags = self._signal, is_leader and self._is_checkpoint_due(), -self._first_diverged
-        checksums = runner.checksum, -runner.checksum
-        to_compare = [*(round(seconds * _NANOSECONDS) for seconds in times), *flags, *checksums]
-        by_rank = self._layout.transport.gather_alike(np.array([*to_compare, *counts.values()], np.int64))
+        pieces, readings = zip(*self._readings, (self._latest_piece, self._reading()), strict=True)
+        self._readings = []
+        flags = self._signal, self._layout.rank == 0 and self._is_checkpoint_due(), -self._first_diverged
+        to_compare = [round(self._seconds_in_pieces * _NANOSECONDS), *flags, runner.checksum, -runner.checksum]
+        by_rank = self._layout.transport.gather_alike(np.array([*to_compare, *chain(*readings)], np.int64))
         since_last_meeting = perf_counter() - self._met_at
-        self._met_at = self._resumed_at = perf_counter()
-        self._compiled_before = COMPILATION.seconds
+        self._restart_clocks()
 
         largest = by_rank[:, : len(to_compare)].max(axis=0).tolist()
-        arrival, idle, compiling, in_pieces = (nanoseconds / _NANOSECONDS for nanoseconds in largest[: len(times)])
-        signal, is_checkpoint_due, negated_first_diverged, checksum, negated_checksum = largest[len(times) :]
+        in_pieces, signal, is_checkpoint_due, negated_first_diverged, checksum, negated_checksum = largest
+        by_reading = by_rank[:, len(to_compare) :].reshape(len(by_rank), len(pieces), -1).swapaxes(0, 1)
+        arrival, idle, compiling = by_reading[:, :, :3].max(axis=1).T / _NANOSECONDS
+        # The run has taken the time from the start of rank 0 to the last arrival. All wait for the longest compilation.
+        # Other ranks may compute while rank 0 is idle, which must not turn the clock back.
+        running = np.maximum.accumulate(np.maximum(arrival - idle - compiling, 0.0))
+        *passed_seconds, self.seconds = (self.seconds + running).tolist()
+        *passed_totals, self.totals = (totals_of_ranks(vars(runner.counts), counts) for counts in by_reading[:, :, 3:])
+        self.passed = [
+            {**totals, "wall_seconds": seconds}
+            for piece, totals, seconds in zip(pieces, passed_totals, passed_seconds, strict=False)
+            if piece < -negated_first_diverged
+        ]
         if -negated_first_diverged != _NEVER:
             dict(self._unchecked)[-negated_first_diverged].refuse_divergence()
         self._unchecked.clear()
         if checksum != -negated_checksum:
             runner.compare_ranks()
 
-        # The run has taken the time from the start of rank 0 to the last arrival. All wait for the longest compilation.
-        self.seconds += max(arrival - idle - compiling, 0.0)
-        self._meeting_seconds = max(since_last_meeting - arrival, 0.0)
-        self.totals = totals_of_ranks(counts, by_rank[:, len(to_compare) :])
-        self._fit_length(self._pace(in_pieces))
+        self._meeting_seconds = max(since_last_meeting - float(arrival[-1]), 0.0)
+        self._fit_length(self._pace(in_pieces / _NANOSECONDS))
         if signal:
             return SIGNAL
         return CHECKPOINT if is_checkpoint_due and self.seconds < self._seconds_limit else None

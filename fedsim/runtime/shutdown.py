@@ -29,7 +29,7 @@ LIVE_PIECE_SECONDS = 10.0
 # The length of a piece changes at most by these factors, since one measurement of the speed may be an outlier.
 _MOST_SHRINKAGE, MOST_GROWTH = 4, 16
 # The reasons to pause, in the order of their precedence.
-SIGNAL, TIME_UP, CHECKPOINT = "signal", "time up", "checkpoint"
+SIGNAL, TIME_UP, CHECKPOINT, OLD_ROWS = "signal", "time up", "checkpoint", "old rows"
 
 
 class NotShort(Stopped):
@@ -43,7 +43,7 @@ class Advancer:
 
     Attributes:
         seconds: the real time of the run so far, without observations and compilation. It is equal on all ranks.
-        totals: in a job, the counts of all ranks after the last `advance`. Otherwise None.
+        totals: in a job, the counts of all ranks if the last `advance` has ended with a meeting. Otherwise None.
     """
 
     def __init__(
@@ -87,11 +87,14 @@ class Advancer:
     def add_times(self, facts: dict[str, Any]) -> None:
         """In a job, add its whole time and the share of its observations to the content of `run.json`."""
 
-    def advance(self, until: float) -> str | None:
+    def advance(self, until: float, meets: bool = True) -> str | None:
         """Simulate up to the round or time `until`, as far as the budgets of the run allow.
 
+        The ranks of a job meet there if the caller `meets`, if the run ends, or if one of them has called the others.
+
         Returns:
-            `SIGNAL` or `CHECKPOINT` if the run has paused, and the caller must save a checkpoint. Otherwise None.
+            `SIGNAL` or `CHECKPOINT` if the run has paused, and the caller must save a checkpoint. `OLD_ROWS` if it must
+            only record the waiting observations. Otherwise None.
         """
         runner = self._runner
         is_live = runner.seconds_per_unit is not None

@@ -69,6 +69,12 @@ def _check_hook_exists(name: str) -> None:
         raise InputError(f"--hook {name}: this is no function or class. Name one of these.")
 
 
+def has_user_hook(progress: Progress | None) -> bool:
+    """Return whether a run with this argument has any hook but the progress bar of the command line."""
+    is_of_user = progress is not None and getattr(progress, "__module__", "") != "fedsim.cli.progress"
+    return is_of_user or HOOKS_ENV_VARIABLE in os.environ
+
+
 class RunHooks:
     """The hooks of one run, to be called by the process that writes its results.
 
@@ -82,12 +88,14 @@ class RunHooks:
 
     Attributes:
         notes: the errors of hooks, for readers of the results.
+        only_displays: whether there is no hook but the progress bar of the command line.
     """
 
     def __init__(self, scenario: Scenario, folder: Path, progress: Progress | None = None) -> None:
         self._scenario = scenario
         self._folder = folder
         self._progress = progress
+        self.only_displays = not has_user_hook(progress)
         self._loaded_hooks: dict[str, Any] = {}
         self.notes: list[str] = []
         self._failed: set[str] = set()  # names of the hooks whose first error has been reported
@@ -102,11 +110,6 @@ class RunHooks:
             hook = find("hook", name, base)
         # Every run gets a separate object, which can store data of this run.
         self._loaded_hooks[name] = hook() if isinstance(hook, type) else hook
-
-    @property
-    def only_displays(self) -> bool:
-        """Whether there is no hook but the progress bar of the command line."""
-        return not self._loaded_hooks and getattr(self._progress, "__module__", "") == "fedsim.cli.progress"
 
     def start(self) -> None:
         """Pass on the configuration: the resolved scenario as a dictionary."""

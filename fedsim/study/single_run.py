@@ -79,7 +79,7 @@ def run_one(
             if announce:
                 size = state_size(prepared)
                 refuse_large_state(prepared, size)
-                announce([*notes_at_start(prepared), *notes_on_state(prepared, size), *first_start.notes])
+                announce([*notes_at_start(prepared, progress), *notes_on_state(prepared, size), *first_start.notes])
             all_notes = [*notes(prepared), *first_start.notes]
             return play(
                 prepared, folder, all_notes, progress, again=again, started_with=first_start.version, until=until

@@ -31,6 +31,7 @@ from fedsim.runtime.previews.state_memory import (
     state_size,
 )
 from fedsim.runtime.unused_keys import unused_keys
+from fedsim.runtime.user_hooks import Progress
 from fedsim.scenario.selection import overlap_note
 from fedsim.scenario.validate import ValidationErrors
 from fedsim.system.named_arguments import notes_on_defaults
@@ -224,11 +225,11 @@ def _warning_on_custom_classes(prepared: Prepared) -> str | None:
     return prepared.findings[subject]
 
 
-def notes_at_start(prepared: Prepared) -> list[str]:
+def notes_at_start(prepared: Prepared, progress: Progress | None = None) -> list[str]:
     """Return the notes of a run, each once, and the warnings that only matter before it and that its folder omits."""
     lines = [*notes(prepared), *notes_on_size(prepared)]
     if prepared.layout.size > 1:
-        lines += notes_on_waiting(prepared)
+        lines += notes_on_waiting(prepared, progress=progress)
     if prepared.scenario.start.get("kind", "zeros") == "zeros" and prepared.problem.kind == "module":
         lines.append("start: hidden layers cannot be trained from zeros. Use start: {kind: problem}")
     return list(dict.fromkeys(lines))

@@ -69,6 +69,7 @@ def observed(p, runner, transport, folder):
     """Return the bytes of a round, and the bytes and the collectives of an observation with its meeting and frame."""
     gauge = Gauge(p, runner, observer_of(p))
     framer = Framer(p, gauge.observer, runner, folder, 0, None)
+    gauge.with_sums = framer.collecting
     advancer = JobAdvancer(p, runner, folder, 0.0, lambda: False)
     before = transport.bytes_sent
     runner.advance_unchecked(1)
@@ -145,8 +146,8 @@ def test_sums_have_the_bits_of_one_process_in_both_ways(monkeypatch, n, size, wi
     def of_rank(transport):
         layout = Layout(Topology.server(n), transport=transport)
         own = values[layout.lo : layout.hi]
-        (first,), (column,) = sums.totals_and_columns([own[:, :1]], [own[:, 1].astype(float)], layout)
-        return sums.total_of_array(own, layout).tolist(), first.tolist(), column.tolist()
+        (first,), (column,) = sums.totals_and_columns([own[:, :1]], [own[:, 1:2].astype(float)], layout)
+        return sums.total_of_array(own, layout).tolist(), first.tolist(), column[:, 0].tolist()
 
     assert in_ranks(size, of_rank) == [(level[0].tolist(), level[0][:1].tolist(), values[:, 1].tolist())] * size
 
@@ -158,7 +159,8 @@ COMPUTE = {"compute": {"gradient_seconds": 0.1}, "links": {"upload": 100}}
 @pytest.mark.parametrize(
     ("sections", "key"),
     [
-        ({}, "record.every"),
+        ({}, None),
+        ({"stop": {"loss": 0.1}}, "record.every"),
         (RARE | {"checkpoint": {"every": 1}}, "checkpoint.every"),
         (RARE | {"stop": {"bytes": 1e6}}, "stop.bytes"),
         (RARE | {"cluster": COMPUTE, "stop": {"cluster_seconds": 5}}, "stop.cluster_seconds"),

@@ -113,12 +113,12 @@ def run_all():
         calls.extend("beyond the neighbours" for peer in sources if abs(peer - transport.rank) > 1)
         return start(sends, sources, *channel)
 
-    def advance(advancer, until, advance=JobAdvancer.advance):
+    def advance(advancer, until, meets, advance=JobAdvancer.advance):
         with pytest.MonkeyPatch.context() as patch:
             for name in ("all_gather", "gather_alike", "broadcast"):
                 patch.setattr(transport, name, counted(getattr(transport, name)))
             patch.setattr(transport, "start_any", start_any)
-            return advance(advancer, until)
+            return advance(advancer, until, meets)
 
     cases = {event: (Pausing(event), {}) for event in ("none", "route", "signal", "overflow", "differs", "differed")}
     cases["dadao"] = {"kind": "dadao"}, {}
@@ -126,6 +126,7 @@ def run_all():
     cases["seconds"] = Pausing("seconds"), {"schedule": {"horizon": 10**7}, "record": {"every": 10**7}}
     cases["seconds"][1]["stop"] = {"seconds": 1}
     cases["default"] = {"kind": "extra"}, {"record": {}}
+    cases["target"] = {"kind": "extra"}, {"record": {}, "stop": {"distance": 1e-3}}
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(JobAdvancer, "advance", advance)
         patch.setattr(leads, "CATCH_UP_SECONDS", 1e6)  # A rank that pauses would hold the others back.
@@ -203,9 +204,10 @@ def test_a_run_resumes_from_a_checkpoint_that_is_a_rounding_error_before_an_obse
     assert results["resumed"] == resumed_just_before_an_observation(tmp_path) == [k * 0.1 for k in range(21)]
 
 
-def test_the_job_says_once_that_it_observes_every_round(job):
+def test_only_the_job_with_a_target_says_that_it_meets_in_every_round(job):
     _, _, printed = job
     assert printed.count("record.every: all processes wait for each other") == 1
+    assert "postponed with stop.distance" in " ".join(printed.split())
 
 
 if __name__ == "__main__":

@@ -22,7 +22,6 @@ from fedsim.engine.oracle import BlockOracle
 from fedsim.engine.rounds.coroutines import drive
 from fedsim.engine.rounds.state_blocks import pieces_of_clients
 from fedsim.engine.row_blocks import Models, RowBlocks, are_large, combined, in_blocks, selected
-from fedsim.engine.sums import total_of_array
 from fedsim.errors import RunError
 
 if TYPE_CHECKING:
@@ -94,11 +93,8 @@ class Outputs:
         self._undo_changes_to_modules()
         return models
 
-    def metrics(self, blocks: Sequence[Any], k: int) -> dict[str, float | None]:
-        """Return the means over all nodes of the algorithm's own metrics, with the step sizes of round k.
-
-        A mean is None if any node has no value.
-        """
+    def metrics(self, blocks: Sequence[Any], k: int) -> dict[str, NDArray]:
+        """Return the algorithm's own metrics of each node, with the step sizes of round k, for `complete_means`."""
         layout = self._run.layout
         by_block = list(map(self._run.algorithm.in_round(k).state_metrics, self._readable(blocks), self._oracles))
         self._undo_changes_to_modules()
@@ -113,9 +109,7 @@ class Outputs:
                 else:
                     numbers = value if value.dtype is torch.float64 else value.cpu().double()
                     table[rows, column, 0] = numbers.numpy(force=True).reshape(-1)  # A shared number is repeated.
-        totals = total_of_array(table.reshape(layout.rows, -1), layout).reshape(-1, 2).tolist()
-        named = zip(names, totals, strict=True)
-        return {name: None if n_missing else total / layout.n for name, (total, n_missing) in named}
+        return {name: table[:, column] for column, name in enumerate(names)}
 
     def save(self) -> dict[str, NDArray]:
         """Return the number of minibatches that observations have sampled, for a checkpoint."""

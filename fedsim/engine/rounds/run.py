@@ -45,6 +45,7 @@ from fedsim.engine.row_blocks import Models, RowBlocks, as_tensor
 from fedsim.engine.runner import Runner, Unchecked
 from fedsim.engine.sampling import check
 from fedsim.engine.streams import START, Streams
+from fedsim.engine.sums import complete_means
 from fedsim.errors import Diverged, DivergedAlone
 from fedsim.parallel.collectives import reduce_counts
 from fedsim.parallel.layout import Layout
@@ -142,7 +143,7 @@ class Rounds(Runner):
         self._round = 0
         self._is_checked = False  # whether the states are known to be finite
         self._divergence = ""  # in a job, the message of this rank's first round that is not finite
-        self._own_metrics: dict[int, dict[str, float | None]] = {}  # the algorithm's, by the latest observed round
+        self._own_metrics: dict[int, dict[str, NDArray]] = {}  # the algorithm's, by the latest observed round
         self._open_contexts: ExitStack | None = None  # the features' contexts, between `open` and `close`
 
     def start(self) -> None:
@@ -371,6 +372,12 @@ class Rounds(Runner):
 
     def state_metrics(self) -> dict[str, float | None]:
         """Return the columns of features, and the means over all nodes of the algorithm's own metrics."""
+        metrics = self.local_state_metrics()
+        if self._outputs.has_metrics:
+            complete_means([metrics], self._layout)
+        return metrics
+
+    def local_state_metrics(self) -> dict[str, Any]:
         metrics = {}
         for columns in self._hooks.columns:
             metrics.update(columns())

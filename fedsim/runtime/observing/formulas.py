@@ -16,7 +16,7 @@ nodes leave these out, and every node is compared with its own row of the soluti
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
@@ -67,7 +67,6 @@ class Formulas:
         self._stationarity_step: float | None = None
         self._optimal_loss: float | None = None
         self._notes: list[str] = []
-        self._latest_errors: tuple[float, NDArray[np.float64]] | None = None  # `now`, and the result of `errors` then
 
         # Unseen clients never train, and have the last node numbers.
         is_unseen = np.arange(layout.n) >= layout.n - problem.unseen_clients
@@ -130,15 +129,11 @@ class Formulas:
             return self._problem.loss(mean, self._layout.nodes).numpy(force=True)
         point = mean if name == "consensus" else cast("torch.Tensor", self.optimum)
         if isinstance(x, RowBlocks):
-            terms = self._squared_distances(x, point)
-        elif alike(x):
+            return self._squared_distances(x, point)
+        if alike(x):
             return None
-        else:
-            centre = point.numpy(force=True).reshape(1, -1)[:, : self._problem.dim]
-            terms = squared_distances(x.numpy(force=True), centre)
-        if name == "consensus" and self.optimum is None:  # `errors` would need the mean of all ranks again.
-            self._latest_errors = self.now, terms
-        return terms
+        centre = point.numpy(force=True).reshape(1, -1)[:, : self._problem.dim]
+        return squared_distances(x.numpy(force=True), centre)
 
     # The objective
 
@@ -157,14 +152,15 @@ class Formulas:
             losses = problem.loss(points, nodes)
         else:  # There is a row for each pair: (node 0, point 0), (node 0, point 1), and so on.
             losses = problem.loss(torch.from_numpy(np.tile(points.numpy(), (len(nodes), 1))), nodes.repeat(count))
-        return self._objectives_from(self._mean_of_array(losses.numpy(force=True).reshape(-1, count)), points)
+        mean_losses = self._mean_of_array(losses.numpy(force=True).reshape(-1, count))
+        return self._objectives_from(mean_losses, points[:, None])
 
-    def _objectives_from(self, mean_losses: NDArray, points: torch.Tensor) -> NDArray:
-        """Return the objective at each of the `points`, given the mean of the nodes' losses there."""
+    def _objectives_from(self, mean_losses: NDArray, points: Iterable[torch.Tensor]) -> NDArray:
+        """Return the objective at each of the `points [1, dim]`, given the mean of the nodes' losses there."""
         problem = self._problem
         r = 0.0
         if problem.has_composite or not self._is_builtin:  # A custom problem may define r without a `prox`.
-            r = torch.cat([problem.composite(point) for point in points.split(1)]).numpy(force=True)
+            r = torch.cat([problem.composite(point) for point in points]).numpy(force=True)
         with np.errstate(over="ignore", invalid="ignore"):  # The run reports a model that has diverged.
             return mean_losses / self._mean_weight + r
 
@@ -262,12 +258,11 @@ class Formulas:
         distances = squared_distances(models.reshape(-1, width), centres)
         return self._mean_of_array(distances.reshape(n_rows, n_observations))
 
-    def errors(self, x: Models) -> NDArray[np.float64]:
+    def errors(self, x: Models, mean: torch.Tensor | None = None) -> NDArray[np.float64]:
         """Return the squared distance `[rows]` of each model from the optimum, or from the mean if that is unknown."""
-        if self._latest_errors and self._latest_errors[0] == self.now:
-            return self._latest_errors[1]
-        point = self._with_private_variables(self.mean_of(x), x) if self.optimum is None else self.optimum
-        return self._squared_distances(x, point)
+        if self.optimum is not None:
+            return self._squared_distances(x, self.optimum)
+        return self._squared_distances(x, self._with_private_variables(self.mean_of(x) if mean is None else mean, x))
 
     def _squared_distances(self, x: Models, point: torch.Tensor) -> NDArray[np.float64]:
         """Return the squared distance `[rows]` of each row of x from `point`, without joining the blocks of x."""

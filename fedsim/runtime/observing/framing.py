@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -16,6 +16,7 @@ from fedsim.results.frames import Frames, read_frames
 from fedsim.runtime.observing.observation import Frame
 
 if TYPE_CHECKING:
+    import torch
     from numpy.typing import NDArray
 
     from fedsim.engine.row_blocks import Models
@@ -123,6 +124,7 @@ class Framer:
         self._last_stored_stride = 0  # the stride of the frame that was stored last, or 0 before the first one
         self._written_at = time.monotonic()
         self._collected_early: _Collected | None = None  # for the observation that is being made
+        self._noted: dict[float, tuple[int, int, NDArray]] = {}  # number, stride and traffic, by the target of a row
         self._traffic_offset = np.zeros(1)  # added to the bytes of every edge; a resumed run has one value per edge
         if self._max_frames and traffic is not None:
             self._resume(n_observed, traffic)
@@ -141,26 +143,49 @@ class Framer:
         return self._max_frames > 0
 
     @contextmanager
-    def collecting(self, x: Models) -> Iterator[None]:
+    def collecting(self, x: Models, mean: torch.Tensor | None) -> Iterator[None]:
         """Send the numbers for the coming `take` to rank 0 during a collective, so that they need no further delay."""
         if self._observer.now == self._last_clock or self._n_observed % self._next_stride():
             yield
             return
-        wait = self._start_collecting(self._observer.errors(x))
+        wait = self._start_collecting([(self._runner.traffic(), self._observer.errors(x, mean))])
         yield
-        self._collected_early = wait()
+        (self._collected_early,) = wait()
 
     def take(self, observation: Observation) -> None:
         """Count an observation, and give every `stride`-th one a frame. Only rank 0 gets it."""
+        if self._count(observation):
+            observation.frame = self._frame_of(observation.models)
+
+    def note(self, observation: Observation) -> None:
+        """Do the part of `take` that needs the runner, but no other rank. `completing` does the rest."""
+        if self.is_active and self._count(observation):
+            self._noted[observation.target] = self._n_observed - 1, self._stride, self._runner.traffic().copy()
+
+    @contextmanager
+    def completing(self, observations: Sequence[Observation], means: Sequence[torch.Tensor | None]) -> Iterator[None]:
+        """Give noted observations their frames, whose numbers are sent during a collective."""
+        framed, own = [], []
+        for seen, mean in zip(observations, means, strict=True):
+            if seen.target in self._noted:
+                number, stride, traffic = self._noted.pop(seen.target)
+                framed.append((seen, number, stride))
+                own.append((traffic, self._observer.errors(seen.models, mean)))
+        wait = self._start_collecting(own)
+        yield
+        for (seen, number, stride), collected in zip(framed, wait(), strict=True):
+            seen.frame = self._as_frame(number, stride, seen.now, collected)
+
+    def _count(self, observation: Observation) -> bool:
+        """Count an observation, and return whether it gets a frame."""
         # A run may be observed twice at the same round or time, if a limit allows no further step. This counts once.
         if observation.now == self._last_clock:
-            return
+            return False
         number = self._n_observed
         self._stride = self._next_stride()
         self._n_observed += 1
         self._last_clock = observation.now
-        if number % self._stride == 0:
-            observation.frame = self._frame_of(observation.models)
+        return number % self._stride == 0
 
     def _next_stride(self) -> int:
         """Return the stride at the next observation."""
@@ -205,49 +230,44 @@ class Framer:
 
     def _traffic(self) -> NDArray[np.float64]:
         """Return the bytes that each edge has carried since the run first started. Only rank 0 gets those of all."""
-        traffic, _ = self._start_collecting(errors=np.empty(0))()
+        ((traffic, _),) = self._start_collecting([(self._runner.traffic(), np.empty(0))])()
         return traffic
 
-    def _start_collecting(self, errors: NDArray[np.float64]) -> Callable[[], _Collected]:
-        """Return a function that waits for `_traffic` and the `errors` of all nodes. Only rank 0 gets them all."""
+    def _start_collecting(self, own: Sequence[_Collected]) -> Callable[[], list[_Collected]]:
+        """Send this rank's numbers for some frames. Return a function that waits, and gives rank 0 those of all."""
         layout = self._prepared.layout
-        own = self._runner.traffic()
-        traffic = self._traffic_offset + own
-        if layout.size == 1:
-            return lambda: (traffic, errors)
-        used_edges = np.flatnonzero(own)
-        wait = layout.transport.start_gather_on_root((errors, used_edges, own[used_edges]))
+        collected = [(self._traffic_offset + traffic, errors) for traffic, errors in own]
+        if layout.size == 1 or not own:
+            return lambda: collected
+        message = [(errors, np.flatnonzero(traffic), traffic[traffic != 0]) for traffic, errors in own]
+        wait = layout.transport.start_gather_on_root(message)
 
-        def finish() -> _Collected:
-            by_rank = wait()
-            if by_rank is None:
-                return traffic, errors
-            for _, edges, n_bytes in by_rank[1:]:
-                traffic[edges] += n_bytes
-            return traffic, np.concatenate([of_rank for of_rank, _, _ in by_rank])
+        def finish() -> list[_Collected]:
+            for index, by_rank in enumerate(zip(*wait() or (), strict=True)):
+                traffic, _ = collected[index]
+                for _, edges, n_bytes in by_rank[1:]:
+                    traffic[edges] += n_bytes
+                collected[index] = traffic, np.concatenate([errors for errors, _, _ in by_rank])
+            return collected
 
         return finish
 
     def _frame_of(self, x: Models) -> Frame | None:
-        """Return the nodes' errors and the edges' traffic at the latest observation. Only rank 0 gets them.
-
-        Both are stored with little precision, to keep the file small.
-        """
-        traffic, errors = self._collected_early or self._start_collecting(self._observer.errors(x))()
+        """Return the nodes' errors and the edges' traffic at the latest observation. Only rank 0 gets them."""
+        collected = self._collected_early
         self._collected_early = None
+        if collected is None:
+            (collected,) = self._start_collecting([(self._runner.traffic(), self._observer.errors(x))])()
+        return self._as_frame(self._n_observed - 1, self._stride, self._last_clock, collected)
+
+    def _as_frame(self, number: int, stride: int, clock: float, collected: _Collected) -> Frame | None:
+        """Return a frame on rank 0. Its numbers have little precision, to keep the file small."""
         if self._prepared.layout.rank > 0:
             return None
+        traffic, errors = collected
         with np.errstate(all="ignore"):
-            row_of_node = self._prepared.topology.position
-            log_error = np.log10(errors[row_of_node]).astype(np.float16)
-            short_traffic = traffic.astype(np.float32)
-        return Frame(
-            observation=self._n_observed - 1,
-            stride=self._stride,
-            clock=self._last_clock,  # the round or time
-            log_error=log_error,
-            traffic=short_traffic,
-        )
+            log_error = np.log10(errors[self._prepared.topology.position]).astype(np.float16)
+            return Frame(number, stride, clock, log_error, traffic.astype(np.float32))
 
     def write(self) -> None:
         """Replace the file of the frames. This needs no other rank.

@@ -6,7 +6,6 @@ import itertools
 import math
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
 from fedsim.columns import CLOCKS, COUNTS, column_of, recorded_as, score_in
@@ -49,7 +48,7 @@ class Gauge:
         self.horizon = min(float(p.scenario.horizon), *(stop.get(clock, math.inf) for clock in CLOCKS))
         self._every = float(p.scenario.record.get("every", 1.0))
         self.spacing = spacing_of(p, runner, may_save_time)
-        self.with_sums: WithSums = nullcontext
+        self.with_sums: WithSums | None = None
         self._scenario = p.scenario
         self._runner = runner
         self._layout = p.layout
@@ -101,12 +100,22 @@ class Gauge:
         """Return whether one of the `times`, to which the runner has advanced, gets no observation."""
         return self.spacing is not None and not self.spacing.is_due(target, target >= self.horizon)
 
+    def has_rare_metric(self, target: float) -> bool:
+        """Return whether a metric with a longer interval is due at one of the `times`."""
+        return self.observer.times.has_rare_metric(target, target - self._every)
+
     def observe(
-        self, target: float, seconds: float, postponed: Sequence[str] = (), totals: Mapping[str, int] | None = None
+        self,
+        target: float,
+        seconds: float,
+        postponed: Sequence[str] = (),
+        totals: Mapping[str, int] | None = None,
+        is_local: bool = False,
     ) -> Observation:
         """Observe the runner, which has taken `seconds` so far. The `postponed` metrics are left for the caller.
 
-        `totals` are the counts of all ranks, if the caller has them already.
+        `totals` are the counts of all ranks, if the caller has them already. If the row `is_local`, the caller must
+        also `complete_means`.
         """
         runner = self._runner
         observer = self.observer
@@ -121,7 +130,7 @@ class Gauge:
 
         models = runner.models()
         row = {self._time_column: self._as_recorded(now), **observer(models, (*skipped, *postponed), self.with_sums)}
-        if quantities := runner.state_metrics():
+        if quantities := runner.local_state_metrics() if is_local else runner.state_metrics():
             row |= self._as_columns(quantities)
         row |= totals or reduce_counts(vars(runner.counts), self._layout)
         row["wall_seconds"] = seconds

@@ -80,6 +80,11 @@ class MetricTimes:
             if _n_whole_intervals(now, interval) == _n_whole_intervals(previous, interval)
         ]
 
+    def has_rare_metric(self, now: float, previous: float) -> bool:
+        """Return whether this observation has a metric that others leave out."""
+        skipped = self.skipped_at(now, previous)
+        return any(interval > self._every and name not in skipped for name, interval in self._intervals.items())
+
     def timed(self, name: str, compute: Callable[..., Value], *arguments: Any) -> Value:
         """Return `compute(*arguments)`, and add its time, without compilation, to that of the metric."""
         # The real time minus the total time of compilation is a clock that stands still during compilation.

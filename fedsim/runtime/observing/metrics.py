@@ -40,8 +40,9 @@ if TYPE_CHECKING:
     from fedsim.api.problem import Problem
     from fedsim.parallel.layout import Layout
 
-# Given the models, it returns a context for the last collective of their metrics. Its messages then share that delay.
-WithSums = Callable[[Models], AbstractContextManager[object]]
+# Given the models and their mean, if it is known, it returns a context for the last collective of their metrics. Its
+# messages then share that delay.
+WithSums = Callable[[Models, torch.Tensor | None], AbstractContextManager[object]]
 
 BUILT_IN = tuple(c.name for c in TABLE if c.of or c.name == "test_perplexity")
 
@@ -83,6 +84,22 @@ class _Models(NamedTuple):
     rows: Models
     common: torch.Tensor
     predictions: Cache
+
+
+class _Part(NamedTuple):
+    """The metrics of one observation of a job, before the ranks have combined the numbers of their nodes.
+
+    Attributes:
+        values: the metrics that are complete.
+        terms: `[rows, 1]` for each metric that is a mean over the nodes.
+        scores: `[rows]` for each metric that summarises a score of each node. Several may share one tensor.
+        common: the server's or the mean model.
+    """
+
+    values: dict[str, float | None]
+    terms: dict[str, NDArray]
+    scores: dict[str, torch.Tensor]
+    common: torch.Tensor
 
 
 class _Metric(NamedTuple):
@@ -201,7 +218,7 @@ class Observer(Formulas):
         self.times = MetricTimes(self.names, intervals={}, every=1.0)
 
     def __call__(
-        self, x: Models, skipped: Collection[str] = (), with_sums: WithSums = nullcontext
+        self, x: Models, skipped: Collection[str] = (), with_sums: WithSums | None = None
     ) -> dict[str, float | None]:
         """Return the metrics by name, in the requested order. A metric without a value, or a skipped one, is None.
 
@@ -288,6 +305,27 @@ class Observer(Formulas):
                 row |= self._evaluate_all(others, x, mean[None])
         return rows
 
+    def metrics_of_ranks(
+        self, xs: Sequence[torch.Tensor], names: Sequence[str]
+    ) -> tuple[list[dict[str, float | None]], Sequence[torch.Tensor | None]]:
+        """Return these metrics for the models `xs` of several observations of a job, and any means that they needed.
+
+        All means share one sum, and the usual metrics another one. The values equal those of single observations.
+        """
+        if not names:
+            return [{} for _ in xs], [None] * len(xs)
+        if [*names] == ["distance"] and not alike(xs[0]):  # No model needs to be sent.
+            stack = torch.stack([*xs], 1)
+            distances = self.times.timed("distance", self._mean_squares, stack, self.optimum).tolist()
+            return [{"distance": self._unless_failed(distance)} for distance in distances], [None] * len(xs)
+        if alike(xs[0]):
+            means = [self.mean_of(x) for x in xs]
+        else:
+            # The rounding of a library may depend on the alignment of an array, so each mean gets its own memory.
+            means = [mean.clone() for mean in self.mean_of(torch.cat([*xs], 1)).reshape(len(xs), 1, -1)]
+        parts = [self._own_part(names, x, mean) for x, mean in zip(xs, means, strict=True)]
+        return self._combine_ranks(parts), means
+
     def of_clients(self, x: Models) -> dict[str, torch.Tensor]:
         """Return the metrics of each node's model on its own held-out records, `[rows]` by name.
 
@@ -319,52 +357,61 @@ class Observer(Formulas):
     # Computing a metric
 
     def _evaluate_all(
-        self, names: Sequence[str], x: Models, common: torch.Tensor, with_sums: WithSums = nullcontext
+        self, names: Sequence[str], x: Models, common: torch.Tensor, with_sums: WithSums | None = None
     ) -> dict[str, float | None]:
         """Return these metrics of the nodes' models x, and time each. `common` is the server's or the mean model."""
-        # The metrics share this cache, so that each model and its predictions are computed only once.
-        cache = {USUAL_MODEL: _Models(x, common, self._new_predictions())}
         with self._fixed_random_seed():
-            ready = self._combine_ranks(names, cache, with_sums) if self._layout.size > 1 else {}
-            return {
-                name: ready[name] if name in ready else self.times.timed(name, self._evaluate, name, cache)
-                for name in names
-            }
+            if self._layout.size > 1:
+                part = self._own_part(names, x, common)
+                with with_sums(x, None if self._model_names else common) if with_sums else nullcontext():
+                    return self._combine_ranks([part])[0]
+            # The metrics share this cache, so that each model and its predictions are computed only once.
+            cache = {USUAL_MODEL: _Models(x, common, self._new_predictions())}
+            return {name: self.times.timed(name, self._evaluate, name, cache) for name in names}
 
-    def _combine_ranks(
-        self, names: Sequence[str], cache: dict[str, _Models], with_sums: WithSums
-    ) -> dict[str, float | None]:
-        """Send the nodes' numbers for the usual metrics in one collective, instead of one for each metric.
-
-        Return the metrics that are complete then. The scores of single nodes are completed in the cache instead.
-        """
-        x, mean, _ = cache[USUAL_MODEL]
-        terms: dict[str, NDArray] = {}
-        scores: dict[int, torch.Tensor] = {}  # Several names, such as the summaries, may have the same cached tensor.
+    def _own_part(self, names: Sequence[str], x: Models, common: torch.Tensor) -> _Part:
+        """Return the numbers of this rank's nodes for the usual metrics, and the values of all other metrics."""
+        cache = {USUAL_MODEL: _Models(x, common, self._new_predictions())}
+        part = _Part({}, {}, {}, common)
         for full_name in names:
             name = self._resolve(full_name)
             if name.is_left_to_scores and self._scores.has_value_per_node(name.metric):
                 rows, _, predictions = self._models(name.model, cache)
                 of_nodes = self.times.timed(full_name, self._scores.of_nodes, name.metric, rows, predictions)
-                scores[id(of_nodes)] = of_nodes
-            elif full_name in SUMS_OVER_NODES and name.function is column_of(full_name).of:
+                part.scores[full_name] = of_nodes
+            elif full_name in SUMS_OVER_NODES and name.source == "built in":
                 # With further models, the common one may not be the mean.
                 if full_name == "consensus" and self._model_names:
                     continue
-                if (values := self.times.timed(full_name, self._terms_of, full_name, x, mean)) is not None:
-                    terms[full_name] = self._only_counted(values.reshape(-1, 1))
-        if not terms and not scores:
-            return {}
+                if (values := self.times.timed(full_name, self._terms_of, full_name, x, common)) is not None:
+                    part.terms[full_name] = self._only_counted(values.reshape(-1, 1))
+        for name in names:
+            if name not in part.terms and name not in part.scores:
+                part.values[name] = self.times.timed(name, self._evaluate, name, cache)
+        return part
 
-        with with_sums(x):
-            totals, columns = totals_and_columns([*terms.values()], [v.numpy() for v in scores.values()], self._layout)
-        of_all_nodes = dict(zip(scores, map(torch.from_numpy, columns), strict=True))
-        for _, _, predictions in cache.values():
-            predictions |= {key: of_all_nodes[id(v)] for key, v in predictions.items() if id(v) in of_all_nodes}
-        means = {name: summed / self._n_counted for name, summed in zip(terms, totals, strict=True)}
-        if "loss" in means:
-            means["loss"] = self._objectives_from(means["loss"], mean)
-        return {name: self._unless_failed(float(value[0])) for name, value in means.items()}
+    def _combine_ranks(self, parts: Sequence[_Part]) -> list[dict[str, float | None]]:
+        """Complete the same metrics of several observations in one collective, instead of one for each value."""
+        rows = [part.values for part in parts]
+        first = parts[0]
+        if not first.terms and not first.scores:
+            return rows
+        name_by_tensor = {id(values): name for name, values in first.scores.items()}
+        terms = [np.concatenate([part.terms[name] for part in parts], axis=1) for name in first.terms]
+        scores = [np.stack([part.scores[name].numpy() for part in parts], axis=1) for name in name_by_tensor.values()]
+        totals, columns = totals_and_columns(terms, scores, self._layout)
+
+        for name, summed in zip(first.terms, totals, strict=True):
+            means = summed / self._n_counted
+            if name == "loss":
+                means = self._objectives_from(means, [part.common for part in parts])
+            for row, mean in zip(rows, means.tolist(), strict=True):
+                row[name] = self._unless_failed(mean)
+        of_all_nodes = dict(zip(name_by_tensor, map(torch.from_numpy, columns), strict=True))
+        for name, of_rank in first.scores.items():
+            for row, values in zip(rows, of_all_nodes[id(of_rank)].T, strict=True):
+                row[name] = self._scores.summary_of_score(self._resolve(name).metric, values, self._is_uncounted)
+        return rows
 
     def _evaluate(self, full_name: str, cache: dict[str, _Models]) -> float | None:
         name = self._resolve(full_name)

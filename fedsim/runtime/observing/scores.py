@@ -216,26 +216,30 @@ class Scores:
             cache: the predictions of these models so far.
         """
         parts = self._parse_name(name)
-        numbers = np.arange(self._layout.n)
-        if parts.suffix == "unseen":  # The clients that never train have the last numbers.
-            counted = numbers >= len(numbers) - self._problem.unseen_clients
-        elif parts.suffix.isdigit():
-            counted = numbers == int(parts.suffix)
-        else:
-            counted = ~left_out
-
         if parts.has_value_per_node:
             # `own_test_f1` or `node_test_f1`: each node gets a score, and these are summarised.
-            return self.summary(name, parts.suffix, self.of_nodes(name, x, cache), counted)
+            return self.summary_of_score(name, self.of_nodes(name, x, cache), left_out)
         if parts.scope == _POOLED:
             # `pooled_test_f1`: each node predicts its own records, and all predictions are scored together.
             by_node = self._predictions(_NODES_ON_OWN_RECORDS, parts.split, x, cache)
-            predictions = self._pooled_predictions(by_node, counted)
+            predictions = self._pooled_predictions(by_node, ~left_out)
         else:
             # `test_f1`: the common model is scored on the common records.
             predictions = self._predictions(_COMMON_MODEL, parts.split, common, cache)[0]
         value = self._score(parts.function, predictions)
         return None if math.isnan(value) else value
+
+    def summary_of_score(self, name: str, values: torch.Tensor, left_out: NDArray[np.bool_]) -> float | None:
+        """Return the `summary` of the nodes that the name of a score selects, by default all but those `left_out`."""
+        suffix = self._parse_name(name).suffix
+        numbers = np.arange(self._layout.n)
+        if suffix == "unseen":  # The clients that never train have the last numbers.
+            counted = numbers >= len(numbers) - self._problem.unseen_clients
+        elif suffix.isdigit():
+            counted = numbers == int(suffix)
+        else:
+            counted = ~left_out
+        return self.summary(name, suffix, values, counted)
 
     def summary(self, name: str, suffix: str, values_of_rank: torch.Tensor, counted: NDArray[np.bool_]) -> float | None:
         """Summarise a metric over the nodes in the mask `counted`. Return None if it is undefined for all of them.

@@ -9,8 +9,10 @@ import numpy as np
 
 from fedsim.columns import COUNTS
 from fedsim.parallel.layout import Layout
+from fedsim.runtime.observing.backlog import reasons_to_observe_at_once
 from fedsim.runtime.previews.state_memory import StateSize, in_units
 from fedsim.runtime.unused_keys import ALL_SIMULATE_ALL
+from fedsim.runtime.user_hooks import Progress, has_user_hook
 from fedsim.scenario.combinations import needs_server
 
 if TYPE_CHECKING:
@@ -88,7 +90,7 @@ def costs_by_rank(p: Prepared, ranks: int, size: StateSize) -> dict[str, Any]:
         "per": period,
         "share": share,
         "verdict": verdict,
-        "waits": notes_on_waiting(p) if ranks > 1 else [],
+        "waits": notes_on_waiting(p, ranks) if ranks > 1 else [],
     }
 
 
@@ -115,14 +117,17 @@ def rank_cost_lines(facts: dict[str, Any]) -> list[str]:
     return [*lines, *(f"  {note}" for note in facts["waits"])]
 
 
-def notes_on_waiting(p: Prepared) -> list[str]:
+def notes_on_waiting(p: Prepared, n_ranks: int | None = None, progress: Progress | None = None) -> list[str]:
     """Return a note on the settings that make all processes of a job meet in every round, if the method need not."""
     is_on_graph = p.kind.has_models and not (p.topology.is_server or p.algorithm.pools_records or p.kind.has_mailboxes)
     if not is_on_graph or (p.kind.in_rounds and needs_server(type(p.algorithm), vars(p.algorithm))):
         return []
     scenario = p.scenario
+    reasons = reasons_to_observe_at_once(p, n_ranks or p.layout.size)
+    if has_user_hook(progress):
+        reasons.append("a hook")
     intervals = {
-        "record.every": scenario.record.get("every", 1),
+        "record.every": scenario.record.get("every", 1) if reasons else None,
         "checkpoint.every": (scenario.checkpoint or {}).get("every"),
     }
     too_short = [key for key, interval in intervals.items() if interval and interval <= 1]
@@ -144,9 +149,10 @@ def notes_on_waiting(p: Prepared) -> list[str]:
 
     remedies = [f"{verb} {' and '.join(keys)}" for verb, keys in (("increase", too_short), ("remove", others)) if keys]
     when = "in every round" if p.kind.in_rounds else "again and again"
+    cause = f" Observations cannot be postponed with {' or '.join(reasons)}." if "record.every" in too_short else ""
     return [
         f"{', '.join([*too_short, *others])}: all processes wait for each other {when}, so a slow one delays all of"
-        f" them. To wait only for neighbours, {', and '.join(remedies)}"
+        f" them.{cause} To wait only for neighbours, {', and '.join(remedies)}"
     ]
 
 

@@ -1,0 +1,246 @@
+"""A job completes its observations in groups, and has the results of one process. This file is also its script."""
+
+import contextlib
+import os
+import pickle
+import signal
+import subprocess
+import warnings
+from pathlib import Path
+
+import networkx as nx
+import numpy as np
+import pytest
+from support.launching import command, needs_mpi
+
+import fedsim
+from fedsim.engine.rounds.run import Rounds
+from fedsim.errors import Diverged, Stopped
+from fedsim.parallel.collectives import connected
+from fedsim.results.frames import read_frames
+from fedsim.results.query_log import read_queries
+from fedsim.runtime import job_advancer
+from fedsim.runtime.observing import backlog
+from fedsim.runtime.play import Simulation
+
+ROUNDS = 40
+BASE = {
+    "topology": {"kind": "ring", "n": 7},
+    "problem": {"kind": "quadratic", "dim": 4},
+    "algorithm": {"kind": "decentralized_sgd", "eta": 0.01},
+    "schedule": {"horizon": ROUNDS},
+}
+SERVER = {"kind": "server", "n": 7}
+TABLE = {"data": {"kind": "breast_cancer", "normalise": "columns"}, "partition": {"kind": "iid", "held_out": 0.25}}
+LOGISTIC = {"kind": "logistic", "l2": 0.1, **TABLE}
+COMPRESSED = {"kind": "cdproxsgt", "eta": 0.1, "compress": {"kind": "top_k", "k": 2}}
+DIFF2 = {"kind": "diff2_gossip", "eta": 0.5, "restart_period": 5, "clip_grad": 1.5, "clip_diff": 1.0}
+PRIVATE = {
+    "problem": {"kind": "shared_curvature", "records": 700, "dim": 3},
+    "algorithm": DIFF2,
+    "privacy": {"epsilon": 3, "delta": 1e-5, "trust": "local"},
+}
+POSTPONED = {
+    "default": {"schedule": {"horizon": 150}},
+    "networkx": {"topology": nx.lollipop_graph(4, 3)},
+    "dadao": {"algorithm": {"kind": "dadao"}},
+    "cdproxsgt": {"problem": LOGISTIC | {"composite": {"kind": "l1", "weight": 0.05}}, "algorithm": COMPRESSED},
+    "fzoos": {
+        "topology": {"kind": "ring", "n": 3},
+        "problem": {"kind": "synthetic_quadratic", "dim": 2},
+        "algorithm": {"kind": "fzoos_gossip", "features": 10, "gossip": 1, "local_steps": 1},
+        "schedule": {"horizon": 16},
+    },
+    "diff2": PRIVATE,
+    "balancing": {
+        "problem": {"kind": "router_scores", "tokens": 56, "moe_num_experts": 4, "moe_top_k": 2},
+        "algorithm": {"kind": "router_replay", "bias_rule": "sign", "bias_sync": "gossip"},
+    },
+    "network": {"problem": {"kind": "module", "hidden": [3], **TABLE}, "start": {"kind": "problem"}},
+    "server": {"topology": SERVER, "algorithm": {"kind": "fedavg", "lr": 0.01, "participants": 3}},
+    "byzantine": {"adversary": {"nodes": [4], "kind": "sign_flip"}},
+    "only distance": {"record": {"metrics": ["distance"]}},
+}
+OTHERS = {
+    "other metrics": {"record": {"metrics": ["suboptimality", "stationarity", "relative_error", "own_loss.worst"]}},
+    "intervals": {"record": {"every": 2, "intervals": {"loss": 14}}, "checkpoint": {"every": 9}},
+    "spent privacy": PRIVATE | {"stop": {"epsilon": 2}},
+    "target": {"algorithm": {"kind": "extra"}, "stop": {"distance": 0.1}},
+    "best model": {"keep": {"best": "loss"}},
+}
+DIVERGING = {
+    "huge metrics": {"algorithm": {"kind": "extra", "eta": 1e3}},
+    "infinite state": {"algorithm": {"kind": "extra", "eta": 1e20}, "record": {"intervals": {"*": 100}}},
+    "both": {"algorithm": COMPRESSED | {"eta": 1e12}},
+    "events": {"algorithm": {"kind": "a2cid2", "step": 1e6}},
+    "private": PRIVATE | {"algorithm": DIFF2 | {"eta": 1e9, "restart_period": 40}},
+}
+CASES = POSTPONED | OTHERS | DIVERGING
+
+
+def run(sections, folder, **options):
+    with contextlib.suppress(Diverged, Stopped):
+        fedsim.run(**BASE | sections, folder=folder, **options)
+    connected().barrier()
+
+
+def everything(folder):
+    result = fedsim.load(folder)
+    facts = {name: result.facts.get(name) for name in ("status", "error", "digest", "ending", "totals")}
+    saved = read_frames(folder)
+    frames = saved and {name: np.asarray(value).tobytes() for name, value in vars(saved).items()}
+    return facts, [*result.metrics.drop(columns="wall_seconds").map(repr).to_dict().items()], frames
+
+
+def run_all(patch):
+    """Run each case. Return the waits of this rank outside the method's own steps, and the sizes of its groups."""
+    transport = connected()
+    results = {}
+    waits, groups = [], []
+
+    def counted(function, sign):
+        def call(*arguments):
+            before = transport.calls
+            value = function(*arguments)
+            waits.append(sign * (transport.calls - before))
+            return value
+
+        return call
+
+    def case(name, sections, **options):
+        waits.clear()
+        groups.clear()
+        run(sections, name, **options)
+        results[name] = sum(waits), [*filter(None, groups)]
+
+    record = Simulation._record
+    patch.setattr(Simulation, "_record", lambda self, rows: groups.append(len(rows)) or record(self, rows))
+    patch.setattr(Simulation, "run", counted(Simulation.run, 1))
+    patch.setattr(job_advancer.JobAdvancer, "_run_piece", counted(job_advancer.JobAdvancer._run_piece, -1))
+    # The groups must not depend on the speed of the machine.
+    patch.setattr(backlog, "JOB_GROUP_SECONDS", 1e9)
+    patch.setattr(backlog, "JOB_METRIC_SECONDS", 1e9)
+    patch.setattr(job_advancer, "OLD_ROWS_SECONDS", 1e9)
+    for name, sections in CASES.items():
+        case(name, sections)
+    case("hook", {}, progress=None if transport.rank else lambda *_: None)
+    with patch.context() as inner:
+        inner.setattr(backlog, "JOB_WAITING_NUMBERS", 5 * 3 * 4)
+        case("little memory", {})
+    with patch.context() as inner:
+        inner.setattr(backlog, "JOB_METRIC_SECONDS", 1e-9 if transport.rank == 2 else 1e9)
+        case("slow metrics", {})
+
+    def refuse_round_5(row, problem):
+        if row["round"] == 5:
+            raise Diverged("too large")
+
+    with patch.context() as inner:
+        inner.setattr("fedsim.runtime.play.refuse_diverged_row", refuse_round_5)
+        case("diverged black box", CASES["fzoos"])
+
+    # From here on, only rounds take time: round k takes k seconds.
+    clock = [0.0]
+    signal_rounds = []
+
+    def next_round(runner, original=Rounds._next_round):
+        original(runner)
+        clock[0] += runner.now
+        if transport.rank == 1 and runner.now in signal_rounds:
+            signal.raise_signal(signal.SIGTERM)
+
+    patch.setattr(Rounds, "_next_round", next_round)
+    patch.setattr(job_advancer, "perf_counter", lambda: clock[0])
+    case("timed", {})
+    with patch.context() as inner:
+        inner.setattr(job_advancer, "OLD_ROWS_SECONDS", 10)
+        case("old rows", {"record": {"every": 8}})
+    signal_rounds.append(17)
+    case("signal", {})
+    return results
+
+
+@pytest.fixture(
+    scope="module", params=[pytest.param("mpi", marks=needs_mpi), pytest.param("torch", marks=pytest.mark.long)]
+)
+def job(request, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("job")
+    environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1]), "OMP_NUM_THREADS": "1"}
+    done = subprocess.run(
+        command(request.param, 3, __file__), cwd=folder, env=environment, capture_output=True, text=True
+    )
+    assert done.returncode == 0, done.stderr[-5000:]
+    return folder, pickle.loads((folder / "results").read_bytes()), " ".join(done.stderr.split())
+
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_the_results_are_those_of_one_process_that_observes_at_once(job, tmp_path, case):
+    """They have the same rows, frames, digest, totals and ending, and the same message after a divergence."""
+    folder, _, _ = job
+    run(CASES[case], tmp_path, progress=lambda *_: None)
+    assert everything(folder / case) == everything(tmp_path)
+    assert (fedsim.load(tmp_path).facts["status"] == "failed") == (case in DIVERGING)
+
+
+@pytest.mark.parametrize("case", POSTPONED)
+def test_the_waits_of_observations_do_not_grow_with_their_number(job, case):
+    """A group needs a meeting, the mean models, two sums of metrics, its frames and its time."""
+    _, results, _ = job
+    waits, groups = results[case]
+    assert len(groups) == (4 if case == "default" else 3)
+    assert waits <= 7 * len(groups)
+
+
+def test_a_target_the_best_model_and_a_hook_get_each_row_at_once(job):
+    """The note on waiting names each of them, and no other case has one."""
+    _, results, printed = job
+    for case, reason in {"target": "stop.distance", "best model": "keep.best", "hook": "a hook"}.items():
+        assert {*results[case][1]} == {1}
+        assert f"cannot be postponed with {reason}." in printed
+    assert printed.count("all processes wait for each other") == 3
+
+
+def test_memory_and_the_slowest_metrics_of_any_rank_limit_a_group(job):
+    _, results, _ = job
+    assert max(results["little memory"][1]) == 5
+    assert max(results["slow metrics"][1]) == 1
+
+
+def test_each_row_has_its_measured_time(job):
+    """If round k takes k seconds, an interpolation within a group would not give the triangular numbers."""
+    folder, results, _ = job
+    assert results["timed"][1] == [1, 1, ROUNDS - 1]
+    assert fedsim.load(folder / "timed").metrics["wall_seconds"].tolist() == np.arange(ROUNDS + 1).cumsum().tolist()
+
+
+def test_old_rows_are_recorded_without_waiting_for_the_next_observation(job, tmp_path):
+    folder, results, _ = job
+    assert results["old rows"][1] == [1] * 6
+    run({"record": {"every": 8}}, tmp_path)
+    assert everything(folder / "old rows") == everything(tmp_path)
+
+
+def test_the_checkpoint_after_a_signal_has_all_earlier_rows(job):
+    folder, _, _ = job
+    assert 17 <= len(fedsim.load(folder / "signal").metrics) <= 20
+    fedsim.resume(folder / "signal")
+    assert everything(folder / "signal") == everything(folder / "timed")
+
+
+def test_the_ledger_and_the_log_of_queries_include_the_rounds_after_a_divergence(job):
+    folder, _, _ = job
+    private = fedsim.load(folder / "private")
+    assert private.facts["privacy"]["epsilon"] > private.metrics["epsilon"].iloc[-1]
+    assert len(fedsim.load(folder / "diverged black box").metrics) == 6
+    assert read_queries(folder / "diverged black box")["round"].max() == 15
+
+
+if __name__ == "__main__":
+    warnings.simplefilter("error", RuntimeWarning)
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        all_results = run_all(monkeypatch)
+    if connected().rank == 0:
+        Path("results").write_bytes(pickle.dumps(all_results))
