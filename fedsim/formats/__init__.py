@@ -1,1 +1,1 @@
-"""Reads files in general formats: text tables, compressed files and spreadsheets. It imports only `errors`."""
+"""General formats of files: text tables, compressed files, arrays and spreadsheets. It imports only `errors`."""

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     import numpy as np
     import pyarrow as pa
 
+    from fedsim.formats.npz import Pieces
     from fedsim.scenario.scenario import Scenario
 
 RUN = "run.json"
@@ -193,13 +194,13 @@ class RunFolder:
     # A checkpoint has one state file, and under "grown" further files for arrays that only grow. The manifest is the
     # entry of the newest checkpoint, with a list of the older ones under "before".
 
-    def save_checkpoint(self, arrays: dict[str, np.ndarray], facts: dict[str, Any]) -> None:
+    def save_checkpoint(self, arrays: Mapping[str, np.ndarray | Pieces], facts: dict[str, Any]) -> None:
         """Write a new checkpoint, and keep the previous one.
 
         The arrays are written first. The checkpoint only becomes valid when the manifest, which lists the checkpoints,
         is replaced in one atomic step.
         """
-        import numpy as np
+        from fedsim.formats import npz
 
         root = self.path / CHECKPOINT
         root.mkdir(exist_ok=True)
@@ -211,12 +212,12 @@ class RunFolder:
         number = 1 + max((int(match[1]) for name in used_names if (match := STATE.match(name))), default=0)
 
         # Arrays that only grow are appended to the files of the previous checkpoint. All others go into the state file.
-        growing = {name: array for name, array in arrays.items() if name in growing_arrays.NAMES}
+        growing = {name: npz.as_array(array) for name, array in arrays.items() if name in growing_arrays.NAMES}
         others = {name: array for name, array in arrays.items() if name not in growing}
         grown = growing_arrays.save(root, number, growing, previous.get("grown", {}) if previous else {})
         state_file = root / f"state-{number:08d}.npz"
         with whole(state_file) as file:
-            np.savez(file, **others)  # type: ignore[arg-type]
+            npz.write(file, others)
             file.flush()
             os.fsync(file.fileno())
             sha256 = sha256_of(Path(file.name))
@@ -253,7 +254,9 @@ class RunFolder:
             if is_own and file.name not in kept:
                 patiently(file.unlink)
 
-    def load_checkpoint(self, inputs: Mapping[str, str]) -> tuple[dict[str, np.ndarray], dict[str, Any]] | None:
+    def load_checkpoint(
+        self, inputs: Mapping[str, str]
+    ) -> tuple[dict[str, np.ndarray | Pieces], dict[str, Any]] | None:
         """Return the arrays and facts of the last intact checkpoint, or None. Print a warning if the newest is damaged.
 
         A checkpoint only counts as intact if the metrics that were recorded before it are intact, too.
@@ -264,7 +267,7 @@ class RunFolder:
         Raises:
             InputError: there are checkpoints, but all of them are damaged or belong to other inputs.
         """
-        import numpy as np
+        from fedsim.formats import npz
 
         root = self.path / CHECKPOINT
         damages = []  # a message for each checkpoint that was skipped
@@ -282,8 +285,7 @@ class RunFolder:
                     continue
                 if sha256_of(state_file) != facts["sha256"]:
                     raise ValueError("it is not what was written")
-                with np.load(state_file, allow_pickle=False) as file:
-                    arrays = {name: file[name] for name in file.files}
+                arrays = npz.read(state_file)
                 arrays |= growing_arrays.load(root, facts.get("grown", {}))
             except (OSError, ValueError, KeyError, EOFError, zipfile.BadZipFile, zlib.error) as error:
                 arrays = {}  # The memory of a damaged checkpoint is needed for the previous one.

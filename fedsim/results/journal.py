@@ -19,6 +19,7 @@ from fedsim.results.recorder import Recorder, metrics_hash, read_metrics
 from fedsim.system.locks import holding
 
 if TYPE_CHECKING:
+    from fedsim.formats.npz import Pieces
     from fedsim.scenario.scenario import Scenario
 
 # Factors by which the last value of a finished run is far above its first one. A start may be near the optimum.
@@ -81,7 +82,7 @@ class Journal:
             self._folder_lock.close()
             raise
 
-    def read_checkpoint(self) -> dict[str, NDArray] | None:
+    def read_checkpoint(self) -> dict[str, NDArray | Pieces] | None:
         """Return the arrays of the last intact checkpoint, with `journal.rows` and `journal.wall_seconds`, or None."""
         checkpoint = self._files.load_checkpoint(self._input_hashes)
         if checkpoint is None:
@@ -145,7 +146,7 @@ class Journal:
         except OSError as error:
             raise unwritable(self._files.path, error) from error
 
-    def checkpoint(self, arrays: dict[str, NDArray], wall: float) -> None:
+    def checkpoint(self, arrays: Mapping[str, NDArray | Pieces], wall: float) -> None:
         """Save the whole state together with the length of the metrics."""
         assert self._recorder is not None
         with self._reporting_write_errors():

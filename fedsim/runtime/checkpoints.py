@@ -10,9 +10,9 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedsim.errors import RunError
-from fedsim.parallel.collectives import broadcast_scalar, gather_state, reduce_counts, scatter_state
+from fedsim.parallel.collectives import broadcast_scalar
+from fedsim.parallel.saved_state import gathering_state, scatter_state
 from fedsim.runtime.observing.framing import TRAFFIC
-from fedsim.system.memory import memory
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -109,38 +109,26 @@ def save_state(
     """Write a checkpoint, and the frames so far. All ranks call this.
 
     The checkpoint has the runner's state, the bytes that each edge has carried, and the Python attributes that nodes
-    have changed in their models. If it `is_optional`, and is too large or cannot be written, there is only a warning.
+    have changed in their models. If it `is_optional` and cannot be written, there is only a warning.
     """
     layout = p.layout
     state = runner.save()
-    if is_optional and layout.size > 1:
-        # The ranks may run on many hosts, and rank 0 must hold the states of all.
-        n_bytes = reduce_counts({"bytes": sum(array.nbytes for array in state.values())}, layout)["bytes"]
-        if n_bytes > broadcast_scalar(memory() / 4, layout):
-            if journal:
-                _warn(f"the state of {n_bytes / 1e9:.1f} GB is large for the memory of rank 0")
-            return
-
-    gathered = gather_state(state, runner.row_names, layout)
     traffic = framer.write_and_get_state()
     node_states = p.problem.node_states
     if node_states:
         node_states.share(layout)
-    if gathered is None or journal is None:
-        return
-    try:
-        attributes = node_states.saved() if node_states else None
-        if attributes is not None:
-            gathered[ATTRIBUTES] = attributes
-        journal.checkpoint(gathered | traffic, seconds)
-    except RunError as error:
-        if not is_optional:
-            raise
-        _warn(str(error))
-
-
-def _warn(reason: str) -> None:
-    print(f"fedsim: no checkpoint was saved, and the run continues: {reason}", file=sys.stderr)
+    with gathering_state(state, runner.row_names, layout) as gathered:
+        if journal is None:
+            return
+        try:
+            attributes = node_states.saved() if node_states else None
+            if attributes is not None:
+                gathered[ATTRIBUTES] = attributes
+            journal.checkpoint(gathered | traffic, seconds)
+        except RunError as error:
+            if not is_optional:
+                raise
+            print(f"fedsim: no checkpoint was saved, and the run continues: {error}", file=sys.stderr)
 
 
 class Start(NamedTuple):

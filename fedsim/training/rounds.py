@@ -140,11 +140,7 @@ class RoundsDriver:
             saved["groups"] = np.array(self._round_start.pinned_before_gradients)
         with self._round_start.statistics_restored():
             fields = self._runner.fields()
-        # A simulation gathers the clients of all ranks here, but every rank of a loop saves its own.
-        first_position = self._method.layout.lo
-        return saved | saved_fields(
-            fields, self._runner.first_state, lambda kept: (kept.at + first_position, kept.rows)
-        )
+        return saved | saved_fields(fields, self._runner.first_state, self._method.layout.lo)
 
     def load(self, saved: dict[str, NDArray]) -> None:
         self._groups.pinned = None

@@ -5,11 +5,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from support.runs import prepared_run
-from support.threads import in_ranks
+from support.threads import in_ranks, local_shard
 
 from fedsim.live.node_events import ACCEPT, ANSWER, APPLY, OFFER, READ
 from fedsim.live.trace import Trace
-from fedsim.parallel.collectives import local_shard, reduce_counts
+from fedsim.parallel.collectives import reduce_counts
 from fedsim.parallel.layout import Layout
 from fedsim.study.check import check
 

@@ -8,7 +8,7 @@ import pytest
 import torch
 from support.cases import without_trials
 from support.runs import prepared_run
-from support.threads import in_ranks
+from support.threads import in_ranks, local_shard
 from torch import nn
 
 import fedsim
@@ -19,7 +19,7 @@ from fedsim.cluster.churn import availability, next_available_times, presence, r
 from fedsim.cluster.faults import Outages
 from fedsim.cluster.sections import Bursts, Churn
 from fedsim.errors import InputError
-from fedsim.parallel.collectives import local_shard, reduce_counts
+from fedsim.parallel.collectives import reduce_counts
 from fedsim.parallel.layout import Layout
 from fedsim.topology.build import build
 

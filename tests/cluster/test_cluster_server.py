@@ -6,10 +6,9 @@ from itertools import pairwise
 import numpy as np
 import pytest
 from support.runs import prepared_run
-from support.threads import in_ranks
+from support.threads import in_ranks, local_shard
 
 from fedsim.errors import InputError
-from fedsim.parallel.collectives import local_shard
 from fedsim.parallel.layout import Layout
 from fedsim.problems.analytic.quadratic import Quadratic
 from fedsim.study.timeline import _spans_of_runner

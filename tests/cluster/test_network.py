@@ -5,13 +5,12 @@ from dataclasses import dataclass, replace
 import numpy as np
 import pytest
 from support.runs import prepared_run
-from support.threads import in_ranks
+from support.threads import in_ranks, local_shard
 
 import fedsim
 from fedsim.cluster.activity import COMPUTE, DOWN, NOTHING, ROUND, UP, Step
 from fedsim.cluster.clock import NodeClocks
 from fedsim.cluster.platform import platform_of
-from fedsim.parallel.collectives import local_shard
 from fedsim.parallel.layout import Layout
 from fedsim.study.check import as_text
 from fedsim.topology.build import build

@@ -57,3 +57,8 @@ def in_ranks(size, play):
     if mistakes:
         raise mistakes[0]
     return found
+
+
+def local_shard(arrays, rows, layout):
+    """Return this rank's part of a complete state. `rows` names the arrays that have one row per node, and are cut."""
+    return {name: a[layout.lo : layout.hi] if name in rows else a for name, a in arrays.items()}

@@ -447,8 +447,7 @@ class Rounds(Runner):
     def save(self) -> dict[str, NDArray]:
         """Return the arrays of a checkpoint. All ranks call this."""
         self._share_findings()
-        gather_clients = partial(states.clients_of_all_ranks, layout=self._layout)
-        saved = states.saved_fields(self.fields(), state=self._states[0], saved_clients=gather_clients)
+        saved = states.saved_fields(self.fields(), self._states[0], self._layout.lo)
         # The entry "round" is a pair: the numbers of rounds and of sampled minibatches (`draws`, equal in all oracles).
         saved["round"] = np.array([self._round, self._oracles[0].draws])
 
