@@ -292,6 +292,7 @@ class CDProxSGT(Compressed):
     traits: ClassVar[Traits | None] = Traits("2 dim, compressed", exact=True, assumes="smooth")
     paper: ClassVar[str] = "Yan et al., ICML 2023, Algorithm 2"
     proximal: ClassVar[bool] = True
+    _tracks_mean_gradient: ClassVar[bool] = True
 
     compress_y: Compression | None = None
     gammas: ClassVar[Mapping[str, str]] = {"gamma_x": "compress", "gamma_y": "compress_y"}
@@ -330,7 +331,7 @@ class CDProxSGT(Compressed):
         y = _gossip_step(y_before_gossip, self.gamma_y, mixed_y_hat, y_hat)
 
         before_prox, moments = self.optimiser(s.x, y, s.moments, k, self.eta)
-        x_before_gossip = f.prox(before_prox, self.eta)
+        x_before_gossip = self._prox_after_step(before_prox, moments, k, f)
         x_hat, mixed_x_hat = await self._update_and_mix_copies(
             self.compress, x_before_gossip, s.x_hat, rng, "compress x"
         )
@@ -397,7 +398,7 @@ class ChocoSGD(Compressed):
         """
         g = clipped(f.gradient(s.x, self.batch, rng), self.clip)
         before_prox, moments = self.optimiser(s.x, g, s.moments, k, self.eta)
-        before_gossip = f.prox(before_prox, self.eta)
+        before_gossip = self._prox_after_step(before_prox, moments, k, f)
 
         # Large models need the memory of the old state for the exchange. So pass `s.x_hat` to the coroutine first,
         # then free the old state, and only then start the exchange by awaiting it.

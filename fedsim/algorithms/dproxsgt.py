@@ -10,6 +10,7 @@ import torch
 
 from fedsim.algorithms.mixings import count_mixings, many_mixings_notes, mixed
 from fedsim.algorithms.optimisers import PLAIN, UpdateRule, fitted
+from fedsim.algorithms.proximal import notes_on_prox, prox_after
 from fedsim.algorithms.steps import clipped
 from fedsim.algorithms.variance_reduction import PLAIN as PLAIN_GRADIENT
 from fedsim.algorithms.variance_reduction import Estimator
@@ -33,6 +34,7 @@ class WithUpdateRule(SyncAlgorithm):
     """
 
     needs: ClassVar[tuple[str, ...]] = ("edges", "mixing")
+    _tracks_mean_gradient: ClassVar[bool] = False
 
     eta: StepSize
     optimiser: UpdateRule = PLAIN
@@ -44,6 +46,12 @@ class WithUpdateRule(SyncAlgorithm):
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         return step_constants(self.eta, setting)
+
+    def notes(self, setting: Setting) -> tuple[str, ...]:
+        return notes_on_prox(self.optimiser, self.eta, setting.problem, is_common=self._tracks_mean_gradient)
+
+    def _prox_after_step(self, x: torch.Tensor, moments: Any, k: int, f: Oracle) -> torch.Tensor:
+        return prox_after(self.optimiser, x, moments, k, self.eta, f, is_common=self._tracks_mean_gradient)
 
     def state_metrics(self, s: Any, f: Oracle) -> Mapping[str, torch.Tensor]:
         """Return the numbers of nonzero coordinates of the models before mixing (`s.half`) and after it (`s.x`)."""
@@ -119,6 +127,7 @@ class DProxSGT(WithUpdateRule):
     traits: ClassVar[Traits | None] = Traits("2 dim", exact=True, assumes="smooth", changing=True)
     paper: ClassVar[str] = "Yan et al., ICML 2023, Algorithm 1"
     proximal: ClassVar[bool] = True
+    _tracks_mean_gradient: ClassVar[bool] = True
 
     order: Literal["atc", "semi_atc", "diging"] = "atc"
     estimator: Estimator = PLAIN_GRADIENT
@@ -136,7 +145,7 @@ class DProxSGT(WithUpdateRule):
         return resolved.derived(gossip=n_mixings, estimator=self.estimator.resolve(setting, self.batch))
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
-        return many_mixings_notes(self.gossip, setting)
+        return (*super().notes(setting), *many_mixings_notes(self.gossip, setting))
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> TrackedState:
         """Set the model x and the unmixed model `half` to x0, and the tracker y and the last gradient g to 0.
@@ -193,7 +202,7 @@ class DProxSGT(WithUpdateRule):
     ) -> tuple[torch.Tensor, Any]:
         """Return the models after the optimiser's step and the prox, and the optimiser's new state."""
         x, moments = self.optimiser(x, direction, moments, k, self.eta)
-        return f.prox(x, self.eta), moments
+        return self._prox_after_step(x, moments, k, f), moments
 
     async def _mix_both(self, x: torch.Tensor, h: torch.Tensor) -> list[torch.Tensor]:
         """Return `W x` and `W h`. They are sent as one message, because neither depends on the other."""

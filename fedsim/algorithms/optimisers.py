@@ -45,6 +45,9 @@ class _Rule(ABC):
     """Base of the optimisers. As in torch, they leave a tensor and its moments alone if it has no gradient."""
 
     _skipped: Places = field(default=(), init=False, repr=False)
+    # These two describe the problem's composite term, for `proximal.py`.
+    _weak_convexity: float = field(default=0.0, init=False, repr=False)
+    _has_separable_term: bool = field(default=False, init=False, repr=False)
 
     def constants(self) -> tuple[Constant, ...]:
         """Return constants that tell which parameters are trained in a special way."""
@@ -190,6 +193,14 @@ class Adam(_Rule):
         The result is then `[rows, 4, dim]`, and also has each parameter's own bias corrections for the two means.
         """
         return x.new_zeros(len(x), 4 if self._counts else 2, x.shape[1])
+
+    def steps_of_coordinates(self, moments: torch.Tensor, k: int, step: float) -> torch.Tensor:
+        """Return the factors `[rows, dim]` of the mean gradient in step number k, from the moments after it."""
+        square = moments[:, _SQUARE]
+        correction = moments[:, 3] if moments.shape[1] == 4 else _bias_corrections(self, k, square)[1]
+        # A coordinate that has never had a gradient has no scale yet.
+        denominator = torch.where(square > 0, (square / correction).sqrt() + self.epsilon, 1.0)
+        return warmed_up(step, self.warm_up_steps, k, square) * denominator.reciprocal()
 
     def _step(
         self, x: torch.Tensor, g: torch.Tensor, moments: Moments, k: Number, step: Any, reuse: bool
@@ -367,6 +378,9 @@ def fitted(optimiser: AnyOptimiser, problem: Problem) -> AnyOptimiser:
         facts["_skipped"] = problem.skipped_tensors
     if isinstance(optimiser, Adam) and problem.skips_vary:
         facts["_counts"] = True
+    if problem.has_composite:
+        facts["_weak_convexity"] = problem.weak_convexity
+        facts["_has_separable_term"] = getattr(problem, "_has_separable_term", False)
 
     if isinstance(optimiser, Muon):
         facts["_matrices"] = matrices = tuple(problem.hidden_matrices)

@@ -11,6 +11,7 @@ import torch
 from fedsim.algorithms.aggregation import Aggregating
 from fedsim.algorithms.dproxsgt import WithUpdateRule, nonzeros, step_constants
 from fedsim.algorithms.optimisers import PLAIN, ModelUpdateRule, fitted
+from fedsim.algorithms.proximal import notes_on_prox, prox_after
 from fedsim.algorithms.steps import clipped
 from fedsim.api.algorithm import Constant, Draws, Oracle, Provenance, Sampling, Setting, SyncAlgorithm
 from fedsim.api.ranges import Count, Positive, Share
@@ -79,6 +80,10 @@ class AllReduceSGD(Aggregating):
         """Return the number of parameters that Muon trains."""
         return self.optimiser.constants()
 
+    def notes(self, setting: Setting) -> tuple[str, ...]:
+        on_prox = notes_on_prox(self.optimiser, self.eta, setting.problem, is_common=self.order == "mean_first")
+        return (*super().notes(setting), *on_prox)
+
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> ModelState:
         """Start all nodes at the mean of their starting points.
 
@@ -100,12 +105,13 @@ class AllReduceSGD(Aggregating):
             return await self._average_proximal_steps(s, g, k, f)
         mean_gradient, robust_rule_memory = await self._mean_gradient(g, s, f)
         x, moments = self._common_step(s, mean_gradient, k)
-        return ModelState(f.prox(x, self.eta), moments, robust_rule_memory)
+        x = prox_after(self.optimiser, x, moments, k, self.eta, f, is_common=True)
+        return ModelState(x, moments, robust_rule_memory)
 
     async def _average_proximal_steps(self, s: ModelState, g: torch.Tensor, k: int, f: Oracle) -> ModelState:
         """Let every node take a proximal step along its own gradient, and average the results."""
         x, moments = self.optimiser(s.x, g, s.moments, k, self.eta)
-        x = f.prox(x, self.eta)
+        x = prox_after(self.optimiser, x, moments, k, self.eta, f, is_common=False)
         if not self._sends_changes:
             return ModelState((await Mean(x)).expand_as(x).clone(), moments)
         # Attacks, compression and robust rules apply to changes, so the nodes send these instead of their models.
@@ -230,7 +236,7 @@ class DecentralizedSGD(WithUpdateRule):
 
         # Mixing a large model needs much memory, so each tensor is freed after its last use.
         del g
-        after_prox = f.prox(x, self.eta)
+        after_prox = self._prox_after_step(x, moments, k, f)
         del x
         self._free_old_state(s)
 

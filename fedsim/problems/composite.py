@@ -1,15 +1,16 @@
 """Composite terms `r(x)`, with their value, prox in closed form, and weak convexity constant.
 
 `prox(v, step) = argmin_x r(x) + ||x - v||^2 / (2 step)` per row of `v [rows, dim]`. Zeros are exact, and always +0.0.
+Terms for which `is_separable` holds also take a step for each coordinate, `[rows, dim]`.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
-from typing import Annotated, ClassVar, NamedTuple
+from typing import Annotated, Any, ClassVar, NamedTuple
 
 import torch
 from pydantic import Field
@@ -29,7 +30,7 @@ class Term(ABC):
         weak_convexity: rho >= 0 such that `r + (rho/2) ||.||^2` is convex. The prox needs `step < 1 / rho`.
         convex: whether `rho = 0`.
         parameters: names of the model's tensors to which the term applies, with `*` as a wildcard. `["*weight"]`
-            excludes the biases. By default the term applies to the whole model.
+            excludes the biases, or the intercept of a linear problem. By default the term applies to the whole model.
     """
 
     weak_convexity: ClassVar[float] = 0.0
@@ -343,20 +344,28 @@ class OnTensors(Term):
     Args:
         term: function of the selected coordinates, which are joined to one vector.
         names, sizes: names and sizes of all tensors of the model, in order.
+        parts: further names that the patterns may match, each with a mask `[dim]` of its coordinates.
 
     Raises:
         InputError: a pattern matches no tensor.
     """
 
-    def __init__(self, term: Term, names: Sequence[str], sizes: Sequence[int]) -> None:
+    def __init__(
+        self, term: Term, names: Sequence[str], sizes: Sequence[int], parts: Mapping[str, torch.Tensor] | None = None
+    ) -> None:
+        parts = parts or {}
+        known = *names, *parts
         patterns = term.parameters or ("*",)
         for pattern in patterns:
-            if not any(fnmatchcase(name, pattern) for name in names):
-                raise InputError(f"problem.composite.parameters: {pattern!r} matches none of {', '.join(names)}")
+            if not any(fnmatchcase(name, pattern) for name in known):
+                raise InputError(f"problem.composite.parameters: {pattern!r} matches none of {', '.join(known)}")
         self.term = term
         self.patterns = tuple(patterns)
         is_chosen_tensor = [any(fnmatchcase(name, pattern) for pattern in patterns) for name in names]
         is_chosen_coordinate = torch.repeat_interleave(torch.tensor(is_chosen_tensor), torch.tensor(list(sizes)))
+        for name, mask in parts.items():
+            if any(fnmatchcase(name, pattern) for pattern in patterns):
+                is_chosen_coordinate |= mask
         self._coordinates = is_chosen_coordinate.nonzero()[:, 0]
 
     @property
@@ -370,11 +379,19 @@ class OnTensors(Term):
         """Return the value of the term at the selected coordinates."""
         return self.term.value(x[:, self._coordinates])
 
-    def prox(self, v: torch.Tensor, step: float) -> torch.Tensor:
+    def prox(self, v: torch.Tensor, step: Any) -> torch.Tensor:
         """Return the prox of the term for the selected coordinates, and v for the others."""
+        if isinstance(step, torch.Tensor) and step.shape[1:] == v.shape[1:]:
+            step = step[:, self._coordinates]
         out = v.clone()
         out[:, self._coordinates] = self.term.prox(v[:, self._coordinates], step)
         return out
+
+
+def is_separable(term: Term) -> bool:
+    """Return whether a term is known to be a sum of convex functions of single coordinates. A subclass need not be."""
+    inner = term.term if isinstance(term, OnTensors) else term
+    return type(inner) in (L1, ElasticNet, Box, NonNegative)
 
 
 def rounding(x: torch.Tensor) -> float:
