@@ -33,10 +33,15 @@ def export(
     """
     import torch
 
+    from fedsim.results.models import notes_on_node_number
     from fedsim.results.result import load_run
 
     run = load_run(folder)
-    model = run.model(_which_model(node, best))
+    which = _which_model(node, best)
+    model = run.model(which)
+    if isinstance(which, int):
+        for note in notes_on_node_number(run.folder, "--node", which):
+            typer.echo(f"note: {note}", err=True)
     if isinstance(model, torch.nn.Module):
         tensors = model.state_dict()
     else:

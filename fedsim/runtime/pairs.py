@@ -73,11 +73,12 @@ def _sets_values_by_node(scenario: Scenario, n: int) -> bool:
     """Return whether a scenario has settings that refer to nodes by their numbers."""
     settings = [scenario.given.get(name, scenario.sections.get(name)) for name in SECTIONS_WITH_VALUES_BY_NODE]
     has_start_file = isinstance((scenario.start or {}).get("value"), str)
-    return has_start_file or any(_is_by_node(setting, n) for setting in settings)
+    lists_attackers = isinstance((scenario.adversary or {}).get("nodes"), list)
+    return has_start_file or lists_attackers or any(_is_by_node(setting, n) for setting in settings)
 
 
 def _is_by_node(value: Any, n: int) -> bool:
-    """Return whether a value or a section contains settings for single nodes: a key `nodes`, or a list of n values."""
+    """Return whether a value or a section contains a list of n values. The `nodes` of a cluster are names."""
     if isinstance(value, Mapping) and not has_labels(value):
-        return "nodes" in value or any(_is_by_node(part, n) for part in value.values())
+        return any(_is_by_node(part, n) for key, part in value.items() if key != "nodes")
     return isinstance(value, list | tuple) and len(value) == n

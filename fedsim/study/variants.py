@@ -18,6 +18,7 @@ from fedsim.problems.build import notes_on_uncovered_preparation
 from fedsim.problems.held_out import records_of
 from fedsim.results.comparison.question import Question
 from fedsim.runtime.build import prepare
+from fedsim.runtime.node_numbers import notes_on_numbers
 from fedsim.runtime.observing.scores import Scores
 from fedsim.runtime.pacing import pacing_notes
 from fedsim.runtime.pairs import notes_on_pairs
@@ -196,6 +197,7 @@ def notes(prepared: Prepared) -> list[str]:
         *_notes_on_defaults(prepared),
         *_tuning_on_test_records(prepared),
         *notes_on_pairs(prepared),
+        *notes_on_numbers(prepared),
         *prepared.algorithm.notes(prepared.setting),
         *pacing_notes(prepared),
         *_warning_on_restart_phase(prepared),

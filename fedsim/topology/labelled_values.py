@@ -28,6 +28,21 @@ def series_as_data(value: Any) -> Any:
     return {"labels": list(map(str, index.tolist())), "values": values}
 
 
+def notes_on_default_index(key: str, given: Any, topology: Topology) -> list[str]:
+    """Return a note if a Series is read by position, although its index would name the nodes in another order."""
+    values = series_as_data(given)
+    if values is given or has_labels(values):
+        return []
+    nodes = nodes_of([str(place) for place in range(len(values))], topology)
+    moved = [] if nodes is None else np.flatnonzero(nodes != np.arange(len(nodes))).tolist()
+    if not moved:
+        return []
+    return [
+        f"{key}: a Series with the default index is read by position, so its entry {moved[0]} goes to the node"
+        f" {topology.names[moved[0]]!r}. To match it by name, use series.rename_axis('node')"
+    ]
+
+
 def has_labels(value: Any) -> bool:
     """Return whether a value is the stored form of a Series with labels."""
     if not isinstance(value, Mapping) or value.keys() != {"labels", "values"}:

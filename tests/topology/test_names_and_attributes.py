@@ -3,6 +3,7 @@
 import networkx as nx
 import numpy as np
 import pytest
+import yaml
 
 import fedsim
 from fedsim import InputError, Topology
@@ -10,6 +11,7 @@ from fedsim.runtime.build import prepare
 from fedsim.scenario.load import load_study
 from fedsim.topology.build import build
 from fedsim.topology.mixing import build_mixing
+from fedsim.topology.rates.of_graph import edges_as_data
 
 GRID = nx.grid_2d_graph(2, 3)
 
@@ -47,8 +49,12 @@ def test_a_graph_with_both_directions_has_one_cost_and_one_rate_for_each_edge():
     graph = nx.Graph([("b", "c", {"cost": 5}), ("a", "b", {"cost": 3, "weight": 2})]).to_directed()
     graph.edges["c", "b"]["cost"] = 7
     rates = fedsim.gossip_rates(graph, kind="uniform", scale="none")
-    assert rates.rates == {("b", "c"): 1 / 8, ("b", "a"): 1 / 8}
-    assert rates.rates["a", "b"] == 1 / 8
+    assert rates.rates == dict.fromkeys(graph.edges, 1 / 8)
+    assert yaml.safe_dump(rates.rates) == yaml.safe_dump(dict(rates.rates))
+    assert rates.as_section()["edges"] == edges_as_data(rates.rates) == [["b", "c", 1 / 8], ["b", "a", 1 / 8]]
+    rates.rates["a", "b"] = 3
+    assert rates.as_section()["edges"] == [["b", "c", 1 / 8], ["b", "a", 3]]
+    assert fedsim.gossip_rates(nx.path_graph(3), kind="uniform", scale="none").rates[1, 0] == 1 / 2
     assert "has the lowest" in rates.notes[0]
     assert "are ignored: weight." in rates.notes[1]
 

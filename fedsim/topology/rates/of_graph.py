@@ -8,8 +8,10 @@ from dataclasses import dataclass, field
 from numbers import Integral
 from typing import TYPE_CHECKING, Any
 
+import yaml
+
 from fedsim.errors import InputError
-from fedsim.topology.labelled_values import by_node_number, series_as_data
+from fedsim.topology.labelled_values import by_node_number, notes_on_default_index, series_as_data
 
 if TYPE_CHECKING:
     import networkx as nx
@@ -18,12 +20,17 @@ Edge = tuple[Hashable, Hashable]
 
 
 class _RatesByEdge(dict[Edge, float]):
-    """Has one entry for each edge, which an index finds in both directions."""
+    """A dictionary in which an index finds an edge in both directions."""
 
     def __missing__(self, edge: Edge) -> float:
         if isinstance(edge, tuple) and edge[::-1] in self:
             return self[edge[1], edge[0]]
         raise KeyError(edge)
+
+
+# PyYAML looks up the exact type of a value. `add_representer` would detach a dumper from the table of its base class.
+for _dumper in (yaml.SafeDumper, yaml.Dumper):
+    _dumper.yaml_representers[_RatesByEdge] = _dumper.yaml_representers[dict]
 
 
 @dataclass(frozen=True)
@@ -32,7 +39,8 @@ class GossipRates:
 
     Attributes:
         rates: the exchanges per unit of time on each edge, by the pairs in `graph.edges`. Pruned edges have 0. If you
-            change this dictionary, a run uses your values without scaling them. Two opposite edges share one entry.
+            change this dictionary, a run uses your values without scaling them. Two opposite edges are one
+            link: both have its rate, and it is enough to change one of them.
         chi1: `1 / lambda_2` of the Laplacian of these rates.
         chi2: half their largest effective resistance over an edge.
         gap: the largest share of the communication that other rates could save, which the SDP certifies. It is None
@@ -53,7 +61,9 @@ class GossipRates:
         # A run that scales the unscaled values itself has the same digest as one that computes them.
         if self.rates == self._computed:
             return self._section
-        return {"edges": _listed(self.rates), "scale": "none"}
+        changed = {edge: rate for edge, rate in self.rates.items() if rate != self._computed.get(edge)}
+        rates = {(u, v): changed.get((u, v), changed.get((v, u), rate)) for (u, v), rate in self.rates.items()}
+        return {"edges": _listed(rates), "scale": "none"}
 
 
 def gossip_rates(graph: nx.Graph, **keys: Any) -> GossipRates:
@@ -91,6 +101,7 @@ def gossip_rates(graph: nx.Graph, **keys: Any) -> GossipRates:
     topology = Topology.from_networkx(graph)
     if keys.keys().isdisjoint({"kind", "file", "edges"}):
         keys["kind"] = "sdp"
+    index_notes = notes_on_default_index("rates.caps", keys.get("caps"), topology)
     keys["caps"], caps_notes = by_node_number("rates.caps", series_as_data(keys.get("caps")), topology)
     keys["edges"] = edges_as_data(keys.get("edges"))
     plain = {key: value.tolist() if hasattr(value, "tolist") else value for key, value in keys.items()}
@@ -101,16 +112,13 @@ def gossip_rates(graph: nx.Graph, **keys: Any) -> GossipRates:
     number_of = {node: number for number, node in enumerate(graph.nodes)}
     place_of = {frozenset(edge): place for place, edge in enumerate(topology.edges.tolist())}
     # A run ignores self-loops.
-    places: dict[Edge, int] = {}
-    for u, v in graph.edges():
-        if u != v and (v, u) not in places:
-            places[u, v] = place_of[frozenset((number_of[u], number_of[v]))]
+    places = {(u, v): place_of[frozenset((number_of[u], number_of[v]))] for u, v in graph.edges() if u != v}
     rates = _RatesByEdge({edge: float(scaled.rates[place]) for edge, place in places.items()})
 
     listed = _listed({edge: unscaled.rates[place] for edge, place in places.items()})
     given_chi = {} if section.chi1 is None else {"chi1": section.chi1, "chi2": section.chi2}
     as_section = {"edges": listed, "scale": section.scale, **given_chi}
-    notes = (*topology.notes, *caps_notes, *scaled.chi.notes)
+    notes = (*topology.notes, *index_notes, *caps_notes, *scaled.chi.notes)
     for note in notes:
         print(f"fedsim: {note}", file=sys.stderr)
     return GossipRates(rates, float(scaled.chi1), float(scaled.chi2), scaled.gap, dict(rates), as_section, notes)
@@ -119,7 +127,7 @@ def gossip_rates(graph: nx.Graph, **keys: Any) -> GossipRates:
 def edges_as_data(edges: Any) -> Any:
     """Return the value of `rates.edges` as `[name, name, rate]` for each edge. Invalid values stay for the check."""
     if hasattr(edges, "items") and all(isinstance(pair, tuple) for pair, _ in edges.items()):
-        edges = [(*pair, rate) for pair, rate in edges.items()]
+        edges = [(*pair, rate) for pair, rate in _once_for_each_link(edges.items())]
     if not isinstance(edges, Iterable) or isinstance(edges, str) or hasattr(edges, "items") or hasattr(edges, "shape"):
         return edges
     return [[*map(_name_of, row[:2]), *row[2:]] if isinstance(row, list | tuple) else row for row in edges]
@@ -134,4 +142,14 @@ def _name_of(node: Any) -> Any:
 
 
 def _listed(rates: dict[Edge, Any]) -> list[list[Any]]:
-    return [[str(u), str(v), float(rate)] for (u, v), rate in rates.items()]
+    return [[str(u), str(v), float(rate)] for (u, v), rate in _once_for_each_link(rates.items())]
+
+
+def _once_for_each_link(rates: Iterable[tuple[Any, Any]]) -> list[tuple[Any, Any]]:
+    """Leave out the second direction of an edge if it has the same rate. Different rates stay for the check."""
+    kept, rate_by_edge = [], {}
+    for edge, rate in rates:
+        if edge[::-1] not in rate_by_edge or rate_by_edge[edge[::-1]] != rate:
+            kept.append((edge, rate))
+            rate_by_edge[edge] = rate
+    return kept
