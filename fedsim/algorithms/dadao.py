@@ -139,7 +139,7 @@ class DADAO(DynamicsAlgorithm):
             raise InputError(
                 "algorithm.nu: auto is half of the strong convexity mu, which is 0 here. Give a number (some "
                 "hundredths of L), or add l2 to the problem"
-            )
+            ).with_remedy({"algorithm.nu": setting.L / 100})
         setting.require("dadao", "L", "mu", "rates")
 
     def dynamics(self, setting: Setting) -> Dynamics:

@@ -28,7 +28,7 @@ DIFFERENCE = Charge("difference")
 _MAX_AUTO_REFRESH_SHARE = 0.95
 # The stable period is the T with `kappa T = 1`. Below 2, not even one difference fits between two full gradients.
 # mu: Gaussian privacy budget, d: dimension, R: rounds, k: `privacy.factor`, C2: `clip_diff`,
-# w: see `_noise_weight`.
+# w: see `noise_weight`.
 _STABLE_PERIOD_FORMULA = "(1 - share) mu^2 / (d R (k eta C2 w)^2): kappa T = 1; below 2, DIFF2 cannot help"
 
 
@@ -164,7 +164,7 @@ class DIFF2GD(PrivateAlgorithm):
             privacy,
             rounds=setting.rounds,
             dim=setting.dim,
-            unit_weight=_noise_weight(setting),
+            unit_weight=noise_weight(setting),
             clip_grad=self.clip_grad,
             clip_diff=self.clip_diff,
             eta=float(self.eta),
@@ -287,7 +287,7 @@ class DIFF2GD(PrivateAlgorithm):
         assert privacy is not None
         noise_multiplier = multipliers(privacy, self.plan(setting)).get("difference", 0.0)
         n_changed_terms = privacy.factor  # 2 if a record is replaced, and otherwise 1
-        step_sensitivity = float(self.eta) * n_changed_terms * radius(self.clip_diff) * _noise_weight(setting)
+        step_sensitivity = float(self.eta) * n_changed_terms * radius(self.clip_diff) * noise_weight(setting)
         noise_per_coordinate = step_sensitivity * noise_multiplier
         return setting.dim * noise_per_coordinate**2
 
@@ -322,7 +322,7 @@ class DIFF2GD(PrivateAlgorithm):
         return ()
 
 
-def _noise_weight(setting: Setting) -> float:
+def noise_weight(setting: Setting) -> float:
     """Return w such that the weighted sum over the workers has noise of the deviation `multiplier k radius w`.
 
     With a trusted server, w is the largest weight of a record. Otherwise, the variances of the workers' noise add up.

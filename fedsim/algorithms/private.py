@@ -69,9 +69,9 @@ class PrivateAlgorithm(SyncAlgorithm):
 
     def _check_radii_are_set(self) -> None:
         """Raise an error if one of the clipping radii is missing."""
-        for name in self.radii:
-            if field_values(self)[name] is None:
-                raise InputError(f"algorithm.{name}: missing. Set a clipping radius, because the noise depends on it")
+        if missing := [f"algorithm.{name}" for name in self.radii if field_values(self)[name] is None]:
+            message = f"{', '.join(missing)}: missing. Set a clipping radius, because the noise depends on it"
+            raise InputError(message).with_remedy(dict.fromkeys(missing, 1.0))
 
     def secret_counts(self, setting: Setting) -> tuple[str, ...]:
         """Return the names of the counters that would reveal how many records or workers were sampled.

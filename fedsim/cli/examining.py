@@ -36,8 +36,11 @@ def check(
 ) -> None:
     """Validate a scenario, and print its constants, hyper-parameters, expected costs and convergence guarantee."""
     from fedsim.cli.compilation import compilation_explained, write_to_stderr
+    from fedsim.cli.job import advised_lines, with_advised_command
+    from fedsim.results.advice import common_advice
 
-    with compilation_explained(None if as_json else write_to_stderr):
+    arguments = [str(scenario), *(overrides or ()), *(["--short"] if short else [])]
+    with compilation_explained(None if as_json else write_to_stderr), with_advised_command(arguments):
         import fedsim.study.check
         from fedsim.study.check import study_as_text
 
@@ -45,7 +48,8 @@ def check(
     if as_json:
         print(to_json(variants))
     else:
-        print(wrapped(study_as_text(variants), sys.stdout))
+        advice = common_advice(variants)
+        print(wrapped(study_as_text(variants), sys.stdout), *advised_lines(arguments, advice), sep="\n")
 
 
 def certify(

@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Any
 
-from fedsim.errors import Diverged, InputError, RunError, folder_of, shell_word
+from fedsim.errors import Diverged, FedsimError, InputError, RunError, folder_of, printable, shell_word
+from fedsim.results.advice import command
 from fedsim.results.folder import RUN, continuation, to_json
 
 
@@ -45,6 +47,21 @@ def summary_on_error(as_json: bool, is_submitted: bool = False) -> Iterator[None
             vars(interrupted).update(folder=folder, is_submitted=is_submitted)
             raise interrupted from error
         raise
+
+
+@contextmanager
+def with_advised_command(arguments: Sequence[str]) -> Iterator[None]:
+    """Give an error with advice the attribute `advised`: lines with `fedsim run`, these arguments and the advice."""
+    try:
+        yield
+    except FedsimError as error:
+        vars(error)["advised"] = advised_lines(arguments, error.advice)
+        raise
+
+
+def advised_lines(arguments: Sequence[str], advice: Mapping[str, Any]) -> list[str]:
+    """Return the last lines of an output: the command that applies the advice, if there is any."""
+    return ["", "To apply this advice:", printable(command(arguments, advice))] if arguments and advice else []
 
 
 def results_folder_hint(error: BaseException) -> str:

@@ -84,6 +84,7 @@ def main() -> None:
         failure = None if isinstance(error, Stopped) else error
         # torchrun ends the other processes when the first one exits, and may quote any of them.
         message = printable(f"fedsim: {error}{results_folder_hint(error)}")
+        message = "\n".join([message, *vars(error).get("advised", ())])
         tell_torchrun(message)
         leave_job(failure)
         if is_rank_zero():

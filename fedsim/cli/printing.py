@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from fedsim.cli.job import is_rank_zero
+from fedsim.cli.job import advised_lines, is_rank_zero
 from fedsim.columns import CLOCKS, column_of, with_guarantee_kept
 from fedsim.errors import InputError, few, printable, shell_word
 from fedsim.files import writing
+from fedsim.results.advice import common_advice
 from fedsim.results.folder import to_json
 from fedsim.system.wrapping import labelled, wrapped
 
@@ -20,20 +21,22 @@ MOST_METRICS = 4
 MOST_COORDINATES = 20
 
 
-def print_result(result: Any, as_json: bool, with_figures: bool) -> None:
+def print_result(result: Any, as_json: bool, with_figures: bool, arguments: Sequence[str] = ()) -> None:
     """Print a result, and optionally draw its figures. In a job, only rank 0 does this.
 
-    The answer of a study, or the result of a single run, comes first. The notes and the files follow.
+    The answer of a study, or the result of a single run, comes first. The notes and the files follow, and
+    last any advice, as a command with the `arguments` that describe the scenario.
     """
     if not is_rank_zero():
         return
+    advice = common_advice(run.facts for run in result.runs)
     if as_json:
         summary = result.summary()
         if len({run.variant for run in result.runs}) > 1:
             from fedsim.results.answer import answer
 
             summary["answer"] = answer(result).summary()
-        print(to_json(summary))
+        print(to_json(summary | ({"advice": advice} if advice else {})))
         return
     from fedsim.parallel.collectives import connected
 
@@ -45,6 +48,7 @@ def print_result(result: Any, as_json: bool, with_figures: bool) -> None:
 
         lines_below.append(labelled("runs", counts(result), sys.stdout))
     lines_below += _file_lines(result.folder, files)
+    lines_below += advised_lines(arguments, advice)
 
     n_processes = connected().size
     if n_processes > 1 and "algorithm" in result.facts:

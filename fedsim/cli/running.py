@@ -11,10 +11,10 @@ from typing import Annotated, Any
 import typer
 
 from fedsim.cli.arguments import Hooks, Json, NoPlot, NoProgress, Overrides, ScenarioFile, ScenarioOrFolder, Short
-from fedsim.cli.job import is_rank_zero, summary_on_error
+from fedsim.cli.job import is_rank_zero, summary_on_error, with_advised_command
 from fedsim.cli.printing import print_result
 from fedsim.errors import InputError, printable, shell_word
-from fedsim.results.folder import RUN, to_json
+from fedsim.results.folder import RUN, SCENARIO, to_json
 
 
 def run(
@@ -43,7 +43,9 @@ def run(
             f" slurm`, and for a single run, `sbatch fedsim-slurm-srun.sh {shell_word(scenario)}`"
         )
     display = run_progress_display(wanted=not (no_progress or as_json), silent=as_json)
-    with summary_on_error(as_json), hooks(hook or ()), display as progress:
+    arguments = [str(scenario), *(overrides or ()), *(["--short"] if short else [])]
+    arguments += [f"--hook={name}" for name in hook or ()]
+    with summary_on_error(as_json), with_advised_command(arguments), hooks(hook or ()), display as progress:
         import fedsim.study.run  # On a new installation, this import compiles code.
 
         folder_to_resume = _folder_of_first_attempt(folder) if requeued else None
@@ -53,7 +55,7 @@ def run(
             result = fedsim.study.run.run(
                 scenario, overrides=overrides or (), short=short, folder=folder, progress=progress
             )
-    print_result(result, as_json, with_figures=not no_plot)
+    print_result(result, as_json, with_figures=not no_plot, arguments=arguments)
 
 
 def _folder_of_first_attempt(folder: Path | None) -> Path | None:
@@ -254,9 +256,10 @@ def resume(
     if not trust and sys.stdin.isatty():
         trust = _ask_for_trust_if_unsafe(folder)
     display = run_progress_display(wanted=not (no_progress or as_json), silent=as_json)
-    with summary_on_error(as_json), hooks(hook or ()), display as progress:
+    arguments = [str(folder / SCENARIO)] if (folder / RUN).exists() else []
+    with summary_on_error(as_json), with_advised_command(arguments), hooks(hook or ()), display as progress:
         result = fedsim.study.run.resume(folder, progress=progress, trust=trust, overrides=horizon or ())
-    print_result(result, as_json, with_figures=not no_plot)
+    print_result(result, as_json, with_figures=not no_plot, arguments=arguments)
 
 
 def replay(

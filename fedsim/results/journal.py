@@ -61,7 +61,6 @@ class Journal:
         self._status_lock = threading.Lock()
         self._recorder: Recorder | None = None
         self._version_and_parameters: dict[str, Any] = {}
-        self._scaling_hint = _scaling_hint(scenario)
         # Checkpoints that the scenario has not asked for are removed at the end. A sweep may have thousands of runs.
         self._drops_checkpoints = scenario.checkpoint is None
         self._folder_lock = _lock_folder(root)
@@ -156,6 +155,11 @@ class Journal:
             progress = {"rows": len(self._recorder), "metrics": self._recorder.rows_hash, "wall_seconds": wall}
             self._files.save_checkpoint(arrays, {**progress, **self._input_hashes, **self._version_and_parameters})
 
+    def values(self, name: str) -> list[float]:
+        """Return the recorded values of a column, also those before the run was resumed."""
+        assert self._recorder is not None
+        return self._recorder.values(name)
+
     def divergence_note(self) -> list[str]:
         """Return a note if the final distance or loss of a finished run is much larger than at the start."""
         assert self._recorder is not None
@@ -171,7 +175,7 @@ class Journal:
                 limit = max(limit, GROWTH_FROM_MINIMISER * max(first_half, default=UNOBSERVED_FIRST_HALF))
             # A metric that starts at 0 has no scale to compare with.
             if limit > 0 and final > limit and math.isfinite(final):
-                return [f"{name} grew from {initial:.3g} to {final:.3g}: the run diverges{self._scaling_hint}"]
+                return [f"{name} grew from {initial:.3g} to {final:.3g}"]
         return []
 
     def note(self, facts: dict[str, Any]) -> None:
@@ -229,13 +233,6 @@ def note_lost_writer(folder: Path, facts: Mapping[str, Any]) -> None:
         before = files.read_run()
         if before["status"] == "running":
             files.write_run({**before, **facts})
-
-
-def _scaling_hint(scenario: Scenario) -> str:
-    """Return the advice to normalise unscaled data, or else an empty text. It continues the note on divergence."""
-    data = (scenario.problem or {}).get("data")
-    is_unscaled = isinstance(data, Mapping) and data.get("normalise") in (None, "none")
-    return ". If the features have different scales, set problem.data.normalise" if is_unscaled else ""
 
 
 def _create_folder(root: Path) -> RunFolder:

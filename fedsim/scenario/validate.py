@@ -19,13 +19,15 @@ from fedsim.components.factory import build, make
 from fedsim.components.mistakes import MISSING
 from fedsim.components.parse import KeyLines
 from fedsim.errors import InputError, did_you_mean, printable, quoted, refusal
-from fedsim.scenario.learning_rate import algorithm_class
+from fedsim.scenario.learning_rate import LR, algorithm_class
 from fedsim.topology.build import check as check_topology
 from fedsim.topology.sections import Mixing, Rates
 
 KeyPath = tuple[str, ...]
 _COMMAND_OR_SCRIPT = ("override",)  # the `Change.block` of overrides that are not written in the scenario's file
 GRAPH_SECTIONS: dict[str, type] = {"rates": Rates, "mixing": Mixing}
+OR_TUNE = "or let fedsim tune it with `baselines: []` and `select`"
+USUAL_VALUES = {"problem.l2": 0.001, "privacy.delta": 1e-6}  # of required keys
 MOST_CHARACTERS, MOST_MESSAGES = 2000, 50  # largest number of characters of a message, and of messages in a report
 TOO_LARGE_PHRASES = (  # parts of the messages of NumPy and torch about impossible sizes and insufficient memory
     *("Maximum allowed", "array is too big", "allocate memory", "Storage size calculation", "out of memory"),
@@ -50,13 +52,14 @@ class Origin:
     """The position of each key: its line in the file, or the variant, `short` block or override that changed it.
 
     `changed` maps the path of a key to the override that set it. `dropped` maps the path of a section with a new kind
-    to the keys that it had before.
+    to the keys that it had before. `overrides_lr` says whether the caller has set the step size by the name `lr`.
     """
 
     file: str = "scenario"
     lines: KeyLines = field(default_factory=KeyLines)
     changed: Mapping[KeyPath, Change] = field(default_factory=dict)
     dropped: Mapping[KeyPath, Mapping[str, Any]] = field(default_factory=dict)
+    overrides_lr: bool = False
 
     def of(self, path: Sequence[str]) -> tuple[str, str]:
         """Return where a key was set, and its full name there, for an error message.
@@ -157,12 +160,15 @@ class ValidationErrors:
     origin: Origin = field(default_factory=Origin)
     hint_by_error: dict[str, str] = field(default_factory=dict)  # The report prints each hint after its error.
     enormous_paths: list[KeyPath] = field(default_factory=list)
+    remedy: dict[str, Any] = field(default_factory=dict)  # see `InputError`
 
     def add(self, path: Sequence[str], message: str, line: int | None = None) -> None:
         """Add an error of the key at `path`, with its position. A `line` of the file replaces that position."""
         place, key = self.origin.of(path)
         if message.startswith(MISSING):
             message += self._hint_on_missing_key(path)
+            if (dotted := ".".join(path)) in USUAL_VALUES:
+                self.remedy[dotted] = USUAL_VALUES[dotted]
         if line is not None:
             place = f"{self.origin.file}:{line}"
         self.add_text(f"{place}: {key}: {message}")
@@ -191,6 +197,7 @@ class ValidationErrors:
         try:
             yield
         except InputError as error:
+            self.remedy.update(error.remedy)
             # A `placed` error already has file and line in its text. Otherwise, `add` finds them for each mistake.
             if error.placed or not error.mistakes:
                 self.add_text(str(error))
@@ -234,7 +241,7 @@ class ValidationErrors:
             lines.append(f"  ... and {count - MOST_MESSAGES:,} more")
         error = InputError(f"{heading}, nothing was run:\n" + "\n".join(lines))
         error.placed = True  # The lines have their positions already, so no caller may put another one in front.
-        raise error
+        raise error.with_remedy(self.remedy)
 
 
 def complete(
@@ -295,36 +302,26 @@ def checked_component(section: str, values: Mapping[str, Any], base: Path, error
 
 
 def _build_algorithm(values: Mapping[str, Any], base: Path) -> Any:
-    """Build an algorithm. If a key is missing, the error suggests the value at which its tuning would start, if any."""
+    """Build an algorithm. The remedy for a missing key is the value at which its tuning would start, if any."""
     try:
         return build("algorithm", values, base)
     except InputError as error:
         cls = algorithm_class(values, base)
-        lacks_a_key = any(text == MISSING for _, text in error.mistakes)
-        if cls is None or not lacks_a_key:
+        if cls is None or not any(text == MISSING for _, text in error.mistakes):
             raise
-        mistakes = []
+        space = space_of(cls, Scales())  # for default constants, since the problem has not been built
+        mistakes, remedy = [], {}
         for path, text in error.mistakes:
-            path_in_algorithm = path[1:]
-            suggestion = _suggestion(cls, path_in_algorithm)
-            mistakes.append((path, (text + suggestion) if text == MISSING else text))
-        raise refusal(mistakes) from None
-
-
-def _suggestion(cls: type, path: KeyPath) -> str:
-    """Return a sentence with a value to try for a missing key of a method, or an empty text."""
-    key = ".".join(path)
-    advice_to_tune = "or let fedsim tune it with `baselines: []` and `select`"
-    step_size_key = step_key(cls)  # such as "gamma" or "optimiser.step"
-    is_section_with_step_size = step_size_key is not None and step_size_key.startswith(f"{key}.")
-    if key == step_size_key or is_section_with_step_size:
-        return f". Set a step size such as lr: 0.1, {advice_to_tune}"
-    search_space = space_of(cls, Scales())  # for default constants, since the problem has not been built
-    axis = search_space.get(key)
-    if axis is None:
-        return ""
-    first_value = axis.start if isinstance(axis, Around) else axis[0]
-    return f". Try {key}: {first_value}, {advice_to_tune}"
+            key = ".".join(path[1:])
+            # The missing key may be the section that holds the step size, such as `optimiser`.
+            if text == MISSING and f"{step_key(cls)}.".startswith(f"{key}."):
+                remedy[LR] = 1e-3
+                text += f". Set the step size lr, {OR_TUNE}"
+            elif text == MISSING and (axis := space.get(key)):
+                remedy[f"algorithm.{key}"] = axis.start if isinstance(axis, Around) else axis[0]
+                text += f". Set it, {OR_TUNE}"
+            mistakes.append((path, text))
+        raise refusal(mistakes).with_remedy(remedy) from None
 
 
 def is_section(path: KeyPath, value: Any, errors: ValidationErrors) -> bool:

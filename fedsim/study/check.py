@@ -17,6 +17,8 @@ from fedsim.parallel.machine import prepare as prepare_machine
 from fedsim.parallel.machine import within_memory
 from fedsim.privacy.joint_spending import refuse_mixtures
 from fedsim.problems.held_out import records_of
+from fedsim.results.advice import overrides_of
+from fedsim.runtime.advice.advisor import findings_at_start
 from fedsim.runtime.pacing import slowdown
 from fedsim.runtime.pairs import pairs
 from fedsim.runtime.previews.cluster_forecast import cluster_lines, forecast_on_cluster
@@ -38,6 +40,7 @@ from fedsim.scenario.load import Study
 from fedsim.scenario.validate import is_too_large
 from fedsim.study.loading import Source, study_of
 from fedsim.study.plan import announce, fitted_to_problem
+from fedsim.study.refusals import advising
 from fedsim.study.variants import map_variants, notes_at_start
 from fedsim.system.debuggers import unseen
 from fedsim.topology.weights import WeightSequence
@@ -72,8 +75,12 @@ def check(
     if not 0 < precision < 1:
         raise InputError(f"check: got the precision {precision:g}. Use a number between 0 and 1")
     prepare_machine()
-    study = scenario if isinstance(scenario, Study) else study_of(scenario, sections, overrides, short)
-    study = fitted_to_problem(study)
+    with advising(scenario, sections, overrides, short):
+        study = scenario if isinstance(scenario, Study) else study_of(scenario, sections, overrides, short)
+        return _facts_of_variants(fitted_to_problem(study), precision, ranks)
+
+
+def _facts_of_variants(study: Study, precision: float, ranks: int | None) -> list[dict[str, Any]]:
     if study.uses_builtin_search:
         # The warnings of single runs are among the notes of their variants.
         of_runs = {warning for run in study.runs for warning in run.warnings}
@@ -161,6 +168,7 @@ def _description(p: Prepared) -> dict[str, Any]:
     facts |= provenance(p.algorithm)
     facts["constants"] = [asdict(constant) for constant in p.algorithm.constants(setting)]
     facts["warnings"] = _warnings(p)
+    facts["advice"] = overrides_of(findings_at_start(p))
 
     if p.rates is not None:
         facts["rates"] = {

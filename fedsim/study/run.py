@@ -47,6 +47,7 @@ from fedsim.study.pending import has_ended, read_pending_run
 from fedsim.study.plan import ANNOUNCED, announce, announce_notes
 from fedsim.study.rank_agreement import on_root, refuse_disagreement
 from fedsim.study.recompute import recompute
+from fedsim.study.refusals import advising
 from fedsim.study.retime import try_retime
 from fedsim.study.single_run import run_one
 from fedsim.study.sweep import continue_sweep, run_sweep
@@ -114,6 +115,7 @@ def run(
                     return recompute(trial, root, progress)
             study, earlier = _changed_study(scenario, changes, short)
         else:
+            stack.enter_context(advising(scenario, sections, overrides, short))
             study, earlier = study_of(scenario, sections, overrides, short), {}
         refuse_disagreement((*study.tuning, *study.runs), transport)
         _refuse_missing_ranks(study, transport.size)

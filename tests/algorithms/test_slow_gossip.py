@@ -102,8 +102,8 @@ def test_short_units_and_bursts_get_a_warning_instead_of_a_certificate(sections,
     ("sections", "advice"),
     [
         (cluster(0.005) | {"schedule": {"horizon": 4000, "unit": 0.1}}, "too short for the links.*schedule.ratio=2"),
-        ({"algorithm": {"kind": "dadao", "gamma_t": 1e4}}, r"Check or remove algorithm\.gamma_t$"),
-        ({"algorithm": {"kind": "a2cid2", "step": 50}}, r"Try a tenth of algorithm\.step$"),
+        ({"algorithm": {"kind": "dadao", "gamma_t": 1e4}}, r"Set algorithm\.gamma_t=auto$"),
+        ({"algorithm": {"kind": "a2cid2", "step": 50}}, r"Set algorithm\.step=\S+$"),
     ],
 )
 def test_the_advice_after_a_divergence_suits_the_method(sections, advice):

@@ -168,5 +168,9 @@ def test_a_run_that_overflows_names_its_compressor(tmp_path):
         "schedule": {"horizon": 400},
         "record": {"every": 400},
     }
-    with pytest.raises(fedsim.Diverged, match=r"diverges.*compressor is too coarse: qsgd with omega = 17\.3"):
+    with pytest.raises(
+        fedsim.Diverged, match=r"diverges.*compressor may be too coarse: qsgd with omega = 17\.3"
+    ) as error:
         fedsim.run(scenario, folder=tmp_path / "run")
+    advised = fedsim.run(scenario, overrides=error.value.advice, folder=tmp_path / "advised")
+    assert not advised.facts["diverged"]

@@ -126,7 +126,7 @@ def test_a_divergence_names_its_start_its_node_and_a_step_size(tmp_path):
         "schedule": {"horizon": 400},
     }
     with pytest.raises(
-        fedsim.Diverged, match=r"began after round \d, .* on node 2\. .*Try algorithm\.eta=auto"
+        fedsim.Diverged, match=r"began after round \d, .* on node 2\. .*Set algorithm\.eta=auto"
     ) as error:
         fedsim.run(scenario, overrides=["algorithm.eta=0.2"], folder=tmp_path / "large")
     assert error.value.result.outcome == "diverged"
@@ -139,7 +139,7 @@ def test_a_divergence_of_a_network_names_a_layer_and_no_constant(tmp_path):
     """A network has no L."""
     problem = {"kind": "module", "model": "mlp", "hidden": [4], "loss": "mean_square", "data": {"kind": "diabetes"}}
     algorithm = {"kind": "fedavg", "optimiser": {"kind": "sgd", "step": 30}}
-    with pytest.raises(fedsim.Diverged, match=r"largest parameter was in \S+\.(weight|bias)\. .*Try a tenth of it$"):
+    with pytest.raises(fedsim.Diverged, match=r"largest parameter was in \S+\.(weight|bias)\. .*needs a tuning"):
         fedsim.run(
             BASE,
             topology={"kind": "server", "n": 2},

@@ -172,7 +172,8 @@ def test_a_run_that_ends_far_away_is_finished_and_says_so(tmp_path):
         scenario = {**given, "algorithm": {"kind": "decentralized_sgd", "eta": eta, "batch": None}}
         notes.append(fedsim.run(scenario, folder=tmp_path / str(eta)).facts["notes"])
     assert notes[0] == []
-    assert re.fullmatch(r"distance grew from \S+ to \S+: the run diverges\. The growth began .* Try .*", notes[1][-1])
+    assert re.fullmatch(r"distance grew from \S+ to \S+: the run diverges", notes[1][-1])
+    assert "Set algorithm.eta=" in notes[1][0]
 
 
 def test_perplexity_is_the_exponential_of_the_test_loss(tmp_path):

@@ -78,8 +78,8 @@ def test_lr_reaches_schedules_other_optimisers_and_objects():
         ({"kind": "extra", "lr": 0.1, "eta": 0.2}, "algorithm.lr: it is another name of algorithm.eta"),
         ({"kind": "fedavg", "lr": 0.1, "optimiser": {"kind": "sgd", "step": 1}}, "another name of algorithm.optimiser"),
         ({"kind": "admm", "lr": 0.1}, "algorithm.lr: ADMM has no step size"),
-        ({"kind": "fedavg"}, "this key is missing. Set a step size such as lr: 0.1, or let fedsim tune it with `base"),
-        ({"kind": "feddyn", "lr": 0.1}, "algorithm.alpha: this key is missing. Try alpha: 0.1"),
+        ({"kind": "fedavg"}, "this key is missing. Set the step size lr, or let fedsim tune it with `base"),
+        ({"kind": "feddyn", "lr": 0.1}, "algorithm.alpha: this key is missing. Set it, or let fedsim tune it"),
     ],
 )
 def test_errors_about_step_sizes_say_what_to_do(algorithm, message):

@@ -1,4 +1,4 @@
-"""Notices that the metrics of a run diverge, and explains when the growth began, where, and which step size to try.
+"""Notices that the metrics of a run diverge, and explains when the growth began, and where.
 
 At the end, all numbers of such a run are huge. The place is therefore taken from the first observation that is clearly
 worse than the start.
@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
-from dataclasses import fields, is_dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,14 +16,12 @@ import numpy as np
 from fedsim.columns import ENORMOUS, column_of
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine.row_blocks import Models, in_blocks
-from fedsim.errors import Diverged, InputError
+from fedsim.errors import Diverged
 from fedsim.parallel.transport import as_bytes
+from fedsim.results.advice import Finding, as_sentences
 from fedsim.results.recorder import read_metrics
-from fedsim.runtime.pacing import pacing_warnings, ratio_of, rule_of, warnings_on_links
-from fedsim.scenario.combinations import reason_for_no_mixing
 
 if TYPE_CHECKING:
-    from fedsim.api.algorithm import Algorithm
     from fedsim.api.problem import Problem
     from fedsim.runtime.observing.observation import Observation
     from fedsim.runtime.prepared import Prepared
@@ -68,13 +64,13 @@ class DivergenceTracker:
         minimised = [name for name in names if not p.scenario.higher_is_better(name)]
         # The consensus error starts at 0 if the nodes start together, and so it also grows in healthy runs.
         preferred = [name for name in minimised if name != "consensus"] or minimised
-        self._metric = preferred[0] if preferred else ""
+        self.metric = preferred[0] if preferred else ""
         self._first_value = math.nan  # until the first observation
         self._lowest_value = math.inf
         self._clock_of_lowest = 0.0  # A clock is a round, or a simulated time.
         self._last_clock = 0.0
         self._growth_sentence = ""  # empty unless the metric has clearly grown
-        if self._metric and n_observed:
+        if self.metric and n_observed:
             recorded = self._recorded(folder, n_observed) if p.layout.rank == 0 else None
             for clock, value in p.layout.transport.broadcast_object(recorded):
                 self._track(clock, value, models=None)
@@ -82,14 +78,14 @@ class DivergenceTracker:
     def _recorded(self, folder: Path, n_observed: int) -> list[tuple[float, float | None]]:
         """Return the clock and the value of the watched metric at each observation before the run was resumed."""
         metrics = read_metrics(folder).slice(0, n_observed)
-        if self._metric not in metrics.column_names:  # A custom method may not have had a value yet.
+        if self.metric not in metrics.column_names:  # A custom method may not have had a value yet.
             return []
         clocks = metrics[self._prepared.kind.time_column].to_pylist()
-        return list(zip(clocks, metrics[self._metric].to_pylist(), strict=True))
+        return list(zip(clocks, metrics[self.metric].to_pylist(), strict=True))
 
     def update(self, observation: Observation) -> None:
         """Keep the lowest value of the watched metric, and a sentence on the models when it first grew clearly."""
-        self._track(observation.now, observation.row.get(self._metric), observation.models)
+        self._track(observation.now, observation.row.get(self.metric), observation.models)
 
     def _track(self, clock: float, value: float | None, models: Models | None) -> None:
         if value is None:
@@ -105,33 +101,28 @@ class DivergenceTracker:
         elif not self._growth_sentence and self._has_clearly_grown(value):
             self._growth_sentence = self._describe_growth(models, value)
 
-    def explanation(self) -> str:
-        """Return sentences for the message of `Diverged`: when the metric began to grow, where, and what to try."""
+    def explanation(self, findings: Sequence[Finding]) -> str:
+        """Return sentences for the message of `Diverged`: when the metric began to grow, where, and why."""
         p = self._prepared
         unit = p.kind.time_column  # "round" or "time"
         sentences = []
         if self._growth_sentence or self._clock_of_lowest < self._last_clock:
             sentences.append(
                 f"The growth began after {unit} {self._clock_of_lowest:g},"
-                f" when {self._metric} was {self._lowest_value:.3g}."
+                f" when {self.metric} was {self._lowest_value:.3g}."
             )
         elif math.isfinite(self._lowest_value):  # It is infinite before the first observation.
-            sentences.append(f"Up to {unit} {self._last_clock:g}, {self._metric} did not grow (see record.every).")
+            sentences.append(f"Up to {unit} {self._last_clock:g}, {self.metric} did not grow (see record.every).")
         if self._growth_sentence:
             sentences.append(self._growth_sentence)
 
-        advice = _gossip_advice(p) if p.kind.gossips and comes_with_fedsim(p.algorithm) else _step_size_advice(p)
-        rule = rule_of(p.algorithm, p.scenario)
-        # Without a flow, unequal speeds only change the limit.
-        of_speeds = pacing_warnings(p) if rule and rule.has_flow else warnings_on_links(p)
-        if causes := lazy_advice(p) or ". ".join(of_speeds):
-            advice = f"{causes}. If the run still diverges, t{advice.removeprefix('T')}"
+        advice = as_sentences(findings)
         if not comes_with_fedsim(p.algorithm):
-            advice += (
-                f". Or {p.algorithm.called} has an error, such as a wrong sign. To see its state after every round,"
+            advice += (". " if advice else "") + (
+                f"{p.algorithm.called} may have an error, such as a wrong sign. To see its state after every round,"
                 " write `for step in fedsim.steps(...)` with the arguments of this run"
             )
-        return " ".join([*sentences, advice])
+        return " ".join([*sentences, advice]).strip()
 
     def _has_clearly_grown(self, value: float) -> bool:
         """Return whether a value is NaN, or exceeds both the first value and `GROWTH_FACTOR` times the lowest one."""
@@ -187,79 +178,3 @@ def _describe_place(p: Prepared, node: int, index: int) -> str:
     if not p.topology.is_server:
         words.append(f"on node {p.topology.label(node)}")
     return " ".join(words)
-
-
-def lazy_advice(p: Prepared) -> str:
-    """Return the advice to mix lazily if a negative eigenvalue of W can explain a divergence, or else an empty text.
-
-    With equal Hessians and the smallest eigenvalue l < 0, tracking is unstable above `eta L = (1 + l)^2 / (2 l^2)`.
-    Below l = -1/3, that is less than the 2 of gradient descent. Other methods suffer from any negative eigenvalue,
-    which is the likely cause if the step size is at most 1/L.
-    """
-    options = vars(p.algorithm)
-    if reason_for_no_mixing(type(p.algorithm), options) or p.setting.mixing_eigenvalues is None:
-        return ""
-    smallest, _ = p.setting.mixing_eigenvalues
-    eta = options.get("eta")
-    has_small_step = isinstance(eta, int | float) and p.setting.L and eta <= 1 / p.setting.L
-    if smallest > (0 if has_small_step else -1 / 3) - 1e-6:
-        return ""
-    return (
-        f"The mixing matrix has the eigenvalue {smallest:.3g}, which can make even small steps unstable. Set"
-        " mixing.lazy=true, which mixes with (I + W) / 2"
-    )
-
-
-def _gossip_advice(p: Prepared) -> str:
-    """Return the advice for a built-in method of asynchronous gossip, whose `eta` and `gamma` are no step sizes."""
-    as_given: Any = p.scenario.provided.algorithm or p.scenario.make_algorithm()
-    automatic = [field.name for field in fields(as_given) if field.default == "auto"]
-    given = [f"algorithm.{name}" for name in automatic if type(getattr(as_given, name)) in (int, float)]
-    if hasattr(as_given, "step"):
-        of_constants = f", or remove {', '.join(given)}" if given else ""
-        return f"The step size is probably too large. Try a tenth of algorithm.step{of_constants}"
-    if given := [*given, *(f"problem.{name}" for name in p.problem.assumed)]:
-        return f"The given constants may not suit this problem. Check or remove {', '.join(given)}"
-    cause = f"The constants of {p.algorithm.called} assume exact gradients, and exchanges without delays"
-    if p.algorithm.declared_batch is not None:
-        return f"{cause}. Try a larger algorithm.batch"
-    ratio = 2 * ratio_of(p.scenario) * (p.pacing.stretch if p.pacing else 1.0)
-    return f"{cause}. Try schedule.ratio={ratio:.3g}, which leaves more time for each exchange"
-
-
-def _step_size_advice(p: Prepared) -> str:
-    """Return the advice to try a smaller step: the default from theory, or else 1/L, or else a tenth of this one."""
-    # Unlike `p.algorithm`, this still shows which settings the user has left at "auto".
-    as_given = p.scenario.provided.algorithm or p.scenario.make_algorithm()
-    for key in ("eta", "gamma"):
-        step = _smaller_automatic_step(p, as_given, key)
-        if step is not None:
-            return f"The step size is probably too large. Try algorithm.{key}=auto, which theory sets to {step:.3g}"
-    eta = vars(p.algorithm).get("eta")
-    L = p.setting.L  # the smoothness constant, if it is known
-    if isinstance(eta, int | float) and L and eta > 1 / L:
-        return f"The step size {eta:.3g} is probably too large. Try algorithm.eta={1 / L:.3g}, which is 1/L"
-    other_cause = ""
-    if p.rates is not None:
-        other_cause = ", or the gossip rates are below those that theory needs (see `fedsim check`)"
-    return f"The step size is probably too large{other_cause}. Try a tenth of it"
-
-
-def _smaller_automatic_step(p: Prepared, as_given: Algorithm, key: str) -> float | None:
-    """Return the step size that `key: auto` would give, if the user has replaced this default with a larger one.
-
-    `as_given` is the algorithm with the user's settings. `p.algorithm` is the same one with all values resolved.
-    """
-    if not is_dataclass(as_given):
-        return None
-    defaults = {field.name: field.default for field in fields(as_given)}
-    has_replaced_auto = defaults.get(key) == "auto" and vars(as_given)[key] != "auto"
-    if not has_replaced_auto:
-        return None
-    with suppress(InputError):  # Theory may need a constant that is unknown for this problem.
-        with_auto = as_given.derived(**{key: "auto"})
-        resolved = with_auto.scheduled(p.algorithm._rounds_planned, p.setting)
-        automatic_step = vars(resolved)[key]
-        if isinstance(automatic_step, float) and automatic_step < vars(p.algorithm)[key]:
-            return automatic_step
-    return None

@@ -3,15 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from fedsim.api.problem import goal_of
-from fedsim.compression import Compressor
-from fedsim.errors import Diverged
 from fedsim.parallel.collectives import reduce_counts
-from fedsim.runtime.observing.divergence import lazy_advice
 from fedsim.runtime.start import start_rows
 
 if TYPE_CHECKING:
@@ -68,12 +63,8 @@ def _note_on_spread(p: Prepared, x: Models, observer: Observer) -> list[str]:
     note = (
         "the nodes' models have drifted apart: their mean squared distance from the mean model grew from"
         f" {start_spread:.3g} to {spread:.3g}, and on average they are worse than at the start. Metrics of the mean"
-        " model may not show it."
+        " model may not show it"
     )
-    if compressor := _describe_compressor(p):
-        note += f" The likely cause is a compressor that is too coarse for gamma and alpha: {compressor}"
-    elif advice := lazy_advice(p):
-        note += f" {advice}"
     return [note]
 
 
@@ -86,16 +77,6 @@ def _is_clearly_worse(observer: Observer, x: Models, start: torch.Tensor) -> boo
     tolerated_loss = initial_loss + (FAILED_LOSS_FACTOR - 1) * abs(initial_loss)
     is_tolerated = math.isfinite(final_loss) and final_loss <= tolerated_loss
     return not is_tolerated
-
-
-def _describe_compressor(p: Prepared) -> str:
-    """Return the kind and the constants of the method's compressor, or an empty text if it has none."""
-    compress = next((value for value in vars(p.algorithm).values() if isinstance(value, Compressor)), None)
-    if compress is None:
-        return ""
-    quality = compress.quality(p.setting.tensor_sizes)._asdict()
-    constants = ", ".join(f"{name} = {value:.3g}" for name, value in quality.items() if value is not None)
-    return f"{compress.kind} with {constants}"
 
 
 def _infeasible_note(p: Prepared, runner: Runner, observer: Observer) -> list[str]:
@@ -111,15 +92,3 @@ def _infeasible_note(p: Prepared, runner: Runner, observer: Observer) -> list[st
         "the final point is infeasible: the function of a client fails there. Failed evaluations do not keep a method "
         "away from such points. Set problem.failures.penalty to a large value, or use keep: {best: loss}"
     ]
-
-
-@contextmanager
-def naming_the_compressor(p: Prepared) -> Iterator[None]:
-    """Add the compressor to the likely causes if a run diverges."""
-    try:
-        yield
-    except Diverged as error:
-        compressor = _describe_compressor(p)
-        addition = f". Or the compressor is too coarse: {compressor}" if compressor else ""
-        error.args = (f"{error}{addition}",)
-        raise

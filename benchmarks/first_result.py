@@ -1,0 +1,147 @@
+"""Counts the commands from a raw table to a useful model: `python -m benchmarks.first_result [TABLE or METHOD ...]`.
+
+A scenario has only a graph, a CSV file, a problem, a method and a horizon. Each further command is the one that fedsim
+has printed. A model is useful if it is within 10 % of scikit-learn's test error, or 2 points of its accuracy. A private
+one must have 10 % less error than a constant, or 2 points more accuracy. Get the large tables with `fedsim data get`.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import math
+import shlex
+import sys
+import tempfile
+from contextlib import chdir, redirect_stderr, redirect_stdout, suppress
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pandas as pd
+from sklearn import datasets
+from sklearn.dummy import DummyClassifier, DummyRegressor
+from sklearn.impute import SimpleImputer
+from sklearn.linear_model import LogisticRegression, Ridge
+from sklearn.model_selection import train_test_split
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import StandardScaler
+
+import fedsim
+from fedsim.cli.main import main as command_line
+from fedsim.data.catalogue import files
+
+# The problem and the label of each table.
+TABLES = {
+    "diabetes": ("ridge", "target"),
+    "breast_cancer": ("logistic", "target"),
+    "wine": ("multinomial", "target"),
+    "iris": ("multinomial", "target"),
+    "digits": ("multinomial", "target"),
+    "california_housing": ("ridge", "MedHouseVal"),
+    "adult": ("logistic", "class"),
+    "bike": ("ridge", "count"),
+}
+# Bounds that follow from the meaning of the columns. The categories of text columns count as public.
+RANGES = {
+    "california_housing": {
+        **{"MedInc": [0, 15], "HouseAge": [0, 60], "AveRooms": [0, 15], "AveBedrms": [0, 5], "Population": [0, 10000]},
+        **{"AveOccup": [0, 10], "Latitude": [32, 42], "Longitude": [-125, -114], "MedHouseVal": [0, 5]},
+    },
+    "adult": {
+        **{"age": [15, 100], "fnlwgt": [0, 1000000], "education-num": [1, 16], "capital-gain": [0, 100000]},
+        **{"capital-loss": [0, 5000], "hours-per-week": [0, 100]},
+    },
+    "bike": {
+        **{"year": [2011, 2012], "month": [1, 12], "hour": [0, 23], "weekday": [0, 6], "temp": [-10, 45]},
+        **{"holiday": [0, 1], "workingday": [0, 1]},
+        **{"feel_temp": [-10, 50], "humidity": [0, 1], "windspeed": [0, 70], "count": [0, 1000]},
+    },
+}
+HORIZONS = {"dadao": 2000, "dproxsgt": 2000, "cdproxsgt": 2000, "diff2_gd": 500, "diff2_gossip": 500}
+TEST_SHARE = 0.25
+MOST_COMMANDS = 5
+
+
+def raw_table(name: str) -> pd.DataFrame:
+    if name in RANGES:
+        (file,) = files(name).values()
+        return pd.read_csv(file)
+    options = {"scaled": False} if name == "diabetes" else {}
+    return getattr(datasets, f"load_{name}")(as_frame=True, **options).frame
+
+
+def reference(table: pd.DataFrame, kind: str, label: str, is_constant: bool) -> float:
+    """Return the test error or the accuracy of scikit-learn's linear model, or of a constant."""
+    features = pd.get_dummies(table.drop(columns=label)).astype(float)
+    train, test, labels, truth = train_test_split(features, table[label], test_size=TEST_SHARE, random_state=0)
+    if kind == "ridge":
+        model = DummyRegressor() if is_constant else Ridge()
+    else:
+        model = DummyClassifier() if is_constant else LogisticRegression(max_iter=1000)
+    predicted = make_pipeline(SimpleImputer(), StandardScaler(), model).fit(train, labels).predict(test)
+    return float(((predicted - truth) ** 2 if kind == "ridge" else predicted == truth).mean())
+
+
+def scenario_of(name: str, method: str) -> dict[str, Any]:
+    kind, label = TABLES[name]
+    scenario = {
+        "topology": {"kind": "server" if method == "diff2_gd" else "ring", "n": 8},
+        "problem": {"kind": kind, "data": {"kind": "csv", "file": "table.csv", "label": label, "held_out": TEST_SHARE}},
+        "algorithm": {"kind": method},
+        "schedule": {"horizon": HORIZONS[method]},
+        "record": {"every": 101},
+    }
+    return scenario | ({"privacy": {"epsilon": 3, "delta": 1e-5}} if method.startswith("diff2") else {})
+
+
+def output_of(words: list[str]) -> str:
+    output = io.StringIO()
+    with patch("sys.argv", words), redirect_stdout(output), redirect_stderr(output), suppress(SystemExit):
+        command_line()
+    return output.getvalue()
+
+
+def follow_advice(name: str, method: str) -> str:
+    """Paste commands in the current folder until fedsim prints none, and return a line on the last run."""
+    table, scenario = raw_table(name), scenario_of(name, method)
+    kind, label = TABLES[name]
+    is_private = "privacy" in scenario
+    table.to_csv("table.csv", index=False)
+    Path("first.yaml").write_text(json.dumps(scenario), encoding="utf-8")
+    texts = table.select_dtypes(exclude="number")
+    ranges = {column: sorted(map(str, texts[column].dropna().unique())) for column in texts} | RANGES.get(name, {})
+
+    commands, count, output = ["fedsim run first.yaml"], 0, ""
+    while commands and count < MOST_COMMANDS:
+        count += 1
+        key = "problem.data.ranges="
+        words = [key + json.dumps(ranges) if word.startswith(key) else word for word in shlex.split(commands[0])]
+        output = output_of([*words, "--no-plot", "--folder", str(count)])
+        commands = [line for line in output.splitlines() if line.startswith("fedsim run ")]
+
+    metric = "test_loss" if kind == "ridge" else "test_accuracy"
+    value = fedsim.load(str(count)).runs[0].last(metric) if Path(str(count), "run.json").exists() else math.nan
+    target = reference(table, kind, label, is_constant=is_private)
+    if is_private and kind == "ridge":
+        low, high = RANGES[name][label]
+        value *= ((high - low) / 2) ** 2  # The ranges map the target to [-1, 1].
+    slack = -1 if is_private else 1
+    is_useful = value <= (1 + 0.1 * slack) * target if kind == "ridge" else value >= target - 0.02 * slack
+    verdict = "useful" if is_useful and "does not cover data" not in output else "MISSED"
+    rival = "a constant" if is_private else "scikit-learn"
+    return f"{name:<19}{method:<13}{count} commands, {metric} {value:.4g}, {rival} {target:.4g}: {verdict}"
+
+
+def main() -> None:
+    names = [name for name in TABLES if name in sys.argv] or TABLES
+    methods = [method for method in HORIZONS if method in sys.argv] or HORIZONS
+    for name in names:
+        for method in methods:
+            if name in RANGES or not method.startswith("diff2"):
+                with tempfile.TemporaryDirectory() as folder, chdir(folder):
+                    print(follow_advice(name, method), flush=True)
+
+
+if __name__ == "__main__":
+    main()

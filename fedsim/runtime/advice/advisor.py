@@ -1,0 +1,138 @@
+"""Combines the findings on a run, so that its step size suits the problem after all other overrides."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
+
+from fedsim.algorithms.dadao import DADAO
+from fedsim.algorithms.spaces import WORK
+from fedsim.data.files import FileSource
+from fedsim.errors import InputError
+from fedsim.results.advice import Finding, overrides_of
+from fedsim.runtime.advice import methods
+from fedsim.runtime.advice.private import private_findings
+from fedsim.runtime.advice.tables import NORMALISE, Table, table_of
+from fedsim.runtime.build import prepare_problem
+from fedsim.scenario.load import load_study
+
+if TYPE_CHECKING:
+    from fedsim.runtime.prepared import Prepared
+
+MOST_CELLS_TO_RELOAD = 20_000_000  # A second copy of a larger table might not fit into memory.
+# The mean of these methods' models takes plain gradient steps, unless an option changes them.
+PLAIN_DESCENT = ("dproxsgt", "cdproxsgt", "gradient_tracking", "decentralized_sgd", "choco_sgd", "allreduce_sgd")
+_FINDINGS_AT_START: WeakKeyDictionary[Prepared, list[Finding]] = WeakKeyDictionary()
+
+
+def findings_at_start(p: Prepared) -> list[Finding]:
+    """Return the reasons why a run is bound to be poor. All ranks must make the first call together."""
+    if p not in _FINDINGS_AT_START:
+        _FINDINGS_AT_START[p] = findings_for(p, missing=())
+    return _FINDINGS_AT_START[p]
+
+
+def findings_for(p: Prepared, missing: Collection[str]) -> list[Finding]:
+    """Return the findings before a run, whose `missing` keys only have provisional values."""
+    table = table_of(p)
+    is_swept = bool(p.scenario.cell)  # The sweep chooses the keys of the method.
+    if p.setting.privacy is not None:
+        is_uncovered = table and table.data.statistics and isinstance(table.options.data, FileSource)
+        return (
+            private_findings(p, table, missing, has_failed=False) if (missing or is_uncovered) and not is_swept else []
+        )
+
+    of_table = table.findings(bool(missing), minds_scale=p.algorithm.kind not in WORK) if table else []
+    if not of_table and not missing:
+        return [] if is_swept else _unstable_step(p, table)
+    overrides = overrides_of(of_table)
+    try:
+        L, mu = _constants_after(p, table, overrides)
+    except InputError:  # For example, a composite term has a value for each feature, and so allows no intercept.
+        of_table, overrides, L, mu = [], {}, p.setting.L, p.setting.mu
+    return of_table if is_swept else [*of_table, *methods.fitted(p, L, mu, missing, NORMALISE in overrides)]
+
+
+def _constants_after(
+    p: Prepared, table: Table | None, overrides: Mapping[str, Any]
+) -> tuple[float | None, float | None]:
+    """Return L and mu of the problem with these overrides."""
+    if not (table and table.curvature and overrides):
+        return p.setting.L, p.setting.mu
+    d = table.data.features.shape[1]
+    if d * p.problem.records.sum() > MOST_CELLS_TO_RELOAD:
+        # The trace bounds the largest eigenvalue, and a standardised column or an intercept adds 1 to it.
+        L = table.curvature * d + getattr(table.options, "l2", 0) if NORMALISE in overrides else p.setting.L or 0
+        return L + table.curvature, None
+    scenario = p.scenario
+    (changed,) = load_study({**scenario.content(), **scenario.given}, overrides=overrides, base=scenario.base).runs
+    _, _, problem = prepare_problem(changed, {})
+    return problem.largest_L, problem.smallest_mu
+
+
+def _unstable_step(p: Prepared, table: Table | None) -> list[Finding]:
+    """Return a finding if gradient descent on a quadratic objective diverges at the step size of the run."""
+    if p.problem.kind not in ("quadratic", "least_squares", "ridge") or p.has_custom_classes or p.problem.assumed:
+        return []
+    if p.algorithm.kind not in PLAIN_DESCENT or getattr(p.algorithm, "clip", None):
+        return []
+    step, L = methods.step_of(methods.as_given(p)), p.setting.L
+    if not (step and L and step > 2 / L and (suitable := methods.suitable_step(p, L))):
+        return []
+    # L belongs to the steepest node, so the objective has at least its n-th part.
+    curvature = max(L / p.topology.n, table.largest_curvature if table else 0)
+    limit = 2 * (1 + getattr(getattr(p.algorithm, "optimiser", None), "momentum", 0)) / curvature
+    if step <= limit:
+        return []
+    cause = f"the step size is {step:.3g}, and this problem diverges above {limit:.3g}"
+    return [Finding(cause, {methods.name_of_step(p): suitable}), *methods.lazy_mixing(p)]
+
+
+class Advisor:
+    """Explains the end of a run. Only the constructor needs the other ranks.
+
+    Attributes:
+        at_start: the findings before the run. A trial of a tuning has none, since its study has reported them.
+    """
+
+    def __init__(self, p: Prepared) -> None:
+        self._prepared = p
+        self.at_start = [] if p.scenario.is_tuning else findings_at_start(p)
+
+    def after_growth(self, metric: str, has_overflowed: bool) -> list[Finding]:
+        """Return the findings for a run whose metric has clearly grown."""
+        p = self._prepared
+        if any(key.startswith("algorithm.") for key in overrides_of(self.at_start)):
+            return self.at_start
+        if p.setting.privacy is not None and (table := table_of(p)) and table.curvature:
+            findings = private_findings(p, table, missing=(), has_failed=True)
+            step = overrides_of(findings).get(methods.name_of_step(p))
+            if step and step != methods.step_of(p.algorithm):
+                return findings
+        # The start only causes a transient.
+        causes = methods.causes_of_divergence(p, metric) or ([] if has_overflowed else self._overshooting_start())
+        return [*self.at_start, *causes]
+
+    def after_end(self, values: Callable[[str], list[float]]) -> list[Finding]:
+        """Return the findings for a run that has not diverged, given the recorded values of each column."""
+        p = self._prepared
+        if self.at_start or p.scenario.is_tuning:
+            return self.at_start
+        losses = values("loss")
+        if losses and losses[0] > 0 and p.scenario.start["kind"] != "given":
+            growth = losses[-1] / losses[0]
+            if growth > 1.1 or (growth > 0.5 and max(losses) > 10 * losses[0]):
+                step, L = methods.step_of(p.algorithm), methods.public_L(p)
+                is_raw = p.setting.privacy is not None and (table := table_of(p)) and not table.data.ranged
+                if is_raw or (step and L and step > 2 / L):
+                    return self.after_growth("loss", has_overflowed=False)
+                return self._overshooting_start()
+        return methods.slow_biases(p, values)
+
+    def _overshooting_start(self) -> list[Finding]:
+        algorithm = self._prepared.algorithm
+        if not isinstance(algorithm, DADAO) or algorithm.init != "theorem4":
+            return []
+        cause = "DADAO's init: theorem4 first moves the models far away, and they have not returned"
+        return [Finding(cause, methods.LOCAL_START)]

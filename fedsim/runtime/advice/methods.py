@@ -1,0 +1,216 @@
+"""Fits the keys of a method to its problem: the step size, lazy mixing, DADAO's constants, and the rate of biases."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from functools import reduce
+from typing import TYPE_CHECKING, Any
+
+from fedsim.algorithms.cdproxsgt import Compressed
+from fedsim.algorithms.dadao import DADAO, slowdown
+from fedsim.algorithms.spaces import keys_of, space_of, step_key
+from fedsim.api.search import Around, Scales
+from fedsim.components.registry import comes_with_fedsim
+from fedsim.compression.compressors import Compressor
+from fedsim.errors import InputError
+from fedsim.results.advice import Finding, rounded
+from fedsim.runtime.pacing import pacing_warnings, ratio_of, rule_of, warnings_on_links
+from fedsim.scenario.combinations import reason_for_no_mixing
+from fedsim.scenario.learning_rate import LR, has_key
+
+if TYPE_CHECKING:
+    from fedsim.runtime.prepared import Prepared
+
+STEP_TIMES_L = 0.5  # Tracking, compression and unequal nodes are not always stable at 1/L.
+NU_OVER_L = 0.01
+LOCAL_START = {"algorithm.init": "local"}
+
+
+def as_given(p: Prepared) -> Any:
+    """Return the method with the user's settings. Unlike `p.algorithm`, it still shows which of them are `auto`."""
+    return p.scenario.provided.algorithm or p.scenario.components["algorithm"]
+
+
+def step_of(algorithm: Any) -> float | None:
+    """Return the main step size of a method, if it is a number."""
+    names = (step_key(type(algorithm)) or "").split(".")
+    step = reduce(lambda owner, name: getattr(owner, name, None), names, algorithm)
+    return float(step) if isinstance(step, int | float) else None
+
+
+def name_of_step(p: Prepared) -> str:
+    """Return the key by which the user has set the step size. Overrides must not have both of its names."""
+    key = step_key(type(p.algorithm)) or ""
+    return f"algorithm.{key}" if has_key(p.scenario.algorithm, key) and not p.scenario.origin.overrides_lr else LR
+
+
+def suitable_step(p: Prepared, L: float | None) -> float | None:
+    """Return a stable step for this smoothness, or None if the method's step does not follow from it."""
+    optimiser = getattr(p.algorithm, "optimiser", None)
+    if not L or not p.problem.has_gradient or getattr(optimiser, "kind", "sgd") != "sgd":
+        return None
+    axis = space_of(type(p.algorithm), Scales(L)).get(step_key(type(p.algorithm)) or "")
+    if not isinstance(axis, Around) or axis.start != 1 / L:
+        return None
+    momentum = getattr(optimiser, "momentum", 0.0)
+    return rounded(STEP_TIMES_L * (1 - momentum) / max(L, p.problem.weak_convexity))
+
+
+def tuning(p: Prepared, start: float, metric: str = "") -> dict[str, Any]:
+    """Return the overrides that search for the step size with the best final value of a metric, by default the loss."""
+    recorded = p.scenario.record.get("metrics") or list(p.algorithm_metrics() or ()) or ["loss"]
+    metric = "loss" if "loss" in recorded else metric or recorded[0]
+    return {f"sweep.{name_of_step(p)}": {"around": rounded(start)}, "select.metric": metric, "select.trials": 12}
+
+
+def fitted(
+    p: Prepared, L: float | None, mu: float | None, missing: Collection[str], is_rescaled: bool
+) -> list[Finding]:
+    """Return values for the `missing` keys, and for those that no longer suit a problem that `is_rescaled`."""
+    algorithm = as_given(p)
+    if isinstance(algorithm, DADAO):
+        return _fitted_dadao(p, L, mu, missing)
+
+    findings = []
+    given, step = step_of(algorithm), suitable_step(p, L)
+    if L and step and (LR in missing or (given and (is_rescaled or given > 2 / L))):
+        findings += [Finding(f"the step size follows from L = {L:.3g}", {name_of_step(p): step}), *lazy_mixing(p)]
+    elif LR in missing:
+        findings.append(Finding("no known constant gives the step size, so it needs a tuning", tuning(p, 0.1)))
+    if L:
+        space = space_of(type(algorithm), Scales(L, mu or NU_OVER_L * L))
+        starts = {f"algorithm.{key}": axis.start for key, axis in space.items() if isinstance(axis, Around)}
+        if others := {key: rounded(starts[key]) for key in missing if isinstance(starts.get(key), float)}:
+            findings.append(Finding("a tuning for this problem would start at these values", others))
+    return findings
+
+
+def _fitted_dadao(p: Prepared, L: float | None, mu: float | None, missing: Collection[str]) -> list[Finding]:
+    algorithm = as_given(p)
+    if not L:
+        return []
+    # The bound of Theorem 4 is about `4 kappa^2 exp(-decay)`.
+    kappa = L / mu if mu else math.inf
+    decay = p.scenario.horizon / (8 * math.sqrt(2 * kappa) * slowdown(p.setting)) if mu else 0.0
+    overrides: dict[str, Any] = {}
+    if "algorithm.nu" in missing or (algorithm.nu == "auto" and decay < 1 and kappa > 1 / NU_OVER_L):
+        overrides["algorithm.nu"] = rounded(NU_OVER_L * L)
+    if algorithm.init == "auto" and p.setting.common_start and decay < 2 * math.log(2 * kappa):
+        overrides |= LOCAL_START
+    cause = f"with L = {L:.3g} and mu = {mu or 0:.3g}, the defaults of DADAO guarantee no progress within this horizon"
+    return [Finding(cause, overrides)] if overrides else []
+
+
+def lazy_mixing(p: Prepared, below: float = -1 / 3) -> list[Finding]:
+    """Return the advice to mix lazily if W has an eigenvalue `below` a limit.
+
+    With equal Hessians and the smallest eigenvalue l < 0, tracking is unstable above `eta L = (1 + l)^2 / (2 l^2)`.
+    Below l = -1/3, that is less than the 2 of gradient descent.
+    """
+    if reason_for_no_mixing(type(p.algorithm), vars(p.algorithm)) or p.setting.mixing_eigenvalues is None:
+        return []
+    smallest, _ = p.setting.mixing_eigenvalues
+    if smallest > below - 1e-6:
+        return []
+    cause = f"the mixing matrix has the eigenvalue {smallest:.3g}, which can make even small steps unstable"
+    return [Finding(cause, {"mixing.lazy": True})]
+
+
+def unstable_mixing(p: Prepared) -> list[Finding]:
+    """Return `lazy_mixing` for a failed run. Any negative eigenvalue is the likely cause at a step of at most 1/L."""
+    step, L = step_of(p.algorithm), public_L(p)
+    return lazy_mixing(p, below=0) if step and L and step <= 1 / L else lazy_mixing(p)
+
+
+def public_L(p: Prepared) -> float | None:
+    """Return L, unless it is a statistic of private records."""
+    return p.setting.L if p.setting.privacy is None or "L" in p.problem.assumed else None
+
+
+def causes_of_divergence(p: Prepared, metric: str) -> list[Finding]:
+    """Return the settings of the method and its network that explain why a metric has grown. This sends no message."""
+    rule = rule_of(p.algorithm, p.scenario)
+    # Without a flow, unequal speeds only change the limit.
+    of_speeds = [Finding(text, {}) for text in (pacing_warnings(p) if rule and rule.has_flow else warnings_on_links(p))]
+    if p.kind.gossips and comes_with_fedsim(p.algorithm) and not hasattr(p.algorithm, "step"):
+        return [*of_speeds, *_unsuitable_constants(p)]
+
+    of_mixing = unstable_mixing(p)
+    step, L = step_of(p.algorithm), public_L(p)
+    if not step:
+        of_schedule = [Finding("try a schedule with smaller steps", {})] if step_key(type(p.algorithm)) else []
+        return [*of_speeds, *of_mixing, *of_schedule]
+    key, suitable = name_of_step(p), suitable_step(p, L)
+    if (automatic := _automatic_step(p)) and automatic < step:
+        finding = Finding(f"the step size {step:.3g} is above the {automatic:.3g} of theory", {key: "auto"})
+    elif L and suitable and step > 1 / L:
+        finding = Finding(f"the step size {step:.3g} is above 1/L = {1 / L:.3g}", {key: suitable})
+    elif suitable or p.setting.privacy is not None:  # A tuning would spend privacy.
+        finding = Finding(f"the method is unstable at the step size {step:.3g}", {key: rounded(step / 10)})
+    else:
+        finding = Finding("no known constant bounds the step size, so it needs a tuning", tuning(p, step / 10, metric))
+    is_large = L and step > 1 / L
+    return [*of_speeds, *of_mixing, finding, *([] if is_large else coarse_compressor(p))]
+
+
+def coarse_compressor(p: Prepared) -> list[Finding]:
+    """Return the kind and the constants of the method's compressor, if it has one, and safe gossip steps."""
+    compress = next((value for value in vars(p.algorithm).values() if isinstance(value, Compressor)), None)
+    if compress is None:
+        return []
+    quality = compress.quality(p.setting.tensor_sizes)._asdict()
+    constants = ", ".join(f"{name} = {value:.3g}" for name, value in quality.items() if value is not None)
+    algorithm = as_given(p)
+    gammas = algorithm.gammas if isinstance(algorithm, Compressed) else ()
+    overrides = {f"algorithm.{key}": "auto" for key in gammas if getattr(algorithm, key) != "auto"}
+    return [Finding(f"the compressor may be too coarse: {compress.kind} with {constants}", overrides)]
+
+
+def _unsuitable_constants(p: Prepared) -> list[Finding]:
+    """Return the assumption of an accelerated method's constants that this run breaks."""
+    algorithm = as_given(p)
+    automatic = [key for key, field in keys_of(type(algorithm)).items() if field.default == "auto"]
+    given = [
+        key for key in automatic if type(getattr(algorithm, key)) in (int, float) and (key != "nu" or p.setting.mu)
+    ]
+    overrides = {f"algorithm.{key}": "auto" for key in given} | {f"problem.{name}": None for name in p.problem.assumed}
+    if overrides:
+        return [Finding("the given constants are not those of theory", overrides)]
+    assume = f"the constants of {p.algorithm.called} assume"
+    if p.algorithm.declared_batch is not None:
+        return [Finding(f"{assume} exact gradients", {"algorithm.batch": None})]
+    if p.scenario.schedule["kind"] == "poisson" and ratio_of(p.scenario) >= 1:
+        return []
+    ratio = 2 * ratio_of(p.scenario) * (p.pacing.stretch if p.pacing else 1.0)
+    return [Finding(f"{assume} more time for each exchange", {"schedule.ratio": rounded(max(ratio, 1))})]
+
+
+def _automatic_step(p: Prepared) -> float | None:
+    """Return the step size that `auto` would give, if this is the default."""
+    algorithm = as_given(p)
+    key = step_key(type(algorithm)) or ""
+    if getattr(keys_of(type(algorithm)).get(key), "default", None) == "auto":
+        with suppress(InputError):  # Theory may need a constant that is unknown for this problem.
+            return step_of(algorithm.derived(**{key: "auto"}).scheduled(p.algorithm._rounds_planned, p.setting))
+    return None
+
+
+def slow_biases(p: Prepared, values: Callable[[str], list[float]]) -> list[Finding]:
+    """Return a finding if the imbalance of experts has grown, and steps of a fixed size could not have prevented it."""
+    rule: Any = p.algorithm
+    if getattr(rule, "bias_rule", None) != "sign" or not comes_with_fedsim(rule) or rule.bias_freeze_step is not None:
+        return []
+    name = "maxvio" if len(values("maxvio")) > 1 else "maxvio_global"
+    if not (imbalances := values(name)):
+        return []
+    first, last = imbalances[0], imbalances[-1]
+    # Scores lie between 0 and 1, so biases that can move by 1 can reverse any choice.
+    reach = sum(map(rule.rate, range(1, int(values("round")[-1]) + 1)))
+    rate = rounded(min(rule.bias_update_rate / reach, 0.01)) if reach else 0.0  # Larger steps make the loads swing.
+    has_grown = last > max(1.1 * first, 0.5, 2 * max(values("maxvio_floor"), default=0))
+    if not has_grown or rate < 2 * rule.bias_update_rate:
+        return []
+    cause = f"{name} grew from {first:.3g} to {last:.3g}, and the biases could only move by {reach:.2g}"
+    return [Finding(cause, {"algorithm.bias_update_rate": rate})]

@@ -1,0 +1,87 @@
+"""Advice for private runs, from the names and types of columns and the numbers of records, but not their values."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from typing import TYPE_CHECKING, Any
+
+from fedsim.algorithms.diff2 import noise_weight
+from fedsim.data.ranges import OTHER_COLUMNS, UNNAMED_TARGET, numeric_features
+from fedsim.privacy.advisor import advise
+from fedsim.privacy.gaussian import mu_of
+from fedsim.results.advice import Finding, rounded
+from fedsim.runtime.advice.methods import as_given, fitted, lazy_mixing, name_of_step, public_L, suitable_step
+from fedsim.runtime.advice.tables import BIAS, NORMALISE, Table
+from fedsim.scenario.learning_rate import LR
+
+if TYPE_CHECKING:
+    from fedsim.runtime.prepared import Prepared
+
+RANGES = "problem.data.ranges"
+MOST_LISTED_COLUMNS = 50
+ASSUMED_CATEGORIES = 10  # of a column whose list the user has yet to give
+# Deviation that the noise of all rounds may add to a coefficient of a regression. Logits tolerate four times as much.
+TOLERATED_NOISE = 0.25
+
+
+def private_findings(p: Prepared, table: Table | None, missing: Collection[str], has_failed: bool) -> list[Finding]:
+    """Return the public ranges that a table lacks, and a step size and radii for rows within such ranges."""
+    if table is None:
+        return fitted(p, public_L(p), None, missing, is_rescaled=False) if missing else []
+    data, source = table.data, table.options.data
+    numeric = [name for name in numeric_features(data) if not (source.bias and name == "bias")]
+    categories = dict(data.one_hot)
+    has_unit_rows = source.normalise == "rows"
+    columns = [*(() if has_unit_rows else numeric), *categories]
+    if data.task == "regression":
+        columns.append(data.label or UNNAMED_TARGET)
+    unranged = [name for name in columns if name not in data.ranged]
+    is_scaled_by_records = source.normalise in ("columns", "both") or source.target == "max"
+
+    findings = []
+    if unranged or is_scaled_by_records:
+        if len(unranged) > MOST_LISTED_COLUMNS:
+            unranged = [OTHER_COLUMNS, *(name for name in unranged if name not in numeric)]
+        overrides: dict[str, Any] = {RANGES: {**(source.ranges or {}), **{name: [] for name in unranged}}}
+        overrides |= {NORMALISE: "none"} if source.normalise in ("columns", "both") else {}
+        overrides |= {"problem.data.target": "given"} if source.target == "max" else {}
+        cause = "a private run needs a scaling by public values"
+        cause += ". Fill each [] with [smallest, largest], or with the categories" if unranged else ""
+        findings.append(Finding(cause, overrides))
+    renews_all = bool(findings) or has_failed
+    if BIAS in (overrides := table.free_intercept()):
+        findings.append(Finding("the model has no intercept", overrides))
+
+    # Each column and the intercept add at most 1 to the squared norm of a row.
+    squared_norm = 1 + (1 if has_unit_rows else len(numeric) + len(categories))
+    L = table.curvature and table.curvature * squared_norm + getattr(table.options, "l2", 0)
+    if not L or not suitable_step(p, L):
+        return [*findings, *fitted(p, None, None, missing, is_rescaled=False)]
+    sizes = [count if name in data.ranged else ASSUMED_CATEGORIES for name, count in categories.items()]
+    dim = (1 + len(numeric) + sum(sizes)) * (p.problem.dim // data.features.shape[1])
+    values = _step_and_radii(p, L, math.sqrt(squared_norm), dim, is_regression=not data.classes)
+    if values := {key: value for key, value in values.items() if renews_all or key in missing}:
+        values = {name_of_step(p) if key == LR else key: value for key, value in values.items()}
+        cause = f"scaled rows have a norm of at most {math.sqrt(squared_norm):.3g}, so L is at most {L:.3g}"
+        findings += [Finding(cause, values), *lazy_mixing(p)]
+    return findings
+
+
+def _step_and_radii(p: Prepared, L: float, norm: float, dim: int, is_regression: bool) -> dict[str, Any]:
+    """Return the keys of the method for rows of at most this norm."""
+    algorithm, privacy, rounds = as_given(p), p.setting.privacy, p.setting.given_rounds
+    assert privacy is not None
+    radii = {"clip_grad": rounded(norm), "clip_diff": rounded(L / 2), "clip_local": rounded(L / 2)}
+    values = {name: radius for name, radius in radii.items() if name in getattr(algorithm, "radii", ())}
+    step = 1 / L
+    if privacy.epsilon is not None and rounds and "clip_grad" in values:
+        # In a direction without curvature, the noise of all rounds adds up to `step * noise`.
+        weight = noise_weight(p.setting)
+        noise = rounds * privacy.factor * norm * weight / mu_of(privacy.epsilon, privacy.delta)
+        step = min(step, TOLERATED_NOISE * (1 if is_regression else 4) / noise)
+        if getattr(algorithm, "restart_period", "auto") != "auto":
+            # On a graph, a node steps along its own noise, before that has been averaged.
+            weight *= 1 if p.topology.is_server else math.sqrt(p.topology.n)
+            values["restart_period"] = advise(privacy, rounds, dim, weight, norm, L / 2, step, 0.8).period
+    return {LR: rounded(step), **{f"algorithm.{name}": value for name, value in values.items()}}
