@@ -11,6 +11,7 @@ import torch
 from numpy.typing import NDArray
 from pydantic import Field
 
+from fedsim.data.holding import first_held_node
 from fedsim import InputError, Problem, Serve
 from fedsim.algorithms.federated import ServerState, Update
 from fedsim.algorithms.on_gradients import WithEta
@@ -280,10 +281,9 @@ def weights_in_order(problem: Problem) -> list[str]:
         dependencies.update(_dependencies(model, inputs, labels))
         return torch.zeros(())  # `statistic` requires a tensor, which is not used here
 
-    # `statistic` gives access to the network: it calls `inspect_network` with it and with one record of node 0.
-    first_node = np.zeros(1, np.int64)
+    # `statistic` gives access to the network: it calls `inspect_network` with it and with one record.
     any_parameters = torch.zeros(1, problem.dim, dtype=problem.dtype)
-    problem.statistic(inspect_network, any_parameters, first_node, given=(), records=1)
+    problem.statistic(inspect_network, any_parameters, first_held_node(problem), given=(), records=1)
 
     # In a chain, each layer depends on exactly its own weight and all weights before it.
     order = sorted(dependencies, key=lambda weight: len(dependencies[weight]))

@@ -104,6 +104,8 @@ def with_changes(data: Data, parts: Parts, seed: int) -> Data:
     features = data.features.copy()
     labels = data.labels.copy()
     for node in changes.nodes:
+        if data.holding and not data.holding.is_held[node]:
+            continue
         indices = parts[node]
         rng = generator(seed, f"records of node {node}")
         node_data = select_records(data, indices)

@@ -73,7 +73,7 @@ def encode(
     """
     codes = categorical or ()
     for option, keys in (("label", [label]), ("drop", drop), ("categorical", codes)):
-        _check_names(columns, keys, option, name)
+        check_names(columns, keys, option, name)
     if codes:
         columns = {key: as_numbers_if_distinct(cells) if key in codes else cells for key, cells in columns.items()}
     if missing != "drop":
@@ -119,14 +119,14 @@ def encode(
     gaps = tuple(gap for gap in data.gaps if not (gap.text and text_gets_zeros))
     notes += [*notes_on_filling(gaps), *data.notes]
     if columns[label].dtype.kind == "O" and label not in codes:
-        notes += remarks_on_numbers(label, classes, _advice_on_codes(label, categorical))
+        notes += remarks_on_numbers(label, classes, advice_on_codes(label, categorical))
     data = replace(data, gaps=gaps, notes=tuple(notes))
     if add_common_sets is not None:
         data = add_common_sets(data)
     return checked(filled(data), constant=constant)
 
 
-def _check_names(columns: Mapping[str, Any], keys: Collection[str], option: str, data_name: str) -> None:
+def check_names(columns: Mapping[str, Any], keys: Collection[str], option: str, data_name: str) -> None:
     """Raise an InputError if an option names a column that the table lacks."""
     for key in keys:
         if key in columns:
@@ -203,20 +203,25 @@ def _categories(
         levels, codes = declared_categories(key, values, name)
         notes = []
     else:
-        advice = _advice_on_codes(key, categorical)
+        advice = advice_on_codes(key, categorical)
         levels, codes = categories(
             key, values, name, f"Leave it out with drop: [{key}], or convert it to numbers", advice
         )
-        notes = remarks(key, levels, codes) + remarks_on_numbers(key, levels, advice)
+        notes = remarks(key, levels, int((codes >= 0).sum())) + remarks_on_numbers(key, levels, advice)
+    refuse_many_categories(key, levels, name)
+    return levels, codes, notes + remarks_on_spellings(levels, f"categories of the column {key!r}")
+
+
+def refuse_many_categories(key: str, levels: Collection[str], name: str) -> None:
+    """Raise an InputError if a text column has too many values for one-hot encoding."""
     if len(levels) > MAX_LEVELS:
         raise InputError(
             f"data {name!r}: text column {key!r} has {len(levels)} different values, too many for"
             f" one-hot encoding. Leave it out with drop: [{key}]"
         )
-    return levels, codes, notes + remarks_on_spellings(levels, f"categories of the column {key!r}")
 
 
-def _advice_on_codes(key: str, categorical: Collection[str] | None) -> str:
+def advice_on_codes(key: str, categorical: Collection[str] | None) -> str:
     """Return a last sentence for a message on a column, if the source has the key `categorical`."""
     return "" if categorical is None else f". If it has codes, set data.categorical: [{', '.join([*categorical, key])}]"
 
@@ -249,7 +254,7 @@ def encode_labels(
         classes, codes = declared_categories(label, values, name)
     elif values.dtype.kind not in "fiub":
         remedy = "Convert the labels to numbers or text"
-        classes, codes = categories(label, values, name, remedy, _advice_on_codes(label, categorical))
+        classes, codes = categories(label, values, name, remedy, advice_on_codes(label, categorical))
         if task == "regression":
             raise InputError(f"{where} contains text, and task: regression needs numbers")
     else:

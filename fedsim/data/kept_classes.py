@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.data.batches import Unloaded
+from fedsim.data.holding import of_ranks
 from fedsim.data.missing import places_of, removed_by
 from fedsim.data.readers.categories import PLAIN_NUMBER, places_among
 from fedsim.data.records import Data
@@ -34,6 +35,10 @@ def with_classes(data: Data, labels: Sequence[int | float | str]) -> Data:
 
     def restricted(table: Data) -> Data:
         records = np.flatnonzero(np.isin(table.labels, kept))
+        for node, own in table.node_ranges().items() if table.holding else ():
+            if table.holding and not np.isin(table.labels[own], kept).any():
+                title = table.holding.title(node)
+                raise InputError(f"data.keep_classes: {title} has no records of {few(names)}. Keep other classes")
         if not len(records):
             raise InputError(f"data.keep_classes: {table.name!r} has no records of {few(names)}. Keep other classes")
         places = places_of(records, len(table))
@@ -62,7 +67,7 @@ def _class_numbers(data: Data, labels: Sequence[int | float | str]) -> NDArray[n
         by_number = places_among([str(number) for number in range(len(data.classes))], texts)
         numbers = np.where(numbers < 0, by_number, numbers)
     for label, number in zip(labels, numbers, strict=True):
-        if number < 0 or number not in data.labels:
+        if number < 0 or not any(of_ranks(data.holding, number in data.labels)):
             raise InputError(f"data.keep_classes: no training record has the class {label!r}. Use {few(data.classes)}")
     if len(set(numbers)) < len(numbers):
         raise InputError(f"data.keep_classes: got {list(labels)}, which repeats a class. List each one once")

@@ -32,7 +32,7 @@ def table(columns: Mapping[str, NDArray[Any]], train: Data, name: str, drop: Col
         InputError: a column is missing, has text in place of numbers, or has an unknown class.
     """
     used = _used_columns(columns, train, drop)
-    notes = []
+    kept, notes = None, []
     if missing == "refuse":
         refuse_missing(used, name, train.label, remedy=True)
     else:
@@ -61,11 +61,13 @@ def table(columns: Mapping[str, NDArray[Any]], train: Data, name: str, drop: Col
         if unknown := [
             level for level, place in zip(levels, place_of_level, strict=True) if place < 0 and level != EMPTY
         ]:
+            source = "data.ranges" if key in train.ranged else "the training file"
             notes.append(
-                f"column {key!r} has categories that the training file lacks ({few(map(repr, unknown), 5)}), so all its"
+                f"column {key!r} has categories that {source} lacks ({few(map(repr, unknown), 5)}), so all its"
                 f" features are 0 in {np.count_nonzero(~is_known & ~is_missing)} of {len(labels)} records"
             )
-    return records(features, labels, train, name, [*notes, *notes_on_filling(tuple(gaps))], tuple(gaps))
+    data = records(features, labels, train, name, [*notes, *notes_on_filling(tuple(gaps))], tuple(gaps))
+    return replace(data, rows=kept)
 
 
 def names_in_other_case(names: Collection[str], train: Data) -> dict[str, str]:
@@ -93,6 +95,12 @@ def _used_columns(columns: Mapping[str, NDArray[Any]], train: Data, drop: Collec
             " Give both files the same columns"
         )
     return {key: columns[key] for key in keys}
+
+
+def matrix(given: Data, train: Data) -> Data:
+    """Do the same as `records` for data whose labels are still as a file has them."""
+    data = records(given.features, given.labels, train, given.name, given.notes, given.gaps)
+    return data if given.places is None else replace(data, rows=np.flatnonzero(given.places >= 0))
 
 
 def records(

@@ -9,6 +9,7 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
+from fedsim.data.holding import of_ranks
 from fedsim.data.records import Data, Gap
 from fedsim.errors import InputError, few
 
@@ -129,7 +130,7 @@ def filled(data: Data, training: NDArray[np.int64] | None = None) -> Data:
         is_training = np.zeros(len(data), bool)
         is_training[training] = True
     fill_values = [_fill_value(data, gap, is_training) for gap in data.gaps]
-    if any(len(gap.records) for gap in data.gaps):
+    if any(of_ranks(data.holding, any(len(gap.records) for gap in data.gaps))):
         data = data.with_statistic("missing: mean")
     return data.map_sets(lambda records: _with_gaps_filled(records, fill_values))
 
@@ -150,15 +151,24 @@ def _fill_value(data: Data, gap: Gap, is_training: NDArray[np.bool_]) -> NDArray
     """Return the training mean of a column with missing cells, or its most frequent text as a one-hot vector."""
     has_value = is_training.copy()
     has_value[gap.records] = False
-    if not has_value.any():
+
+    def summary(records: slice) -> tuple[int, NDArray[np.float64]]:
+        values = data.features[records][np.ix_(has_value[records], gap.features)]
+        return len(values), values.sum(axis=0)
+
+    summaries = (
+        data.holding.of_all(map(summary, data.node_ranges().values())) if data.holding else [summary(slice(None))]
+    )
+    counts, sums = zip(*summaries, strict=True)
+    if not any(counts):
         raise InputError(
             f"data {data.name!r}: column {gap.name!r} has no value in any training record. Drop it"
             f" (drop: [{gap.name}])."
         )
-    values = data.features[np.ix_(has_value, gap.features)]
+    total = np.sum(sums, axis=0)
     if not gap.text:
-        return values.mean(axis=0)
-    most_frequent = values.sum(axis=0).argmax()
+        return total / sum(counts)
+    most_frequent = total.argmax()
     return np.eye(len(gap.features))[most_frequent].copy()
 
 
@@ -167,7 +177,7 @@ def _with_gaps_filled(data: Data, fill_values: list[NDArray[np.float64]]) -> Dat
     features = data.features.copy()
     for gap, value in zip(data.gaps, fill_values, strict=True):
         features[np.ix_(gap.records, gap.features)] = value
-    return replace(data, features=features)
+    return replace(data, features=features, room=[])
 
 
 def places_of(records: NDArray[np.int64], count: int) -> NDArray[np.int64]:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 from torch.utils.data import ConcatDataset, Subset
 
 from fedsim.data.reading import is_pair
@@ -32,6 +34,13 @@ def refuse_moved_columns(parts: Mapping[str, Any]) -> None:
                         f"data: {name!r} is column {earlier} of one split or client, and column {position} of another. "
                         "Give all the same order, as with test[train.columns]"
                     )
+
+
+def names_only(part: Any) -> Any:
+    """Return a stand-in that has the names of a part, but no records, so that another rank can compare it."""
+    if is_pair(part):
+        return [side.iloc[:0] if hasattr(side, "columns") else np.empty(0) for side in part]
+    return SimpleNamespace(class_to_idx=dict(numbering)) if (numbering := next(_class_numberings(part), None)) else None
 
 
 def _columns(parts: Mapping[str, Any]) -> Iterator[dict[str, list[Any]]]:

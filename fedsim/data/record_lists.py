@@ -46,6 +46,11 @@ class RecordLists(Sequence[NDArray[np.int64]]):
         return np.diff(self.ends)
 
     @property
+    def all_sizes(self) -> NDArray[np.int64]:
+        """The same, including the records that other ranks have."""
+        return self.sizes
+
+    @property
     def owners(self) -> NDArray[np.int64]:
         """The node of each entry of `records`."""
         return np.repeat(np.arange(len(self)), self.sizes)

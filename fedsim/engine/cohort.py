@@ -66,7 +66,7 @@ class Cohort:
         # Each rank stores a range of positions, and runs a range of positions. `_stored` and `_running` have the
         # bounds of these ranges among the sorted members.
         self._running_positions = layout.ranges
-        if shared and 1 < layout.size < layout.n and work is not None and len(members):
+        if shared and layout.has_equal_data and 1 < layout.size < layout.n and work is not None and len(members):
             even = _boundaries_of_equal_work(self._positions, work, layout)
             # A moved client's state is sent uncompressed, which only pays if the busiest rank gets less work.
             if _most_work(self._positions, work, even) < _most_work(self._positions, work, layout.ranges):

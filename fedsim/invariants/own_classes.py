@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, TypeVar
 import numpy as np
 import torch
 
+from fedsim.data.holding import has_all_records
 from fedsim.api.algorithm import Algorithm, EventAlgorithm, SyncAlgorithm
 from fedsim.api.problem import Minibatch, Problem
 from fedsim.components.registry import comes_with_fedsim
@@ -164,7 +165,7 @@ def _is_cheap(problem: Problem) -> bool:
     """
     if not problem.has_gradient:  # The values of a black box may be expensive.
         return False
-    if problem.n * problem.dim > MAX_STATE_SIZE:
+    if problem.n * problem.dim > MAX_STATE_SIZE or not has_all_records(problem):
         return False
     estimated_seconds = _gradient_seconds(problem) * problem.n * _ASSUMED_GRADIENTS_PER_NODE
     return estimated_seconds < SECONDS

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import hashlib
+import math
 from dataclasses import dataclass
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 
 import numpy as np
 import torch
@@ -14,6 +16,8 @@ from numpy.typing import NDArray
 
 from fedsim.api.problem import Minibatch, Nodes, Problem
 from fedsim.api.ranges import Count, NonNegativeInt, Positive
+from fedsim.data.holding import Holding
+from fedsim.data.node_files import has_node, hold_files, read_each
 from fedsim.errors import InputError, Unsupported
 from fedsim.moe import corpus, model
 from fedsim.moe.model import Shape, Weights
@@ -29,9 +33,10 @@ class ByteLanguageParameters(Parameters):
 
     Attributes:
         corpus: training text: python_docs (text that comes with Python), a text file, or a tar archive of .txt files.
+            With `{node}` in its name, each host has its own text, and `shard` has no effect.
         sequence: number of bytes per sequence.
         validation: number of sequences that are reserved for evaluation. They are evenly spread over python_docs, and
-            are the end of a file.
+            are the end of a file. With `{node}`, each host reserves `ceil(validation / n)` of them.
         shard: data of each host. `shared` samples from the whole corpus. `contiguous` gives every host a separate part,
             so that the hosts' data differ.
         d_model: width of the model.
@@ -50,6 +55,8 @@ class ByteLanguageParameters(Parameters):
         dtype: float32 or float64.
         seed: seed of the initial weights.
     """
+
+    takes_some_nodes: ClassVar[bool] = True
 
     corpus: str = "python_docs"
     sequence: Count = 64
@@ -73,7 +80,12 @@ class ByteLanguageParameters(Parameters):
 
     def problem(self, n: int, seed: int, base: Path) -> ByteLanguage:
         """Return the problem for n hosts."""
-        return ByteLanguage(self, n, seed if self.seed is None else self.seed, corpus.load(self.corpus, base))
+        seed = seed if self.seed is None else self.seed
+        if not has_node(self.corpus, base):
+            return ByteLanguage(self, n, seed, corpus.load(self.corpus, base))
+        holding = hold_files({"problem.corpus": self.corpus}, base, n)
+        texts = read_each(holding, "problem.corpus", base, lambda path: corpus.load(str(path.absolute()), base))
+        return ByteLanguage(self, n, seed, texts, holding)
 
     def shape(self) -> Shape:
         """Return the model's sizes."""
@@ -105,13 +117,33 @@ class ByteLanguage(Problem):
     kind = "byte_language"
     has_gradient = False
 
-    def __init__(self, p: ByteLanguageParameters, n: int, seed: int, text: NDArray[np.uint8]) -> None:
-        """Divide the text among the hosts and the validation set, and sample the initial model."""
+    def __init__(self, p: ByteLanguageParameters, n: int, seed: int, text: Any, holding: Holding | None = None) -> None:
+        """Divide the text among the hosts and the validation set, and sample the initial model.
+
+        With a holding, `text` is a list with the text of each held host.
+        """
         self.p = p
         self.n = n
         self.shape = p.shape()
-        self._check_sizes(text)
+        self._check_sizes()
+        if holding:
+            self._keep_on_hosts(text, holding)
+        else:
+            self._divide(text)
 
+        self.n_common_weights = model.count(self.shape.common_sizes())
+        n_weights_per_expert = model.count(self.shape.expert_sizes())
+        self.n_weights_per_host = n_weights_per_expert * self.shape.layers * p.moe_num_experts // n
+        self.dim = self.n_common_weights + n * self.n_weights_per_host
+        self.initial = self._initial_model(seed)
+        # The cache of `evaluate`: its last arguments as bytes, and its last result.
+        self._last_evaluation: tuple[bytes, dict[str, Any]] | None = None
+
+    def _divide(self, text: NDArray[np.uint8]) -> None:
+        """Give each host its part of one text, whose end is for validation."""
+        p = self.p
+        self._check_length(text, n_sequences=p.validation + 2 * self.n)
+        self._n_bytes = len(text)
         self._sha256 = hashlib.sha256(text.tobytes()).hexdigest()
         # This corpus is sorted by topic. A user's file may have its validation text at the end on purpose.
         if p.corpus == "python_docs" and not keeps_earlier_inputs():
@@ -127,13 +159,23 @@ class ByteLanguage(Problem):
         # A host has one record for each place in its part of the text at which a sequence can start.
         self.records = ends - begins - p.sequence
 
-        self.n_common_weights = model.count(self.shape.common_sizes())
-        n_weights_per_expert = model.count(self.shape.expert_sizes())
-        self.n_weights_per_host = n_weights_per_expert * self.shape.layers * p.moe_num_experts // n
-        self.dim = self.n_common_weights + n * self.n_weights_per_host
-        self.initial = self._initial_model(seed)
-        # The cache of `evaluate`: its last arguments as bytes, and its last result.
-        self._last_evaluation: tuple[bytes, dict[str, Any]] | None = None
+    def _keep_on_hosts(self, texts: list[NDArray[np.uint8]], holding: Holding) -> None:
+        """Give each held host its own text. `held_out` has the ends of these, `[held hosts, sequences, bytes]`."""
+        p = self.p
+        n_reserved = math.ceil(p.validation / self.n)
+        list(holding.each(partial(self._check_length, n_sequences=n_reserved + 2), texts))
+        lengths = np.array(holding.of_all(map(len, texts)), np.int64)
+        self._holding = holding
+        self._n_bytes = int(lengths.sum())
+        self._sha256 = hashlib.sha256("".join(holding.hashes.values()).encode()).hexdigest()
+        self.text = torch.from_numpy(np.concatenate(texts, dtype=np.int64))
+
+        reserved_bytes = n_reserved * (p.sequence + 1)
+        ends = np.cumsum(lengths * holding.is_held)
+        reserved = [self.text[end - reserved_bytes : end] for end in ends[holding.nodes]]
+        self.held_out = torch.stack(reserved).view(len(texts), n_reserved, -1)
+        self.parts = np.column_stack([ends - lengths, ends - reserved_bytes])
+        self.records = lengths - reserved_bytes - p.sequence
 
     def _ranges_of_hosts(self, training_bytes: int) -> NDArray[np.int64]:
         """Return the begin and the end of each host's part of the text, `[n, 2]`."""
@@ -193,12 +235,24 @@ class ByteLanguage(Problem):
             last_key, last_result = self._last_evaluation
             if key == last_key:
                 return last_result
-        common, experts = self.split_weights(weights.to(self.text.device, self.dtype))
-        with torch.no_grad():
-            loss, loads = model.dense_loss(self.shape, common, experts, bias, self.held_out, rule)
-        result = {"loss": float(loss), "loads": loads}
+        if self._holding:  # All ranks evaluate the same model, each on the texts of its hosts.
+            losses, loads = zip(
+                *self._holding.of_all(self._on_text(one, weights, bias, rule) for one in self.held_out), strict=True
+            )
+            loss, loads = float(np.mean(losses)), np.sum(loads, axis=0)
+        else:
+            loss, loads = self._on_text(self.held_out, weights, bias, rule)
+        result = {"loss": loss, "loads": loads}
         self._last_evaluation = key, result
         return result
+
+    def _on_text(
+        self, text: torch.Tensor, weights: torch.Tensor, bias: NDArray[np.float64], rule: str
+    ) -> tuple[float, Any]:
+        common, experts = self.split_weights(weights.to(self.text.device, self.dtype))
+        with torch.no_grad():
+            loss, loads = model.dense_loss(self.shape, common, experts, bias, text, rule)
+        return float(loss), loads
 
     def split_weights(self, whole: torch.Tensor) -> tuple[Weights, list[list[Weights]]]:
         """Split a model `[dim]` into the common weights, and the experts' weights as `[layer][expert]`."""
@@ -219,14 +273,19 @@ class ByteLanguage(Problem):
         raise Unsupported("problem 'byte_language' has no gradients of single hosts. Use algorithm moe_training")
 
     def loss(self, x: torch.Tensor, nodes: Nodes) -> torch.Tensor:
-        """Return the loss `[nodes]` of each node's model on the common validation text, without biases.
+        """Return the loss `[nodes]` of each node's model on its own or the common validation text, without biases.
 
         `x` has a row for each node, or a single row for all of them.
         """
         models = x[:, : self.dim]  # The output of `moe_training` has measurements after the model's weights.
         zero_bias = np.zeros((self.shape.layers, self.shape.experts))
         # The balancing rule only decides how a bias acts, so none is needed here.
-        losses = [self.evaluate(weights, zero_bias, rule="")["loss"] for weights in models]
+        if self._holding:
+            self._holding.require(nodes)
+            pairs = zip(self._holding.nodes.searchsorted(nodes), models.expand(len(nodes), -1), strict=True)
+            losses = [self._on_text(self.held_out[place], weights, zero_bias, rule="")[0] for place, weights in pairs]
+        else:
+            losses = [self.evaluate(weights, zero_bias, rule="")["loss"] for weights in models]
         return torch.tensor(losses, dtype=torch.float64).expand(len(nodes))  # A single loss is repeated.
 
     def facts(self) -> dict[str, Any]:
@@ -236,7 +295,7 @@ class ByteLanguage(Problem):
         """
         return {
             "corpus": self.p.corpus,
-            "bytes": len(self.text),
+            "bytes": self._n_bytes,
             "sha256": self._sha256,
             "layers": self.shape.layers,
             "parameters": self.dim,
@@ -245,8 +304,8 @@ class ByteLanguage(Problem):
             "device": str(self.text.device),
         }
 
-    def _check_sizes(self, text: NDArray[np.uint8]) -> None:
-        """Raise an InputError if the sizes do not fit each other, the hosts or the text."""
+    def _check_sizes(self) -> None:
+        """Raise an InputError if the sizes do not fit each other or the hosts."""
         p = self.p
         shape = self.shape
         n_groups_per_token = shape.limited
@@ -258,9 +317,11 @@ class ByteLanguage(Problem):
             )
         if p.d_model % p.heads:
             raise InputError(f"problem.heads: got {p.heads}, which does not divide d_model = {p.d_model}")
-        bytes_per_sequence = p.sequence + 1  # the last byte is only a target
-        n_sequences = p.validation + 2 * self.n  # those for validation, and two for each host
-        needed = n_sequences * bytes_per_sequence
+
+    def _check_length(self, text: NDArray[np.uint8], n_sequences: int) -> None:
+        """Raise an InputError unless a text has its sequences for validation, and two for each of its hosts."""
+        p = self.p
+        needed = n_sequences * (p.sequence + 1)  # The last byte is only a target.
         if len(text) < needed:
             raise InputError(
                 f"problem.corpus: {p.corpus} has {len(text)} bytes, but these sizes need {needed}. "

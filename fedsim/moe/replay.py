@@ -13,6 +13,7 @@ from pydantic import Field
 
 from fedsim.api.algorithm import Constant, Draws, Oracle, Setting, SyncAlgorithm
 from fedsim.api.requests import Mean, Rows, Shared, Sum
+from fedsim.data.holding import holding_of
 from fedsim.errors import InputError
 from fedsim.moe import rules, theory
 from fedsim.moe.gossip import gossiped, require_graph, sums_loads
@@ -330,7 +331,9 @@ class RouterReplay(Balancing, SyncAlgorithm):
         is_constant_prop = self.bias_rule == "prop" and self.bias_schedule == "const"
         if is_constant_prop and self._is_curvature_known and rate > self._stable_rate:
             notes.append(f"bias_update_rate {rate:g} is above prop_limit {self._stable_rate:.3g}: loads will swing")
-        if self.oracle == "auto" and not self._has_optimum:
+        if self.oracle == "auto" and holding_of(problem):
+            notes.append("no optimum: it needs the scores of all hosts together; oracle: each computes it")
+        elif self.oracle == "auto" and not self._has_optimum:
             size = f"{problem.layers} x {problem.tokens} x {problem.experts} scores"
             reason = (
                 "with group limits are a long integer program" if problem.has_group_limits else "are new in every step"
@@ -357,7 +360,13 @@ class RouterReplay(Balancing, SyncAlgorithm):
         else:
             # The optimum of a repeated batch is computed only once.
             is_cheap = problem.repeats_one_batch or n_scores <= MAX_SCORES_FOR_OPTIMUM
-        return self.oracle == "each" or (self.oracle == "auto" and is_cheap)
+        return self.oracle == "each" or (self.oracle == "auto" and is_cheap and not holding_of(problem))
+
+    @property
+    def _option_needing_all_records(self) -> str:
+        if self.oracle == "each":
+            return "oracle: each"
+        return "regret without a comparator" if self.regret and self.comparator is None else ""
 
     @property
     def _is_curvature_known(self) -> bool:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
+from fedsim.data.holding import holding_of, of_ranks
 from fedsim.moe import theory
 from fedsim.moe.host_routing import SUM_NAMES
 from fedsim.moe.oracle import dual_value
@@ -111,4 +112,5 @@ class View:
         problem = self.problem
         layers = zip(problem.held_out, self.bias_of_host_0, strict=True)
         loads = np.stack([problem.select(scores, bias, multiply).loads for scores, bias in layers])
+        loads = np.sum(of_ranks(holding_of(problem), loads), axis=0)
         return theory.load_metrics(loads.astype(float), problem.n)["maxvio"]

@@ -7,7 +7,7 @@ import math
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import numpy as np
 import torch
@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from fedsim.api.problem import Minibatch, Nodes, Problem
 from fedsim.api.ranges import Count, Finite, Positive
 from fedsim.data.draws import generator, generators
+from fedsim.data.node_files import has_node, hold_files, read_each
 from fedsim.errors import InputError, Unsupported
 from fedsim.moe.selection import Selected, refuse_impossible, select
 from fedsim.moe.streams import MOVING_WORKLOADS, ScoreFunc, Workload, offsets, recorded, to_scores
@@ -46,7 +47,8 @@ class RouterScoresParameters(Parameters):
         period: number of steps in one period of a workload that changes over time.
         fresh: sample a new batch in every step. By default, all steps use the same batch, unless the workload changes.
         file: file with recorded scores (.npy, .npz or .parquet). Its steps are used in order, and repeated from the
-            first one. The options workload, skew, period, fresh and noise then have no effect.
+            first one. The options workload, skew, period, fresh and noise then have no effect. With `{node}` in its
+            name, each host has its own file, with any number of tokens.
         file_holds: content of the file: scores, or logits to which fedsim applies `score_func`.
         score_func: function that computes scores from logits: sigmoid, softmax or sqrtsoftplus.
         noise: distribution of the logits around their means: normal, or uniform on [-1, 1].
@@ -59,6 +61,8 @@ class RouterScoresParameters(Parameters):
         route_scale: factor of the gates after this normalisation.
         seed: seed of a batch that all steps use. By default, it is the seed of the scenario's data.
     """
+
+    takes_some_nodes: ClassVar[bool] = True
 
     tokens: Count | None = None
     moe_num_experts: Count | None = None
@@ -120,15 +124,31 @@ class RouterScores(Problem):
         self.n = n
         self._seed = seed
         self._base = base
-        self._recording = None if p.file is None else recorded(base / p.file)
+        if has_node(p.file, base):
+            self._recording = self._recordings_of_hosts()
+        else:
+            self._recording = None if p.file is None else recorded(base / p.file)
         self.steps, self.layers, self.tokens, self.experts = self._sizes()
         self.dim = self.layers * self.experts
         self.top_k = p.moe_top_k
         self.groups = p.num_expert_groups
         self.groups_per_token = self.groups if p.num_limited_groups is None else p.num_limited_groups
         refuse_impossible(self.experts, self.top_k, self.groups, self.groups_per_token)
-        self.records = self._tokens_per_host()  # Tokens are this problem's records.
+        if not self._holding:
+            self.records = self._tokens_per_host()  # Tokens are this problem's records.
         self._last: tuple[Any, Batch] | None = None  # (cache key, batch) of the last call of `batch`
+
+    def _recordings_of_hosts(self) -> NDArray:
+        """Return the scores of this rank's hosts as one recording, and set the numbers of all hosts' tokens."""
+        if self.p.shard != "order":
+            raise InputError(f"problem.shard: got {self.p.shard}, but each host has its own file. Remove this key")
+        self._holding = holding = hold_files({"problem.file": self.p.file}, self._base, self.n)
+        parts = read_each(holding, "problem.file", self._base, recorded)
+        holding.refuse_differences(
+            [f"{one.dtype} for [steps, layers, experts] = {[*one.shape[:2], one.shape[3]]}" for one in parts]
+        )
+        self.records = np.array(holding.of_all(one.shape[2] for one in parts), np.int64)
+        return np.concatenate(parts, axis=2)
 
     def _tokens_per_host(self) -> NDArray[np.int64]:
         """Return the number of tokens of each host. Raise an InputError if a host would have none."""
@@ -154,7 +174,9 @@ class RouterScores(Problem):
             experts = options.moe_num_experts or 8
             return steps, layers, tokens, experts
 
-        shape = self._recording.shape
+        shape = list(self._recording.shape)
+        if self._holding:
+            shape[2] = int(self.records.sum())
         steps, layers, tokens, experts = shape
         sizes_in_file = {"layers": layers, "tokens": tokens, "moe_num_experts": experts}
         for name, in_file in sizes_in_file.items():
@@ -162,7 +184,7 @@ class RouterScores(Problem):
             if declared not in (None, in_file):
                 raise InputError(
                     f"problem.{name}: got {declared}, but {options.file} has {in_file}:"
-                    f" [steps, layers, tokens, experts] = {list(shape)}. Remove {name}"
+                    f" [steps, layers, tokens, experts] = {shape}. Remove {name}"
                 )
         return steps, layers, tokens, experts
 
@@ -313,11 +335,13 @@ class RouterScores(Problem):
 
         A recording has one pair for each layer. Random layers all have the same distribution, and share a single pair.
         The list is empty if there is no estimate: every token uses all experts, there are too few tokens per
-        expert, or all scores are equal.
+        expert, all scores are equal, or each host has its own file.
         """
         from fedsim.moe.oracle import exact_prices
         from fedsim.moe.theory import curvature
 
+        if self._holding:
+            return []
         has_random_layers = self._recording is None
         scores_by_layer = self.held_out[:1] if has_random_layers else self.held_out
         n_tokens = scores_by_layer.shape[1]
@@ -347,7 +371,7 @@ class RouterScores(Problem):
         floor = sampling_floor(self.tokens, self.experts, self.top_k)
         sizes = {"tokens": self.tokens, "experts": self.experts, "top_k": self.top_k, "layers": self.layers}
         source: dict[str, Any] = {"source": self.p.file or self.p.workload}
-        if self.p.file is not None:
+        if self.p.file is not None and not self._holding:
             source["sha256"] = hashlib.sha256((self._base / self.p.file).read_bytes()).hexdigest()
         return {**sizes, **source, "maxvio_floor": floor}
 
@@ -382,6 +406,9 @@ class RouterScores(Problem):
 
     def _consecutive_token_ranges(self) -> list[NDArray[np.int64]]:
         """Return consecutive token numbers for each host. With `shard: ragged`, the sizes grow as 1, 2, ..., n."""
+        if self._holding:
+            ends = np.cumsum(self.records * self._holding.is_held)
+            return np.split(np.arange(ends[-1]), ends[:-1])
         if self.p.shard == "ragged":
             weights = np.arange(1, self.n + 1)
         else:

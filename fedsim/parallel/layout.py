@@ -23,7 +23,10 @@ class Layout:
         lo, hi: range of this rank.
         rows: `hi - lo`.
         nodes: int64 `[rows]`, the node number of each row.
+        has_equal_data: whether all ranks have the same records. Otherwise, a rank must only compute its own nodes.
     """
+
+    has_equal_data = True
 
     def __init__(self, topology: Topology, rank: int = 0, size: int = 1, transport: Transport | None = None) -> None:
         """Distribute the rows evenly. If they cannot be divided evenly, the first ranks get one more.

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from fedsim.data.holding import holding_of
 from fedsim.api.problem import Nodes, Problem
 
 TOLERANCE = 1e-15  # the iteration ends when a step is at most this long, relative to the size of x
@@ -53,9 +54,13 @@ def _mean_gradient_function(
     if pooled_gradient is not None:
         return lambda x: torch.from_numpy(pooled_gradient(x[0].numpy()))[None]
 
+    holding = holding_of(problem)
+
     def mean_of_nodes(x: torch.Tensor) -> torch.Tensor:
-        copies = x.expand(len(nodes), -1).contiguous()
-        return problem.gradient(copies, nodes).mean(dim=0, keepdim=True)
+        if holding is None or not holding.is_partial:
+            return problem.gradient(x.expand(len(nodes), -1).contiguous(), nodes).mean(dim=0, keepdim=True)
+        of_held = problem.gradient(x.expand(len(holding.nodes), -1).contiguous(), holding.nodes)
+        return torch.from_numpy(np.array(holding.of_all(of_held.numpy()))[nodes]).mean(dim=0, keepdim=True)
 
     return mean_of_nodes
 

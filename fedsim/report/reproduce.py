@@ -140,7 +140,7 @@ def _notes(runs: list[Result]) -> list[str]:
             f"The scenarios of the first {MAX_SHOWN_SCENARIOS} runs are printed below. "
             "The folders of the runs contain all of them."
         )
-    file_names = sorted({name for run in runs for name in run.facts.get("files", {})})
+    file_names = sorted({name for run in runs for key in ("files", "node_files") for name in run.facts.get(key, {})})
     if file_names:
         folders = ", ".join(dict.fromkeys(run.facts["base"] for run in runs))
         notes.append(

@@ -28,13 +28,15 @@ def write_clients(folder: Path, columns: Mapping[str, NDArray[Any]], data: Any =
         folder: the folder of the run.
         columns: the arrays to store by name, each with one value per client.
         data: the run's records, if it has any. Its `own_tests` and `own_validation` list each client's held-out
-            records. The file gets their indices in the original data set, before any records were removed.
+            records. The file gets their indices in the original data set, before any records were removed. If
+            each node has its own file, these are indices in that file (`HeldLists.rows`).
     """
     arrays = dict(columns)
     for split, attribute_name in (("test", "own_tests"), ("validation", "own_validation")):
         if len(getattr(data, attribute_name, ())):
             # The lists of all clients are concatenated. Client i has the entries from `ends[i]` to `ends[i + 1]`.
-            records_of_clients = RecordLists.of(getattr(data, attribute_name))
+            lists = getattr(data, attribute_name)
+            records_of_clients = RecordLists.of(getattr(lists, "rows", lists))
             arrays[f"{HELD_OUT_PREFIX}{split}"] = _original_indices(records_of_clients.records, data.places)
             arrays[f"{HELD_OUT_PREFIX}{split} ends"] = records_of_clients.ends
     with whole(folder / CLIENTS) as file:

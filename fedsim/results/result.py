@@ -282,8 +282,11 @@ class Result(_Folder):
         """
         original = Path(self.facts["base"])
         file_names = [os.path.expanduser(name) for name in self.facts.get("files", {})]
+        # A host may only have the files of some nodes.
+        of_nodes = [os.path.expanduser(name) for name in self.facts.get("node_files", {})]
         for candidate in (original, *self.folder.resolve().parents):
-            if all((candidate / name).is_file() for name in file_names):
+            has_nodes = not of_nodes or any((candidate / name).is_file() for name in of_nodes)
+            if has_nodes and all((candidate / name).is_file() for name in file_names):
                 return candidate
         return original
 

@@ -6,16 +6,18 @@ do the ranks of a job.
 
 from __future__ import annotations
 
+import hashlib
 import json
 import zlib
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
-from fedsim.data.batches import Unloaded
+from fedsim.data.batches import Originals, Unloaded
 from fedsim.data.record_lists import RecordLists
 from fedsim.data.sparse_features import is_sparse
 from fedsim.problems.held_out import records_of
@@ -41,12 +43,16 @@ def hashed_inputs(p: Prepared) -> dict[str, str]:
 def notes_on_unequal_ranks(p: Prepared, inputs: Mapping[str, str], x0: torch.Tensor) -> list[str]:
     """Compare the `hashed_inputs` and the common starting point of all ranks, which call this together.
 
-    A difference is no error, because a script may give each rank only the data of its own nodes.
+    A difference is no error, because a script may give each rank only the data of its own nodes. The layout
+    then keeps each client on its rank.
     """
     hashes = dict(inputs)
     if p.setting.common_start and p.scenario.start.get("kind") == "problem":
         hashes["initial model"] = description(x0[0].detach())
     of_root, *of_others = p.layout.transport.gather_objects(hashes)
+    # The records of a custom problem are a part of its object.
+    if any(of_rank.get(part) != of_root.get(part) for of_rank in of_others for part in ("data", "problem")):
+        p.layout.has_equal_data = False
     for rank, of_rank in enumerate(of_others, start=1):
         if parts := [part for part in of_root | of_rank if of_root.get(part) != of_rank.get(part)]:
             return [
@@ -121,6 +127,14 @@ def contents(p: Prepared, for_noise: bool) -> Iterator[tuple[str, Any]]:
     yield "data", problem.records
     if records := records_of(problem):
         data, parts = records
+        if data.holding:
+            yield (
+                "data",
+                data.holding.of_all(_hash_of_node(data, parts, node, for_noise) for node in data.holding.nodes),
+            )
+            for table in () if for_noise else data.common_sets.values():
+                yield from (("data", array) for array in _arrays_of(table))
+            return
         for table in (data,) if for_noise else (data, *data.common_sets.values()):
             yield from (("data", array) for array in _arrays_of(table))
         yield "data", parts.records if isinstance(parts, RecordLists) else description(parts)
@@ -128,6 +142,17 @@ def contents(p: Prepared, for_noise: bool) -> Iterator[tuple[str, Any]]:
             arguments = provided.problem._constructor_arguments
             for name in sorted(arguments.keys() - provided.problem._settings().keys()):
                 yield "data", description(_without_reading(arguments[name]))
+
+
+def _hash_of_node(data: Data, parts: Any, node: int, for_noise: bool) -> str:
+    """Return the hash of a node's records. Of a Dataset that is read on demand, it only covers the labels."""
+    hashed = hashlib.sha256()
+    for lists in (parts,) if for_noise else filter(len, (parts, data.own_tests, data.own_validation)):
+        for array in _arrays_of(replace(data, features=data.features[lists[node]], labels=data.labels[lists[node]])):
+            hashed.update(as_bytes(array))
+        if isinstance(data.features, Originals) and data.features.stacked:
+            hashed.update(description(data.features.stacked(data.features.places[lists[node]])).encode())
+    return hashed.hexdigest()
 
 
 def _without_reading(records: Any) -> Any:

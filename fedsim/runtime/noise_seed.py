@@ -13,6 +13,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.components import user_code
+from fedsim.data.holding import holding_of
+from fedsim.data.node_files import without_patterns
 from fedsim.runtime.inputs import as_bytes, contents
 from fedsim.scenario.scenario import files_of_section, hashes_of_user_modules
 
@@ -34,6 +36,8 @@ def noise_seed(p: Prepared) -> int:
     hashed = _hash_of_settings(p.scenario)
     for _, content in contents(p, for_noise=True):
         hashed.update(as_bytes(content))
+    if holding := holding_of(p.problem):
+        hashed.update(as_bytes([*holding.hashes.values()]))
     seed = _first_64_bits(hashed)
     # Each process has its own copy of a script's objects, whose last digits may differ.
     return p.layout.transport.broadcast_object(seed) if p.scenario.objects else seed
@@ -54,7 +58,8 @@ def _with_hashes_for_files(scenario: Scenario) -> Scenario:
     for key, section in scenario.sections.items():
         names = files_of_section(key, section, scenario.components.get(key), scenario.base)
         hashes = {name: user_code.hash_of(paths[name]) for name in names if name in paths}
-        sections[key] = _without_paths(section, hashes)
+        settings = without_patterns(section, scenario.base) if key == "problem" else section
+        sections[key] = _without_paths(settings, hashes)
         # This also covers files that a section only implies: graphs by name, and imported modules.
         if content := sorted([*hashes.values(), *hashes_of_user_modules(section, scenario.base).values()]):
             sections[key]["content of files"] = content

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 from fedsim import __version__
 from fedsim.columns import score_in
 from fedsim.components import registry, user_code
+from fedsim.data.node_files import patterns_in, visible_files, without_patterns
 from fedsim.engine.features.order import FEATURES
 from fedsim.errors import Unavailable
 from fedsim.scenario.apps import code_of_app
@@ -70,6 +71,7 @@ class Scenario:
         sources: hashes of the files behind the names `file.py:Class` in the sections.
         modules: hashes of the user's modules that the sections name, or that their code imports.
         named_files: the files that the sections refer to.
+        node_hashes: for a run that has started, the hashes of its nodes' files.
         origin: position of each key in the scenario.
         weights: default weights of the nodes in the objective.
         warnings: sentences about settings that the run has lost, or that other variants have changed.
@@ -110,6 +112,7 @@ class Scenario:
     pairs_by_name: bool = True
     equalises_speeds: bool = True
     predates_0_8: bool = False
+    node_hashes: Mapping[str, str] = field(default_factory=dict)
 
     def __getattr__(self, name: str) -> Any:
         if name in SECTIONS:
@@ -137,6 +140,7 @@ class Scenario:
             return self
         return replace(
             self,
+            node_hashes=facts.get("node_files", {}),
             predates_0_8=facts.get("predates_0_8", True),
             pairs_by_name=facts["topology"].get("pairs_by_name", False),
             equalises_speeds=facts.get("equalises_speeds", False),
@@ -239,7 +243,13 @@ class Scenario:
         This is more than `digest` covers, since the files also depend on what is recorded and saved.
         """
         engine_options = {name: value for name, value in (self.engine or {}).items() if name not in NOT_IN_KEY}
-        parts = [self.digest(), dict(self.record or {}), engine_options, self._file_hashes(), __version__]
+        parts = [
+            self.digest(),
+            dict(self.record or {}),
+            engine_options,
+            self._file_hashes(with_nodes=True),
+            __version__,
+        ]
         # If the tuning compares a score, such as an accuracy, the run records further columns for it.
         tuned_score = self.tuned_on if score_in(self.tuned_on) else None
         optional_parts = [self.cluster, tuned_score, self.keep, dict(self.modules), self.app_code(), dict(self.budget)]
@@ -255,13 +265,23 @@ class Scenario:
         return code_of_app(self.problem, self.base)
 
     def files(self) -> dict[str, Path]:
-        """Return the paths of the files that the sections refer to: data and custom code."""
-        return {name: _path_of(name, self.base) for name in self.named_files}
+        """Return the paths of the files that the sections refer to: data and custom code.
 
-    def _file_hashes(self) -> dict[str, str]:
+        The files of single nodes may be on other hosts. They only count in a sweep, which reuses runs by their hashes.
+        """
+        paths = {name: _path_of(name, self.base) for name in self.named_files}
+        return paths | self.node_files() if self.parent_variant is not None or self.cell or self.tuned_on else paths
+
+    def node_files(self) -> dict[str, Path]:
+        """Return the paths of the files on this host that may be those of single nodes."""
+        patterns = patterns_in(self.problem, self.base).values()
+        return {name: _path_of(name, self.base) for pattern in patterns for name in visible_files(pattern, self.base)}
+
+    def _file_hashes(self, with_nodes: bool = False) -> dict[str, str]:
         """Return the hash of each file that the scenario uses."""
+        paths = self.files() | (self.node_files() if with_nodes else {})
         try:
-            return {name: user_code.hash_of(place) for name, place in self.files().items()}
+            return {name: user_code.hash_of(place) for name, place in paths.items()}
         except OSError as error:
             raise Unavailable(f"{error.filename}: this file cannot be read ({error.strerror}). Restore it") from error
 
@@ -319,7 +339,7 @@ def files_of_section(key: str, values: Any, component: Any, base: Path) -> tuple
 
     `values` is the section as plain data, and `component` is the object that was built from it, or None.
     """
-    names = [*named_files(values, base)]
+    names = [*named_files(without_patterns(values, base) if key == "problem" else values, base)]
     if key in ("topology", "rates"):
         names += _graph_files(values, base)
     if key == "problem" and isinstance(values, Mapping) and values.get("kind") == "command":

@@ -27,7 +27,7 @@ def reset_outdated_runs(runs: Sequence[Scenario], root: Path, known: Container[s
     - Files that custom code loads in other ways are not in this hash. After a change, the run's results are removed.
     """
     # Only runs that use the user's files or code can be outdated.
-    new_runs = [run for run in runs if run.folder not in known and (run.named_files or run.modules or run.needs_script)]
+    new_runs = [run for run in runs if run.folder not in known and (run.files() or run.modules or run.needs_script)]
     if not new_runs or not (root / STUDY).exists():
         return
     facts_in_old_folders = _facts_of_replaced_runs(runs, root)

@@ -139,14 +139,13 @@ def _plain_number(text: str) -> Any:
     return float(text) if PLAIN_NUMBER.fullmatch(text) else None
 
 
-def remarks(key: str, levels: Sequence[str], codes: NDArray[np.int64]) -> list[str]:
+def remarks(key: str, levels: Sequence[str], n_records: int) -> list[str]:
     """Return a note if the text column `key` has so many categories that it may contain names or dates.
 
-    `levels` are its categories, and `codes` has each record's index among them (-1 if missing). The note needs at least
+    `levels` are its categories, and `n_records` is the number of its cells that have a value. The note needs at least
     4 categories with at most 1.5 records each on average, or at least 50 categories with at most 5 records each.
     """
     n_levels = len(levels)
-    n_records = int((codes >= 0).sum())
     is_mostly_unique = n_levels >= 4 and 3 * n_levels >= 2 * n_records
     has_many_rare_values = n_levels >= 50 and 5 * n_levels >= n_records
     if is_mostly_unique or has_many_rare_values:

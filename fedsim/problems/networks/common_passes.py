@@ -46,9 +46,7 @@ class CommonPasses:
         self._record_losses = np.zeros(len(lists.records))
         self._pass_begins = np.arange(0, len(lists.records), self._pass_size)
         self._is_pass_done = np.zeros(len(self._pass_begins), bool)
-        # The numbers of right answers and of all labels, added up over the passes that are computed so far.
-        self._n_correct = 0
-        self._n_labels = 0
+        self._hits = np.zeros((len(self._pass_begins), 2), np.int64)  # right answers and labels of each pass
 
     def is_of(self, x: torch.Tensor, buffers: torch.Tensor) -> bool:
         """Return whether these are the passes of this model."""
@@ -69,10 +67,11 @@ class CommonPasses:
         is_record_wanted = is_node_wanted.repeat(self._node_records.sizes)
         return np.logical_or.reduceat(is_record_wanted, self._pass_begins)
 
-    def hits(self) -> tuple[int, int]:
-        """Return the number of right answers on the records of all nodes, and that of all labels."""
-        self._run_passes(np.ones_like(self._is_pass_done))
-        return int(self._n_correct), int(self._n_labels)
+    def hits(self, is_own: NDArray[np.bool_]) -> NDArray[np.int64]:
+        """Return the numbers of right answers and of labels in the passes that start at the nodes of a mask `[n]`."""
+        is_wanted = is_own[self._node_records.ends.searchsorted(self._pass_begins, side="right") - 1]
+        self._run_passes(is_wanted)
+        return self._hits[is_wanted].sum(axis=0)
 
     @torch.no_grad()
     def _run_passes(self, is_wanted: NDArray[np.bool_]) -> None:
@@ -84,15 +83,13 @@ class CommonPasses:
                 losses, outputs, labels = self._evaluator.evaluate_records(records)
             self._record_losses[chunk] = losses.numpy(force=True)
             if self._task.has_accuracy:
-                self._count_correct(losses, outputs, labels)
+                self._hits[k] = self._count_correct(losses, outputs, labels)
             self._is_pass_done[k] = True
 
-    def _count_correct(self, losses: torch.Tensor, outputs: Any, labels: Any) -> None:
-        """Add the correct predictions and the labels of one pass to the running totals."""
+    def _count_correct(self, losses: torch.Tensor, outputs: Any, labels: Any) -> tuple[int, int]:
+        """Return the numbers of correct predictions and of labels in one pass."""
         assert self._task.rule is not None
         outputs, labels = self._task.prepare_for_scores(outputs, labels)
         classes = self._task.rule(outputs, labels)
         has_diverged = math.isnan(losses.mean())
-        n_correct, n_labels = count_hits(classes.numpy(force=True), labels.numpy(force=True), has_diverged)
-        self._n_correct += n_correct
-        self._n_labels += n_labels
+        return count_hits(classes.numpy(force=True), labels.numpy(force=True), has_diverged)

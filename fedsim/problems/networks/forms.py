@@ -16,6 +16,7 @@ import torch
 from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
+from fedsim.data.holding import of_ranks
 from fedsim.data.batches import Batches, Originals
 from fedsim.data.table import Data
 from fedsim.errors import InputError, few
@@ -151,10 +152,12 @@ class ShortForm(Form):
 
         # The task depends on the padding label that the loss skips. A loss inside the model cannot be probed for it.
         all_labels = self.feed(data, CPU).labels
+        self._loss.skips_ignored_labels = any(of_ranks(data.holding, self._loss.skips_ignored_labels))
         check_output_width(outputs, labels, data, type(model).__name__, self._loss)
         if not self._loss.is_computed_by_model:
             stride = 1 + all_labels.numel() // N_SUFFICIENT_LABELS
             self._loss.detect_ignored_label(outputs, all_labels[::stride])
+            self._loss.ignored = max(of_ranks(data.holding, self._loss.ignored))  # Without a finding, it is -100.
         self.task = self._infer_task(outputs, labels, all_labels, predict)
         # The trial's loss calls a copy of the function, which could keep a copy of the model in memory.
         self._loss = loss = self._loss.with_function(function, data)
@@ -293,14 +296,15 @@ class ShortForm(Form):
         """
         has_one_output_per_label = isinstance(output, torch.Tensor) and output.numel() == labels.numel()
         are_floats = labels.is_floating_point()
-        are_binary = has_one_output_per_label and bool(
+        are_binary = has_one_output_per_label and self._holds_on_all_ranks(
             ((all_labels == 0) | (all_labels == 1) | (all_labels == self._loss.ignored)).all()
         )
 
         if are_binary and predict is None:
             # The labels may be one-hot, unless the loss asks a separate question for each class.
             has_columns = all_labels.dim() > 1 and all_labels.shape[1] > 1 and output.shape == labels.shape
-            if has_columns and not _is_binary_cross_entropy(self._loss.function) and (all_labels.sum(dim=1) == 1).all():
+            may_be_one_hot = has_columns and not _is_binary_cross_entropy(self._loss.function)
+            if may_be_one_hot and self._holds_on_all_ranks((all_labels.sum(dim=1) == 1).all()):
                 return Task(_with_class_numbers, Classes(axis=1), has_accuracy=not are_floats)
             if are_floats:
                 # 0.0 and 1.0 may be quantities, or classes for one of torch's binary losses. The task allows metrics of
@@ -318,6 +322,9 @@ class ShortForm(Form):
                 self.notes.append(rule.note)
         has_accuracy = are_binary or rule is not None
         return Task(self._with_targets, rule, has_accuracy=has_accuracy, predicts_numbers=predicts_numbers)
+
+    def _holds_on_all_ranks(self, statement: torch.Tensor) -> bool:
+        return all(of_ranks(self._data.holding, bool(statement)))
 
     def _with_targets(self, outputs: Any, labels: torch.Tensor) -> tuple[Any, torch.Tensor]:
         """Return the outputs, and the labels that the loss compares them with. A column `[m, 1]` becomes `[m]`."""

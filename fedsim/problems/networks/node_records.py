@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from fedsim.data.node_partition import HeldLists
 from fedsim.api.problem import Minibatch, Nodes
 from fedsim.data.record_lists import Parts, RecordLists
 
@@ -26,7 +27,7 @@ class NodeRecords:
         """Store the record numbers of each node. `shares` has the relative number of labels of each record."""
         self.lists = RecordLists.of(parts)
         self.shares = shares
-        self._sizes = self.lists.sizes
+        self._sizes = self.lists.all_sizes
         self._columns = np.arange(self._sizes.max())  # the columns of a row that is padded to the largest node
 
     def of(self, node: int) -> torch.Tensor:
@@ -42,6 +43,8 @@ class NodeRecords:
         `shares`, their relative numbers of labels, if these are known.
         """
         nodes = np.asarray(nodes)
+        if isinstance(self.lists, HeldLists):
+            self.lists.holding.require(nodes)
         sizes = self._sizes[nodes, None]
         # Without a batch, every row has the indices 0, 1, ... up to the size of the largest node.
         indices = self._columns if batch is None else batch.indices

@@ -150,18 +150,18 @@ def _test_point_near_initial_model(loop: Loop) -> torch.Tensor:
 
 
 def first_that_agrees(
-    shortcuts: Iterable[RecordGradients], plain: PlainRecords, n_records_by_node: NDArray[np.int64]
+    shortcuts: Iterable[RecordGradients], plain: PlainRecords, node: int
 ) -> RecordGradients:
     """Return the first faster method whose gradients of single records agree with `plain`, or else `plain`.
 
-    They are compared on the first and last record of node 0, at the initial model and after one gradient step.
+    They are compared on the first and last record of a node, at the initial model and after one gradient step.
     """
-    records = np.array([0, n_records_by_node[0] - 1])
+    records = np.array([0, len(plain.table.of(node)) - 1])
     start = plain.loop.layout.initial
-    at_start = _result_at(plain, records, start)
+    at_start = _result_at(plain, node, records, start)
     step_length = RELATIVE_STEP_LENGTH * start.norm().clamp(min=1)
     step_size = step_length / at_start.gradient_sum.norm().clamp(min=1e-6)  # The clamp avoids a division by 0.
-    after_step = _result_at(plain, records, start - step_size * at_start.gradient_sum)
+    after_step = _result_at(plain, node, records, start - step_size * at_start.gradient_sum)
     expected = [at_start, after_step]
     tolerance = plain.loop.effects.epsilon**0.5
 
@@ -170,8 +170,8 @@ def first_that_agrees(
             with warnings.catch_warnings(action="ignore"):  # torch warns that recurrent layers are slow with vmap
                 if isinstance(shortcut, MappedRecords):
                     # This call only shows whether vmap fails. `shortcut.at` would hide that by using the slow loop.
-                    shortcut.vmapped_gradients(plain.table.of(node=0)[records], start)
-                actual = [_result_at(shortcut, records, result.x) for result in expected]
+                    shortcut.vmapped_gradients(plain.table.of(node)[records], start)
+                actual = [_result_at(shortcut, node, records, result.x) for result in expected]
         except FAILURES:
             continue
         if all(one.agrees_with(other, tolerance) for one, other in zip(expected, actual, strict=True)):
@@ -191,9 +191,8 @@ class _TrialResult(NamedTuple):
         return close(self.gradient_sum, other.gradient_sum, tolerance) and close(self.norms, other.norms, tolerance)
 
 
-def _result_at(method: RecordGradients, records: NDArray[np.int64], x: torch.Tensor) -> _TrialResult:
-    """Return the sum and the norms of the gradients that a method computes at x for these records of node 0."""
-    node = 0
+def _result_at(method: RecordGradients, node: int, records: NDArray[np.int64], x: torch.Tensor) -> _TrialResult:
+    """Return the sum and the norms of the gradients that a method computes at x for these records of a node."""
     gradients = method.at(node, records, x)
     squared_norms = gradients.squared_norms()  # [records, layers]
     unit_factors = torch.ones_like(squared_norms)

@@ -442,8 +442,11 @@ class Observer(Formulas):
         return name.function(models.rows, self.now)
 
     def _of_common_model(self, name: _Name, models: _Models) -> float | None:
-        if isinstance(name.function, TrainingScore) and self._is_uncounted.any():
-            return name.function(models.common, np.flatnonzero(~self._is_uncounted))
+        if isinstance(name.function, TrainingScore):
+            layout = self._layout
+            is_own = layout.owner(layout.topology.position) == layout.rank
+            hits = name.function.hits(models.common, ~self._is_uncounted, is_own, layout.has_equal_data)
+            return TrainingScore.of_total(layout.transport.gather_alike(hits).sum(axis=0))
         value = name.function(models.common)
         return None if value is None else float(value)
 

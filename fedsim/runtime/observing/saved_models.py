@@ -176,7 +176,7 @@ class ModelSaver:
         records = records_of(p.problem)
         data = records.data if records else None
         own_tests = () if data is None else data.own_tests
-        n_tests = RecordLists.of(own_tests).sizes if own_tests else np.zeros(p.layout.n, dtype=int)
+        n_tests = RecordLists.of(own_tests).all_sizes if own_tests else np.zeros(p.layout.n, dtype=int)
         write_clients(self._folder, {"records": p.problem.records, "tests": n_tests, **scores}, data)
 
     def _without_private_variables(self, mean: NDArray[Any]) -> NDArray[Any]:

@@ -19,14 +19,14 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.problem import Predictions
+from fedsim.api.problem import Predictions, smooth_part
 from fedsim.columns import SCORED, column_of, score_in
 from fedsim.components import registry
 from fedsim.data.table import IGNORED
 from fedsim.engine.row_blocks import each_model
 from fedsim.errors import InputError, did_you_mean
 from fedsim.parallel.transport import as_bytes
-from fedsim.problems.held_out import TRAINING, accuracy_of, loss_of
+from fedsim.problems.held_out import TRAINING, HeldOut, accuracy_of, hits_of, loss_of
 from fedsim.runtime.observing.custom_scores import CustomScore
 from fedsim.runtime.observing.model_metrics import ModelMetric, is_model_metric
 from fedsim.scenario.provided_objects import SCRIPT_FUNCTION_PREFIX
@@ -49,6 +49,7 @@ PREDICTION = ("prediction",)
 _COMMON_MODEL = ""  # the server's or the mean model, on the common records
 _NODES_ON_COMMON_RECORDS = "node_"  # one score for each node's model
 _NODES_ON_OWN_RECORDS = "own_"  # one score for each node's model
+_COMMON_ON_OWN_RECORDS = "common on own"  # no prefix; it replaces `_COMMON_MODEL` if `_are_on_nodes`
 _POOLED = "pooled_"  # one score for the predictions of all nodes on their own records
 
 
@@ -223,6 +224,13 @@ class Scores:
             # `pooled_test_f1`: each node predicts its own records, and all predictions are scored together.
             by_node = self._predictions(_NODES_ON_OWN_RECORDS, parts.split, x, cache)
             predictions = self._pooled_predictions(by_node, ~left_out)
+        elif self._are_on_nodes(parts.split):
+            # Validation must not use the records of the clients that never train.
+            n_used = self._layout.n - (0 if parts.split == "test" else self._problem.unseen_clients)
+            by_node = self._predictions(_COMMON_ON_OWN_RECORDS, parts.split, common, cache)
+            if parts.function in ("loss", "accuracy"):
+                return self._mean_over_nodes(parts.function, by_node, n_used)
+            predictions = self._pooled_predictions(by_node, np.arange(self._layout.n) < n_used)
         else:
             # `test_f1`: the common model is scored on the common records.
             predictions = self._predictions(_COMMON_MODEL, parts.split, common, cache)[0]
@@ -297,6 +305,21 @@ class Scores:
         by_node = self._predictions(_NODES_ON_OWN_RECORDS, TRAINING, x, cache)
         return torch.tensor([accuracy_of(predictions) for predictions in by_node], dtype=torch.float64)
 
+    def _are_on_nodes(self, split: str) -> bool:
+        """Return whether the common model is scored on the nodes' own records, of which a rank may lack some."""
+        problem = smooth_part(self._problem)
+        if not isinstance(problem, HeldOut) or problem.data.held_out_for(split)[0] is not None:
+            return False
+        return problem.data.holding is not None or not self._layout.has_equal_data
+
+    def _mean_over_nodes(self, score: str, of_rows: Sequence[Predictions], n_used: int) -> float | None:
+        """Return the loss or the accuracy on the records of the first nodes, from two sums for each node."""
+        sums = [hits_of(p) if score == "accuracy" else _loss_sums(p) for p in of_rows]
+        by_position = np.concatenate(self._layout.transport.gather(np.array(sums, np.float64)))
+        with np.errstate(all="ignore"):  # The run reports a model that has diverged.
+            total, count = by_position[self._layout.topology.position[:n_used]].sum(axis=0)
+            return float(total / count) if count else None
+
     def _parse_name(self, name: str) -> _ScoreName:
         """Split the name of a score into its parts.
 
@@ -315,17 +338,18 @@ class Scores:
     def _predictions(self, scope: str, split: str, x: Models, cache: Cache) -> list[Predictions]:
         """Return the predictions on the records `split`, such as "test". They are computed once, and then cached.
 
-        The list has one item for each model in x. With the scope `_COMMON_MODEL`, x is that one model. With the other
-        scopes, x has the models of this rank's nodes.
+        The list has one item for each model in x. With the scope `_COMMON_MODEL`, x is that one model. So it is with
+        `_COMMON_ON_OWN_RECORDS`, which gives an item for each node. Otherwise, x has the models of this rank's nodes.
         """
         if (scope, split) in cache:
             return cache[scope, split]
         problem = self._problem
         with_outputs = self._needs_outputs and split != TRAINING
 
-        def predict(model: torch.Tensor, row: int | None) -> Predictions:
+        def predict(model: torch.Tensor, row: int | None, owner_of_records: int | None = None) -> Predictions:
             node = None if row is None else int(self._layout.nodes[row])
-            owner_of_records = node if scope == _NODES_ON_OWN_RECORDS else None
+            if scope == _NODES_ON_OWN_RECORDS:
+                owner_of_records = node
             predictor = cache[PREDICTION](row) if PREDICTION in cache else None
             # A node may have changed Python attributes of its module. Its model is evaluated with these values.
             with problem.node_states.viewing(node) if problem.node_states else nullcontext():
@@ -335,6 +359,8 @@ class Scores:
 
         if scope == _COMMON_MODEL:
             predictions = [predict(x[0], row=None)]
+        elif scope == _COMMON_ON_OWN_RECORDS:
+            predictions = [predict(x[0], None, node) for node in self._layout.nodes.tolist()]
         else:
             predictions = [
                 predict(model, row) for row, model in enumerate(each_model(x, self._device_of_shared_models))
@@ -384,6 +410,12 @@ class Scores:
             for of_nodes in zip(*local_predictions, strict=True)
         ]
         return Predictions(*fields)
+
+
+def _loss_sums(p: Predictions) -> tuple[float, float]:
+    """Return the weighted sum of the losses, and the sum of the weights."""
+    weight = float(p.weights.numpy().sum())
+    return (weight * loss_of(p) if weight else 0.0), weight
 
 
 def _load_function(name: str, entry: Any, base: Path, objects: Mapping[str, Any]) -> Any:

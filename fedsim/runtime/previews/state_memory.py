@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 import numpy as np
 import torch
 
+from fedsim.data.holding import first_held_node
 from fedsim.api.algorithm import Algorithm, DynamicsAlgorithm, SyncAlgorithm
 from fedsim.api.privacy import Perturb, Release, Spend
 from fedsim.api.requests import Attacked, Mean, Mix, Request, Sum
@@ -92,7 +93,7 @@ def _size_with(algorithm: Algorithm, p: Prepared, calls_custom_method: bool) -> 
 
 def _start_of_one_node(algorithm: SyncAlgorithm, p: Prepared) -> Any:
     problem = p.problem
-    node = np.zeros(1, np.int64)
+    node = first_held_node(problem)
     streams = Streams(p.scenario.seed)
     oracle = _IdleOracle(problem, node, streams, RoundCosts())
     oracle.buffers = oracle.initial_buffers.reshape(1, -1)

@@ -1,0 +1,141 @@
+"""One file for each node: a name with `{node}`, a pattern with `*`, or a list."""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, TypeVar
+
+from fedsim.data.holding import Holding, placement_for
+from fedsim.errors import InputError, Unavailable, few
+from fedsim.files import sha256_of
+from fedsim.formats.compressed import COMPRESSION_SUFFIXES
+
+T = TypeVar("T")
+
+NODE = "{node}"
+KINDS = ("csv", "parquet", "npz", "libsvm")
+KEY_BY_PROBLEM = {"router_scores": "file", "byte_language": "corpus"}
+
+
+def has_node(file: Any, base: Path) -> bool:
+    """Return whether a name has `{node}`. An existing file keeps its meaning, whatever its name."""
+    return isinstance(file, str) and NODE in file and not os.path.exists(_path(file, base))
+
+
+def is_per_node(file: Any, base: Path) -> bool:
+    """Return whether the value of `data.file` names one file for each node."""
+    if isinstance(file, str):
+        return (NODE in file or "*" in file) and not os.path.exists(_path(file, base))
+    return isinstance(file, list | tuple)
+
+
+def patterns_in(section: Any, base: Path) -> dict[str, Any]:
+    """Return the values of a problem's section that name a file for each node, by keys such as `data.file`."""
+    if not isinstance(section, Mapping):
+        return {}
+    if key := KEY_BY_PROBLEM.get(str(section.get("kind"))):
+        return {key: section[key]} if has_node(section.get(key), base) else {}
+    data = section.get("data")
+    if not isinstance(data, Mapping) or data.get("kind") not in KINDS or not is_per_node(data.get("file"), base):
+        return {}
+    further = [key for key in ("test_file", "validation_file") if has_node(data.get(key), base)]
+    return {f"data.{key}": data[key] for key in ("file", *further)}
+
+
+def without_patterns(section: Any, base: Path) -> Any:
+    """Return a problem's section with `{node}` in place of the names of the nodes' files."""
+    for key in patterns_in(section, base):
+        outer, _, inner = key.partition(".")
+        section = {**section, outer: {**section[outer], inner: NODE} if inner else NODE}
+    return section
+
+
+def visible_files(pattern: str | Sequence[str], base: Path) -> list[str]:
+    """Return the files on this host that match, for any names of the nodes. site2 comes before site10."""
+    if isinstance(pattern, str):
+        parts = os.path.expanduser(pattern).replace(NODE, "*").split("*")
+        pattern = [Path(name).as_posix() for name in glob.glob("*".join(map(glob.escape, parts)), root_dir=base)]
+
+    def natural(name: str) -> tuple[list[Any], str]:
+        return [int(part) if k % 2 else part for k, part in enumerate(re.split(r"(\d+)", name))], name
+
+    return sorted((name for name in map(str, pattern) if os.path.isfile(_path(name, base))), key=natural)
+
+
+def assign_files(files: Mapping[str, Any], base: Path, n: int | None, needs_all: str = "") -> Holding:
+    """Return the nodes of this rank, with the files of all nodes. No file is opened.
+
+    Args:
+        files: the values of the scenario's keys, first that of the training records. The others have `{node}`.
+        base: folder of relative names.
+        n: number of nodes, if it is known.
+        needs_all: see `Placement.hold`.
+
+    Raises:
+        InputError: the number of files is not n.
+    """
+    key, file = next(iter(files.items()))
+    listed: Sequence[str] = ()
+    if not has_node(file, base):
+        listed = placement_for(n or 0).gather(visible_files(file, base))[0] if isinstance(file, str) else file
+        n = n or len(listed)
+        if not listed or len(listed) != n:
+            advice = f"Set topology.n: {len(listed)}, or correct the files" if listed else f"Look in {base}"
+            if isinstance(file, str):
+                advice += f". Rank 0 expands {file}, so use {NODE} or a list for files on other hosts"
+            raise InputError(f"{key}: got {len(listed)} files ({few(listed, 4) or 'none'}) for {n} nodes. {advice}")
+        if repeated := [name for name, count in Counter(map(Path, listed)).items() if count > 1]:
+            raise InputError(f"{key}: {repeated[0]} is listed twice. Give each node its own file")
+    elif n is None:
+        raise InputError(f"{key}: {NODE} needs the number of nodes. Use these data in a scenario")
+
+    holding = placement_for(n).hold(_client_names(listed), needs_all)
+    for key, file in files.items():
+        holding.files[key] = [file.replace(NODE, name) for name in holding.names] if has_node(file, base) else listed
+    return holding
+
+
+def hold_files(files: Mapping[str, Any], base: Path, n: int | None, needs_all: str = "") -> Holding:
+    """Do the same as `assign_files`, and add the hashes. Each rank computes those of its own files."""
+    holding = assign_files(files, base, n, needs_all)
+
+    def hash_of(path: Path) -> str:
+        try:
+            return sha256_of(path)
+        except (FileNotFoundError, NotADirectoryError):
+            advice = "Copy it there, or correct the name"
+            if holding.is_partial:
+                advice += (
+                    ". `fedsim check --ranks N` lists the files of each rank. With `order: given` in the topology, the"
+                    " ranks get the nodes in their order"
+                )
+            raise Unavailable(f"there is no file {path}. {advice}") from None
+        except OSError as error:
+            raise Unavailable(f"it cannot be read ({error.strerror}). Name a readable file") from None
+
+    for key, names in holding.files.items():
+        holding.hashes |= zip(names, holding.of_all(read_each(holding, key, base, hash_of)), strict=True)
+    return holding
+
+
+def read_each(holding: Holding, key: str, base: Path, read: Callable[[Path], T]) -> list[T]:
+    """Return the result of `read` for the file that a key gives to each held node."""
+    return list(holding.each(read, (_path(holding.files[key][node], base) for node in holding.nodes), key))
+
+
+def _client_names(files: Sequence[str]) -> Sequence[str]:
+    """Return the files' names without endings, or else those of their folders, if these tell them apart."""
+    paths = [path.with_suffix("") if path.suffix in COMPRESSION_SUFFIXES else path for path in map(Path, files)]
+    for names in zip(*((path.stem, *reversed(path.parent.parts)) for path in paths), strict=False):
+        if len(set(names)) == len(files):
+            return names
+    return files
+
+
+def _path(name: str, base: Path) -> Path:
+    return base / os.path.expanduser(name)
