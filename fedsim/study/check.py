@@ -7,6 +7,8 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import asdict
+from itertools import chain
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.api.algorithm import DynamicsAlgorithm
@@ -19,6 +21,7 @@ from fedsim.privacy.joint_spending import refuse_mixtures
 from fedsim.problems.held_out import records_of
 from fedsim.results.advice import overrides_of
 from fedsim.runtime.advice.advisor import findings_at_start
+from fedsim.runtime.build import files_by_rank
 from fedsim.runtime.pacing import slowdown
 from fedsim.runtime.pairs import pairs
 from fedsim.runtime.previews.cluster_forecast import cluster_lines, forecast_on_cluster
@@ -66,7 +69,9 @@ def check(
         overrides: as for `run`.
         short: as for `run`.
         precision: relative precision for the expected costs.
-        ranks: also predict memory and traffic of each process, for this number of processes.
+        ranks: also predict memory and traffic of each process, for this number of processes, and list the files of its
+            nodes under `files`. If some of these are on other hosts, a variant only has `variant`, `files` and
+            `warnings`.
         sections: as for `run`, including `topology`, `problem` and `algorithm`.
 
     Raises:
@@ -100,6 +105,20 @@ def _facts_of_variants(study: Study, precision: float, ranks: int | None) -> lis
     return map_variants(study, facts_of, shared={})
 
 
+def _files_if_elsewhere(study: Study, ranks: int) -> list[dict[str, Any]]:
+    """Return the files of each variant's ranks if this host lacks some, so that the problems cannot be built."""
+    runs = {run.parent_variant or run.variant: run for run in (*study.tuning, *study.runs)}
+    variants = [{"variant": name, "files": files_by_rank(run, ranks)} for name, run in runs.items()]
+    absent = {
+        name: None
+        for facts, run in zip(variants, runs.values(), strict=True)
+        for name in chain(*facts["files"])
+        if not (run.base / Path(name).expanduser()).exists()
+    }
+    note = f"this host lacks {few(absent, 4)}, so the data and the method are not checked"
+    return [facts | {"warnings": [note], "is_baseline": False} for facts in variants] if absent else []
+
+
 def describe(p: Prepared, precision: float, ranks: int | None = None, is_baseline: bool = False) -> dict[str, Any]:
     """Return the facts of one prepared run as plain data. A baseline is yet to be tuned, so it gets no proof."""
     # The rehearsal of a round is not the user's run, so prints and breakpoints in custom classes are suppressed.
@@ -121,6 +140,8 @@ def describe(p: Prepared, precision: float, ranks: int | None = None, is_baselin
         # A Flower app hides its models, which the two forecasts need.
         if ranks is not None and p.kind.has_models:
             facts["spread"] = costs_by_rank(p, ranks, size)
+            if files := files_by_rank(p.scenario, ranks):
+                facts["files"] = files
         facts["warnings"] += notes_on_state(p, size, max(facts["spread"]["rows"]) if "spread" in facts else None)
         if p.platform is not None and p.kind.has_models:
             facts["cluster"] = forecast_on_cluster(p)
@@ -263,6 +284,10 @@ def study_as_text(variants: Sequence[dict[str, Any]]) -> str:
 def as_text(facts: dict[str, Any]) -> str:
     """Return the facts of one variant as lines for a terminal."""
     name = f"variant {facts['variant']}" if facts["variant"] else "scenario"
+    files = [f"  rank {rank:<5} needs {', '.join(names)}" for rank, names in enumerate(facts.get("files", ()))]
+    notes = [f"  note: {text}" for text in facts["warnings"]]
+    if "problem" not in facts:
+        return "\n".join([f"{name}:", *files, *notes])
     # The provenance is the word "paper", or another source that the implementation follows, such as the authors' code.
     sources = [source for source in dict.fromkeys((facts["paper"], facts["provenance"])) if source != "paper"]
     lines = [
@@ -302,8 +327,7 @@ def as_text(facts: dict[str, Any]) -> str:
         lines += cluster_lines(facts["cluster"])
     if "observation" in facts:
         lines += observation_lines(facts["observation"], facts["cluster"])
-    lines += [f"  note: {text}" for text in facts["warnings"]]
-    return "\n".join(lines)
+    return "\n".join([*lines, *files, *notes])
 
 
 def _model_text(problem: dict[str, Any]) -> str:
