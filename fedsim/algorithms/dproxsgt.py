@@ -126,6 +126,7 @@ class DProxSGT(WithUpdateRule):
     kind: ClassVar[str] = "dproxsgt"
     traits: ClassVar[Traits | None] = Traits("2 dim", exact=True, assumes="smooth", changing=True)
     paper: ClassVar[str] = "Yan et al., ICML 2023, Algorithm 1"
+    lacks: ClassVar[Mapping[str, str]] = {"compress": "the compressed form of DProxSGT is kind: cdproxsgt"}
     proximal: ClassVar[bool] = True
     _tracks_mean_gradient: ClassVar[bool] = True
 

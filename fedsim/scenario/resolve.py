@@ -8,11 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
+from difflib import get_close_matches
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from fedsim.columns import column_of
+from fedsim.components import registry
 from fedsim.errors import printable, quoted
 from fedsim.scenario.apps import complete_flower_app
 from fedsim.scenario.budget import check_spacing_and_horizon
@@ -101,6 +103,10 @@ def resolve(
     checked: dict[str, CheckedSection] = {}
     for key in dict.fromkeys([*written, *SECTIONS_WITH_DEFAULTS]):
         section, default = written.get(key), defaults.get(key)
+        if key == "algorithm" and (text := _on_unknown_method(written, provided, base)):
+            errors.add(("algorithm", "kind"), text)
+            checked[key] = CheckedSection(dict(written[key]), None, code={}, modules={}, files=())
+            continue
         check = partial(_checked_section, key, section or {}, default, errors, base)
         checked[key] = shared.once(key, (section, default), check)
 
@@ -172,6 +178,26 @@ def _with_only_trust(sections: dict[str, Any], base: Path) -> dict[str, Any]:
 
     is_on_graph = issubclass(algorithm_class(sections.get("algorithm"), base) or object, PrivateOnGraph)
     return with_values(sections, {"privacy.trust": "local"}) if is_on_graph else sections
+
+
+def _on_unknown_method(sections: Mapping[str, Any], provided: ProvidedObjects, base: Path) -> str:
+    """Return the error for an unknown kind of method that is similar to some which suit the graph, or else ""."""
+    from fedsim.scenario.combinations import needs_server
+
+    kind, known = sections["algorithm"].get("kind"), [*registry.kinds("algorithm"), *registry.ALIASES["algorithm"]]
+    if not isinstance(kind, str) or ":" in kind or kind in known or kind in registry.RENAMED:
+        return ""
+    graph = provided.topology
+    has_server = graph.is_server if graph else sections.get("topology", {}).get("kind") == "server"
+    forms = [name for name in known if name.startswith(kind.lower())]
+    suitable = []
+    for name in forms or get_close_matches(kind.lower(), known, n=8, cutoff=0.7):
+        cls = registry.find("algorithm", name, base)
+        if needs_server(cls, {}) == has_server or (cls.traits and cls.traits.graph == "both ways or server"):
+            suitable.append(repr(name))
+    if not suitable:
+        return ""
+    return f"{kind!r} is not known (did you mean {' or '.join(suitable[:3])}?). See `fedsim list algorithm`"
 
 
 def _may_be_custom_metric(algorithm: Any, record: Mapping[str, Any], name: str) -> bool:

@@ -17,6 +17,7 @@ from fedsim.invariants.own_classes import block_dependence_warning
 from fedsim.problems.build import notes_on_uncovered_preparation
 from fedsim.problems.held_out import records_of
 from fedsim.results.comparison.question import Question
+from fedsim.runtime.advice.advisor import findings_at_start
 from fedsim.runtime.build import prepare
 from fedsim.runtime.node_numbers import notes_on_numbers
 from fedsim.runtime.observing.scores import Scores
@@ -229,7 +230,7 @@ def _warning_on_custom_classes(prepared: Prepared) -> str | None:
 
 def notes_at_start(prepared: Prepared, progress: Progress | None = None) -> list[str]:
     """Return the notes of a run, each once, and the warnings that only matter before it and that its folder omits."""
-    lines = [*notes(prepared), *notes_on_size(prepared)]
+    lines = [*notes(prepared), *map(str, findings_at_start(prepared)), *notes_on_size(prepared)]
     if prepared.layout.size > 1:
         lines += notes_on_waiting(prepared, progress=progress)
     if prepared.scenario.start.get("kind", "zeros") == "zeros" and prepared.problem.kind == "module":

@@ -95,7 +95,7 @@ def _fitted_dadao(p: Prepared, L: float | None, mu: float | None, missing: Colle
     kappa = L / mu if mu else math.inf
     decay = p.scenario.horizon / (8 * math.sqrt(2 * kappa) * slowdown(p.setting)) if mu else 0.0
     overrides: dict[str, Any] = {}
-    if "algorithm.nu" in missing or (algorithm.nu == "auto" and decay < 1 and kappa > 1 / NU_OVER_L):
+    if "algorithm.nu" in missing or (algorithm.nu == "auto" and decay < 3 and kappa > 1 / NU_OVER_L):
         overrides["algorithm.nu"] = rounded(NU_OVER_L * L)
     if algorithm.init == "auto" and p.setting.common_start and decay < 2 * math.log(2 * kappa):
         overrides |= LOCAL_START
