@@ -12,7 +12,6 @@ from fedsim.cli.job import advised_lines, is_rank_zero
 from fedsim.columns import CLOCKS, column_of, with_guarantee_kept
 from fedsim.errors import InputError, few, printable, shell_word
 from fedsim.files import writing
-from fedsim.results.advice import common_advice
 from fedsim.results.folder import to_json
 from fedsim.system.wrapping import labelled, wrapped
 
@@ -29,7 +28,7 @@ def print_result(result: Any, as_json: bool, with_figures: bool, arguments: Sequ
     """
     if not is_rank_zero():
         return
-    advice = common_advice(run.facts for run in result.runs)
+    advice = result.advice
     if as_json:
         summary = result.summary()
         if len({run.variant for run in result.runs}) > 1:

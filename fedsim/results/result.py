@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
@@ -22,6 +22,7 @@ import fedsim
 from fedsim.columns import COSTS, count_of
 from fedsim.components.parse import read_written_yaml
 from fedsim.errors import InputError, printable
+from fedsim.results.advice import common_advice
 from fedsim.results.ending import Ending
 from fedsim.results.folder import EXTENSION, RUN, SCENARIO, RunFolder, read_facts
 from fedsim.results.trials import offsets_in, row_of
@@ -60,6 +61,11 @@ class _Folder:
     def _repr_mimebundle_(self, **_: Any) -> dict[str, str]:
         """Show the answer and a curve in a notebook, or the answer in IPython."""
         return fedsim.answer(load(self.folder))._repr_mimebundle_()
+
+    @property
+    def advice(self) -> dict[str, Any]:
+        """The overrides that correct a poor or diverged run, by dotted key. In a study, all runs must agree on them."""
+        return common_advice(run.facts for run in cast("Result | StudyResult", self).runs)
 
     @property
     def tuning(self) -> StudyResult | None:

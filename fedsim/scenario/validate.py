@@ -319,7 +319,7 @@ def _build_algorithm(values: Mapping[str, Any], base: Path) -> Any:
                 text += f". Set the step size lr, {OR_TUNE}"
             elif text == MISSING and (axis := space.get(key)):
                 remedy[f"algorithm.{key}"] = axis.start if isinstance(axis, Around) else axis[0]
-                text += f". Set it, {OR_TUNE}"
+                text += f". Set it, {OR_TUNE}" if LR not in remedy else ""
             mistakes.append((path, text))
         raise refusal(mistakes).with_remedy(remedy) from None
 

@@ -13,7 +13,6 @@ from fedsim.errors import Diverged, InputError, shell_word, with_user_traceback
 from fedsim.files import UNWRITABLE, unwritable
 from fedsim.parallel.collectives import connected
 from fedsim.privacy.joint_spending import composed
-from fedsim.results.advice import common_advice
 from fedsim.results.folder import RUN, SCENARIO, WRITTEN, RunFolder, write_facts
 from fedsim.results.ownership import object_sections_by_variant, resume_call_text
 from fedsim.results.result import STUDY, StudyResult, load
@@ -157,7 +156,7 @@ def _attach_results(error: BaseException, root: Path) -> None:
     if isinstance(error, Diverged):
         with suppress(InputError):  # The folder may be on the disk of another rank.
             error.result = load(root)
-            error.advice = common_advice(run.facts for run in error.result.runs)
+            error.advice = error.result.advice
 
 
 @contextmanager

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from fedsim.runtime.prepared import Prepared
 
 STEP_TIMES_L = 0.5  # Tracking, compression and unequal nodes are not always stable at 1/L.
+TRIALS = 12  # of a suggested tuning
 NU_OVER_L = 0.01
 LOCAL_START = {"algorithm.init": "local"}
 
@@ -62,7 +63,12 @@ def tuning(p: Prepared, start: float, metric: str = "") -> dict[str, Any]:
     """Return the overrides that search for the step size with the best final value of a metric, by default the loss."""
     recorded = p.scenario.record.get("metrics") or list(p.algorithm_metrics() or ()) or ["loss"]
     metric = "loss" if "loss" in recorded else metric or recorded[0]
-    return {f"sweep.{name_of_step(p)}": {"around": rounded(start)}, "select.metric": metric, "select.trials": 12}
+    return {
+        f"sweep.{name_of_step(p)}": {"around": rounded(start)},
+        "select.metric": metric,
+        "select.trials": TRIALS,
+        "name": f"{p.scenario.name}-tuned",  # A sweep cannot use the folder of the failed run.
+    }
 
 
 def fitted(
@@ -76,7 +82,8 @@ def fitted(
     findings = []
     given, step = step_of(algorithm), suitable_step(p, L)
     if L and step and (LR in missing or (given and (is_rescaled or given > 2 / L))):
-        findings += [Finding(f"the step size follows from L = {L:.3g}", {name_of_step(p): step}), *lazy_mixing(p)]
+        cause = f"the step size follows from L = {L:.3g}{' of the scaled columns' if is_rescaled else ''}"
+        findings += [Finding(cause, {name_of_step(p): step}), *lazy_mixing(p)]
     elif LR in missing:
         findings.append(Finding("no known constant gives the step size, so it needs a tuning", tuning(p, 0.1)))
     if L:
