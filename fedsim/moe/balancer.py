@@ -185,7 +185,7 @@ class LoadBalancer(torch.nn.Module):
             scores = (chosen_logits - float_logits.logsumexp(dim=-1, keepdim=True)).exp()
         else:
             scores = scores_of(chosen_logits, self.score_func)
-        gates = gates_of(scores, self.route_norm, self.route_scale)
+        gates = gates_of(scores, chosen_logits, self.score_func, self.route_norm, self.route_scale)
 
         if self.shared:
             token_shape = experts.shape[:-1]

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 import torch
 
-from fedsim.moe.model import Gating, Shape
+from fedsim.moe.model import TINY_SCORE, Gating, Shape
 from fedsim.moe.on_device import selected
 
 
@@ -58,7 +58,7 @@ def sequence_loss(shape: Shape, scores: torch.Tensor, sequences: int) -> torch.T
     is_chosen = torch.zeros_like(scores).scatter(1, chosen, 1.0)
     by_sequence = (sequences, -1, shape.experts)  # `[sequences, S, E]`
     f = is_chosen.view(by_sequence).mean(dim=1) * (shape.experts / shape.top_k)
-    P = (scores / scores.sum(dim=1, keepdim=True)).view(by_sequence).mean(dim=1)
+    P = (scores / scores.sum(dim=1, keepdim=True).clamp(min=TINY_SCORE)).view(by_sequence).mean(dim=1)
     return (f * P).sum(dim=1).mean()
 
 

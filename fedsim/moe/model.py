@@ -18,6 +18,9 @@ from numpy.typing import NDArray
 from fedsim.moe.on_device import selected
 
 VOCABULARY_SIZE = 256
+LOW_LOGIT = -6.0  # Below this, the sum `1 + tanh` in `logistic` loses more than two digits.
+TINY_SCORE = 1e-15
+
 Weights = dict[str, torch.Tensor]
 Sizes = dict[str, tuple[int, ...]]
 
@@ -193,17 +196,30 @@ def gate(shape: Shape, w: Weights, block: int, h: torch.Tensor, bias: NDArray[np
     logits = h @ w[f"{block}.router"]
     scores = scores_of(logits, shape.score_func)
     experts, loads = selected(scores, bias, shape.top_k, shape.groups, shape.limited, multiply=rule == "mult")
-    gates = gates_of(scores.gather(1, experts), shape.route_norm, shape.route_scale)
-    mean_probability = (scores / scores.sum(dim=1, keepdim=True)).mean(dim=0)
+    gates = gates_of(
+        scores.gather(1, experts), logits.gather(1, experts), shape.score_func, shape.route_norm, shape.route_scale
+    )
+    mean_probability = shares_of(scores, logits, shape.score_func).mean(dim=0)
     z_loss = logits.logsumexp(dim=1).square().mean()  # penalises large logits
     return Gating(experts=experts, gates=gates, loads=loads, mean=mean_probability, z_loss=z_loss, scores=scores)
 
 
-def gates_of(scores: torch.Tensor, normalise: bool, scale: float) -> torch.Tensor:
-    """Return the gates `[..., K]` of the selected experts from their unbiased scores."""
+def gates_of(
+    scores: torch.Tensor, logits: torch.Tensor, score_func: str, normalise: bool, scale: float
+) -> torch.Tensor:
+    """Return the gates `[..., K]` of the selected experts from their unbiased scores and their logits."""
     if normalise and scores.shape[-1] > 1:
-        scores = scores / scores.sum(dim=-1, keepdim=True)
+        scores = shares_of(scores, logits, score_func)
     return scores * scale
+
+
+def shares_of(scores: torch.Tensor, logits: torch.Tensor, score_func: str) -> torch.Tensor:
+    """Divide each token's scores by their sum, also if they have underflowed."""
+    total = scores.sum(dim=-1, keepdim=True)
+    is_tiny = total < TINY_SCORE
+    # Such scores are proportional to exp(z), or to its root, up to rounding errors.
+    from_logits = (logits / 2 if score_func == "sqrtsoftplus" else logits).softmax(dim=-1)
+    return torch.where(is_tiny, from_logits, scores / total.clamp(min=TINY_SCORE))
 
 
 def scores_of(logits: torch.Tensor, score_func: str) -> torch.Tensor:
@@ -211,12 +227,15 @@ def scores_of(logits: torch.Tensor, score_func: str) -> torch.Tensor:
     if score_func == "softmax":
         return logits.softmax(dim=-1)
     if score_func == "sigmoid":
-        return logistic(logits)
+        low = logits.clamp(max=LOW_LOGIT).exp()
+        return torch.where(logits < LOW_LOGIT, low / (1 + low), logistic(logits))
     # softplus(z) = max(z, 0) + log(1 + exp(-|z|)) is written out, because the last bit of torch's own function may
     # depend on the number of rows in a call (see `fedsim.invariants`).
     # Do not use `clamp` here: at 0, only `maximum` gives softplus its derivative of 1/2.
     positive_part = torch.maximum(logits, logits.new_zeros(()))
-    return (positive_part + torch.log1p(torch.exp(-logits.abs()))).sqrt()
+    softplus = positive_part + torch.log1p(torch.exp(-logits.abs()))
+    # The root of 0 has no derivative.
+    return softplus.clamp(min=torch.finfo(logits.dtype).tiny).sqrt()
 
 
 def cross_entropy(w: Weights, x: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:

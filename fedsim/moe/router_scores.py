@@ -128,6 +128,10 @@ class RouterScores(Problem):
             self._recording = self._recordings_of_hosts()
         else:
             self._recording = None if p.file is None else recorded(base / p.file)
+        if self._recording is not None and p.file_holds == "scores" and (self._recording < 0).any():
+            self.notes = (
+                "problem.file has negative numbers, but is read as scores. For logits, set problem.file_holds: logits",
+            )
         self.steps, self.layers, self.tokens, self.experts = self._sizes()
         self.dim = self.layers * self.experts
         self.top_k = p.moe_top_k

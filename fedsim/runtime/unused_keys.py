@@ -210,6 +210,10 @@ def _unused_problem_keys(p: Prepared) -> Iterator[tuple[str, str]]:
     asks_for_unseen = isinstance(section, OnRecords) and section.partition and section.partition.unseen
     if asks_for_unseen and not p.problem.unseen_clients:
         yield "problem.partition.unseen", f"problem {p.problem.kind} uses all clients"
+    written = p.scenario.problem or {}
+    replays_file = written.get("kind") == "router_scores" and written.get("file")
+    if replays_file and "score_func" in written and written.get("file_holds") != "logits":
+        yield "problem.score_func", "the file is read as scores. For logits, set problem.file_holds: logits"
     if not isinstance(section, ModelKeys):
         return
     defaults = ModelKeys()

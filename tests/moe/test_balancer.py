@@ -326,3 +326,34 @@ def test_both_launchers_give_the_same_biases(tmp_path):
         assert done.returncode == 0, done.stderr[-2000:]
     first, *others = map(torch.load, tmp_path.glob("*.pt"))
     torch.testing.assert_close(others, [first] * 3, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("score_func", ["sigmoid", "sqrtsoftplus", "softmax"])
+def test_gates_of_low_logits_are_accurate(score_func):
+    """They and their gradients equal those in double precision, also where single scores underflow."""
+    levels = torch.tensor([30.0, 0, -5, -7, -16, -20, -35, -70, -90, -120, -300])[:, None]
+    logits = (levels + torch.linspace(-1, 1, 8)).requires_grad_()
+    experts, gates = fedsim.LoadBalancer(8, 2, score_func=score_func)(logits)
+    power = logits.double().gather(1, experts).exp()
+    scores = {"sigmoid": power / (1 + power), "sqrtsoftplus": power.log1p().sqrt(), "softmax": power}[score_func]
+    expected = (scores / scores.sum(1, keepdim=True)).float()
+    gradients = [torch.autograd.grad(values[:, 0].sum(), logits)[0] for values in (gates, expected)]
+    torch.testing.assert_close(gates, expected)
+    torch.testing.assert_close(*gradients)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("lowest", "keys", "has_note"),
+    [(-1, {}, True), (0, {"score_func": "sigmoid"}, True), (0, {}, False), (-1, {"file_holds": "logits"}, False)],
+)
+def test_recorded_logits_get_a_note(tmp_path, lowest, keys, has_note):
+    """Negative scores and an unused `score_func` both point to `file_holds`."""
+    np.save(tmp_path / "router.npy", np.linspace(lowest, 1, 32).reshape(8, 4))
+    (facts,) = fedsim.check(
+        topology={"kind": "server", "n": 2},
+        problem={"kind": "router_scores", "file": str(tmp_path / "router.npy"), **keys},
+        algorithm={"kind": "router_replay", "oracle": "none"},
+        schedule={"horizon": 1},
+    )
+    assert any("file_holds" in note for note in facts["warnings"]) == has_note
