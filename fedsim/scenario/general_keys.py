@@ -18,6 +18,8 @@ KEYS_INSTEAD_OF_KIND = ("topology.file", "rates.file", "mixing.file", "mixing.ma
 _OF_GRAPHS = ("order", "spanning_tree")
 _OF_FILES = ("component", "directed", "costs", "header", "matrix")
 _OF_STEP_SCHEDULES = ("from", "warm_up")  # Any key of an algorithm may hold one.
+# A section is incomplete without these, so keeping them cannot change an experiment unnoticed.
+REQUIRED_KEYS = ("horizon", "size", "nodes", "from")
 _KEPT_BY_KEY = {
     "topology.kind": _OF_GRAPHS,
     "topology.file": (*_OF_GRAPHS, *_OF_FILES),
@@ -70,11 +72,38 @@ def _unsuited_to_file(section: dict[str, Any], name: str, base: Path) -> set[str
 
     of_table = section.keys() & {"header", "matrix"}
     if of_table and Path(str(section["file"])).suffix.lower() == ending:
-        return set()
+        if file is None or not all(isinstance(section[key], bool | None) for key in of_table):
+            return set()
+        return set(_unfit_layout(file, section.get("header"), section.get("matrix"), file.stat().st_mtime_ns))
     costs = section.get("costs")
     if file and isinstance(costs, str) and costs != "none" and _lacks_attribute(file, costs, file.stat().st_mtime_ns):
         return {*of_table, "costs"}
     return of_table
+
+
+@lru_cache
+def _unfit_layout(file: Path, header: bool | None, matrix: bool | None, _changed_at: int) -> tuple[str, ...]:
+    """Return those of the keys `header` and `matrix` that the content of a table contradicts."""
+    from fedsim.topology.readers.files import listed
+
+    def size(**layout: bool | None) -> tuple[int, int] | None:
+        try:
+            graph = listed(file, **layout)
+        except (InputError, OSError):
+            return None
+        return len(graph.ids), len(graph.edges)
+
+    # If the file cannot be read in any way, the run reports this when it builds the graph.
+    unfit = ()
+    if matrix is not None and not size(matrix=matrix) and not size(header=header, matrix=matrix):
+        unfit = ("matrix",)
+        matrix = None
+    inherited, detected = size(header=header, matrix=matrix), size(matrix=matrix)
+    if not detected or inherited == detected:
+        return unfit
+    # An edge of a connected graph shares a node with the other lines, whereas a header would add two nodes.
+    fits = inherited and header == (abs(inherited[0] - detected[0]) >= 2)
+    return unfit if fits else (*unfit, "header")
 
 
 @lru_cache  # Each cell of a sweep asks again.

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.algorithms.spaces import step_key
-from fedsim.scenario.general_keys import SPANNING_TREE
+from fedsim.scenario.general_keys import REQUIRED_KEYS, SPANNING_TREE, general_keys
 from fedsim.scenario.learning_rate import algorithm_class, has_key, resolve_lr_key
 from fedsim.scenario.validate import Origin
 
@@ -40,7 +40,7 @@ def settings_worth_warning(old_section: Mapping[str, Any], new_section: Any, bas
 
 
 def warnings_on_dropped_keys(merged: Mapping[str, Any], origin: Origin, base: Path) -> Iterator[str]:
-    """Yield a warning for each section that has lost keys because its kind was changed.
+    """Yield a warning for each section that has lost or inherited keys because its kind was changed.
 
     For example, a variant that sets `algorithm.kind` removes `algorithm.batch`, unless it sets that key again.
     `origin.dropped` has the sections as they were before.
@@ -52,12 +52,22 @@ def warnings_on_dropped_keys(merged: Mapping[str, Any], origin: Origin, base: Pa
         # A step size is not lost if the new method has got one under another name.
         if lost and path == ("algorithm",):
             lost -= _obsolete_step_keys(old_section, current, base)
+        key = next((key for key in ("kind", "file", "matrix") if key in current), "kind")
+        name = key if key == "matrix" else current.get(key)
+        section = ".".join(path)
         if lost and current:  # A section that is gone altogether has no new kind to warn about.
-            key = next((key for key in ("kind", "file", "matrix") if key in current), "kind")
-            name = key if key == "matrix" else current.get(key)
             yield (
-                f"{name}: a new {'.'.join(path)}.{key} removes the other keys:"
+                f"{name}: a new {section}.{key} removes the other keys:"
                 f" {', '.join(sorted(lost))}. Repeat them in the variant"
+            )
+
+        surviving = old_keys.intersection(current, general_keys(f"{section}.{key}")).difference(REQUIRED_KEYS)
+        inherited = sorted(kept for kept in surviving if (*path, kept) not in origin.changed)
+        # A later override of the whole section leaves no change of its kind.
+        if inherited and (*path, key) in origin.changed:
+            yield (
+                f"{name}: a new {section}.{key} keeps {', '.join(f'{section}.{kept}' for kept in inherited)}. To remove"
+                f" such keys, give the whole section, as in {section}: {{{key}: ...}}"
             )
 
 

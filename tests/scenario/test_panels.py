@@ -35,13 +35,29 @@ def test_general_keys_hold_in_every_panel(key, values, kept):
     for given in {section: first | kept}, {section: kept}, {section: first, "variants": variants}:
         study = load_study(scenario | given)
         assert [run.sections[section] for run in study.runs] == [{name: value, **kept} for value in values]
-        assert not study.warnings
+        assert all(" keeps " in note for note in study.warnings)
+        assert all(f"{section}.{inner}" in study.warnings[-1] for inner in kept)
+
+
+def test_an_inherited_attack_gets_a_note():
+    """A key that the override repeats, or that every attack needs, gets none."""
+    records = {"kind": "flip_labels"}
+    scenario = SMALL | {"adversary": {"nodes": 2, "records": records}}
+    (note,) = load_study(scenario, overrides={"adversary.kind": "sign_flip"}).warnings
+    assert "keeps adversary.records. To remove" in note
+    assert not load_study(scenario, overrides={"adversary.kind": "sign_flip", "adversary.records": records}).warnings
 
 
 @pytest.mark.parametrize(
     ("keys", "name", "stay"),
     [
-        ({"header": True}, "plain.csv", True),
+        ({"header": True}, "plain.csv", False),
+        ({"header": True}, "titled.csv", True),
+        ({"header": True}, "unusual.csv", True),
+        ({"header": False}, "titled.csv", False),
+        ({"header": False}, "plain.csv", True),
+        ({"matrix": True}, "plain.csv", False),
+        ({"matrix": True}, "matrix.csv", True),
         ({"header": True}, "weighted.graphml", False),
         ({"matrix": True}, "plain.txt", False),
         ({"costs": "weight"}, "weighted.graphml", True),
@@ -53,10 +69,14 @@ def test_a_new_file_only_keeps_the_keys_that_apply_to_it(keys, name, stay, tmp_p
     nx.write_graphml(nx.Graph([(0, 1, {"weight": 2.0})]), tmp_path / "weighted.graphml")
     for plain in "plain.csv", "plain.txt":
         (tmp_path / plain).write_text("0,1\n1,2\n2,3\n")
+    (tmp_path / "titled.csv").write_text("from,to\na,b\nb,c\n")
+    (tmp_path / "unusual.csv").write_text("here,there\na,b\nb,c\n")
+    (tmp_path / "matrix.csv").write_text("0,1,1\n1,0,1\n1,1,0\n")
     file = str(tmp_path / name)
     study = load_study(SMALL | {"topology": {"file": "old.csv", **keys}}, overrides={"topology.file": file})
     assert study.runs[0].topology == {"file": file, **(keys if stay else {})}
-    assert bool(study.warnings) != stay
+    (note,) = study.warnings
+    assert (" keeps " if stay else " removes ") in note
 
 
 @pytest.mark.parametrize(

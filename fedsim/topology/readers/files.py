@@ -81,14 +81,13 @@ def _refuse_keys_unsupported_in_yaml(path: Path, options: GraphFile) -> None:
         raise InputError(f"topology {path.name!r}: graph files in YAML only support the keys {keys}")
 
 
-def listed(path: Path) -> ListedGraph:
+def listed(path: Path, header: bool | None = None, matrix: bool | None = None) -> ListedGraph:
     """Return the nodes and edges as a graph file lists them, with directions and attributes."""
     if path.suffix.lower() in (".yaml", ".yml"):
         graph = _topology_of_yaml(path, name=path.stem, order="given")  # The nodes are not reordered.
         return ListedGraph(path.name, graph.names, graph.edges, directed=False)
     file_name, content = _name_and_content(path)
-    default_options = GraphFile(path.name)
-    return _read(file_name, content, default_options)
+    return _read(file_name, content, GraphFile(path.name, header=header, matrix=matrix))
 
 
 def _name_and_content(path: Path) -> tuple[str, bytes]:
