@@ -27,7 +27,10 @@ refuse() {
   exit 1
 }
 answer=$(sbatch --test-only --array="0-$(((total < ${ARRAY:-1000} ? total : ${ARRAY:-1000}) - 1))" "$0" 2>&1) ||
-  { echo "$answer" >&2 && refuse "$@"; }
+  # The test also fails while nodes are drained, for which real jobs wait. The submission reports all other errors.
+  if [[ $answer =~ (Max|Grp)Submit|"job submit limit"|"temporarily unavailable" ]]; then
+    echo "$answer" >&2 && refuse "$@"
+  fi
 while read -r stage range; do
   first=${range%-*} last=${range#*-}
   for ((begin = first; begin <= last; begin += ${ARRAY:-1000})); do

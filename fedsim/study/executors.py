@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+import subprocess
 import sys
 import threading
 import time
@@ -21,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from fedsim import __version__
 from fedsim.errors import InputError, RunError
+from fedsim.files import user
 from fedsim.parallel.collectives import connected
 from fedsim.parallel.signals import stopped_on_sigterm
 from fedsim.results.folder import RunFolder
@@ -40,6 +42,8 @@ _MOST_FRUITLESS_ATTEMPTS = 2
 _POLL_SECONDS = 0.02  # between two questions whether a task is done
 # Slurm's reasons for a full queue, such as AssocMaxSubmitJobLimit. Its general text also covers permanent reasons.
 _FULL_QUEUE = re.compile(r"\w*(Max|Grp)Submit\w+|submission failed: Resource temporarily unavailable")
+# These limits only count the jobs of this user. Some clusters set them to 0 for jobs without an account.
+_LIMITS_OF_USER = ("AssocMaxSubmitJobLimit", "QOSMaxSubmitJobPerUserLimit")
 QUEUE_PAUSE_SECONDS, _LONGEST_QUEUE_PAUSE = 5.0, 60.0
 
 
@@ -168,9 +172,17 @@ class _Batches:
         n_tasks = most_tasks = min(jobs, len(folders))
         n_pauses = 0
         while True:
+            # The queue is read first, because a job may leave it right after a refusal.
+            is_only_job = n_pauses and n_tasks == 1 and _is_of_submitit(self.workers.executor) and _has_no_slurm_jobs()
             try:
                 return self._submit(folders, n_tasks)
             except _FullQueue as reason:
+                if is_only_job and str(reason) in _LIMITS_OF_USER:
+                    refusal = str(reason.__cause__).strip()
+                    raise RunError(
+                        f"executor: Slurm accepts no job, although you have none queued ({refusal})."
+                        " Set an account that may submit jobs, as with --slurm account=NAME"
+                    ) from reason
                 # Slurm rejects an array as a whole. But first, the jobs of the last batch get time to leave the queue.
                 if n_pauses and n_tasks > 1:
                     n_tasks = 2 * n_tasks // 3
@@ -178,7 +190,7 @@ class _Batches:
                 if not n_pauses:
                     print(
                         f"fedsim: the queue is full ({reason}). fedsim waits until it has room for a job, and submits"
-                        " fewer jobs if necessary",
+                        " fewer jobs if necessary. If this lasts, check the account of the jobs",
                         file=sys.stderr,
                     )
                 n_pauses += 1
@@ -308,6 +320,15 @@ class _Batches:
             f"{len(self.waiting)} runs made no progress in two attempts, such as {example.name}: {reason}\nThe others"
             " have ended. Repeat the sweep to try these again"
         )
+
+
+def _has_no_slurm_jobs() -> bool:
+    """Return whether Slurm confirms that this user has no job in any partition."""
+    command = ["squeue", "--noheader", "--all", "--user", str(user())]
+    try:
+        return not subprocess.run(command, capture_output=True, timeout=60, check=True).stdout.strip()
+    except (OSError, subprocess.SubprocessError):
+        return False
 
 
 class _Submitted:

@@ -238,13 +238,21 @@ def test_only_a_preempted_job_requeues_itself(tmp_path, script, code, job, comes
 @pytest.mark.parametrize(("rejected", "cancelled"), [("test-only", []), ("finish", ["scancel 4", "scancel 3"])])
 def test_a_rejected_study_leaves_no_array_in_the_queue(tmp_path, rejected, cancelled):
     """The script tests the number of all its jobs first, and names the command that works under a limit."""
-    sbatch = f"case $1 in *{rejected}) exit 1;; esac; wc -l < calls"
+    sbatch = f"case $1 in *{rejected}) echo AssocMaxSubmitJobLimit >&2; exit 1;; esac; wc -l < calls"
     cells = "echo tuning 0-2; echo reporting 3-4"
     done, calls = with_imitated_slurm(tmp_path, "slurm-array.sh", fedsim=cells, sbatch=sbatch, scancel="")
     assert calls[1].startswith("sbatch --test-only --array=0-5 ")
     assert [call for call in calls if call.startswith("scancel")] == cancelled
     assert done.returncode == 1
     assert "fedsim sweep s.yaml --on slurm" in done.stderr
+
+
+def test_a_study_is_queued_while_the_nodes_are_drained(tmp_path):
+    """Only Slurm's test fails then."""
+    sbatch = "case $1 in --test-only) echo Requested node configuration is not available >&2; exit 1;; esac; echo 7"
+    done, _ = with_imitated_slurm(tmp_path, "slurm-array.sh", fedsim="echo runs 0-3", sbatch=sbatch)
+    assert done.returncode == 0
+    assert "runs: job 7" in done.stdout
 
 
 @pytest.mark.slow

@@ -129,8 +129,14 @@ def assert_plain_digests():
 
 
 def test_arrays_run_a_study():
-    """Its digests are those of a plain sweep."""
-    shell(f"{LAUNCH}/slurm-array.sh study.yaml --folder out --no-plot")
+    """Its jobs wait while the nodes are drained. Its digests are those of a plain sweep."""
+    shell("scontrol update NodeName=a,b State=DRAIN Reason=maintenance")
+    try:
+        shell("sbatch --test-only --wrap true", code=1)
+        shell(f"{LAUNCH}/slurm-array.sh study.yaml --folder out --no-plot")
+        assert set(shell("squeue --noheader --format %T").split()) == {"PENDING"}
+    finally:
+        shell("scontrol update NodeName=a,b State=RESUME")
     wait_for_empty_queue()
     assert_plain_digests()
 
@@ -193,3 +199,16 @@ def test_a_study_finishes_under_a_limit_of_submitted_jobs():
     finally:
         shell("sacctmgr --immediate modify user root set MaxSubmitJobs=-1")
     assert_plain_digests()
+
+
+def test_an_account_that_allows_no_job_is_an_error():
+    """The error has Slurm's text."""
+    shell("sacctmgr --immediate modify user root set MaxSubmitJobs=0")
+    try:
+        while "MaxSubmitJobs=0" not in shell("scontrol show assoc_mgr"):
+            time.sleep(0.5)
+        refusal = " ".join(shell("fedsim sweep study.yaml --folder out --on slurm", code=1).split())
+    finally:
+        shell("sacctmgr --immediate modify user root set MaxSubmitJobs=-1")
+    assert "accepts no job" in refusal
+    assert "violates accounting/QOS policy" in refusal

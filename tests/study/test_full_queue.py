@@ -1,5 +1,6 @@
 """A sweep on an executor whose queue is full at times."""
 
+import os
 from concurrent.futures import Future
 
 import pytest
@@ -47,3 +48,17 @@ def test_a_permanent_rejection_is_an_error(tmp_path):
     with pytest.raises(fedsim.RunError, match="accepts no tasks") as raised, summary_on_error(False, is_submitted=True):
         fedsim.sweep(STUDY, folder=tmp_path, executor=Rejecting("AssocMaxWallDurationPerJobLimit"))
     assert results_folder_hint(raised.value).endswith("the same command continues it")
+
+
+def test_a_refusal_without_any_queued_job_is_an_error(monkeypatch, tmp_path):
+    """fedsim waits as long as the user has a job, and then reports Slurm's text."""
+    pytest.importorskip("submitit")
+    squeue = f"[ -e {tmp_path}/asked ] || echo 17; echo >> {tmp_path}/asked"
+    for name, body in {"sbatch": "echo AssocMaxSubmitJobLimit >&2; exit 1", "srun": "", "squeue": squeue}.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{body}\n")
+        (tmp_path / name).chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setattr(executors, "QUEUE_PAUSE_SECONDS", 0.0)
+    with pytest.raises(fedsim.RunError, match=r"AssocMaxSubmitJobLimit.*account=NAME"):
+        fedsim.sweep(STUDY, folder=tmp_path / "out", executor=executors.slurm_executor([], tmp_path / "logs"))
+    assert (tmp_path / "asked").read_text() == "\n\n"
