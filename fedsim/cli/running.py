@@ -189,8 +189,9 @@ def _slurm_executor_for(
     """Return an executor that submits runs to Slurm, and keeps its files in the folder of the sweep."""
     from fedsim.scenario.load import load_study
     from fedsim.study.executors import slurm_executor
+    from fedsim.study.sweep import default_folder
 
-    root = folder or Path("runs", load_study(scenario, overrides=overrides, short=short).name)
+    root = folder or Path(default_folder(load_study(scenario, overrides=overrides, short=short).name))
     return slurm_executor(sbatch_options, root / "slurm")
 
 

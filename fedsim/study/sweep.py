@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from itertools import chain, count
 from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -117,7 +118,7 @@ def run_sweep(
         if workers:
             raise InputError(f"--cell {cell}: a single cell runs in this process. Remove --cell, or the executor")
 
-    study_folder = Path(folder or Path("runs") / study.name)
+    study_folder = Path(folder or on_root(lambda: default_folder(study.name)))
     on_root(lambda: _refuse_unusable(study_folder))  # Only the first process of a job checks the folder.
     with (
         _restricting_copied_code(study, study_folder),
@@ -131,6 +132,13 @@ def continue_sweep(source: Mapping[str, Any], root: Path, progress: Progress | N
     study = load_study(**source)
     refuse_disagreement((*study.tuning, *study.runs), connected())
     return run_sweep(study, root, progress=progress)
+
+
+def default_folder(name: str) -> str:
+    """Return `runs/NAME`, with a number if it has other results than a sweep, which would be continued."""
+    names = chain([name], (f"{name}-{number}" for number in count(2)))
+    folders = (Path("runs", name) for name in names)
+    return str(next(folder for folder in folders if not _has_results_other_than_sweep(folder)))
 
 
 def _refuse_unusable(root: Path) -> None:

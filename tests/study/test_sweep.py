@@ -401,6 +401,14 @@ def test_unequal_grids_need_words_that_stay(tmp_path):
     assert [c["cells"] for c in study.facts["select"]["choices"]] == [3, 1]
 
 
+def test_a_sweep_after_a_run_gets_a_numbered_folder(tmp_path, monkeypatch):
+    """A second call continues the same one."""
+    monkeypatch.chdir(tmp_path)
+    fedsim.run(BASE | {"name": "mine"})
+    grid = BASE | {"name": "mine", "sweep": {"schedule.horizon": [1]}}
+    assert [fedsim.run(grid).folder.name for _ in range(2)] == ["mine-2"] * 2
+
+
 def test_refusals_of_folders_objects_and_hopeless_grids(tmp_path, monkeypatch):
     """Folders of something else or that this folder is read-only, no axes, and variants without a cell that can run."""
     fedsim.run(BASE, folder=tmp_path / "run")
