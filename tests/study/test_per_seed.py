@@ -137,7 +137,6 @@ def test_the_key_is_never_ignored(variants, value, message):
         load_study(TASK | {"variants": variants}, overrides=[f"select.per_seed={value}"])
 
 
-@pytest.mark.slow
 def test_replaced_runs_count_towards_the_privacy_and_a_lost_key_is_noticed(capsys):
     """Two trials and three reported runs were made. Other keys than `per_seed` need the scenario."""
     task = TASK | {"topology": {"kind": "server", "n": 2}, "privacy": {"epsilon": 3, "delta": 1e-5}, "seeds": 2}
