@@ -10,7 +10,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from copy import deepcopy
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, TypeVar
 import numpy as np
 import torch
 
-from fedsim.data.holding import has_all_records
 from fedsim.api.algorithm import Algorithm, EventAlgorithm, SyncAlgorithm
 from fedsim.api.problem import Minibatch, Problem
 from fedsim.components.registry import comes_with_fedsim
+from fedsim.data.holding import has_all_records
 from fedsim.errors import MissingModel
 from fedsim.invariants.report import no_global_generators
 from fedsim.parallel.collectives import short_step
@@ -127,9 +127,8 @@ def _gradient_seconds(problem: Problem) -> float:
     """
     x = torch.zeros(1, problem.dim, dtype=problem.dtype)
     try:
-        # A gradient of all records may take far longer than the run's rounds with minibatches.
-        with nullcontext() if problem.records[0] > 1 else short_step():
-            problem.gradient(x, np.zeros(1, np.int64))
+        # This is no `short_step`: a first gradient may compile, and the run may only use minibatches.
+        problem.gradient(x, np.zeros(1, np.int64))
         begin = time.perf_counter()
         problem.gradient(x, np.zeros(1, np.int64))
     except Exception:

@@ -13,7 +13,7 @@ from pathlib import Path
 BUSY_SHARE = 0.1
 
 
-def clock_of_this_thread() -> Callable[[], int]:
+def _clock_of_this_thread() -> Callable[[], int]:
     """Return a clock that runs while the calling thread computes."""
     if sys.platform != "linux":
         return time.monotonic_ns
@@ -23,7 +23,7 @@ def clock_of_this_thread() -> Callable[[], int]:
 
 def clock_with_helpers() -> Callable[[], int]:
     """Return a clock that also runs while the calling thread waits for busy threads or child processes."""
-    of_thread = clock_of_this_thread()
+    of_thread = _clock_of_this_thread()
     n_times_busy = 0
     last_surplus = 0.0
 
@@ -32,9 +32,19 @@ def clock_with_helpers() -> Callable[[], int]:
         surplus = time.process_time() - BUSY_SHARE * time.monotonic()
         n_times_busy += surplus > last_surplus
         last_surplus = surplus
-        return of_thread() + n_times_busy + _ticks_of_descendants("self")
+        return of_thread() + n_times_busy + _nanoseconds_of_workers() + _ticks_of_descendants("self")
 
     return read
+
+
+def _nanoseconds_of_workers() -> int:
+    """Return the CPU time of threads such as those of a pool. Heartbeats and progress bars are daemons."""
+    nanoseconds = 0
+    for thread in threading.enumerate():
+        if not thread.daemon:
+            with suppress(OSError):
+                nanoseconds += int(Path(f"/proc/self/task/{thread.native_id}/schedstat").read_bytes().split()[0])
+    return nanoseconds
 
 
 def _ticks_of_descendants(process: str) -> int:

@@ -14,6 +14,8 @@ what it receives, and ends the job with a message that names the rank:
 - No sign of life arrives within the timeout: the process is stopped.
 - Signs of life arrive, but the progress stays the same and the rank does not wait for others: it is stuck. While it
   builds its inputs, it may wait for a file that another rank prepares, so it is only stuck if no rank works.
+  Outside the rounds, it may also wait for a download or a server. It then only prints a warning, unless the user has
+  set the timeout.
 - All ranks wait for each other, or two of them wait in different requests: an algorithm made them disagree.
 
 Rank 0 also checks its own progress, and the other ranks watch their connection to it. The connections also
@@ -23,6 +25,8 @@ carry the polls of `meetings.py`.
 from __future__ import annotations
 
 import contextlib
+import faulthandler
+import math
 import os
 import selectors
 import signal
@@ -51,6 +55,7 @@ DIVERGED = b"d"  # a failure because the run has diverged
 BYE = b"b"
 POLL = b"p"
 MAX_TEXT_BYTES = 4096  # largest length of the text of a message
+_STANDARD_ERROR = 2
 _SECONDS_TO_BE_ENDED = 5.0  # how long a rank waits for rank 0 to end the job, after it has reported a failure
 
 
@@ -66,6 +71,7 @@ class Watch:
         on_failure: function that is called with the error message before the job ends, for example to write the result.
             Rank 0 calls it. If rank 0 has failed, the other ranks do.
         read_progress: returns a number that changes while this rank works. It is None between phases.
+        is_strict: whether the user has set the timeout, so that it also ends a rank that blocks outside the rounds.
         host_suffix: host of this rank for messages, ` (NAME)`. It is empty on the host of rank 0.
         meetings: lets the ranks agree on where they meet. None if some rank cannot reach rank 0.
     """
@@ -78,6 +84,9 @@ class Watch:
         self._launcher_pid = os.getppid()
         self.on_failure: Callable[[str, bool], None] = lambda message, has_diverged: None
         self.read_progress: Callable[[], int] | None = None
+        self.is_strict = False
+        self._may_block = False
+        self._blocked_since = time.monotonic()  # infinite after the warning
         self._is_finished = False
         self._lock = threading.Lock()
 
@@ -106,15 +115,16 @@ class Watch:
         self._heartbeat_seconds = min(1.0, timeout / 4)
 
     @contextlib.contextmanager
-    def phase(self, read_progress: Callable[[], int]) -> Iterator[None]:
+    def phase(self, read_progress: Callable[[], int], may_block: bool = True) -> Iterator[None]:
         """Measure the progress of this rank by another function within the context."""
-        outer = self.read_progress
+        outer = self.read_progress, self._may_block
         self.read_progress = read_progress
+        self._may_block = may_block
         self._n_phases += 1
         try:
             yield
         finally:
-            self.read_progress = outer
+            self.read_progress, self._may_block = outer
 
     def fail(self, message: str, has_diverged: bool = False) -> None:
         """Have rank 0 end the job with this message.
@@ -205,6 +215,11 @@ class Watch:
         is_unlimited = COMPILATION.active or not (clocks or is_waiting)
         has_progressed = is_unlimited or signs != self._signs_of_work
         self._signs_of_work = signs
+        if has_progressed or is_waiting:
+            self._blocked_since = time.monotonic()
+        elif not self.is_strict and (self._may_block or read_progress is None):
+            self._warn_if_blocked()
+            has_progressed = True
         self._progress += has_progressed
         if has_progressed or is_waiting:
             self._last_progress_at = time.monotonic()
@@ -213,9 +228,23 @@ class Watch:
         if read_progress is None:
             self._last_progress_at = max(self._last_progress_at, self._last_work_at)
 
+    def _warn_if_blocked(self) -> None:
+        """Say once where this rank is, if it has made no progress within the timeout."""
+        if time.monotonic() - self._blocked_since <= self._timeout:
+            return
+        self._blocked_since = math.inf
+        warning = (
+            f"fedsim: rank {self._transport.rank}{self.host_suffix} seems stuck for {self._timeout:g} s, and the job"
+            " keeps waiting. To end such jobs, set engine.timeout. The last of these threads shows its place:\n"
+        )
+        # The trials before a run hide `sys.stderr`.
+        with contextlib.suppress(OSError):
+            os.write(_STANDARD_ERROR, warning.encode())
+            faulthandler.dump_traceback(_STANDARD_ERROR)
+
     def _restart_timeouts(self, now: float) -> None:
         """Restart all timeouts, because no rank is responsible for the time in which this process was suspended."""
-        self._last_activity = self._last_progress_at = now
+        self._last_activity = self._last_progress_at = self._blocked_since = now
         for peer in self._peers.values():
             peer.last_heartbeat_at = peer.last_progress_at = now
 

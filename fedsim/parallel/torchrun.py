@@ -34,7 +34,7 @@ PATIENCE = 5.0
 # gloo and NCCL have separate timeouts. They are long, because the job's watch reports processes that wait too long.
 ENDLESS_TIMEOUT = timedelta(days=365)
 # From this version of torch on, a job first tries whether Gloo still behaves as `gloo.py` needs.
-FIRST_UNTESTED_TORCH = 2, 14
+FIRST_UNTESTED_TORCH = 2, 15
 TRIAL = "from fedsim.parallel.torchrun import try_early_receives; ranks = try_early_receives()"
 TRIAL_SECONDS = 60
 # Rank 0 sends a broadcast of up to these many bytes to each rank itself. For longer ones, a tree spares its link.
@@ -62,7 +62,13 @@ def has_early_receives() -> bool:
     try:
         command = [sys.executable, "-c", TRIAL]
         subprocess.run(command, env=environment, capture_output=True, timeout=TRIAL_SECONDS, check=True)
-    except (OSError, subprocess.SubprocessError):
+    except (OSError, subprocess.SubprocessError) as error:
+        outcome = f"took over {TRIAL_SECONDS:g} s" if isinstance(error, subprocess.TimeoutExpired) else "failed"
+        print(
+            f"fedsim: the trial of Gloo in torch {torch.__version__} {outcome}, so messages of this job take two"
+            " delays instead of one. The results stay the same",
+            file=sys.stderr,
+        )
         return False
     return True
 

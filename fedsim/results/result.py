@@ -275,6 +275,16 @@ class Result(_Folder):
     @cached_property
     def settings(self) -> dict[str, Any]:
         """The sections and keys of the resolved scenario. It is empty if the folder does not contain the file."""
+        settings = self._saved_settings
+        if "every" in (settings.get("record") or ()):
+            return settings
+        from fedsim.scenario.sections import with_interval
+
+        return with_interval(settings)
+
+    @cached_property
+    def _saved_settings(self) -> dict[str, Any]:
+        """The content of `scenario.yaml`, from which the run can be loaded again."""
         file = self.folder / SCENARIO
         text = RunFolder(self.folder).scenario_in_table()
         return read_written_yaml(file, text) if text or file.exists() else {}
@@ -490,7 +500,7 @@ def _folder_of_trial(trial: Path, _hash_of_row: int) -> Path:
 
 def saved_source(run: Result) -> Path | dict[str, Any]:
     """Return the scenario of a run as `load_study` accepts it: its file, or the sections of a trial in the table."""
-    return run.settings if RunFolder(run.folder).is_in_table else run.folder / SCENARIO
+    return run._saved_settings if RunFolder(run.folder).is_in_table else run.folder / SCENARIO
 
 
 def unfinished_extension(folder: Path) -> Result | None:

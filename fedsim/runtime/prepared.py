@@ -116,8 +116,8 @@ class Prepared:
         return self.problem.evaluations if self.kind.has_models else time.monotonic_ns()
 
     def watched_for_blocking(self) -> AbstractContextManager[None]:
-        """Return the context of the work before and after the rounds, in which a blocked rank ends its job."""
-        return watched_for_blocking(float(self.scenario.engine["timeout"]), self.progress)
+        """Return the context of the work before and after the rounds, in which only a blocked rank is stuck."""
+        return watched_for_blocking(float(self.scenario.engine["timeout"]), self.scenario.sets_timeout, self.progress)
 
     def runner(self, see_start: Callable[[torch.Tensor], object] | None = None) -> Runner:
         """Return a new runner at the starting point of the scenario, and reset the problem's node states.

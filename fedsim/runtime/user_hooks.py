@@ -22,6 +22,7 @@ from fedsim.components.registry import find
 from fedsim.components.trust import trusting
 from fedsim.errors import InputError, own_line, printable
 from fedsim.results.folder import CHECKPOINT
+from fedsim.scenario.sections import with_interval
 
 if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
@@ -114,7 +115,7 @@ class RunHooks:
     def start(self) -> None:
         """Pass on the configuration: the resolved scenario as a dictionary."""
         if any(hasattr(hook, "start") for hook in self._hooks_by_name().values()):
-            configuration = yaml.safe_load(self._scenario.to_yaml())
+            configuration = with_interval(yaml.safe_load(self._scenario.to_yaml()))
             self._call_method_of_all("start", configuration)
 
     def __call__(self, name: str, now: float, horizon: float, row: dict[str, Any]) -> None:

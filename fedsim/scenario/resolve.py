@@ -139,6 +139,7 @@ def resolve(
         named_files=tuple(file for section in checked.values() for file in section.files),
         origin=errors.origin,
         weights=weights,
+        sets_timeout="timeout" in written.get("engine", {}),
     )
 
 

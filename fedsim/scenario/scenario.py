@@ -22,6 +22,7 @@ from fedsim.engine.features.order import FEATURES
 from fedsim.errors import Unavailable
 from fedsim.scenario.apps import code_of_app
 from fedsim.scenario.provided_objects import ProvidedObjects, content_of
+from fedsim.scenario.sections import Engine
 from fedsim.scenario.selection import SPACED_COSTS, higher_is_better, score_directions
 from fedsim.scenario.validate import Origin
 from fedsim.topology.search_path import find
@@ -76,6 +77,7 @@ class Scenario:
         weights: default weights of the nodes in the objective.
         warnings: sentences about settings that the run has lost, or that other variants have changed.
         reported_as: if the study has a reported axis, the method, the title of its value, and its numbers by key.
+        sets_timeout: whether the user has written `engine.timeout`.
         original_digest: the digest with which an earlier version started this run. Later versions may add defaults.
         pairs_by_name: False for a run that a version before 0.5.0 started, which paired clients and nodes by position.
         equalises_speeds: False for a run that a version before 0.7.0 started, which had no rule for unequal speeds.
@@ -112,6 +114,7 @@ class Scenario:
     pairs_by_name: bool = True
     equalises_speeds: bool = True
     predates_0_8: bool = False
+    sets_timeout: bool = False
     node_hashes: Mapping[str, str] = field(default_factory=dict)
 
     def __getattr__(self, name: str) -> Any:
@@ -136,10 +139,13 @@ class Scenario:
 
     def with_rules_of(self, facts: Mapping[str, Any]) -> Scenario:
         """Return the scenario with the rules of the version that has started the run with these facts."""
+        # A saved scenario lists all defaults, so only the facts tell whether the user has written this one.
+        sets_timeout = facts.get("sets_timeout", self.engine["timeout"] != Engine.timeout)
         if "topology" not in facts:  # The run has not started.
-            return self
+            return replace(self, sets_timeout=sets_timeout)
         return replace(
             self,
+            sets_timeout=sets_timeout,
             node_hashes=facts.get("node_files", {}),
             predates_0_8=facts.get("predates_0_8", True),
             pairs_by_name=facts["topology"].get("pairs_by_name", False),
@@ -208,6 +214,8 @@ class Scenario:
         if self.cell:
             # In a sweep, `cell` has this run's values of the swept keys, and `of` names the variant that is swept.
             entries |= {"of": self.parent_variant, "cell": dict(self.cell)}
+        if self.sets_timeout:
+            entries["sets_timeout"] = True
         if self.is_tuning:
             entries["is_tuning"] = True
         if self.objects:

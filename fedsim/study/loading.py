@@ -57,7 +57,7 @@ def _study_of_file(
         overrides = {**sections, **parse_overrides(overrides)}
     if _is_scenario_of_trial(Path(file)):
         trial = Result(Path(file).parent)
-        return load_study(trial.settings, overrides=overrides, short=short, base=trial.base)
+        return load_study(trial._saved_settings, overrides=overrides, short=short, base=trial.base)
     return load_study(file, overrides=overrides, short=short, base=_base_of(located(file)))
 
 

@@ -355,7 +355,7 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
 
     # An earlier version of fedsim may have started the run. If this version only adds defaults to the sections, the
     # check ignores them, and the run continues with them under its old digest.
-    sections = {name: run.settings.get(name, section) for name, section in scenario.sections.items()}
+    sections = {name: run._saved_settings.get(name, section) for name, section in scenario.sections.items()}
     as_written = replace(scenario, sections=sections)
     compared_files = _files_to_compare(scenario, facts)
     if as_written.digest() == facts.get("scenario_digest"):

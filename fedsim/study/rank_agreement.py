@@ -14,7 +14,7 @@ import numpy as np
 from fedsim import __version__
 from fedsim.errors import RunError
 from fedsim.files import sha256_of
-from fedsim.parallel.collectives import compute_on_root, connected
+from fedsim.parallel.collectives import compute_on_root, connected, set_timeout
 from fedsim.runtime.description import description
 
 if TYPE_CHECKING:
@@ -47,7 +47,8 @@ def refuse_disagreement(runs: Sequence[Scenario], transport: Transport) -> None:
     if transport.size == 1:
         return
     # This is the first step that reads data files, so the scenario's timeout applies from here on.
-    connected(timeout=max((run.engine["timeout"] for run in runs), default=None))
+    if runs:
+        set_timeout(max(run.engine["timeout"] for run in runs), is_strict=all(run.sets_timeout for run in runs))
     descriptions = _gather_as_json(_description_of_rank(runs), transport)
     of_root = descriptions[0]
     for rank, of_rank in enumerate(descriptions):

@@ -21,6 +21,7 @@ from fedsim.parallel.launchers import command, finished
 from fedsim.parallel.machine import prepare
 
 PACKAGES = ("fedsim", "torch", "numpy", "scipy", "numba", "networkx", "cvxpy", "pandas", "pyarrow", "mpi4py")
+SECONDS = 60  # time limit of each command
 PRINT_MPI_LIBRARY = "from mpi4py import MPI; print(MPI.Get_library_version().strip().splitlines()[0][:80])"
 
 
@@ -94,10 +95,12 @@ def _unwritable_caches() -> list[str]:
 def _job_failure(kind: str) -> str | None:
     """Start two processes that send each other a number. Return the reason if it fails, or None."""
     try:
-        output = _output_of([*command(kind, 2), "-m", "fedsim.tools.doctor"])
-    except InputError as error:
+        job = finished([*command(kind, 2), "-m", "fedsim.tools.doctor"], SECONDS)
+    except (InputError, OSError) as error:
         return str(error)
-    if output and "0 and 1 are connected" in output:
+    except subprocess.TimeoutExpired:
+        return f"timeout: two processes did not finish within {SECONDS} s. If this machine is busy, try again later"
+    if job.returncode == 0 and "0 and 1 are connected" in job.stdout:
         return None
     return "two processes cannot exchange bytes"
 
@@ -105,7 +108,7 @@ def _job_failure(kind: str) -> str | None:
 def _output_of(command_line: list[str]) -> str | None:
     """Return the output of a command, or None if it fails or takes more than a minute."""
     try:
-        process = finished(command_line, 60)
+        process = finished(command_line, SECONDS)
     except (OSError, subprocess.TimeoutExpired):
         return None
     return process.stdout.strip() if process.returncode == 0 else None

@@ -478,3 +478,30 @@ def test_sigterm_ends_a_live_run_long_before_its_next_observation(here):
     assert "a checkpoint was saved" in said
     assert fedsim.load(here / "out").status == "interrupted"
     assert (here / "out" / "trace" / "000000.npz").exists()
+
+
+PATIENT = """
+import subprocess, sys, time, fedsim
+from fedsim.parallel.heartbeat import Watch
+
+# The scenario sets no timeout, so this shortens the default.
+Watch.set_timeout = lambda watch, _, usual=Watch.set_timeout: usual(watch, 3)
+
+def upload(run, now, horizon, row):
+    if now == 1:
+        subprocess.run([sys.executable, "-c", "import time\\nend = time.time() + 5\\nwhile time.time() < end: pass"])
+    if now == 2:
+        time.sleep(7)
+
+fedsim.run("s.yaml", engine={}, overrides=["algorithm.hangs=5"], folder="out", progress=upload)
+"""
+
+
+@slow
+def test_by_default_only_a_stuck_round_ends_the_job(here):
+    """A blocked hook gets one warning with its line, and a hook with a busy child process gets none."""
+    (here / "script.py").write_text(PATIENT)
+    done = subprocess.run(command("torch", 2, "script.py"), capture_output=True, text=True, timeout=200)
+    assert done.stderr.count(" in upload") == done.stderr.count("line 12 in upload") == 1, done.stderr
+    assert "rank 0 seems stuck for 3 s" in done.stderr
+    assert "rank 1 made no progress for 3 s" in done.stderr

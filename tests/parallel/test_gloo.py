@@ -24,11 +24,12 @@ def test_the_installed_gloo_allows_early_receives(untested_torch):
 
 
 @pytest.mark.parametrize("trial", ["import os; os.kill(os.getpid(), 9)", "import time; time.sleep(60)"])
-def test_a_gloo_that_crashes_or_hangs_gets_no_early_receives(untested_torch, monkeypatch, trial):
-    """The job survives the trial."""
+def test_a_gloo_that_crashes_or_hangs_gets_no_early_receives(untested_torch, monkeypatch, capsys, trial):
+    """The job survives the trial, and reports the slower way."""
     monkeypatch.setattr(torchrun, "TRIAL", trial)
     monkeypatch.setattr(torchrun, "TRIAL_SECONDS", 0.15)
     assert not torchrun.has_early_receives()
+    assert "take two delays" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("capacity", [0, 3, 100])

@@ -31,7 +31,7 @@ def notes(scenario):
 
 def test_an_ambiguous_number_names_its_site(tmp_path):
     """A cluster takes the names of the graph, and an attack takes positions. Sites from 0 leave no doubt."""
-    slow = {"cluster": {"compute": {"gradient_seconds": 1, "speed": {"nodes": {"2": 0.1}}}}}
+    slow = {"cluster": {"compute": {"gradient_seconds": 1, "speed": {"nodes": {"2": 0.1}}}, "links": {"upload": 1}}}
     scenario = with_sites(tmp_path, [1, 2, 3])
     assert "cluster.compute.speed.nodes: 2 selects the site '3'" in notes(scenario | slow)[0]
     assert "2 selects the site '2'" in notes(scenario | slow | {"topology": nx.cycle_graph([1, 2, 3])})[0]

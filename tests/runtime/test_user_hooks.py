@@ -173,3 +173,20 @@ def test_the_recipe_for_mlflow_passes_on_everything(folder, monkeypatch):
     assert losses == list(enumerate(run.metrics["loss"]))
     assert {name for name, _, _ in calls} == set(names)
     assert calls[-1][0] == "end_run"
+
+
+@pytest.mark.slow
+def test_a_live_run_shows_its_default_interval(tmp_path):
+    """The recipes for trackers divide by it."""
+    intervals = []
+
+    class Tracker:
+        def start(self, run, configuration):
+            intervals.append(configuration["record"]["every"])
+
+        def __call__(self, *_):
+            pass
+
+    live = {"algorithm": {"kind": "dadao"}, "schedule": {"kind": "live", "horizon": 2}, "record": {}}
+    result = fedsim.run(TINY | live, folder=tmp_path / "live", progress=Tracker())
+    assert intervals == [result.settings["record"]["every"]] == [1]
