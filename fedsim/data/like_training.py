@@ -18,6 +18,7 @@ from fedsim.data.in_memory import as_data
 from fedsim.data.missing import Missing, complete_records, missing_cells, refuse_missing
 from fedsim.data.ranges import EMPTY
 from fedsim.data.readers.categories import declared_categories, levels_of, places_among
+from fedsim.data.readers.columns import Matrix
 from fedsim.data.records import Data, Gap
 from fedsim.data.table import usable_extremes
 from fedsim.errors import InputError, did_you_mean, few
@@ -32,6 +33,12 @@ def table(columns: Mapping[str, NDArray[Any]], train: Data, name: str, drop: Col
         InputError: a column is missing, has text in place of numbers, or has an unknown class.
     """
     used = _used_columns(columns, train, drop)
+    # The reader may have built the array of the features already.
+    numbers: Matrix | None = getattr(columns, "matrix", None)
+    is_ready = numbers and numbers.complete and numbers.names == train.feature_names and not train.one_hot
+    if numbers and is_ready and not missing_cells(used[train.label]).any():
+        return records(numbers.values, used[train.label], train, name)
+
     kept, notes = None, []
     if missing == "refuse":
         refuse_missing(used, name, train.label, remedy=True)

@@ -92,7 +92,8 @@ def encode_tables(
 
     def summarise(table: Columns) -> _Table:
         check_names(table, [label], "label", name)
-        used = {key: table[key] for key in (*feature_keys, label)}
+        complete = getattr(getattr(table, "matrix", None), "complete", frozenset()) - {label, *codes}
+        used = {key: table[key] for key in (*feature_keys, label) if key not in complete}
         kept: Any = slice(None)
         if missing == "refuse":
             refuse_missing(used, name, label, remedy=True)
@@ -100,9 +101,10 @@ def encode_tables(
             kept, _ = complete_records(used, label, missing, name)
         for key, parts in dropped.items():
             parts.append(table[key][kept].copy())
-        columns = {key: _values_of(key, used[key][kept], name, categorical) for key in unlisted}
+        columns = {key: _values_of(key, used[key][kept], name, categorical) for key in unlisted if key in used}
         columns[label] = _values_of_labels(label, used[label][kept], name, task, categorical)
-        return _Table(columns[label].n_filled, columns, total_row(table))
+        size = columns[label].n_filled
+        return _Table(size, dict.fromkeys(complete, _Values(size, False, None)) | columns, total_row(table))
 
     own = list(holding.each(summarise, tables))
     summaries = holding.of_all(own)

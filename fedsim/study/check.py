@@ -82,6 +82,8 @@ def check(
     prepare_machine()
     with advising(scenario, sections, overrides, short):
         study = scenario if isinstance(scenario, Study) else study_of(scenario, sections, overrides, short)
+        if ranks is not None and (only_files := _files_if_elsewhere(study, ranks)):
+            return only_files
         return _facts_of_variants(fitted_to_problem(study), precision, ranks)
 
 

@@ -19,6 +19,7 @@ from fedsim.problems.held_out import records_of
 from fedsim.results.comparison.question import Question
 from fedsim.runtime.advice.advisor import findings_at_start
 from fedsim.runtime.build import prepare
+from fedsim.runtime.node_data import notes_on_holding
 from fedsim.runtime.node_numbers import notes_on_numbers
 from fedsim.runtime.observing.scores import Scores
 from fedsim.runtime.pacing import pacing_notes
@@ -194,6 +195,7 @@ def notes(prepared: Prepared) -> list[str]:
         *(prepared.rates.chi.notes if prepared.rates else ()),
         *(prepared.setting.weights.notes if prepared.setting.weights else ()),
         *prepared.problem.notes,
+        *notes_on_holding(prepared.problem),
         *_notes_on_spellings(prepared),
         *_notes_on_defaults(prepared),
         *_tuning_on_test_records(prepared),

@@ -32,7 +32,7 @@ def named_columns(names: Sequence[str], columns: list[Any]) -> dict[str, NDArray
     Raises:
         InputError: two columns have the same name.
     """
-    is_index = [_is_saved_index(name, position) for position, name in enumerate(names)]
+    is_index = [is_saved_index(name, position) for position, name in enumerate(names)]
     _refuse_repeated_names([name for name, is_left_out in zip(names, is_index, strict=True) if not is_left_out])
 
     # Taking the columns out of their list frees each one as soon as it is converted.
@@ -45,7 +45,7 @@ def named_columns(names: Sequence[str], columns: list[Any]) -> dict[str, NDArray
     return arrays
 
 
-def _is_saved_index(name: str, position: int) -> bool:
+def is_saved_index(name: str, position: int) -> bool:
     """Return whether a column has a name under which pandas or R save the row index."""
     return name.startswith("__index_level_") or (position == 0 and name in ("", "Unnamed: 0"))
 

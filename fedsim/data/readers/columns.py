@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.data.readers.arrow import exceeds_exact_floats
+from fedsim.data.readers.arrow import exceeds_exact_floats, is_saved_index, named_columns
 
 if TYPE_CHECKING:
     import pyarrow
+    from pyarrow.parquet import ParquetFile
 
 
 @dataclass(frozen=True)
@@ -94,6 +95,26 @@ def in_one_pass(
     matrix = matrix[:n_read]
     matrix_names = tuple(names[index].strip() for index in matrix_columns)
     return _joined_columns(chunks_by_column, matrix, matrix_columns), Matrix(matrix_names, matrix)
+
+
+def column_by_column(file: ParquetFile, non_features: Collection[str]) -> Columns:
+    """Return the columns of a Parquet file. Real features are views of one matrix, so that they exist only once."""
+    import pyarrow
+
+    schema = file.schema_arrow
+    indices = [name for position, name in enumerate(schema.names) if is_saved_index(name, position)]
+    places = _matrix_columns_of_features(schema, schema.names, {*non_features, *indices})
+    matrix = np.empty((file.metadata.num_rows, len(places)))
+    columns = []
+    for index in range(len(schema)):
+        column = file.reader.read_column(index)
+        if index in places:
+            matrix[:, places[index]] = column.to_numpy()
+            if pyarrow.types.is_floating(column.type):
+                column = matrix[:, places[index]]
+        columns.append(column)
+    pyarrow.default_memory_pool().release_unused()
+    return Columns(named_columns(schema.names, columns), Matrix(tuple(schema.field(k).name for k in places), matrix))
 
 
 def _store_batch(

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from fedsim.data.readers.arff import arff_columns
 from fedsim.data.readers.arrow import arrow_columns, frame_columns
-from fedsim.data.readers.columns import with_text_as_objects
+from fedsim.data.readers.columns import column_by_column, with_text_as_objects
 from fedsim.data.readers.csv_table import csv_columns
 from fedsim.errors import InputError
 from fedsim.formats.compressed import COMPRESSION_SUFFIXES, opened
@@ -87,7 +87,7 @@ def table_columns(
     if ending == ".arff":
         return arff_columns(path, where)
     if ending in ARROW:
-        return read_by_arrow(path, ending)
+        return read_by_arrow(path, ending, (label, *drop, *texts))
     if ending in FRAMES:
         frame = _read_by_pandas(path, ending, where)
         if ending == ".dta" and frame.columns[0] == "index":
@@ -101,7 +101,7 @@ def table_columns(
     return csv_columns(path, header=header, label=label, drop=drop, texts=texts)
 
 
-def read_by_arrow(path: Path, ending: str) -> Columns:
+def read_by_arrow(path: Path, ending: str, non_features: Collection[str] = ()) -> Columns:
     """Return the columns of a file whose format stores tables by column.
 
     Arrow is used because pandas would read whole numbers with gaps as floats, where identifiers above 2**53 become
@@ -110,6 +110,7 @@ def read_by_arrow(path: Path, ending: str) -> Columns:
     Args:
         path: path of the file, which may be compressed.
         ending: key of `ARROW`.
+        non_features: the columns that do not become numeric features.
 
     Raises:
         InputError: the file does not have this format.
@@ -119,6 +120,9 @@ def read_by_arrow(path: Path, ending: str) -> Columns:
         if path.suffix.lower() in COMPRESSION_SUFFIXES:
             with opened(path, f"data.file: {path}") as file:
                 return arrow_columns(module.read_table(file))
+        if ending == ".parquet":
+            with module.ParquetFile(path) as parquet:
+                return column_by_column(parquet, non_features)
         return arrow_columns(module.read_table(path))
     except (pyarrow.ArrowException, OSError) as error:
         raise InputError(f"data.file: {path} is not a readable {ending} file: {error}") from None

@@ -16,8 +16,8 @@ import torch
 from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
-from fedsim.data.holding import of_ranks
 from fedsim.data.batches import Batches, Originals
+from fedsim.data.holding import of_ranks
 from fedsim.data.table import Data
 from fedsim.errors import InputError, few
 from fedsim.problems.networks.classes import Classes, Predict, classes_of
@@ -152,7 +152,6 @@ class ShortForm(Form):
 
         # The task depends on the padding label that the loss skips. A loss inside the model cannot be probed for it.
         all_labels = self.feed(data, CPU).labels
-        self._loss.skips_ignored_labels = any(of_ranks(data.holding, self._loss.skips_ignored_labels))
         check_output_width(outputs, labels, data, type(model).__name__, self._loss)
         if not self._loss.is_computed_by_model:
             stride = 1 + all_labels.numel() // N_SUFFICIENT_LABELS
