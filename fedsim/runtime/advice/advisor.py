@@ -46,6 +46,9 @@ def findings_for(p: Prepared, missing: Collection[str]) -> list[Finding]:
     of_table = table.findings(bool(missing), minds_scale=p.algorithm.kind not in WORK) if table else []
     if not of_table and not missing:
         return [] if is_swept else _unstable_step(p, table)
+    if p.scenario.provided.problem is not None:  # Overrides cannot change an object.
+        place = "in the dictionary of the problem, which takes the keys of its data as (X, y, {...})"
+        of_table = [Finding(f"{finding} {place}", {}) for finding in of_table]
     overrides = overrides_of(of_table)
     try:
         L, mu = _constants_after(p, table, overrides)

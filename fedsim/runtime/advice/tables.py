@@ -10,9 +10,17 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim.components.registry import comes_with_fedsim
-from fedsim.data.files import FileSource
+from fedsim.data.files import Arrays, FileSource
 from fedsim.data.known import Bundled, PackagedTable
+from fedsim.problems.build import OnArrays
 from fedsim.problems.held_out import records_of
+from fedsim.problems.parameters import (
+    LeastSquaresParameters,
+    LogisticParameters,
+    MultinomialParameters,
+    NonconvexLogisticParameters,
+    RidgeParameters,
+)
 from fedsim.results.advice import Finding
 
 if TYPE_CHECKING:
@@ -22,7 +30,13 @@ if TYPE_CHECKING:
 NORMALISE = "problem.data.normalise"
 BIAS = "problem.data.bias"
 # The largest second derivative of a record's loss in the outputs of a linear model.
-CURVATURES = {"least_squares": 2.0, "ridge": 2.0, "logistic": 0.25, "nonconvex_logistic": 0.25, "multinomial": 0.5}
+CURVATURES: dict[type, float] = {
+    LeastSquaresParameters: 2.0,
+    RidgeParameters: 2.0,
+    LogisticParameters: 0.25,
+    NonconvexLogisticParameters: 0.25,
+    MultinomialParameters: 0.5,
+}
 # Ratios of the scales of two columns. The condition number is at least their square.
 HARMFUL_RATIO = 30
 NOTICEABLE_RATIO = 3
@@ -32,18 +46,20 @@ RECORDS_AT_ONCE = 4096
 
 
 def table_of(p: Prepared) -> Table | None:
-    """Return the table of a run, if it has dense rows of real data whose preparation overrides can change."""
+    """Return the table of a run, if it has dense rows of real data that the keys of its section prepare."""
     records = records_of(p.problem)
     options = p.scenario.components.get("problem")
+    if isinstance(given := p.scenario.provided.problem, OnArrays) and p.setting.privacy is None:
+        options = given.options(p.scenario.base)
     source = getattr(options, "data", None)
-    if records is None or not isinstance(source, FileSource | Bundled | PackagedTable):
+    if records is None or not isinstance(source, FileSource | Arrays | Bundled | PackagedTable):
         return None
     data = records.data
     has_rows = isinstance(data.features, np.ndarray) and data.features.ndim == 2 and data.labels.ndim == 1
     # A custom network may scale its inputs, and a given start only suits the present features.
-    is_known_model = p.scenario.problem["kind"] in CURVATURES or getattr(options, "model", None) in ("mlp", "softmax")
+    is_known_model = type(options) in CURVATURES or getattr(options, "model", None) in ("mlp", "softmax")
     is_free = comes_with_fedsim(source) and p.scenario.start["kind"] != "given"
-    return Table(p, data) if has_rows and is_known_model and is_free else None
+    return Table(p, data, options) if has_rows and is_known_model and is_free else None
 
 
 class Table:
@@ -56,16 +72,19 @@ class Table:
         curvature: the entry of `CURVATURES`, or None for a network.
     """
 
-    def __init__(self, p: Prepared, data: Data) -> None:
+    def __init__(self, p: Prepared, data: Data, options: Any) -> None:
         self.data = data
-        self.options: Any = p.scenario.components["problem"]
-        self.curvature = CURVATURES.get(p.scenario.problem["kind"])
+        self.options = options
+        self.curvature = CURVATURES.get(type(options))
         self._prepared = p
         self._gather = p.layout.transport.gather_objects
 
     def leaves_open(self, key: str) -> bool:
         """Return whether the user has not decided a key of the problem or of its data."""
         section = self._prepared.scenario.problem
+        if section is None:  # An object does not tell which of its defaults were written.
+            owner = self.options if hasattr(self.options, key) else self.options.data
+            return getattr(owner, key, None) == getattr(type(owner), key, None)
         return key not in section and not (isinstance(section["data"], dict) and key in section["data"])
 
     def findings(self, is_refused: bool, minds_scale: bool) -> list[Finding]:
@@ -75,7 +94,7 @@ class Table:
         """
         data, source = self.data, self.options.data
         # Without test records, a known data set serves to compare optimisers, and its model does not matter.
-        is_for_prediction = isinstance(source, FileSource) or data.common_sets or len(data.own_tests)
+        is_for_prediction = isinstance(source, FileSource | Arrays) or data.common_sets or len(data.own_tests)
         if not is_refused and (not is_for_prediction or data.features.shape[1] > MOST_FEATURES):
             return []
 
