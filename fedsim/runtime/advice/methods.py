@@ -63,12 +63,7 @@ def tuning(p: Prepared, start: float, metric: str = "") -> dict[str, Any]:
     """Return the overrides that search for the step size with the best final value of a metric, by default the loss."""
     recorded = p.scenario.record.get("metrics") or list(p.algorithm_metrics() or ()) or ["loss"]
     metric = "loss" if "loss" in recorded else metric or recorded[0]
-    return {
-        f"sweep.{name_of_step(p)}": {"around": rounded(start)},
-        "select.metric": metric,
-        "select.trials": TRIALS,
-        "name": f"{p.scenario.name}-tuned",  # A sweep cannot use the folder of the failed run.
-    }
+    return {f"sweep.{name_of_step(p)}": {"around": rounded(start)}, "select.metric": metric, "select.trials": TRIALS}
 
 
 def fitted(
