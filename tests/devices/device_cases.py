@@ -5,6 +5,7 @@ same name.
 """
 
 from golden.cases import CASES as GOLDEN
+from search.scenarios import SITES
 
 from fedsim.testing import device_cases
 from fedsim.testing.device_cases import DATA, MLP, RING, SERVER, UNEQUAL, case, network, normed
@@ -38,5 +39,10 @@ CASES = {
         )
         for method, topology, local in (("OnGraph", RING, ["3"]), ("Sampled", SERVER, []))
     },
+    "files-of-nodes": case(
+        device_cases.FEDAVG | {"participants": 2},
+        SERVER,
+        MLP | {"data": SITES, "partition": {"kind": "node", "held_out": 0.2}},
+    ),
     **device_cases.CASES,
 }

@@ -20,6 +20,7 @@ IN_THREE_PROCESSES = (
     "scaffold-1",
     "diloco-top-k",
     "fedbn",
+    "files-of-nodes",
     "dsgd-norm",
     "top-k",
     "moe-capacity",

@@ -106,6 +106,7 @@ SCORES = [
     ["own_test_r2", "test_mae", "pooled_validation_loss"],
 ]
 FILE = {"kind": "csv", "file": TABLE, "label": "y", "missing": "mean", "categorical": ["ward"]}
+SITES = FILE | {"file": str(Path(__file__).with_name("sites") / "{node}.csv")}
 # Changes that are rarely drawn together by chance, but only work or matter together.
 TOGETHER = [
     {"start.kind": "given", "start.value": [0.1, -0.2, 0.3]},
@@ -114,6 +115,8 @@ TOGETHER = [
     {"problem.data.validation": 0.2, "keep.best": "validation_loss"},
     {"problem.data": FILE | {"test_file": OTHER_TABLE, "normalise": "columns"}, "problem.partition.unseen": 1},
     SET_ASIDE | {"problem.data": FILE | {"validation_file": OTHER_TABLE}, "keep.best": "validation_accuracy"},
+    {"problem.data": SITES | {"test_file": OTHER_TABLE, "normalise": "columns"}, "problem.partition": {"kind": "node"}},
+    {"problem.data": SITES | {"held_out": 0.2}, "problem.partition": {"kind": "node", "validation": 0.2}},
     {"algorithm.eta": 1e30, "algorithm.step": 1e30, "algorithm.optimiser.step": 1e30},  # These runs diverge.
     SET_ASIDE | {"problem.partition.unseen": 1},
     SET_ASIDE | {"record.scores": {"cost": f"{CUSTOM}:cost"}},

@@ -21,6 +21,7 @@ SGT = {"kind": "dproxsgt", "eta": 0.05, "batch": {"size": 4}}
 DIFF2 = {"kind": "diff2_gossip", "eta": 0.3, "restart_period": 3, "clip_grad": 1.5, "clip_diff": 1.0}
 PRIVATE = {"algorithm": DIFF2, "privacy": {"epsilon": 3, "delta": 1e-5, "trust": "local"}}
 FEDAVG = {"topology": SERVER, "algorithm": {"kind": "fedavg", "lr": 0.1, "participants": 2}}
+POOLED = {"kind": "centralised", "lr": 0.1}
 TABLE = {"kind": "csv", "file": "{node}.csv", "label": "y", "missing": "mean", "normalise": "columns", "bias": True}
 
 
@@ -147,12 +148,32 @@ CASES = {
         "schedule": {"horizon": 1},
     },
 }
+# These converge to the minimiser of all records together.
+METHODS = {
+    "dadao": {"algorithm": {"kind": "dadao"}, "rates": {"kind": "sdp"}},
+    "cdproxsgt": {
+        "algorithm": {
+            "kind": "cdproxsgt",
+            "eta": 0.2,
+            "gamma_x": 0.5,
+            "gamma_y": 0.5,
+            "compress": {"kind": "top_k", "k": 3},
+        }
+    },
+    "diff2": {"algorithm": {"kind": "diff2_gossip", "eta": 0.3, "restart_period": 3}},
+}
 ERRORS = {
     "other columns": on(data=TABLE | {"file": "bad{node}.csv"}),
     "missing cells": on(data=TABLE | {"missing": "refuse"}),
     "other order": on(data=TABLE | {"file": [f"./test{node}.csv" for node in (0, 1, 2, 4, 3)]}),
-    "pooled": on() | {"topology": SERVER, "algorithm": {"kind": "centralised", "lr": 0.1}},
+    "pooled": on() | {"topology": SERVER, "algorithm": POOLED},
 }
+
+
+def with_placeholders(nodes):
+    """Return FedAvg on a list of clients, of which only these have their true inputs."""
+    clients = [(arrays(node)[0] * (node in nodes), arrays(node)[1]) for node in range(N)]
+    return FEDAVG | {"problem": fedsim.Network("softmax", clients=clients, partition={"held_out": 0.3})}
 
 
 def run(case, **keys):
@@ -176,4 +197,7 @@ if __name__ == "__main__":
             run((CASES | ERRORS)[name], folder=name)
         except InputError as error:
             errors[name] = str(error)
+    run(with_placeholders(np.array_split(range(N), connected().size)[rank]), folder="placeholders")
+    everything = on(data=TABLE | {"file": f"{root}/{{node}}.csv"})
+    run(everything | FEDAVG, variants={"own": {}, "all": {"algorithm": POOLED}}, folder=f"{root}/study")
     Path("errors.json").write_text(json.dumps(errors))
