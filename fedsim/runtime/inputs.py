@@ -58,6 +58,7 @@ def notes_on_unequal_ranks(p: Prepared, inputs: Mapping[str, str], x0: torch.Ten
             return [
                 f"rank {rank} and rank 0 have different objects ({', '.join(parts)}), so the result may differ from"
                 " that of one process. Seed all generators, as with torch.manual_seed(0), before you create them"
+                + (". To give a rank only its own data, use Network(clients=function)" if "data" in parts else "")
             ]
     return []
 
