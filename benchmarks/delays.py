@@ -3,9 +3,10 @@
     python -m benchmarks.delays [--launcher gloo|torchrun|mpi] [--hosts 4] [--latency 0.05] [CASE ...]
 
 A case is a name in `sections_of`. `dsgd:20000` sets the number of parameters, and `loop_dsgd` runs the method in a
-training loop. `dsgd+` has the default observations, and includes their time. Cases that start with `live` print the
-exchanges in a second. For `poisson`, a round is a unit of time. The exit code is 1 if a digest differs from that of one
-process. All computations except the gradient count as delays, so use a longer latency on a busy machine.
+training loop. `plain:20000` is its exchange in a script of `torch.distributed` or mpi4py. `dsgd+` times a whole run
+with the default observations, and `dsgd-` the same run with only two. Cases that start with `live` print the exchanges
+in a second. For `poisson`, a round is a unit of time. The exit code is 1 if a digest differs from that of one process.
+All computations except the gradient count as delays, so use a longer latency on a busy machine.
 """
 
 from __future__ import annotations
@@ -22,18 +23,21 @@ import numpy as np
 
 import fedsim
 from benchmarks.distant_hosts import LAUNCHERS, DistantHosts
+from fedsim.parallel.collectives import connected, leads
 
 Section = dict[str, Any]
 
 GRADIENT_SECONDS = 0.01
 ROUNDS, INTERVALS = 16, 3  # The fastest interval of these many rounds counts.
+WHOLE_ROUNDS = 120
 LIVE_SECONDS = 15
-DEFAULT_CASES = ["dsgd", "dproxsgt", "choco", "cdproxsgt", "allreduce", "ef21", "dsgd+"]
+DEFAULT_CASES = ["dsgd", "dproxsgt", "choco", "cdproxsgt", "allreduce", "ef21", "dsgd+", "cdproxsgt+"]
+DEFAULT_CASES += ["dsgd:500000", "plain:500000"]
 
 
 def sections_of(case: str, n: int) -> Section:
     """Return the topology, the problem and the method of a case."""
-    name, _, dim = case.removeprefix("loop_").removesuffix("+").partition(":")
+    name, _, dim = case.removeprefix("loop_").rstrip("+-").partition(":")
     top_k = {"kind": "top_k", "ratio": 0.3}
     sgd = {"kind": "decentralized_sgd", "eta": 0.01}
     diff2 = {"kind": "diff2_gossip", "eta": 0.5, "restart_period": 3, "clip_grad": 1.5, "clip_diff": 1.0}
@@ -74,8 +78,9 @@ def scenario_of(case: str, n: int) -> Section:
         record = {} if case.endswith("+") else {"every": 1e6}
         schedule = {"kind": "live", "horizon": 1e6}
         return sections | {"schedule": schedule, "record": record, "stop": {"seconds": LIVE_SECONDS}}
-    if case.endswith("+"):
-        return sections | {"schedule": {"horizon": ROUNDS}}
+    if case.endswith(("+", "-")):
+        record = {} if case.endswith("+") else {"every": WHOLE_ROUNDS}
+        return sections | {"schedule": {"horizon": WHOLE_ROUNDS}, "record": record}
     return sections | {"schedule": {"horizon": INTERVALS * ROUNDS}, "record": {"every": ROUNDS}}
 
 
@@ -87,20 +92,22 @@ def gradient_seconds(case: str) -> float:
 def measure_run(case: str, n: int, folder: Path) -> Section | None:
     """Run a case as one rank. Rank 0 returns the measurements."""
     times = []
+    is_live = case.startswith("live")
     result: Any = fedsim.run(
         scenario_of(case, n),
         engine={"gradient_seconds": GRADIENT_SECONDS} if gradient_seconds(case) else {},
         folder=folder,
-        progress=lambda *_: times.append(time.monotonic()),
+        # With a hook, the ranks meet for every observation.
+        progress=None if case.endswith("+") and not is_live else lambda *_: times.append(time.monotonic()),
     )
-    if not times:
+    if not leads():
         return None
-    if case.startswith("live"):
+    if is_live:
         live = result.facts["live"]
         rate = result.facts["totals"]["communications"] / (times[-1] - times[0])
         return {"rate": rate, "unit": live["unit_seconds"], "distance": result.last("distance")}
-    if case.endswith("+"):
-        seconds = np.median(np.diff(times))
+    if case.endswith(("+", "-")):
+        seconds = result.facts["job"]["seconds"] / WHOLE_ROUNDS
     else:
         seconds = np.diff(np.array(result.metrics["wall_seconds"])).min() / ROUNDS
     return {"seconds": seconds, "digest": result.facts["digest"]}
@@ -109,8 +116,6 @@ def measure_run(case: str, n: int, folder: Path) -> Section | None:
 def measure_loop(case: str, n: int) -> Section | None:
     """Take steps of `fedsim.Optimizer` as one rank. Rank 0 returns the measurements."""
     import torch
-
-    from fedsim.parallel.collectives import leads
 
     sections = sections_of(case, n)
     model = torch.nn.Linear(sections["problem"].get("dim", 100), 1, bias=False, dtype=torch.float64)
@@ -121,6 +126,43 @@ def measure_loop(case: str, n: int) -> Section | None:
             optimizer.zero_grad()
             model.weight.square().sum().backward()
             optimizer.step()
+        times.append(time.monotonic())
+    return {"seconds": np.diff(times).min() / ROUNDS} if leads() else None
+
+
+def measure_plain(case: str, n: int) -> Section | None:
+    """Exchange models on a ring with nothing but the launcher's library. Rank 0 returns the measurements."""
+    transport = connected()
+    peers = {(transport.rank - 1) % n, (transport.rank + 1) % n}
+    own = np.ones(int(case.partition(":")[2] or 10))
+    received = {peer: np.empty_like(own) for peer in peers}
+    if transport.kind == "mpi":
+        from mpi4py import MPI
+
+        world = MPI.COMM_WORLD.Dup()
+
+        def exchange() -> None:
+            requests = [world.Irecv(received[peer], peer) for peer in peers]
+            requests += [world.Isend(own, peer) for peer in peers]
+            while not MPI.Request.Testall(requests):  # A busy wait would take the cores from the virtual links.
+                time.sleep(2e-4)
+    else:
+        import torch
+        import torch.distributed as dist
+
+        group: Any = dist.new_group(backend="gloo")
+
+        def exchange() -> None:
+            works = [dist.irecv(torch.from_numpy(received[peer]), peer, group) for peer in peers]
+            works += [dist.isend(torch.from_numpy(own), peer, group) for peer in peers]
+            for work in filter(None, works):
+                work.wait()
+
+    times = [time.monotonic()]
+    for _ in range(INTERVALS):
+        for _ in range(ROUNDS):
+            time.sleep(GRADIENT_SECONDS)
+            exchange()
         times.append(time.monotonic())
     return {"seconds": np.diff(times).min() / ROUNDS} if leads() else None
 
@@ -138,14 +180,17 @@ def report(case: str, real: Section, n: int, latency: float, folder: Path) -> bo
         )
         return True
 
-    scenario = scenario_of(case, n)
     delays = (real["seconds"] - gradient_seconds(case)) / latency
     line = f"{case:18} {1e3 * real['seconds']:5.0f} ms, {delays:4.1f} delays"
+    if "digest" not in real:
+        print(line)
+        return True
+    scenario = scenario_of(case, n)
     if gradient_seconds(case):
         simulated = fedsim.run(scenario, cluster=cluster, folder=folder / "simulated")
         seconds = simulated.last("cluster_seconds") / scenario["schedule"]["horizon"]
         line += f" (predicted: {(seconds - GRADIENT_SECONDS) / latency:.1f})"
-    is_equal = "digest" not in real or real["digest"] == fedsim.run(scenario, folder=folder / "single").facts["digest"]
+    is_equal = real["digest"] == fedsim.run(scenario, folder=folder / "single").facts["digest"]
     print(line if is_equal else f"{line}, OTHER DIGEST")
     return is_equal
 
@@ -163,7 +208,12 @@ def main() -> None:
     n = options.hosts
     if folder := options.as_rank_in:
         for number, case in enumerate(options.cases):
-            real = measure_loop(case, n) if case.startswith("loop_") else measure_run(case, n, folder / f"job{number}")
+            if case.startswith("loop_"):
+                real = measure_loop(case, n)
+            elif case.startswith("plain"):
+                real = measure_plain(case, n)
+            else:
+                real = measure_run(case, n, folder / f"job{number}")
             if real:
                 (folder / f"{number}.json").write_text(json.dumps(real))
         return
