@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.data.holding import holding_of, of_ranks
+from fedsim.data.holding import has_all_records
 from fedsim.moe import theory
 from fedsim.moe.host_routing import SUM_NAMES
 from fedsim.moe.oracle import dual_value
+from fedsim.system.rank_parts import RankPart
 
 if TYPE_CHECKING:
     from fedsim.moe.router_scores import RouterScores
@@ -47,7 +48,7 @@ class View:
         # The largest total score under balanced loads. Every host reports the same, so it is read from the mean.
         self.optimum = float(mean[-1])
 
-    def metric(self, name: str, multiply: bool = False) -> float:
+    def metric(self, name: str, multiply: bool = False) -> Any:
         """Return one metric by its name.
 
         - score_ratio: the total score after dropping tokens, divided by the optimum under balanced loads.
@@ -103,7 +104,7 @@ class View:
         layers = zip(biased_total_by_layer, self.bias_of_host_0, strict=True)
         return sum(dual_value(total, bias, self.problem.tokens, self.problem.top_k) for total, bias in layers)
 
-    def _maxvio_of_held_out(self, multiply: bool) -> float:
+    def _maxvio_of_held_out(self, multiply: bool) -> float | RankPart:
         """Return the largest load over the mean load, minus 1, on tokens that represent the whole stream.
 
         The tokens are routed with the current bias of host 0, which all hosts share. With `multiply`, experts are
@@ -112,5 +113,8 @@ class View:
         problem = self.problem
         layers = zip(problem.held_out, self.bias_of_host_0, strict=True)
         loads = np.stack([problem.select(scores, bias, multiply).loads for scores, bias in layers])
-        loads = np.sum(of_ranks(holding_of(problem), loads), axis=0)
-        return theory.load_metrics(loads.astype(float), problem.n)["maxvio"]
+
+        def finish(by_rank: list[NDArray]) -> float:
+            return theory.load_metrics(np.sum(by_rank, axis=0).astype(float), problem.n)["maxvio"]
+
+        return finish([loads]) if has_all_records(problem) else RankPart(loads, finish)

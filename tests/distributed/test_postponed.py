@@ -8,88 +8,29 @@ import subprocess
 import warnings
 from pathlib import Path
 
-import networkx as nx
 import numpy as np
 import pytest
+import torch
+from support import node_cases
 from support.launching import command, needs_mpi
+from support.postponed_cases import BASE, CASES, DIVERGING, POSTPONED, ROUNDS, everything
+from support.runs import prepared_run
 
 import fedsim
 from fedsim.engine.rounds.run import Rounds
 from fedsim.errors import Diverged, Stopped
 from fedsim.parallel.collectives import connected
-from fedsim.results.frames import read_frames
 from fedsim.results.query_log import read_queries
 from fedsim.runtime import job_advancer
 from fedsim.runtime.observing import backlog
 from fedsim.runtime.play import Simulation
-
-ROUNDS = 40
-BASE = {
-    "topology": {"kind": "ring", "n": 7},
-    "problem": {"kind": "quadratic", "dim": 4},
-    "algorithm": {"kind": "decentralized_sgd", "eta": 0.01},
-    "schedule": {"horizon": ROUNDS},
-}
-SERVER = {"kind": "server", "n": 7}
-TABLE = {"data": {"kind": "breast_cancer", "normalise": "columns"}, "partition": {"kind": "iid", "held_out": 0.25}}
-LOGISTIC = {"kind": "logistic", "l2": 0.1, **TABLE}
-COMPRESSED = {"kind": "cdproxsgt", "eta": 0.1, "compress": {"kind": "top_k", "k": 2}}
-DIFF2 = {"kind": "diff2_gossip", "eta": 0.5, "restart_period": 5, "clip_grad": 1.5, "clip_diff": 1.0}
-PRIVATE = {
-    "problem": {"kind": "shared_curvature", "records": 700, "dim": 3},
-    "algorithm": DIFF2,
-    "privacy": {"epsilon": 3, "delta": 1e-5, "trust": "local"},
-}
-POSTPONED = {
-    "default": {"schedule": {"horizon": 150}},
-    "networkx": {"topology": nx.lollipop_graph(4, 3)},
-    "dadao": {"algorithm": {"kind": "dadao"}},
-    "cdproxsgt": {"problem": LOGISTIC | {"composite": {"kind": "l1", "weight": 0.05}}, "algorithm": COMPRESSED},
-    "fzoos": {
-        "topology": {"kind": "ring", "n": 3},
-        "problem": {"kind": "synthetic_quadratic", "dim": 2},
-        "algorithm": {"kind": "fzoos_gossip", "features": 10, "gossip": 1, "local_steps": 1},
-        "schedule": {"horizon": 16},
-    },
-    "diff2": PRIVATE,
-    "balancing": {
-        "problem": {"kind": "router_scores", "tokens": 56, "moe_num_experts": 4, "moe_top_k": 2},
-        "algorithm": {"kind": "router_replay", "bias_rule": "sign", "bias_sync": "gossip"},
-    },
-    "network": {"problem": {"kind": "module", "hidden": [3], **TABLE}, "start": {"kind": "problem"}},
-    "server": {"topology": SERVER, "algorithm": {"kind": "fedavg", "lr": 0.01, "participants": 3}},
-    "byzantine": {"adversary": {"nodes": [4], "kind": "sign_flip"}},
-    "only distance": {"record": {"metrics": ["distance"]}},
-}
-OTHERS = {
-    "other metrics": {"record": {"metrics": ["suboptimality", "stationarity", "relative_error", "own_loss.worst"]}},
-    "intervals": {"record": {"every": 2, "intervals": {"loss": 14}}, "checkpoint": {"every": 9}},
-    "spent privacy": PRIVATE | {"stop": {"epsilon": 2}},
-    "target": {"algorithm": {"kind": "extra"}, "stop": {"distance": 0.1}},
-    "best model": {"keep": {"best": "loss"}},
-}
-DIVERGING = {
-    "huge metrics": {"algorithm": {"kind": "extra", "eta": 1e3}},
-    "infinite state": {"algorithm": {"kind": "extra", "eta": 1e20}, "record": {"intervals": {"*": 100}}},
-    "both": {"algorithm": COMPRESSED | {"eta": 1e12}},
-    "events": {"algorithm": {"kind": "a2cid2", "step": 1e6}},
-    "private": PRIVATE | {"algorithm": DIFF2 | {"eta": 1e9, "restart_period": 40}},
-}
-CASES = POSTPONED | OTHERS | DIVERGING
+from fedsim.runtime.previews.rank_costs import notes_on_waiting
 
 
 def run(sections, folder, **options):
     with contextlib.suppress(Diverged, Stopped):
         fedsim.run(**BASE | sections, folder=folder, **options)
     connected().barrier()
-
-
-def everything(folder):
-    result = fedsim.load(folder)
-    facts = {name: result.facts.get(name) for name in ("status", "error", "digest", "ending", "totals")}
-    saved = read_frames(folder)
-    frames = saved and {name: np.asarray(value).tobytes() for name, value in vars(saved).items()}
-    return facts, [*result.metrics.drop(columns="wall_seconds").map(repr).to_dict().items()], frames
 
 
 def run_all(patch):
@@ -165,6 +106,7 @@ def run_all(patch):
 )
 def job(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp("job")
+    node_cases.write(folder)
     environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1]), "OMP_NUM_THREADS": "1"}
     done = subprocess.run(
         command(request.param, 3, __file__), cwd=folder, env=environment, capture_output=True, text=True
@@ -177,9 +119,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_the_results_are_those_of_one_process_that_observes_at_once(job, tmp_path, case):
+def test_the_results_are_those_of_one_process_that_observes_at_once(job, monkeypatch, tmp_path, case):
     """They have the same rows, frames, digest, totals and ending, and the same message after a divergence."""
     folder, _, _ = job
+    monkeypatch.chdir(folder)
     run(CASES[case], tmp_path, progress=lambda *_: None)
     assert everything(folder / case) == everything(tmp_path)
     assert (fedsim.load(tmp_path).facts["status"] == "failed") == (case in DIVERGING)
@@ -187,7 +130,7 @@ def test_the_results_are_those_of_one_process_that_observes_at_once(job, tmp_pat
 
 @pytest.mark.parametrize("case", POSTPONED)
 def test_the_waits_of_observations_do_not_grow_with_their_number(job, case):
-    """A group needs a meeting, the mean models, two sums of metrics, its frames and its time."""
+    """A group needs a meeting, the mean models, up to three sums of metrics, its frames and its time."""
     _, results, _ = job
     waits, groups = results[case]
     assert len(groups) == (4 if case == "default" else 3)
@@ -201,6 +144,31 @@ def test_a_target_the_best_model_and_a_hook_get_each_row_at_once(job):
         assert {*results[case][1]} == {1}
         assert f"cannot be postponed with {reason}." in printed
     assert printed.count("all processes wait for each other") == 3
+
+
+class Counting(torch.utils.data.Dataset):
+    n_read = 0
+
+    def __len__(self):
+        return 4
+
+    def __getitem__(self, index):
+        self.n_read += 1
+        return torch.full((2,), float(self.n_read)), index % 2
+
+
+@pytest.mark.parametrize(
+    ("sections", "reason"),
+    [
+        ({"problem": {"kind": "quadratic", "dim": 300_000, "shape": "diagonal"}}, "models that are too large to keep"),
+        ({"record": {"scores": {"first": lambda models: models[0, 0]}}}, "record.scores"),
+        ({"problem": fedsim.Network("softmax", clients=[Counting() for _ in range(7)])}, "read on demand"),
+        ({"stop": {"seconds": 5}}, "stop.seconds"),
+    ],
+)
+def test_check_names_the_reason_why_observations_cannot_wait(sections, reason):
+    (note,) = notes_on_waiting(prepared_run(BASE | sections), 2)
+    assert reason in note
 
 
 def test_memory_and_the_slowest_metrics_of_any_rank_limit_a_group(job):

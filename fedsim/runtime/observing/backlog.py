@@ -23,6 +23,7 @@ from fedsim.engine.row_blocks import as_tensor
 from fedsim.engine.sums import complete_means
 from fedsim.parallel.collectives import broadcast_scalar, long_work, meetings_of
 from fedsim.parallel.machine import COMPILATION
+from fedsim.problems.held_out import HeldOut
 from fedsim.runtime.job_advancer import JobAdvancer
 from fedsim.scenario.selection import OF_COLUMN, score_directions
 
@@ -77,11 +78,14 @@ def backlog_of(
 def reasons_to_observe_at_once(p: Prepared, n_ranks: int) -> list[str]:
     """Return the settings and properties of a run because of which a job cannot postpone its observations."""
     from fedsim.algorithms.dproxsgt import DProxSGT
+    from fedsim.data.batches import Batches
     from fedsim.problems.black_boxes.user_functions import OwnBlackBox
 
     scenario = p.scenario
     problem = p.problem
     algorithm = p.algorithm
+    smooth = smooth_part(problem)
+    features = smooth.data.features if isinstance(smooth, HeldOut) else None
     # The privacy guard enforces its budget without the rows.
     conditions = [f"stop.{name}" for name in scenario.stop or {} if name not in (*CLOCKS, "epsilon")]
     is_shared_simulation = algorithm.pools_records or not (p.kind.has_models and (p.kind.in_rounds or p.kind.gossips))
@@ -96,8 +100,9 @@ def reasons_to_observe_at_once(p: Prepared, n_ranks: int) -> list[str]:
         "private variables": private_dim(problem),
         # The user's code may read or change anything, so its calls keep their order.
         "record.scores": any(not name.startswith(OF_COLUMN) for name in score_directions(scenario.record)),
-        "the problem's custom code": has_user_code(problem) or isinstance(smooth_part(problem), OwnBlackBox),
+        "the problem's custom code": has_user_code(problem) or isinstance(smooth, OwnBlackBox),
         "a network that may change its Python attributes": problem.node_states is not None,
+        "records that are read on demand": isinstance(features, Batches),
         "the method's custom metrics": not comes_with_fedsim(algorithm) and p.algorithm_metrics() is not None,
         # Only one small model of each node is kept, on the CPU.
         "the method's further models": algorithm.models() or callable(getattr(algorithm, "prediction", None)),

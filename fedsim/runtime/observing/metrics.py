@@ -34,6 +34,7 @@ from fedsim.runtime.observing.quantities import Quantities
 from fedsim.runtime.observing.scores import PREDICTION, Cache, Scores
 from fedsim.system.annotations import signature
 from fedsim.system.authors import is_of_fedsim
+from fedsim.system.rank_parts import RankPart
 
 if TYPE_CHECKING:
     from fedsim.api.byzantine import Attack
@@ -90,13 +91,13 @@ class _Part(NamedTuple):
     """The metrics of one observation of a job, before the ranks have combined the numbers of their nodes.
 
     Attributes:
-        values: the metrics that are complete.
+        values: all other metrics. Each is complete, or a `RankPart`.
         terms: `[rows, 1]` for each metric that is a mean over the nodes.
         scores: `[rows]` for each metric that summarises a score of each node. Several may share one tensor.
         common: the server's or the mean model.
     """
 
-    values: dict[str, float | None]
+    values: dict[str, Any]
     terms: dict[str, NDArray]
     scores: dict[str, torch.Tensor]
     common: torch.Tensor
@@ -113,7 +114,7 @@ class _Metric(NamedTuple):
     """
 
     source: Source
-    evaluate: Callable[[_Name, _Models], float | None]
+    evaluate: Callable[[_Name, _Models], float | RankPart | None]
     function: Any = None
 
 
@@ -391,8 +392,13 @@ class Observer(Formulas):
         return part
 
     def _combine_ranks(self, parts: Sequence[_Part]) -> list[dict[str, float | None]]:
-        """Complete the same metrics of several observations in one collective, instead of one for each value."""
+        """Complete the same metrics of several observations in two collectives, instead of one for each value."""
         rows = [part.values for part in parts]
+        if places := [(row, name) for row in rows for name, value in row.items() if isinstance(value, RankPart)]:
+            by_rank = self._layout.transport.gather_objects([row[name].own for row, name in places])
+            for (row, name), *of_ranks in zip(places, *by_rank, strict=True):
+                row[name] = row[name].finish(of_ranks)
+
         first = parts[0]
         if not first.terms and not first.scores:
             return rows
@@ -413,12 +419,14 @@ class Observer(Formulas):
                 row[name] = self._scores.summary_of_score(self._resolve(name).metric, values, self._is_uncounted)
         return rows
 
-    def _evaluate(self, full_name: str, cache: dict[str, _Models]) -> float | None:
+    def _evaluate(self, full_name: str, cache: dict[str, _Models]) -> Any:
+        """Return the value of a metric. In a job, it may be a `RankPart`."""
         name = self._resolve(full_name)
         evaluate = name.entry.evaluate if name.entry else self._by_scores
-        return evaluate(name, self._models(name.model, cache))
+        value = evaluate(name, self._models(name.model, cache))
+        return value.finish([value.own]) if isinstance(value, RankPart) and self._layout.size == 1 else value
 
-    def _by_scores(self, name: _Name, models: _Models) -> float | None:
+    def _by_scores(self, name: _Name, models: _Models) -> float | RankPart | None:
         return self._scores(name.metric, models.rows, models.common, self._is_uncounted, models.predictions)
 
     def _by_formula(self, name: _Name, models: _Models) -> float | None:
@@ -431,24 +439,24 @@ class Observer(Formulas):
         """Return the value of a formula, or None if a black box has failed to evaluate the mean."""
         return None if math.isnan(value) and isinstance(smooth_part(self._problem), BlackBox) else value
 
-    def _perplexity(self, name: _Name, models: _Models) -> float | None:
+    def _perplexity(self, name: _Name, models: _Models) -> float | RankPart | None:
         of_loss: _Metric = name.function
         loss = of_loss.evaluate(_Name(name.model, "test_loss", "", of_loss), models)
-        if loss is None:
-            return None
-        return math.exp(loss) if loss < MAX_LOSS_FOR_PERPLEXITY else math.inf
+        if isinstance(loss, RankPart):
+            return RankPart(loss.own, lambda by_rank: _perplexity_of(loss.finish(by_rank)))
+        return _perplexity_of(loss)
 
     def _of_all_models(self, name: _Name, models: _Models) -> float | None:
         return name.function(models.rows, self.now)
 
-    def _of_common_model(self, name: _Name, models: _Models) -> float | None:
+    def _of_common_model(self, name: _Name, models: _Models) -> float | RankPart | None:
         if isinstance(name.function, TrainingScore):
             layout = self._layout
             is_own = layout.owner(layout.topology.position) == layout.rank
             hits = name.function.hits(models.common, ~self._is_uncounted, is_own, layout.has_equal_data)
-            return TrainingScore.of_total(layout.transport.gather_alike(hits).sum(axis=0))
+            return RankPart(hits, lambda by_rank: TrainingScore.of_total(np.sum(by_rank, axis=0)))
         value = name.function(models.common)
-        return None if value is None else float(value)
+        return value if value is None or isinstance(value, RankPart) else float(value)
 
     def _of_each_model(self, name: _Name, models: _Models) -> float | None:
         nodes = self._layout.nodes
@@ -729,6 +737,12 @@ class Observer(Formulas):
                 needs = "partition.held_out" if name.startswith("own_") else "data.held_out or partition.held_out"
                 hint = f" (metrics of held-out records need {needs}, and accuracy needs classes, as does perplexity)"
             raise InputError(f"record.metrics: {name!r} is unknown{hint}. This problem has {', '.join(allowed)}")
+
+
+def _perplexity_of(loss: float | None) -> float | None:
+    if loss is None:
+        return None
+    return math.exp(loss) if loss < MAX_LOSS_FOR_PERPLEXITY else math.inf
 
 
 def _training_metrics(problem: Problem) -> list[str]:

@@ -33,6 +33,7 @@ from fedsim.scenario.provided_objects import SCRIPT_FUNCTION_PREFIX
 from fedsim.scenario.selection import OF_COLUMN, higher_is_better, score_directions
 from fedsim.system.annotations import signature
 from fedsim.system.named_arguments import unfilled
+from fedsim.system.rank_parts import RankPart
 
 if TYPE_CHECKING:
     from fedsim.api.problem import Problem
@@ -208,7 +209,7 @@ class Scores:
 
     def __call__(
         self, name: str, x: Models, common: torch.Tensor, left_out: NDArray[np.bool_], cache: Cache
-    ) -> float | None:
+    ) -> float | RankPart | None:
         """Return the score with this name, such as `own_test_f1.worst`, or None if it is undefined.
 
         Args:
@@ -312,13 +313,16 @@ class Scores:
             return False
         return problem.data.holding is not None or not self._layout.has_equal_data
 
-    def _mean_over_nodes(self, score: str, of_rows: Sequence[Predictions], n_used: int) -> float | None:
+    def _mean_over_nodes(self, score: str, of_rows: Sequence[Predictions], n_used: int) -> RankPart:
         """Return the loss or the accuracy on the records of the first nodes, from two sums for each node."""
         sums = [hits_of(p) if score == "accuracy" else _loss_sums(p) for p in of_rows]
-        by_position = np.concatenate(self._layout.transport.gather(np.array(sums, np.float64)))
-        with np.errstate(all="ignore"):  # The run reports a model that has diverged.
-            total, count = by_position[self._layout.topology.position[:n_used]].sum(axis=0)
-            return float(total / count) if count else None
+
+        def finish(by_rank: list[NDArray]) -> float | None:
+            with np.errstate(all="ignore"):  # The run reports a model that has diverged.
+                total, count = np.concatenate(by_rank)[self._layout.topology.position[:n_used]].sum(axis=0)
+                return float(total / count) if count else None
+
+        return RankPart(np.array(sums, np.float64), finish)
 
     def _parse_name(self, name: str) -> _ScoreName:
         """Split the name of a score into its parts.
