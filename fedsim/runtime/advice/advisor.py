@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from fedsim.algorithms.dadao import DADAO
-from fedsim.algorithms.spaces import WORK
 from fedsim.data.files import FileSource
 from fedsim.errors import InputError
 from fedsim.results.advice import Finding, overrides_of
@@ -43,7 +42,7 @@ def findings_for(p: Prepared, missing: Collection[str]) -> list[Finding]:
             private_findings(p, table, missing, has_failed=False) if (missing or is_uncovered) and not is_swept else []
         )
 
-    of_table = table.findings(bool(missing), minds_scale=p.algorithm.kind not in WORK) if table else []
+    of_table = table.findings(bool(missing), minds_scale=p.algorithm.kind != "fednl") if table else []
     if not of_table and not missing:
         return [] if is_swept else _unstable_step(p, table)
     if p.scenario.provided.problem is not None:  # Overrides cannot change an object.

@@ -90,7 +90,7 @@ class Table:
     def findings(self, is_refused: bool, minds_scale: bool) -> list[Finding]:
         """Return the faults of the preparation. If the run needs another command anyway, smaller ones count, too.
 
-        `minds_scale` is false for methods that use Hessians or exact local solutions.
+        `minds_scale` is false for Newton's method.
         """
         data, source = self.data, self.options.data
         # Without test records, a known data set serves to compare optimisers, and its model does not matter.
