@@ -18,6 +18,7 @@ from fedsim.data.record_lists import Parts, RecordLists
 from fedsim.data.records import Data
 from fedsim.data.sparse_features import is_sparse
 from fedsim.errors import InputError
+from fedsim.system.memory import release_free_memory
 
 OWN_SETS = {"held_out": "own_tests", "validation": "own_validation"}
 
@@ -59,6 +60,7 @@ def left_on_nodes(data: Data, partition: Partition, seed: int) -> tuple[Data, He
         raise InputError(
             f"partition.unseen: got {partition.unseen} of {holding.n} clients. Use at most {holding.n - 1}"
         )
+    release_free_memory()  # that of the unscaled records
     training = parts = _records_by_node(data, "training")
 
     # Each node sets aside a share of its records for tests, and then a share of the rest for validation.

@@ -62,6 +62,10 @@ def test_a_job_without_a_shared_disk_equals_one_process(tmp_path, monkeypatch, k
     assert [name for name, one in runs.items() if "loads all" in str(one.facts["notes"])] == ["all"]
     assert runs["all"].digest == run(ERRORS["pooled"]).digest
 
+    if size == N:
+        distances = Result(tmp_path / "host0/live").metrics["distance"]
+        assert distances.iloc[-1] < distances.iloc[0] / 2
+
 
 # It takes the place of Python, and gives each host its own disk under the same path.
 OWN_DISK = """#!/bin/bash

@@ -200,4 +200,6 @@ if __name__ == "__main__":
     run(with_placeholders(np.array_split(range(N), connected().size)[rank]), folder="placeholders")
     everything = on(data=TABLE | {"file": f"{root}/{{node}}.csv"})
     run(everything | FEDAVG, variants={"own": {}, "all": {"algorithm": POOLED}}, folder=f"{root}/study")
+    if connected().size == N:
+        run(CASES["dadao"], schedule={"kind": "live", "horizon": 20}, folder="live")
     Path("errors.json").write_text(json.dumps(errors))
