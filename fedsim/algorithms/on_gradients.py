@@ -18,7 +18,8 @@ from fedsim.algorithms.optimisers import SGD, LocalOptimiser
 from fedsim.api.algorithm import Draws, Oracle, Sampling, Setting
 from fedsim.api.ranges import Count
 from fedsim.api.step_sizes import StepSize
-from fedsim.errors import InputError
+from fedsim.components.mistakes import MISSING
+from fedsim.errors import InputError, refusal
 from fedsim.system.annotations import signature
 
 
@@ -154,8 +155,10 @@ class WithEta(OnGradients):
     weights: None = field(default=None, init=False)
 
     def __post_init__(self) -> None:
-        if (self.eta is None) == (self.optimiser is None):
-            raise InputError("the step size is missing or given twice. Set either eta or optimiser")
+        if self.eta is None and self.optimiser is None:
+            raise refusal([(("eta",), MISSING)])
+        if self.eta is not None and self.optimiser is not None:
+            raise InputError("the step size is given twice. Set either eta or optimiser")
 
     def resolve(self, setting: Setting) -> Self:
         """Resolve a copy in which `eta` has become an optimiser, because the base classes only use `optimiser`."""

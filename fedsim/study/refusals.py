@@ -58,7 +58,8 @@ def _findings(
     advised = overrides_of(findings)
     if f"sweep.{LR}" in advised:
         del provisional[LR]
-    if RANGES in advised:  # The ranges fill missing cells.
+    if RANGES in advised:  # The ranges fill missing cells, and allow constant columns.
+        provisional.pop(CONSTANT, None)
         provisional.pop("problem.data.missing", None)
     if prepared.setting.privacy is not None and CONSTANT in provisional:
         provisional[CONSTANT] = "keep"  # To drop a column would reveal that it is constant.

@@ -34,7 +34,7 @@ def houses(n=400, seed=0):
 def task(method, kind="ridge", data=(), horizon=300, **problem):
     source = {"kind": "csv", "file": "houses.csv", "label": "price", **dict(data)}
     return {
-        "topology": {"kind": "server" if method in ("diff2_gd", "fedavg") else "ring", "n": 4},
+        "topology": {"kind": "server" if method in ("diff2_gd", "fedavg", "dp_fedavg") else "ring", "n": 4},
         "problem": {"kind": kind, "data": source, **problem},
         "algorithm": {"kind": method},
         "schedule": {"horizon": horizon},
@@ -85,6 +85,7 @@ def refusal(scenario):
         (task("cdproxsgt", l2=0.01), "algorithm.eta=0.1"),
         (task("cdproxsgt", l2=0.01), "algorithm.lr=1e-11"),
         (task("fedavg", "least_squares", horizon=60), ""),
+        (task("dp_fedavg", "least_squares", horizon=60), ""),
         (task("nids", data={"normalise": "columns"}, l2=0.001), ""),
         (task("nids", data={"normalise": "columns", "bias": True}, l2=0.03), ""),
         (task("dproxsgt", "least_squares", {"normalise": "columns", "bias": True}), "algorithm.eta=0.7"),

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from fedsim.runtime.prepared import Prepared
 
 MOST_CELLS_TO_RELOAD = 20_000_000  # A second copy of a larger table might not fit into memory.
+MOST_ENTRIES_OF_HESSIANS = 1_000_000  # Beyond, L would delay a sound run that does not need it.
 # The mean of these methods' models takes plain gradient steps, unless an option changes them.
 PLAIN_DESCENT = ("dproxsgt", "cdproxsgt", "gradient_tracking", "decentralized_sgd", "choco_sgd", "allreduce_sgd")
 _FINDINGS_AT_START: WeakKeyDictionary[Prepared, list[Finding]] = WeakKeyDictionary()
@@ -78,6 +79,8 @@ def _unstable_step(p: Prepared, table: Table | None) -> list[Finding]:
     if p.problem.kind not in ("quadratic", "least_squares", "ridge") or p.has_custom_classes or p.problem.assumed:
         return []
     if p.algorithm.kind not in PLAIN_DESCENT or getattr(p.algorithm, "clip", None):
+        return []
+    if p.topology.n * p.problem.dim**2 > MOST_ENTRIES_OF_HESSIANS:
         return []
     step, L = methods.step_of(methods.as_given(p)), p.setting.L
     if not (step and L and step > 2 / L and (suitable := methods.suitable_step(p, L))):

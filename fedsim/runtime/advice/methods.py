@@ -8,7 +8,6 @@ from contextlib import suppress
 from functools import reduce
 from typing import TYPE_CHECKING, Any
 
-from fedsim.algorithms.cdproxsgt import Compressed
 from fedsim.algorithms.dadao import DADAO, slowdown
 from fedsim.algorithms.spaces import keys_of, space_of, step_key
 from fedsim.api.search import Around, Scales
@@ -149,6 +148,8 @@ def causes_of_divergence(p: Prepared, metric: str) -> list[Finding]:
         finding = Finding(f"the step size {step:.3g} is above the {automatic:.3g} of theory", {key: "auto"})
     elif L and suitable and step > 1 / L:
         finding = Finding(f"the step size {step:.3g} is above 1/L = {1 / L:.3g}", {key: suitable})
+    elif p.setting.adversary is not None:
+        finding = Finding("the run has Byzantine nodes. Try a robust method", {})
     elif suitable or p.setting.privacy is not None:  # A tuning would spend privacy.
         finding = Finding(f"the method is unstable at the step size {step:.3g}", {key: rounded(step / 10)})
     else:
@@ -159,6 +160,8 @@ def causes_of_divergence(p: Prepared, metric: str) -> list[Finding]:
 
 def coarse_compressor(p: Prepared) -> list[Finding]:
     """Return the kind and the constants of the method's compressor, if it has one, and safe gossip steps."""
+    from fedsim.algorithms.cdproxsgt import Compressed  # Its import would delay the start of every run.
+
     compress = next((value for value in vars(p.algorithm).values() if isinstance(value, Compressor)), None)
     if compress is None:
         return []
