@@ -61,11 +61,12 @@ def _note_on_selection(key: str, written: Sequence[Any], taken: Sequence[int], t
 
 def _first_inversion(names: Sequence[str]) -> tuple[int, int] | None:
     """Return the positions of two names that differ only in their numbers, and have the larger number first."""
-    latest: dict[tuple[str, ...], tuple[list[int], int]] = {}
+    numbered: dict[tuple[str, ...], list[tuple[list[int], int]]] = {}
     for position, name in enumerate(names):
         parts = re.split(r"(\d{1,100})", name)
-        words, numbers = tuple(parts[::2]), [int(part) for part in parts[1::2]]
-        if words in latest and latest[words][0] > numbers:
-            return latest[words][1], position
-        latest[words] = numbers, position
+        numbered.setdefault(tuple(parts[::2]), []).append(([int(part) for part in parts[1::2]], position))
+    for entries in numbered.values():
+        for (_, position), (_, expected) in zip(entries, sorted(entries), strict=True):
+            if position != expected:
+                return position, expected
     return None

@@ -498,7 +498,7 @@ def test_large_batches_are_the_same_method():
 
 def test_the_number_of_mixings_does_not_hang_on_rounding():
     """On a ring of six rho is 2/3, so that K = 3, though 1 / (1 - rho) is above 3 in double precision."""
-    problem = SimpleNamespace(skipped_tensors=())
+    problem = SimpleNamespace(skipped_tensors=(), has_composite=False)
     setting = SimpleNamespace(mixing_gap=1.0 - 0.6666666666666667, require=lambda *_: None, problem=problem)
     fitted = ProxGTSA(eta=0.1).resolve(setting)
     assert fitted.gossip == 3

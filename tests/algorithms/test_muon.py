@@ -26,7 +26,13 @@ from fedsim.topology.topology import Topology
 CLIENTS, RECORDS, ROUNDS, STEPS, DECAY, WARM_UP = 3, 5, 3, 2, 0.1, 3
 HIDDEN = ["2.weight", "4.weight"]
 
-ONE_TENSOR = {"skipped_tensors": (), "skips_vary": False, "tensor_names": ["x"], "tensor_sizes": [24]}
+ONE_TENSOR = {
+    "has_composite": False,
+    "skipped_tensors": (),
+    "skips_vary": False,
+    "tensor_names": ["x"],
+    "tensor_sizes": [24],
+}
 
 
 def reader() -> torch.nn.Sequential:
