@@ -8,6 +8,7 @@ import math
 import os
 import platform
 import shutil
+import sys
 import tempfile
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
     from fedsim.results.figures.figure import Drawing
     from fedsim.results.models import Which
 
+MOST_ROWS_WITHOUT_PANDAS = 10_000
 STUDY = "study.json"
 TUNING = "tuning"  # folder of the tuning runs in the folder of a tuned study
 
@@ -115,7 +117,11 @@ class Result(_Folder):
     @cached_property
     def _arrays(self) -> dict[str, NDArray[Any]]:
         """The metrics as a NumPy array for each column."""
-        arrays = (column.to_numpy() for column in self._table.columns)
+        if "pandas" in sys.modules or self.observations > MOST_ROWS_WITHOUT_PANDAS:
+            arrays = [column.to_numpy() for column in self._table.columns]
+        else:  # `to_numpy` imports pandas, which takes longer than a short run.
+            lists = (column.to_pylist() for column in self._table.columns)
+            arrays = [np.array([np.nan if value is None else value for value in values]) for values in lists]
         return dict(zip(self._table.column_names, arrays, strict=True))
 
     @property

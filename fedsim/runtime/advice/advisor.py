@@ -33,7 +33,7 @@ def findings_at_start(p: Prepared) -> list[Finding]:
     return _FINDINGS_AT_START[p]
 
 
-def findings_for(p: Prepared, missing: Collection[str]) -> list[Finding]:
+def findings_for(p: Prepared, missing: Collection[str], has_failed: bool = False) -> list[Finding]:
     """Return the findings before a run, whose `missing` keys only have provisional values."""
     table = table_of(p)
     is_swept = bool(p.scenario.cell)  # The sweep chooses the keys of the method.
@@ -43,7 +43,7 @@ def findings_for(p: Prepared, missing: Collection[str]) -> list[Finding]:
             private_findings(p, table, missing, has_failed=False) if (missing or is_uncovered) and not is_swept else []
         )
 
-    of_table = table.findings(bool(missing), minds_scale=p.algorithm.kind != "fednl") if table else []
+    of_table = table.findings(has_failed or bool(missing), minds_scale=p.algorithm.kind != "fednl") if table else []
     if not of_table and not missing:
         return [] if is_swept else _unstable_step(p, table)
     if p.scenario.provided.problem is not None:  # Overrides cannot change an object.
@@ -114,6 +114,11 @@ class Advisor:
             findings = private_findings(p, table, missing=(), has_failed=True)
             step = overrides_of(findings).get(methods.name_of_step(p))
             if step and step != methods.step_of(p.algorithm):
+                return findings
+        # The check before the run skips some tables. In a job, the other ranks may no longer answer.
+        if p.layout.size == 1 and not p.scenario.cell:
+            findings = findings_for(p, missing=(), has_failed=True)
+            if overrides_of(findings).get(NORMALISE) == "columns" and len(findings) > 1:
                 return findings
         # The start only causes a transient.
         causes = methods.causes_of_divergence(p, metric) or ([] if has_overflowed else self._overshooting_start())

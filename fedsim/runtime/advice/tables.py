@@ -87,7 +87,7 @@ class Table:
             return getattr(owner, key, None) == getattr(type(owner), key, None)
         return key not in section and not (isinstance(section["data"], dict) and key in section["data"])
 
-    def findings(self, is_refused: bool, minds_scale: bool) -> list[Finding]:
+    def findings(self, has_failed: bool, minds_scale: bool) -> list[Finding]:
         """Return the faults of the preparation. If the run needs another command anyway, smaller ones count, too.
 
         `minds_scale` is false for Newton's method.
@@ -95,7 +95,7 @@ class Table:
         data, source = self.data, self.options.data
         # Without test records, a known data set serves to compare optimisers, and its model does not matter.
         is_for_prediction = isinstance(source, FileSource | Arrays) or data.common_sets or len(data.own_tests)
-        if not is_refused and (not is_for_prediction or data.features.shape[1] > MOST_FEATURES):
+        if not has_failed and (not is_for_prediction or data.features.shape[1] > MOST_FEATURES):
             return []
 
         may_add_intercept = bool(self.curvature) and self.leaves_open("bias")
@@ -103,7 +103,7 @@ class Table:
         may_centre = may_add_intercept or source.bias or not self.curvature
         if minds_scale and self.leaves_open("normalise") and may_centre and not data.ranged:
             ratio, cause = self._scales()
-            if ratio > (NOTICEABLE_RATIO if is_refused else HARMFUL_RATIO):
+            if ratio > (NOTICEABLE_RATIO if has_failed else HARMFUL_RATIO):
                 cause += ", and the model has no intercept" if may_add_intercept else ""
                 return [Finding(cause, {NORMALISE: "columns", **self.free_intercept()})]
         if not self.curvature or data.features.shape[1] > MOST_FEATURES:
