@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.data.files import Arrays, FileSource
 from fedsim.data.known import Bundled, PackagedTable
+from fedsim.data.records import as_stored
 from fedsim.problems.build import OnArrays
 from fedsim.problems.held_out import records_of
 from fedsim.problems.parameters import (
@@ -54,7 +55,7 @@ def table_of(p: Prepared) -> Table | None:
     source = getattr(options, "data", None)
     if records is None or not isinstance(source, FileSource | Arrays | Bundled | PackagedTable):
         return None
-    data = records.data
+    data = as_stored(records.data)
     has_rows = isinstance(data.features, np.ndarray) and data.features.ndim == 2 and data.labels.ndim == 1
     # A custom network may scale its inputs, and a given start only suits the present features.
     is_known_model = type(options) in CURVATURES or getattr(options, "model", None) in ("mlp", "softmax")

@@ -19,14 +19,14 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.problem import Predictions, smooth_part
+from fedsim.api.problem import Predictions
 from fedsim.columns import SCORED, column_of, score_in
 from fedsim.components import registry
 from fedsim.data.table import IGNORED
 from fedsim.engine.row_blocks import each_model
 from fedsim.errors import InputError, did_you_mean
 from fedsim.parallel.transport import as_bytes
-from fedsim.problems.held_out import TRAINING, HeldOut, accuracy_of, hits_of, loss_of
+from fedsim.problems.held_out import TRAINING, accuracy_of, hits_of, loss_of, records_of
 from fedsim.runtime.observing.custom_scores import CustomScore
 from fedsim.runtime.observing.model_metrics import ModelMetric, is_model_metric
 from fedsim.scenario.provided_objects import SCRIPT_FUNCTION_PREFIX
@@ -308,10 +308,11 @@ class Scores:
 
     def _are_on_nodes(self, split: str) -> bool:
         """Return whether the common model is scored on the nodes' own records, of which a rank may lack some."""
-        problem = smooth_part(self._problem)
-        if not isinstance(problem, HeldOut) or problem.data.held_out_for(split)[0] is not None:
+        records = records_of(self._problem)
+        if records is None or not len(records.data.held_out_for(split)[1]):
             return False
-        return problem.data.holding is not None or not self._layout.has_equal_data
+        has_common_set = records.data.held_out_for(split)[0] is not None
+        return not has_common_set and (records.data.holding is not None or not self._layout.has_equal_data)
 
     def _mean_over_nodes(self, score: str, of_rows: Sequence[Predictions], n_used: int) -> RankPart:
         """Return the loss or the accuracy on the records of the first nodes, from two sums for each node."""
