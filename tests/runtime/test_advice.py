@@ -3,6 +3,7 @@
 import json
 import shlex
 import sys
+from dataclasses import dataclass
 from pathlib import Path
 
 import networkx as nx
@@ -20,6 +21,11 @@ pytestmark = pytest.mark.slow
 RANGES = {"age": [20, 80], "income": [0, 90000], "town": ["a", "b c"], "price": [0, 1500]}
 PRIVATE = {"privacy": {"epsilon": 3, "delta": 1e-6}}
 QUADRATIC = {"topology": {"kind": "ring", "n": 4}, "problem": {"kind": "quadratic"}, "schedule": {"horizon": 200}}
+
+
+@dataclass
+class Models:
+    x: fedsim.Rows
 
 
 def houses(n=400, seed=0):
@@ -122,6 +128,26 @@ def test_keys_that_the_user_has_decided_get_no_advice():
     table = houses().drop(columns="town")
     ((table - table.mean()) / table.std()).to_csv("houses.csv", index=False)
     assert fedsim.run(task("nids", l2=0.1)).facts["notes"] == []
+
+
+def test_a_custom_method_gets_the_advice_on_its_table():
+    """It has no kind, and its step size has another name."""
+
+    @dataclass(frozen=True)
+    class Descent(fedsim.SyncAlgorithm):
+        rate: fedsim.StepSize
+
+        async def start(self, x0, f, rng):
+            return Models(x0)
+
+        async def round(self, s, k, f, rng):
+            return Models(await fedsim.Mix(s.x - self.rate * f.gradient(s.x)))
+
+    scenario = task("nids", "least_squares", horizon=100)
+    with pytest.raises(Diverged) as error:
+        fedsim.run(scenario, algorithm=Descent(0.1))
+    advice = dict(error.value.advice)
+    assert fedsim.run(scenario, algorithm=Descent(advice.pop("algorithm.lr")), overrides=advice).last("loss") < 450
 
 
 def test_arrays_get_a_note_with_the_keys_of_their_data():

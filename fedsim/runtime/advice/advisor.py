@@ -43,7 +43,7 @@ def findings_for(p: Prepared, missing: Collection[str], has_failed: bool = False
             private_findings(p, table, missing, has_failed=False) if (missing or is_uncovered) and not is_swept else []
         )
 
-    of_table = table.findings(has_failed or bool(missing), minds_scale=p.algorithm.kind != "fednl") if table else []
+    of_table = table.findings(has_failed or bool(missing), minds_scale=p.algorithm.called != "fednl") if table else []
     if not of_table and not missing:
         return [] if is_swept else _unstable_step(p, table)
     if p.scenario.provided.problem is not None:  # Overrides cannot change an object.
@@ -78,7 +78,7 @@ def _unstable_step(p: Prepared, table: Table | None) -> list[Finding]:
     """Return a finding if gradient descent on a quadratic objective diverges at the step size of the run."""
     if p.problem.kind not in ("quadratic", "least_squares", "ridge") or p.has_custom_classes or p.problem.assumed:
         return []
-    if p.algorithm.kind not in PLAIN_DESCENT or getattr(p.algorithm, "clip", None):
+    if p.algorithm.called not in PLAIN_DESCENT or getattr(p.algorithm, "clip", None):
         return []
     if p.topology.n * p.problem.dim**2 > MOST_ENTRIES_OF_HESSIANS:
         return []

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.algorithms.dadao import DADAO, slowdown
 from fedsim.algorithms.spaces import keys_of, space_of, step_key
-from fedsim.api.search import Around, Scales
+from fedsim.api.search import Around, Scales, Space
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.compression.compressors import Compressor
 from fedsim.errors import InputError
@@ -51,11 +51,19 @@ def suitable_step(p: Prepared, L: float | None) -> float | None:
     optimiser = getattr(p.algorithm, "optimiser", None)
     if not L or not p.problem.has_gradient or getattr(optimiser, "kind", "sgd") != "sgd":
         return None
-    axis = space_of(type(p.algorithm), Scales(L)).get(step_key(type(p.algorithm)) or "")
+    axis = _space(p, Scales(L)).get(step_key(type(p.algorithm)) or "")
     if not isinstance(axis, Around) or axis.start != 1 / L:
         return None
     momentum = getattr(optimiser, "momentum", 0.0)
     return rounded(STEP_TIMES_L * (1 - momentum) / max(L, p.problem.weak_convexity))
+
+
+def _space(p: Prepared, scales: Scales) -> Space:
+    """Return the method's search space. An error in a custom one must not end a run that tunes nothing."""
+    try:
+        return space_of(type(p.algorithm), scales)
+    except Exception:
+        return {}
 
 
 def tuning(p: Prepared, start: float, metric: str = "") -> dict[str, Any]:
@@ -81,7 +89,7 @@ def fitted(
     elif LR in missing:
         findings.append(Finding("no known constant gives the step size, so it needs a tuning", tuning(p, 0.1)))
     if L:
-        space = space_of(type(algorithm), Scales(L, mu or NU_OVER_L * L))
+        space = _space(p, Scales(L, mu or NU_OVER_L * L))
         starts = {f"algorithm.{key}": axis.start for key, axis in space.items() if isinstance(axis, Around)}
         if others := {key: rounded(starts[key]) for key in missing if isinstance(starts.get(key), float)}:
             findings.append(Finding("a tuning for this problem would start at these values", others))
