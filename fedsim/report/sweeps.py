@@ -56,7 +56,8 @@ def choices(study: StudyResult) -> tuple[Table | None, list[str]]:
     if not selections:
         return None, [*lines, "No cell has been selected yet, because the tuning has not finished."]
     columns = ["variant", "cell", "value on tuning seeds", "cells", "failed runs", "at the edge"]
-    rows = [_choice_row(choice, select["metric"]) for choice in all_choices(select)]
+    stored = study.facts.get("baselines", {}).get("stored", ())
+    rows = [_choice_row(choice, select["metric"], choice["variant"] in stored) for choice in all_choices(select)]
     return Table("Selected cells", columns, rows), lines
 
 
@@ -98,7 +99,7 @@ def _effort_lines(study: StudyResult) -> list[str]:
     return []
 
 
-def _choice_row(choice: dict[str, Any], metric: str) -> list[str]:
+def _choice_row(choice: dict[str, Any], metric: str, is_stored: bool = False) -> list[str]:
     """Return the row of a variant in the table of selected cells. A cell is one combination of swept values."""
     # A dagger marks a selected cell that lies at the boundary of the swept values.
     boundaries = choice["edges"]
@@ -109,7 +110,7 @@ def _choice_row(choice: dict[str, Any], metric: str) -> list[str]:
     return [
         choice["variant"] + dagger + (f", seed {choice['seed']}" if "seed" in choice else ""),
         setting_text(selected_cell),
-        f"{criterion}: {text_of(float(choice['value']))}",
+        "stored" if is_stored and n_tried_cells == 1 else f"{criterion}: {text_of(float(choice['value']))}",
         str(n_tried_cells),
         str(choice["failed"]),
         "; ".join(boundaries) or "no",

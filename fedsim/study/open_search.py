@@ -28,6 +28,7 @@ from fedsim.scenario.grid import (
     Axes,
     Cell,
     Choices,
+    count_cells,
     count_values,
     edge_descriptions,
     probe_cells,
@@ -107,6 +108,12 @@ def open_search(
         on_root(partial(create_folders, study_so_far()))
         simulate_runs(runs)
 
+    # A single stored cell needs no trial.
+    for tuning, search in searches.items():
+        if tuning.variant in study.baselines.get("stored", ()) and count_cells(search.axes) == 1:
+            choices[tuning] = _stored_choice(study, tuning, probe_cells(search.axes)[0])
+            on_unused_trials(1)
+
     while True:
         # Each search proposes its next cell, or ends here if it has converged or has no trials left.
         cells = {}
@@ -152,7 +159,8 @@ def open_search(
                 search.axes = _with_lowest_counts(search.axes)
 
     # One run of the selected cell shows whether its result depends on the seed. If so, the finalists compete.
-    rivals = {tuning: finalists(choices[tuning].cell, search.history) for tuning, search in searches.items()}
+    histories = {tuning: search.history for tuning, search in searches.items() if search.history}
+    rivals = {tuning: finalists(choices[tuning].cell, history) for tuning, history in histories.items()}
     rivals = {tuning: cells for tuning, cells in rivals.items() if len(cells) > 1}
     if rivals:
         further_runs = [*_tuning_runs(study, {each._replace(seeds=each.confirming): rivals[each] for each in rivals})]
@@ -176,7 +184,25 @@ def open_search(
     chosen = {tuning: choice.cell for tuning, choice in choices.items()}
     by_variant = {variant: [chosen[each] for each in chosen if each.variant == variant] for variant in study.axes}
     reported_runs = load_study(**study.source, cells=by_variant).selected_runs(chosen)
+    if not histories:
+        on_root(partial(create_folders, study_so_far()))
     return replace(study_so_far(), runs=tuple(reported_runs)), choices
+
+
+def _stored_choice(study: Study, tuning: Tuning, cell: Cell) -> Choice:
+    """Return the choice of a stored cell, which has no value on the tuning seeds."""
+    assert study.select
+    return Choice(
+        variant=tuning.variant or study.name,
+        cell=cell,
+        value=math.nan,
+        cells=1,
+        failed=0,
+        edges=[UNSETTLED_CAVEAT] if tuning.variant in study.baselines["unsettled"] else [],
+        ties=[],
+        decided="",
+        judged=study.select.compared_metric,
+    )
 
 
 def _shifted_axes(study: Study, tuning: Tuning) -> Axes:

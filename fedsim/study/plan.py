@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from fedsim.algorithms.private import PrivateAlgorithm
@@ -15,6 +16,7 @@ from fedsim.columns import CLOCKS, count_of, recorded_as, score_in
 from fedsim.errors import InputError, Unsupported, few, printable
 from fedsim.parallel.collectives import connected
 from fedsim.results.comparison.question import Question
+from fedsim.results.result import STUDY, StudyResult
 from fedsim.runtime.build import prepare, prepare_problem, trim
 from fedsim.runtime.previews.rehearsal import rehearse
 from fedsim.runtime.setting import RunSetting
@@ -24,11 +26,17 @@ from fedsim.scenario.grid import Axis, Range, count_cells, value_as_text
 from fedsim.scenario.learning_rate import LR
 from fedsim.scenario.load import Study, load_study
 from fedsim.scenario.tunings import ADVISED_SEEDS
+from fedsim.study.box_scale import N_QUERIES, has_unknown_scale, measure_scale
+from fedsim.study.rank_agreement import on_root
 from fedsim.study.variants import check_question_is_recorded
 from fedsim.system.wrapping import labelled
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
+    from fedsim.api.problem import Problem
     from fedsim.scenario.scenario import Scenario
+    from fedsim.topology.topology import Topology
 
 # The best step size is next to one that diverges. Other data may move this border, so they get a smaller step size.
 STEP_SAFETY_FACTOR = 0.9
@@ -43,10 +51,11 @@ _MOST_LISTED_VALUES = 6  # values of an axis that the plan shows
 _ASSUMED_CONDITION_NUMBER = 10_000  # L / mu for the search spaces of a problem without a positive mu
 
 
-def fitted_to_problem(study: Study) -> Study:
+def fitted_to_problem(study: Study, folder: Path | None = None) -> Study:
     """Return the study with search spaces that fit its problem, and without the baselines that do not apply.
 
-    A baseline is a variant that fedsim adds for comparison.
+    A baseline is a variant that fedsim adds for comparison. A black box is only queried for its scale if the study is
+    about to run in a `folder`.
 
     Raises:
         InputError: the problem cannot be built, no variant remains, or a baseline named by the user does not apply.
@@ -54,12 +63,21 @@ def fitted_to_problem(study: Study) -> Study:
     if not study.baselines or "survey" in study.source:  # A study with a survey has been fitted already.
         return study
     object_cache: dict[str, Any] = {}
-    scales = {variant: scales_as_facts(_scales_of(run, object_cache)) for variant, run in _first_runs(study).items()}
+    scales = {}
+    boxes: dict[str | None, Problem] = {}
+    for variant, run in _first_runs(study).items():
+        trim(object_cache)
+        topology, _, problem = prepare_problem(run, object_cache)
+        scales[variant] = scales_as_facts(_scales_of(problem, topology))
+        if has_unknown_scale(problem):
+            boxes[variant] = problem
     left_out = dict(study.baselines["left_out"])
 
-    def reloaded() -> Study:
-        remaining_scales = {variant: values for variant, values in scales.items() if variant not in left_out}
-        arguments: dict[str, Any] = {**study.source, "survey": {"scales": remaining_scales, "left_out": left_out}}
+    def reloaded(L_by_variant: Mapping[str | None, float] | None = None, **log: Any) -> Study:
+        remaining = {variant: values for variant, values in scales.items() if variant not in left_out}
+        for variant, L in (L_by_variant or {}).items():
+            remaining[variant] = scales[variant] | {"L": L, "mu": _rounded(L / _ASSUMED_CONDITION_NUMBER)}
+        arguments: dict[str, Any] = {**study.source, "survey": {"scales": remaining, "left_out": left_out, **log}}
         return load_study(**arguments)
 
     # Baselines can only be tried with their search spaces, which depend on the constants of the problems.
@@ -71,7 +89,34 @@ def fitted_to_problem(study: Study) -> Study:
             left_out[variant] = reason
     has_remaining_variants = any(variant not in left_out for variant in with_spaces.axes)
     refuse_left_out(study.baselines["asked"], left_out, has_remaining_variants)
-    return reloaded()
+    fitted = reloaded()
+    if not boxes.keys() - left_out.keys():
+        return fitted
+
+    # Queries may be expensive, so they are only made for search spaces that depend on L.
+    with_other_L = reloaded(dict.fromkeys(boxes.keys() - left_out.keys(), 1000 * Scales.L))
+    runs_by_problem: dict[tuple[Any, ...], list[Scenario]] = {}
+    for variant, run in _first_runs(fitted).items():
+        if variant in boxes and with_other_L.axes[variant] != fitted.axes[variant]:
+            key = id(run.provided.problem), repr(run.problem), run.data_seed, boxes[variant].n
+            runs_by_problem.setdefault(key, []).append(run)
+    logs = []
+    for runs in runs_by_problem.values():
+        measured = on_root(partial(_scale_in, folder, boxes[runs[0].parent_variant], runs)) if folder else {}
+        logs.append(measured | {"variants": [run.parent_variant for run in runs], "ids": [run.folder for run in runs]})
+    if not logs:
+        return fitted
+    return reloaded({variant: log.get("L", Scales.L) for log in logs for variant in log["variants"]}, queries=logs)
+
+
+def _scale_in(folder: Path, problem: Problem, runs: Sequence[Scenario]) -> dict[str, Any]:
+    """Return the measured scale of the problem of some runs. A repeated command finds it in the study's folder."""
+    earlier = StudyResult(folder).facts.get("source", {}) if (folder / STUDY).exists() else {}
+    for log in earlier.get("survey", {}).get("queries", ()):
+        # The name of a run's folder has a hash of its settings, files and code.
+        if any(run.folder in log["ids"] for run in runs):
+            return log
+    return measure_scale(problem)
 
 
 def _first_runs(study: Study) -> dict[str | None, Scenario]:
@@ -82,10 +127,8 @@ def _first_runs(study: Study) -> dict[str | None, Scenario]:
     return firsts
 
 
-def _scales_of(run: Scenario, object_cache: dict[str, Any]) -> Scales:
+def _scales_of(problem: Problem, topology: Topology) -> Scales:
     """Return the constants of a run's problem and graph, around which the search spaces are placed."""
-    trim(object_cache)
-    topology, _, problem = prepare_problem(run, object_cache)
     setting = RunSetting(problem, topology)
     L = setting.L or Scales.L
     # These are the smallest positive and the largest eigenvalue. Servers and directed graphs have none.
@@ -246,6 +289,9 @@ def plan_lines(study: Study) -> Iterator[tuple[str, str]]:
         yield "", f"{name}: {keys or 'nothing to tune'}"
     if len(swept) > MOST_LISTED_VARIANTS:
         yield "", f"and {len(swept) - MOST_LISTED_VARIANTS} more"
+    for log in study.source.get("survey", {}).get("queries", ()):
+        outcome = f"gave L = {log['L']:g} for" if "L" in log else "will scale"
+        yield "scale", f"{N_QUERIES} further queries of node 0 {outcome} the first values of {few(log['variants'])}"
     for reason, names in by_reason(study.baselines.get("left_out", {})).items():
         yield "left out", f"{', '.join(names)}: {reason}"
 

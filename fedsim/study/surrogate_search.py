@@ -2,6 +2,20 @@
 
 It needs no ranges, because it only looks near its best cells. It has no state: the next cell is a function of the axes
 and the history, so a restarted search finds its cells again.
+
+A *point* p has the octaves (`octaves.py`) of a cell's numbers, and then the indices of its choices. The first number is
+usually the step size. The *height* h of a cell is a monotone function of its score. Its model is
+
+    h(p) = g(p) + noise,   Cov(g(p), g(q)) = amplitude (1 + r) exp(-r),   r = sqrt(3) ||(p - q) A||
+
+The matrix A divides each coordinate by a length, after it has added `shear_j p_j` to the first one for all other j. So
+a valley may lean. If g(p) has the posterior mean m and deviation s, and m* is the lowest mean of a tried cell, then
+
+    expected improvement = s (z Phi(z) + phi(z)),   z = (m* - m) / s
+
+Sources: Rasmussen and Williams, *Gaussian Processes for Machine Learning* (2006), for the Matern kernel, the posterior
+and the marginal likelihood; Jones, Schonlau and Welch, *Efficient global optimization of expensive black-box functions*
+(1998), for the expected improvement. The heights, the shear and the candidates are fedsim's own heuristics.
 """
 
 from __future__ import annotations
@@ -21,8 +35,30 @@ from fedsim.study.octaves import RESOLUTION, scale_of
 LINE_TRIALS = 6  # They only find the order of magnitude of the first number.
 SPREAD = 5.0  # octaves to each side, over which the other numbers are spread after that
 SHEAR = 0.8  # If another number doubles, the best step size is expected to fall by this many octaves.
+# More directions lower the variance of an estimate, and so allow a larger step. The fit corrects a wrong expectation.
+SHEAR_BY_NAME = {"directions": -SHEAR, "smoothing": 0.0}
+STEP_BELOW, STEP_ABOVE = 2, 1  # octaves around that valley, over which the first number is spread
+
+# A candidate is a random move from one of the best cells.
 N_CANDIDATES = 300
+SHARE_OF_BEST = 0.4  # of the candidates. The next best cell gets this share of the remaining ones, and so on.
+LOG2_MOVE_RANGE = -5, 1  # of a move's scale, in lengths of the kernel
+LONGEST_MOVE = 4  # octaves
+MOVE_PROBABILITY, SWITCH_PROBABILITY = 0.7, 0.2  # for each number, and for each choice
+
+MISS_WEIGHT = 0.2  # of the distance from a missed target, compared with the logarithm of a cost
+FAILURE_MARGIN = 0.3  # height of a failed cell above the worst other one
+MOST_HEIGHT = 2.0
+PESSIMISM = 0.5  # standard deviations by which unknown regions count as worse than the average trial
+
+# The means and deviations of the normal priors.
+LOG_LENGTH_PRIOR = math.log(2), 0.8
+LOG_NOISE_PRIOR = math.log(0.05), 1.5
+LOG_AMPLITUDE_PRIOR = 0.0, 1.0
+SHEAR_DEVIATION = 0.7
+MOST_DEVIATIONS = 4  # of a fitted parameter from its prior mean
 TRIALS_PER_FIT = 4
+FIT_OPTIONS = {"maxiter": 20}
 _JITTER = 1e-6
 
 Array = NDArray[np.float64]
@@ -84,7 +120,7 @@ class _Space:
         shares = [
             key for key, axis in axes.items() if isinstance(axis, Around) and axis.high == 1 and not axis.momentum
         ]
-        shears = [0.0 if key in shares else SHEAR for key in self.scales]
+        shears = [0.0 if key in shares else SHEAR_BY_NAME.get(key.rpartition(".")[2], SHEAR) for key in self.scales]
         self.shear = np.r_[shears[1:], np.zeros(len(self._choices))]
 
     def snapped(self, points: Array) -> Array:
@@ -118,7 +154,7 @@ def _spread_points(space: _Space, best: Cell) -> Array:
             centre[column] = scale.start
     low = np.maximum(space.low, centre - SPREAD)
     high = np.minimum(space.high, centre + SPREAD)
-    low[0], high[0] = centre[0] - 2, centre[0] + 1
+    low[0], high[0] = centre[0] - STEP_BELOW, centre[0] + STEP_ABOVE
     # The first and the last choice get the same share as the others.
     low[space.n_numbers :] = -0.49
     high[space.n_numbers :] = space.high[space.n_numbers :] + 0.49
@@ -152,15 +188,15 @@ def _by_expected_improvement(space: _Space, points: Array, scores: Sequence[Scor
 
     # Candidates start at the best smoothed heights, so that one lucky trial does not trap the search.
     rng = np.random.default_rng(n)
-    parents = np.argsort(smoothed, kind="stable")[np.minimum(rng.geometric(0.4, N_CANDIDATES), n) - 1]
-    lengths = 2 ** rng.uniform(-5, 1, (N_CANDIDATES, 1))
+    parents = np.argsort(smoothed, kind="stable")[np.minimum(rng.geometric(SHARE_OF_BEST, N_CANDIDATES), n) - 1]
+    lengths = 2 ** rng.uniform(*LOG2_MOVE_RANGE, (N_CANDIDATES, 1))
     directions = rng.normal(size=(N_CANDIDATES, dim))
-    is_moved = rng.random((N_CANDIDATES, dim)) < 0.7
-    moves = np.clip((lengths * directions * is_moved) @ np.linalg.inv(to_kernel), -4, 4)
+    is_moved = rng.random((N_CANDIDATES, dim)) < MOVE_PROBABILITY
+    moves = np.clip((lengths * directions * is_moved) @ np.linalg.inv(to_kernel), -LONGEST_MOVE, LONGEST_MOVE)
     moves[:, space.n_numbers :] = 0
     candidates = points[parents] + moves
     for column in range(space.n_numbers, dim):
-        is_changed = rng.random(N_CANDIDATES) < 0.2
+        is_changed = rng.random(N_CANDIDATES) < SWITCH_PROBABILITY
         candidates[is_changed, column] = rng.integers(space.high[column] + 1, size=is_changed.sum())
     candidates = space.snapped(candidates)
     # On a staircase of costs or accuracies, most trials would otherwise repeat a known cell up to its third digit.
@@ -184,13 +220,12 @@ def _heights(scores: Sequence[Score]) -> Array:
     if reached := [k for k, score in enumerate(scores) if len(score) > 1 and score[0] == 0]:
         costs = np.log([max(scores[k][1], 1e-300) for k in reached])
         # A cell that misses the target lies above all costs, by its distance from the target.
-        values = costs.max() + 0.2 * np.maximum(values - values[reached].min(), 0)
+        values = costs.max() + MISS_WEIGHT * np.maximum(values - values[reached].min(), 0)
         values[reached] = costs
     values -= values[is_finite].min()
     heights = np.log1p(values / (np.median(values[is_finite]) or values[is_finite].max() or 1.0))
-    heights = np.minimum(heights, min(heights[is_finite].max() + 0.3, 2.0))
-    # The process has the mean 0, so unknown regions count as worse than the average trial.
-    return (heights - heights.mean()) / (heights.std() or 1.0) - 0.5
+    heights = np.minimum(heights, min(heights[is_finite].max() + FAILURE_MARGIN, MOST_HEIGHT))
+    return (heights - heights.mean()) / (heights.std() or 1.0) - PESSIMISM
 
 
 def _map_to_kernel(parameters: Array, dim: int) -> Array:
@@ -217,8 +252,8 @@ def _fit(rows: tuple[tuple[float, ...], ...], values: tuple[float, ...], shear: 
     points, heights = np.array(rows), np.array(values)
     n, dim = points.shape
     identity = np.eye(n)
-    mean = np.r_[np.full(dim, math.log(2)), shear, math.log(0.05), 0]
-    deviation = np.r_[np.full(dim, 0.8), np.full(dim - 1, 0.7), 1.5, 1]
+    shear_priors = [(expected, SHEAR_DEVIATION) for expected in shear]
+    mean, deviation = np.array([*[LOG_LENGTH_PRIOR] * dim, *shear_priors, LOG_NOISE_PRIOR, LOG_AMPLITUDE_PRIOR]).T
 
     def loss_and_gradient(parameters: Array) -> tuple[float, Array]:
         matrix = _map_to_kernel(parameters, dim)
@@ -242,6 +277,6 @@ def _fit(rows: tuple[tuple[float, ...], ...], values: tuple[float, ...], shear: 
         ]
         return loss, gradient + z / deviation
 
-    bounds = np.c_[mean - 4 * deviation, mean + 4 * deviation]
-    result = minimize(loss_and_gradient, mean, jac=True, method="L-BFGS-B", bounds=bounds, options={"maxiter": 20})
+    bounds = np.c_[mean - MOST_DEVIATIONS * deviation, mean + MOST_DEVIATIONS * deviation]
+    result = minimize(loss_and_gradient, mean, jac=True, method="L-BFGS-B", bounds=bounds, options=FIT_OPTIONS)
     return result.x.round(2)  # Rounding keeps the last bits of the linear algebra from steering the search.
