@@ -1,13 +1,13 @@
 """The first cells of a search suit the units of a black box, its estimator, and private noise."""
 
 from dataclasses import dataclass
-from pathlib import Path
 
 import numpy as np
 import pytest
 
 import fedsim
 from fedsim.problems.black_boxes.base import BlackBox
+from fedsim.report.page import html
 from fedsim.scenario.load import load_study
 from fedsim.study.plan import fitted_to_problem
 from fedsim.study.surrogate_search import next_cell
@@ -135,5 +135,5 @@ def test_stored_baselines_only_run_on_the_reported_seeds(tmp_path):
     study = fedsim.run(scenario, folder=tmp_path / "study")
     assert [(run.seed, run.settings["algorithm"]["step"]) for run in study.cells] == [(0, 0.003), (1, 0.003)]
     assert "queries" not in study.facts["source"]["survey"]
-    assert ">stored<" in Path(study.report()).read_text()
+    assert ">stored<" in html(study)
     assert fedsim.resume(study.folder).digest == study.digest

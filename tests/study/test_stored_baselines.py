@@ -45,7 +45,7 @@ def test_each_panel_has_its_values_and_only_the_users_method_is_tuned(task, tmp_
     assert [name for name in choices if choices[name]["cells"] > 1] == ["dlm, n = 4", "dlm, n = 5"]
     assert [name for name in steps if choices[name]["edges"]] == ["nids, n = 5"]
     printed = capsys.readouterr().err
-    assert "2 of 2: dlm" in printed
+    assert "dlm, n = 5: eta around" in printed
     assert not any(word in printed for word in ("nids", ON_TREE, "warning"))
     for across in (None, "topology.n"):
         (legend,) = fedsim.plot(study, across=across).figure.legends

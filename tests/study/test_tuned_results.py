@@ -28,8 +28,9 @@ def test_the_answer_and_compare_agree_on_a_copy_with_a_small_overhead(tmp_path):
 
 def test_compare_says_if_tuning_runs_lack_the_curve_of_its_target(tmp_path):
     """The note's advice brings the curve back."""
-    lean = fedsim.run(SERVER, folder=tmp_path / "lean").tuning
-    full = fedsim.run(SERVER, record={"every": 1}, folder=tmp_path / "full").tuning
+    tuned = SERVER | {"baselines": ["fedavg", "fednova"], "sweep": {"algorithm.lr": [0.2]}}
+    lean = fedsim.run(tuned, folder=tmp_path / "lean").tuning
+    full = fedsim.run(tuned, record={"every": 1}, folder=tmp_path / "full").tuning
     assert "upper bounds" in str(fedsim.compare(lean, to="distance=1"))
     assert "upper bounds" not in str(fedsim.compare(lean, to="loss=0.6"))
     assert "upper bounds" not in str(fedsim.compare(full, to="distance=1"))

@@ -103,7 +103,8 @@ def reasons_to_observe_at_once(p: Prepared, n_ranks: int) -> list[str]:
         "the problem's custom code": has_user_code(problem) or isinstance(smooth, OwnBlackBox),
         "a network that may change its Python attributes": problem.node_states is not None,
         "records that are read on demand": isinstance(features, Batches),
-        "the method's custom metrics": not comes_with_fedsim(algorithm) and p.algorithm_metrics() is not None,
+        # It may raise an error in the rounds after a divergence, which would end the whole job, and not only its run.
+        "a custom method": not comes_with_fedsim(algorithm),
         # Only one small model of each node is kept, on the CPU.
         "the method's further models": algorithm.models() or callable(getattr(algorithm, "prediction", None)),
         "engine.device": p.device.name != "cpu",
