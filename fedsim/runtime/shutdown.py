@@ -111,7 +111,9 @@ class Advancer:
                 self._length = LIVE_PIECE_SECONDS / runner.seconds_per_unit
                 self._done = 0.0
             before = now
-            runner.advance(min(until, now + (self._length - self._done)))
+            # The rest of a tiny piece may be lost to rounding, which would look like a budget that is used up.
+            end = max(now + (self._length - self._done), math.nextafter(now, math.inf))
+            runner.advance(min(until, end))
             now = runner.now
             clock = perf_counter()
             self._done += now - before
