@@ -127,6 +127,7 @@ def test_dadao_converges_with_a_slow_node_and_names_it_otherwise():
     (note,) = [note for note in diverged.facts["notes"] if "diverges" in note]
     assert "node 27 is 20 times slower" in note
     assert "the unit of time is too short" in note
+    assert diverged.advice == {"algorithm.equalise_speeds": "auto"}
 
 
 @pytest.mark.slow

@@ -144,9 +144,9 @@ def test_nothing_is_concluded_from_runs_whose_nodes_drift_apart(tmp_path):
     plain, bold, auto = study.runs
     assert [run.outcome for run in study.runs] == ["finished", "diverged", "finished"]
     assert bold.status == "finished"
-    assert re.search(
-        r"models have drifted apart: .* from 0 to \S+e\+.*qsgd with omega = 6\.32", bold.facts["notes"][-1]
-    )
+    notes = " ".join(bold.facts["notes"])
+    assert re.search(r"models have drifted apart: .* from 0 to \S+e\+", notes)
+    assert "qsgd with omega = 6.32. Set algorithm.gamma=auto algorithm.alpha=auto" in notes
     assert not [note for run in (plain, auto) for note in run.facts["notes"] if "apart" in note]
     for question in ({"to": "loss=1e9"}, {"at": "round=20"}, {"at": "round=60"}):
         frame = fedsim.compare(study, **question)

@@ -144,6 +144,8 @@ def causes_of_divergence(p: Prepared, metric: str) -> list[Finding]:
     # Without a flow, unequal speeds only change the limit.
     of_speeds = [Finding(text, {}) for text in (pacing_warnings(p) if rule and rule.has_flow else warnings_on_links(p))]
     if p.kind.gossips and comes_with_fedsim(p.algorithm) and not hasattr(p.algorithm, "step"):
+        if of_speeds and getattr(as_given(p), "equalise_speeds", None) is False:
+            return [*of_speeds, Finding("the rule for unequal speeds is off", {"algorithm.equalise_speeds": "auto"})]
         return [*of_speeds, *_unsuitable_constants(p)]
 
     of_mixing = unstable_mixing(p)
@@ -154,7 +156,7 @@ def causes_of_divergence(p: Prepared, metric: str) -> list[Finding]:
     key, suitable = name_of_step(p), suitable_step(p, L)
     if (automatic := _automatic_step(p)) and automatic < step:
         finding = Finding(f"the step size {step:.3g} is above the {automatic:.3g} of theory", {key: "auto"})
-    elif L and suitable and step > 1 / L:
+    elif L and suitable and rounded(step * L) > 1:
         finding = Finding(f"the step size {step:.3g} is above 1/L = {1 / L:.3g}", {key: suitable})
     elif p.setting.adversary is not None:
         finding = Finding("the run has Byzantine nodes. Try a robust method", {})
@@ -162,32 +164,31 @@ def causes_of_divergence(p: Prepared, metric: str) -> list[Finding]:
         finding = Finding(f"the method is unstable at the step size {step:.3g}", {key: rounded(step / 10)})
     else:
         finding = Finding("no known constant bounds the step size, so it needs a tuning", tuning(p, step / 10, metric))
-    is_large = L and step > 1 / L
+    is_large = L and step > 2 / L
     return [*of_speeds, *of_mixing, finding, *([] if is_large else coarse_compressor(p))]
 
 
 def coarse_compressor(p: Prepared) -> list[Finding]:
     """Return the kind and the constants of the method's compressor, if it has one, and safe gossip steps."""
-    from fedsim.algorithms.cdproxsgt import Compressed  # Its import would delay the start of every run.
-
     compress = next((value for value in vars(p.algorithm).values() if isinstance(value, Compressor)), None)
     if compress is None:
         return []
     quality = compress.quality(p.setting.tensor_sizes)._asdict()
     constants = ", ".join(f"{name} = {value:.3g}" for name, value in quality.items() if value is not None)
-    algorithm = as_given(p)
-    gammas = algorithm.gammas if isinstance(algorithm, Compressed) else ()
-    overrides = {f"algorithm.{key}": "auto" for key in gammas if getattr(algorithm, key) != "auto"}
+    overrides = {f"algorithm.{key}": "auto" for key in _replaced_autos(p) if key != step_key(type(p.algorithm))}
     return [Finding(f"the compressor may be too coarse: {compress.kind} with {constants}", overrides)]
+
+
+def _replaced_autos(p: Prepared) -> list[str]:
+    """Return the keys of the method for which the user has given a number in place of the default `auto`."""
+    algorithm = as_given(p)
+    automatic = [key for key, field in keys_of(type(algorithm)).items() if field.default == "auto"]
+    return [key for key in automatic if type(getattr(algorithm, key)) in (int, float)]
 
 
 def _unsuitable_constants(p: Prepared) -> list[Finding]:
     """Return the assumption of an accelerated method's constants that this run breaks."""
-    algorithm = as_given(p)
-    automatic = [key for key, field in keys_of(type(algorithm)).items() if field.default == "auto"]
-    given = [
-        key for key in automatic if type(getattr(algorithm, key)) in (int, float) and (key != "nu" or p.setting.mu)
-    ]
+    given = [key for key in _replaced_autos(p) if key != "nu" or p.setting.mu]
     overrides = {f"algorithm.{key}": "auto" for key in given} | {f"problem.{name}": None for name in p.problem.assumed}
     if overrides:
         return [Finding("the given constants are not those of theory", overrides)]
