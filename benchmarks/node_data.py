@@ -7,6 +7,7 @@ and `mpirun`.
 from __future__ import annotations
 
 import json
+import os
 import re
 import resource
 import subprocess
@@ -75,7 +76,9 @@ def added_megabytes(folder: Path, ranks: int, limit: int = 0, **data: Any) -> in
     """Return the result of `of_rank` for the largest rank of a job."""
     arguments = json.dumps([{"file": "{node}", **data}, limit])
     line = [*MPIRUN, "-n", str(ranks), sys.executable, "-m", "benchmarks.node_data", "rank", folder, arguments]
-    done = subprocess.run(line, capture_output=True, text=True)
+    # Arrow's default allocator reserves 1 GiB of addresses. It hardly uses them, but they count for the limit.
+    environment = os.environ | ({"ARROW_DEFAULT_MEMORY_POOL": "system"} if limit else {})
+    done = subprocess.run(line, env=environment, capture_output=True, text=True)
     if done.returncode:
         sys.exit(done.stderr[-3000:])
     return max(map(int, re.findall(r"added (\d+) MB", done.stdout)))
@@ -99,8 +102,8 @@ def one_file(folder: Path) -> None:
 def limited(folder: Path) -> None:
     """Four ranks whose data exceed the memory that each one may allocate, including its libraries."""
     write(folder, "npz", 4 * RECORDS)
-    added_megabytes(folder, 4, limit=1900 * 10**6, kind="npz")
-    print(f"four ranks with a limit of 1900 MB each have finished on {4 * MEGABYTES:.0f} MB of data")
+    added_megabytes(folder, 4, limit=1700 * 10**6, kind="npz")
+    print(f"four ranks with a limit of 1700 MB each have finished on {4 * MEGABYTES:.0f} MB of data")
 
 
 def small_nodes(folder: Path) -> None:
