@@ -11,7 +11,6 @@ import torch
 from numpy.typing import NDArray
 from pydantic import Field
 
-from fedsim.data.holding import first_held_node
 from fedsim import InputError, Problem, Serve
 from fedsim.algorithms.federated import ServerState, Update
 from fedsim.algorithms.on_gradients import WithEta
@@ -20,6 +19,7 @@ from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting
 from fedsim.api.ranges import Share
 from fedsim.compression import Packed, compressed
 from fedsim.compression.derived import Coded
+from fedsim.data.holding import first_held_node
 from fedsim.errors import NeedsNetwork
 
 NO_CHAIN = "problem: heterofl needs a network that is a chain of linear or convolutional layers. Use mlp"

@@ -381,7 +381,7 @@ class OnTensors(Term):
 
     def prox(self, v: torch.Tensor, step: Any) -> torch.Tensor:
         """Return the prox of the term for the selected coordinates, and v for the others."""
-        if isinstance(step, torch.Tensor) and step.shape[1:] == v.shape[1:]:
+        if getattr(step, "shape", ())[1:] == v.shape[1:]:
             step = step[:, self._coordinates]
         out = v.clone()
         out[:, self._coordinates] = self.term.prox(v[:, self._coordinates], step)

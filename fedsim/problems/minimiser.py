@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 import torch
 
-from fedsim.data.holding import holding_of
 from fedsim.api.problem import Nodes, Problem
+from fedsim.data.holding import holding_of
 
 TOLERANCE = 1e-15  # the iteration ends when a step is at most this long, relative to the size of x
 MAX_ITERATIONS = 200_000

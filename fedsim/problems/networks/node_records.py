@@ -10,8 +10,8 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.data.node_partition import HeldLists
 from fedsim.api.problem import Minibatch, Nodes
+from fedsim.data.node_partition import HeldLists
 from fedsim.data.record_lists import Parts, RecordLists
 
 

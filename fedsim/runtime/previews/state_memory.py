@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 import numpy as np
 import torch
 
-from fedsim.data.holding import first_held_node
 from fedsim.api.algorithm import Algorithm, DynamicsAlgorithm, SyncAlgorithm
 from fedsim.api.privacy import Perturb, Release, Spend
 from fedsim.api.requests import Attacked, Mean, Mix, Request, Sum
 from fedsim.components.registry import comes_with_fedsim
+from fedsim.data.holding import first_held_node
 from fedsim.engine.costs import RoundCosts
 from fedsim.engine.oracle import BlockOracle
 from fedsim.engine.states import parts_of
