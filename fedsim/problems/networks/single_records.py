@@ -149,9 +149,7 @@ def _test_point_near_initial_model(loop: Loop) -> torch.Tensor:
     return noise.mul_(NOISE_SCALE).to(layout.initial).add_(layout.initial)
 
 
-def first_that_agrees(
-    shortcuts: Iterable[RecordGradients], plain: PlainRecords, node: int
-) -> RecordGradients:
+def first_that_agrees(shortcuts: Iterable[RecordGradients], plain: PlainRecords, node: int) -> RecordGradients:
     """Return the first faster method whose gradients of single records agree with `plain`, or else `plain`.
 
     They are compared on the first and last record of a node, at the initial model and after one gradient step.
