@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from fedsim.data.missing import Missing, complete_records, filled, missing_cells, places_of, refuse_missing, removed_by
 from fedsim.data.ranges import NO_RANGES, Ranges
 from fedsim.data.readers.categories import (
+    DROP,
     MAX_LEVELS,
     as_numbers_if_distinct,
     categories,
@@ -218,7 +219,7 @@ def refuse_many_categories(key: str, levels: Collection[str], name: str) -> None
         raise InputError(
             f"data {name!r}: text column {key!r} has {len(levels)} different values, too many for"
             f" one-hot encoding. Leave it out with drop: [{key}]"
-        )
+        ).with_remedy({DROP: [key]})
 
 
 def advice_on_codes(key: str, categorical: Collection[str] | None) -> str:

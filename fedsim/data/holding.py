@@ -177,7 +177,7 @@ class Holding:
                 if self.why_all:
                     reason = f"{reason} ({self.why_all} needs the records of all nodes on every rank)"
                 text = f"{key}: {self.title(node, key)} on host {platform.node()}: {reason}"
-                raise type(error)(text) from error.__cause__
+                raise type(error)(text).with_remedy(error.remedy) from error.__cause__
 
     def refuse_differences(self, descriptions: Sequence[str]) -> None:
         """Raise an error for the first node whose description, such as "3 features", is not that of most nodes."""

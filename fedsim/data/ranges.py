@@ -41,10 +41,14 @@ class Ranges:
         intervals, categories = {}, {}
         for key, values in (section or {}).items():
             name = str(key)
+            if not values:
+                raise InputError(f"data.ranges: got [] for {name!r}. Fill in [smallest, largest], or its categories")
             if name in categorical or any(isinstance(value, str) for value in values):
                 categories[name] = [str(value) for value in values]
-                if not values or len(set(categories[name])) < len(values):
+                if len(set(categories[name])) < len(values):
                     raise InputError(f"data.ranges: got {list(values)} for {name!r}. List each category once")
+            elif all(isinstance(value, bool) for value in values):  # Readers turn such cells into 0 and 1.
+                intervals[name] = 0.0, 1.0
             elif len(values) == 2 and 0 < values[1] - values[0] < math.inf:
                 intervals[name] = float(values[0]), float(values[1])
             else:

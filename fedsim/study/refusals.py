@@ -6,11 +6,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
+from fedsim.data.readers.categories import DROP
 from fedsim.errors import InputError, printable
 from fedsim.parallel.collectives import connected
 from fedsim.results.advice import Finding, overrides_of
 from fedsim.runtime.advice.advisor import findings_for
 from fedsim.runtime.advice.private import RANGES
+from fedsim.runtime.advice.tables import NO_INPUTS, table_of
 from fedsim.runtime.build import prepare
 from fedsim.scenario.learning_rate import LR
 from fedsim.scenario.overrides import parse_overrides
@@ -43,6 +45,13 @@ def _findings(
     cache: dict[str, Any] = {}
     while True:
         new = {key: value for key, value in error.remedy.items() if key not in provisional}
+        if error.remedy.keys() & {DROP, CONSTANT}:
+            run = study_of(scenario, sections, {**overrides, **provisional}, short).runs[0]
+            if CONSTANT in new and run.privacy:
+                new[CONSTANT] = "keep"  # To drop a column would reveal that it is constant.
+            dropped = getattr(run.components["problem"].data, "drop", ())
+            if columns := [name for name in error.remedy.get(DROP, ()) if name not in dropped]:
+                new[DROP] = [*dropped, *columns]
         # In a job, an error in the data may be that of one rank, which must not build a problem alone.
         if not new or (connected().size > 1 and any(key.startswith("problem.data.") for key in new)):
             return []
@@ -55,14 +64,15 @@ def _findings(
             error = further
 
     findings = findings_for(prepared, missing=provisional)
+    if DROP in provisional and DROP not in overrides_of(findings):
+        findings.insert(0, Finding(NO_INPUTS, {DROP: provisional[DROP]}))
     advised = overrides_of(findings)
     if f"sweep.{LR}" in advised:
         del provisional[LR]
-    if RANGES in advised:  # The ranges fill missing cells, and allow constant columns.
+    if RANGES in advised:  # The ranges fill missing cells other than labels, and allow constant columns.
         provisional.pop(CONSTANT, None)
-        provisional.pop("problem.data.missing", None)
-    if prepared.setting.privacy is not None and CONSTANT in provisional:
-        provisional[CONSTANT] = "keep"  # To drop a column would reveal that it is constant.
+        if (table := table_of(prepared)) and "missing: mean" not in table.data.removed:
+            provisional.pop("problem.data.missing", None)
     if remaining := {key: value for key, value in provisional.items() if key not in advised}:
         findings.insert(0, Finding("the run cannot start without further keys", remaining))
     # Overrides apply to all variants, whose methods need different values.

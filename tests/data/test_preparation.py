@@ -32,6 +32,15 @@ def test_ranges_clip_scale_fill_and_encode(tmp_path):
     assert len(ridge(tmp_path, ranges=RANGES, missing="drop").data) == 2
 
 
+@pytest.mark.parametrize(
+    ("listed", "expected"), [([True, False], [[1], [-1], [0]]), (["True", "False"], [[1, 0], [0, 1], [0, 0]])]
+)
+def test_ranges_of_truth_values(tmp_path, listed, expected):
+    """They may be written with or without quotes."""
+    problem = ridge(tmp_path, "smoker,cost\nTrue,1\nFalse,5\n,2\n", ranges={"smoker": listed})
+    assert problem.data.features.tolist() == expected
+
+
 def test_ranges_of_arrays(tmp_path):
     """A star stands for the other features, but not for the target."""
     data = np.array([[1, np.nan], [9, 5]]), np.array([3.5, 8.5]), {"ranges": {"X[0]": [0, 4], "*": [0, 20]}}
@@ -45,6 +54,7 @@ def test_ranges_of_arrays(tmp_path):
     [
         ({"agee": [0, 1]}, "no column 'agee'.*age"),
         ({"age": [5, 5]}, "smallest, largest"),
+        ({"ward": []}, "Fill in"),
         ({"code": [7, 8, 9]}, "in quotes"),
         ({"ward": [0, 1]}, "text column 'ward'"),
         ({"*": ["low", "high"]}, "got categories"),

@@ -122,6 +122,37 @@ def test_one_error_covers_missing_cells_a_constant_column_and_the_step():
     assert fedsim.run(scenario, overrides=refusal(scenario).advice).last("test_accuracy") > 0.85
 
 
+@pytest.mark.parametrize(("n", "file"), [(200, "houses.csv"), (1200, "houses.parquet"), (1200, "site-{node}.csv")])
+def test_one_error_covers_dates_and_identifiers(n, file):
+    """The columns that the user has dropped stay dropped."""
+    table = houses(n).assign(id=[f"H{row}" for row in range(n)], day=pd.date_range("2020-01-01", periods=n))
+    table["tax"] = table.price / 10
+    table.loc[3, "price"] = np.nan
+    table.to_csv("houses.csv", index=False)
+    table.to_parquet("houses.parquet")
+    for node in range(4):
+        table[node::4].to_csv(f"site-{node}.csv", index=False)
+    data = {"kind": Path(file).suffix[1:], "file": file, "drop": ["tax"], "held_out": 0.25}
+    scenario = task("dproxsgt", "least_squares", data, horizon=60)
+    advice = refusal(scenario).advice
+    assert sorted(advice["problem.data.drop"]) == ["day", "id", "tax"]
+    assert fedsim.run(scenario, overrides=advice).last("test_loss") < 600
+
+
+def test_private_advice_covers_a_constant_column_and_missing_labels():
+    """Without its range, the constant would stay unscaled, and its absence would tell of the records."""
+    table = houses(4000).assign(year=2024)
+    table.loc[3, "price"] = table.loc[4, "age"] = np.nan
+    table.to_csv("houses.csv", index=False)
+    scenario = task("diff2_gd", horizon=100) | PRIVATE
+    advice = refusal(scenario).advice
+    ranges = RANGES | {"year": [2000, 2030]}
+    assert advice["problem.data.ranges"].keys() == ranges.keys()
+    result = fedsim.run(scenario, overrides={**advice, "problem.data.ranges": ranges})
+    assert result.last("loss") * 750**2 < table.price.var() / 5
+    assert "cover" not in str(result.facts["notes"])
+
+
 def test_keys_that_the_user_has_decided_get_no_advice():
     """Neither does a table that needs no scaling and no intercept."""
     assert not fedsim.check(task("nids", data={"normalise": "none", "bias": False}, l2=0.1))[0]["advice"]

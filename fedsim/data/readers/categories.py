@@ -24,6 +24,7 @@ TOTAL = re.compile(
 )
 MAX_LEVELS = 1000
 """A text column with more distinct values than this is an identifier rather than a feature."""
+DROP = "problem.data.drop"  # In a remedy, it only lists the further columns to drop.
 
 Levels = tuple[list[str], NDArray[np.int64]]
 
@@ -88,7 +89,7 @@ def categories(key: str, values: NDArray[Any], name: str, remedy: str, advice_on
         _refuse_misread_numbers(key, levels, codes, name)
         _refuse_units_and_dates(key, levels, codes, name)
     except InputError as error:
-        raise InputError(f"{error}{advice_on_codes}") from None
+        raise InputError(f"{error}{advice_on_codes}").with_remedy(error.remedy) from None
     return list(levels), codes
 
 
@@ -193,7 +194,8 @@ def _refuse_other_than_text(key: str, values: NDArray[Any], name: str, remedy: s
     if content is None:
         return
     advice = "Save the file as text in UTF-8 (in Excel: CSV UTF-8)" if content == "bytes" else remedy
-    raise InputError(f"data {name!r}: column {key!r} contains {content}, but inputs are numbers or text. {advice}")
+    error = InputError(f"data {name!r}: column {key!r} contains {content}, but inputs are numbers or text. {advice}")
+    raise error.with_remedy({DROP: [key]} if values.dtype.kind == "M" else {})
 
 
 def _non_text_content(values: NDArray[Any]) -> str | np.dtype[Any] | None:
@@ -257,7 +259,7 @@ def _refuse_units_and_dates(key: str, levels: Sequence[str], codes: NDArray[np.i
         raise InputError(
             f"data {name!r}: column {key!r} contains dates such as {dates[0]!r}, but inputs are numbers or"
             f" categories. Leave it out with drop: [{key}], or convert it to numbers"
-        )
+        ).with_remedy({DROP: [key]})
     if _are_quantities(levels, n_records=len(codes)):
         raise InputError(
             f"data {name!r}: column {key!r} has numbers with a unit, such as {levels[0]!r}. Remove the"

@@ -44,6 +44,8 @@ def findings_for(p: Prepared, missing: Collection[str], has_failed: bool = False
         )
 
     of_table = table.findings(has_failed or bool(missing), minds_scale=p.algorithm.called != "fednl") if table else []
+    if table and (has_failed or missing):
+        of_table = [*table.identifiers(), *of_table]
     if not of_table and not missing:
         return [] if is_swept else _unstable_step(p, table)
     if p.scenario.provided.problem is not None:  # Overrides cannot change an object.

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.data.files import Arrays, FileSource
 from fedsim.data.known import Bundled, PackagedTable
+from fedsim.data.readers.categories import DROP
 from fedsim.data.records import as_stored
 from fedsim.problems.build import OnArrays
 from fedsim.problems.held_out import records_of
@@ -44,6 +45,7 @@ NOTICEABLE_RATIO = 3
 TOLERATED_EXCESS = 0.05  # relative increase of the squared error by a wrong intercept
 MOST_FEATURES = 300  # The second moments of wider tables would delay the start.
 RECORDS_AT_ONCE = 4096
+NO_INPUTS = "dates and identifiers of records are no useful inputs"
 
 
 def table_of(p: Prepared) -> Table | None:
@@ -115,6 +117,17 @@ class Table:
         if source.bias and (overrides := self.free_intercept()) and self._is_harmful(self._shrinkage() ** 2):
             return [Finding("the penalty pulls the intercept far from the mean of the labels", overrides)]
         return []
+
+    def identifiers(self) -> list[Finding]:
+        """Return a finding for text columns in which most records have their own value."""
+        source = self.options.data
+        dropped = getattr(source, "drop", None)
+        if dropped is None or not isinstance(source, FileSource):
+            return []
+        declared = *(getattr(source, "categorical", None) or ()), *self.data.ranged
+        fewest_values = max(50, 2 / 3 * self._prepared.problem.records.sum())
+        names = [name for name, count in self.data.one_hot if count >= fewest_values and name not in declared]
+        return [Finding(NO_INPUTS, {DROP: [*dropped, *names]})] if names else []
 
     def free_intercept(self) -> dict[str, Any]:
         """Return the overrides that give a linear model an intercept without a penalty, as far as they are open."""
