@@ -125,7 +125,8 @@ def hold_files(files: Mapping[str, Any], base: Path, n: int | None, needs_all: s
 
 def read_each(holding: Holding, key: str, base: Path, read: Callable[[Path], T]) -> list[T]:
     """Return the result of `read` for the file that a key gives to each held node."""
-    return list(holding.each(read, (_path(holding.files[key][node], base) for node in holding.nodes.tolist()), key))
+    paths = (_path(holding.files[key][int(node)], base) for node in holding.nodes)
+    return list(holding.each(read, paths, key))
 
 
 def _client_names(files: Sequence[str]) -> Sequence[str]:
