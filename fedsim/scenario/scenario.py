@@ -278,7 +278,7 @@ class Scenario:
         The files of single nodes may be on other hosts. They only count in a sweep, which reuses runs by their hashes.
         """
         paths = {name: _path_of(name, self.base) for name in self.named_files}
-        return paths | self.node_files() if self.parent_variant is not None or self.cell or self.tuned_on else paths
+        return paths | self.node_files() if self.cell or self.tuned_on else paths
 
     def node_files(self) -> dict[str, Path]:
         """Return the paths of the files on this host that may be those of single nodes."""

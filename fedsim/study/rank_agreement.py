@@ -54,7 +54,7 @@ def refuse_disagreement(runs: Sequence[Scenario], transport: Transport) -> None:
     for rank, of_rank in enumerate(descriptions):
         is_same_host = of_rank["host"] == of_root["host"]
         place = f"rank {rank}" if is_same_host else f"rank {rank} ({of_rank['host']})"
-        _check_same_files(of_root["files"], of_rank["files"], place)
+        _check_same_files(of_root["files"], of_rank["files"], place, {*of_root["node_files"], *of_rank["node_files"]})
         for part, _, _ in _differences(of_root["graphs"], of_rank["graphs"]):
             raise RunError(f"ranks disagree: the topology has {part} on {place} than on rank 0. {_LIKELY_CAUSE}")
         _check_same_settings(of_root["same"], of_rank["same"], place)
@@ -76,6 +76,7 @@ def _description_of_rank(runs: Sequence[Scenario]) -> dict[str, Any]:
     return {
         "host": platform.node(),
         "files": _hashes_of_files(runs),
+        "node_files": sorted({name for run in runs for name in run.files().keys() - run.named_files}),
         "graphs": _hashes_of_graphs(runs),
         "same": settings,
     }
@@ -113,7 +114,9 @@ def _hashes_of_files(runs: Sequence[Scenario]) -> dict[str, str]:
     return hashes
 
 
-def _check_same_files(root_hashes: dict[str, str], other_hashes: dict[str, str], place: str) -> None:
+def _check_same_files(
+    root_hashes: dict[str, str], other_hashes: dict[str, str], place: str, node_files: set[str]
+) -> None:
     """Raise an error for the first file whose hash differs between rank 0 and the rank that `place` names."""
     difference = next(_differences(root_hashes, other_hashes), None)
     if difference is None:
@@ -125,7 +128,10 @@ def _check_same_files(root_hashes: dict[str, str], other_hashes: dict[str, str],
         how, where = "is missing", "rank 0"
     else:
         how, where = "has another content", place
-    raise RunError(f"ranks disagree: {name} {how} on {where}. Every host needs the same file")
+    advice = "Every host needs the same file"
+    if name in node_files:
+        advice = "A sweep or tuning needs the files of all nodes on every host. Copy them, or compare `variants`"
+    raise RunError(f"ranks disagree: {name} {how} on {where}. {advice}")
 
 
 def _check_same_settings(of_root: dict[str, Any], of_other: dict[str, Any], place: str) -> None:

@@ -180,6 +180,7 @@ def test_a_bad_file_is_named_with_its_node_and_host(content, words):
         ({"data": TABLE | {"file": ["0.csv"] * N}}, "listed twice"),
         ({"data": TABLE | {"file": "0.csv", "test_file": "test{node}.csv"}}, "needs one training file for each node"),
         ({"data": TABLE | {"file": ["4.csv", "test4.csv"], "drop": ["dose"]}, "n": 2}, "all 90 records belong to"),
+        ({"data": TABLE | {"test_file": "test*.csv"}}, "Only data.file takes a pattern"),
         ({"partition": {"kind": "iid"}}, "Use kind: node"),
         ({"data": TABLE | {"held_out": 0.1}, "partition": {"kind": "node", "held_out": 0.1}}, "such a split already"),
     ],
@@ -254,3 +255,15 @@ def test_check_lists_the_files_of_each_rank(folder):
     assert done.returncode == 0, done.stderr
     assert f"rank 1     needs {folder}/3.csv, {folder}/4.csv\n" in done.stdout
     assert ("are not checked" in done.stdout) == (folder == "elsewhere")
+
+
+@pytest.mark.slow
+def test_a_study_of_variants_resumes_until_a_file_changes():
+    """Its runs then equal those that were longer from the start."""
+    study = on() | {"variants": {"slow": {}, "fast": {"algorithm": SGT | {"eta": 0.1}}}}
+    run(study, checkpoint={"every": 2}, folder="saved")
+    resumed = fedsim.resume("saved", overrides={"schedule.horizon": 6})
+    assert [one.digest for one in resumed.runs] == [one.digest for one in run(study, schedule={"horizon": 6}).runs]
+    shutil.copy("test3.csv", "3.csv")
+    with pytest.raises(InputError, match=r"3\.csv changed since the run started"):
+        fedsim.resume("saved", overrides={"schedule.horizon": 8})

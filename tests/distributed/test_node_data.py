@@ -12,7 +12,20 @@ from pathlib import Path
 import numpy as np
 import pytest
 from support.launching import needs_mpi, run_helper
-from support.node_cases import CASES, ERRORS, METHODS, PRIVATE, TABLE, N, on, outcome, run, with_placeholders, write
+from support.node_cases import (
+    CASES,
+    ERRORS,
+    FEDAVG,
+    METHODS,
+    PRIVATE,
+    TABLE,
+    N,
+    on,
+    outcome,
+    run,
+    with_placeholders,
+    write,
+)
 
 import fedsim
 from fedsim.results.result import Result
@@ -42,6 +55,10 @@ def test_a_job_without_a_shared_disk_equals_one_process(tmp_path, monkeypatch, k
         "missing cells": rf"node 4 \(4.csv\) on host {host}: column 'dose' has 45 missing",
         "other order": rf"node 3 \(./test4.csv\) on host {host}: there is no file .* `order: given`",
         "pooled": r"node 2 \(2.csv\) .*centralised needs the records of all nodes",
+        # The advice must not be a tuning, which these hosts cannot run.
+        "sweep": "0.csv is missing on rank 1. A sweep or tuning needs the files of all nodes",
+        "no step": r"Set algorithm\.\w+=0.01$",
+        "huge step": r"Set algorithm\.eta=1\S*29$",
     }
     assert errors.keys() == expected.keys() & names, errors
     for name, message in errors.items():
@@ -56,6 +73,10 @@ def test_a_job_without_a_shared_disk_equals_one_process(tmp_path, monkeypatch, k
     assert own.digest == complete.digest
     columns = ["loss", "accuracy", "test_loss", "test_accuracy"]
     np.testing.assert_allclose(own.metrics[columns], complete.metrics[columns], rtol=1e-12)
+
+    variants = fedsim.load(tmp_path / "host0/variants").runs
+    expected_runs = run(on(), variants={"own": {}, "server": FEDAVG}).runs
+    assert [*map(outcome, variants)] == [*map(outcome, expected_runs)]
 
     # In one study, only the pooled baseline loads all files.
     runs = {one.facts["variant"]: one for one in fedsim.load(tmp_path / "study").runs}

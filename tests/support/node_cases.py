@@ -11,7 +11,7 @@ import torch
 from sklearn.datasets import dump_svmlight_file
 
 import fedsim
-from fedsim.errors import InputError
+from fedsim.errors import FedsimError
 from fedsim.parallel.collectives import connected
 
 N = 5
@@ -167,6 +167,9 @@ ERRORS = {
     "missing cells": on(data=TABLE | {"missing": "refuse"}),
     "other order": on(data=TABLE | {"file": [f"./test{node}.csv" for node in (0, 1, 2, 4, 3)]}),
     "pooled": on() | {"topology": SERVER, "algorithm": POOLED},
+    "sweep": on() | {"sweep": {"algorithm.eta": [0.1, 0.2]}},
+    "no step": on("module", NPZ) | {"algorithm": {"kind": "dproxsgt"}},
+    "huge step": on("module", NPZ) | {"algorithm": {"kind": "dproxsgt", "eta": 1e30}},
 }
 
 
@@ -195,9 +198,10 @@ if __name__ == "__main__":
     for name in names:
         try:
             run((CASES | ERRORS)[name], folder=name)
-        except InputError as error:
+        except FedsimError as error:
             errors[name] = str(error)
     run(with_placeholders(np.array_split(range(N), connected().size)[rank]), folder="placeholders")
+    run(on(), variants={"own": {}, "server": FEDAVG}, folder="variants")
     everything = on(data=TABLE | {"file": f"{root}/{{node}}.csv"})
     run(everything | FEDAVG, variants={"own": {}, "all": {"algorithm": POOLED}}, folder=f"{root}/study")
     if connected().size == N:

@@ -13,6 +13,7 @@ from fedsim.algorithms.spaces import keys_of, space_of, step_key
 from fedsim.api.search import Around, Scales, Space
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.compression.compressors import Compressor
+from fedsim.data.holding import holding_of
 from fedsim.errors import InputError
 from fedsim.results.advice import Finding, rounded
 from fedsim.runtime.pacing import pacing_warnings, ratio_of, rule_of, warnings_on_links
@@ -73,6 +74,12 @@ def tuning(p: Prepared, start: float, metric: str = "") -> dict[str, Any]:
     return {f"sweep.{name_of_step(p)}": {"around": rounded(start)}, "select.metric": metric, "select.trials": TRIALS}
 
 
+def _may_lack_files(p: Prepared) -> bool:
+    """Return whether a host may lack the files of other nodes, which a tuning needs."""
+    holding = holding_of(p.problem)
+    return bool(holding and holding.is_partial and holding.files)
+
+
 def fitted(
     p: Prepared, L: float | None, mu: float | None, missing: Collection[str], is_rescaled: bool
 ) -> list[Finding]:
@@ -86,6 +93,8 @@ def fitted(
     if L and step and (LR in missing or (given and (is_rescaled or given > 2 / L))):
         cause = f"the step size follows from L = {L:.3g}{' of the scaled columns' if is_rescaled else ''}"
         findings += [Finding(cause, {name_of_step(p): step}), *lazy_mixing(p)]
+    elif LR in missing and _may_lack_files(p):
+        findings.append(Finding("no known constant gives the step size, so try several", {name_of_step(p): 0.01}))
     elif LR in missing:
         findings.append(Finding("no known constant gives the step size, so it needs a tuning", tuning(p, 0.1)))
     if L:
@@ -160,7 +169,7 @@ def causes_of_divergence(p: Prepared, metric: str) -> list[Finding]:
         finding = Finding(f"the step size {step:.3g} is above 1/L = {1 / L:.3g}", {key: suitable})
     elif p.setting.adversary is not None:
         finding = Finding("the run has Byzantine nodes. Try a robust method", {})
-    elif suitable or p.setting.privacy is not None:  # A tuning would spend privacy.
+    elif suitable or _may_lack_files(p) or p.setting.privacy is not None:  # A tuning would spend privacy.
         finding = Finding(f"the method is unstable at the step size {step:.3g}", {key: rounded(step / 10)})
     else:
         finding = Finding("no known constant bounds the step size, so it needs a tuning", tuning(p, step / 10, metric))
