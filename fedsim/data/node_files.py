@@ -94,7 +94,16 @@ def assign_files(files: Mapping[str, Any], base: Path, n: int | None, needs_all:
     elif n is None:
         raise InputError(f"{key}: {NODE} needs the number of nodes. Use these data in a scenario")
 
-    holding = placement_for(n).hold(_client_names(listed), needs_all)
+    clients = _client_names(listed)
+    if listed and isinstance(file, str):
+        # In `*_train.csv`, only the star has the node's name.
+        nodes, _ = placement_for(n).place(())
+        node_by_path = {_path(file.replace("*", node), base): node for node in nodes}
+        paths = [_path(name, base) for name in listed]
+        if node_by_path.keys() == set(paths) and list(node_by_path) != paths:
+            clients = [node_by_path[path] for path in paths]
+
+    holding = placement_for(n).hold(clients, needs_all)
     for key, file in files.items():
         holding.files[key] = [file.replace(NODE, name) for name in holding.names] if has_node(file, base) else listed
     return holding

@@ -13,6 +13,7 @@ from sklearn.linear_model import LinearRegression, LogisticRegression
 from sklearn.metrics import log_loss, roc_auc_score
 from support.launching import cli
 from support.node_cases import DAYS, METHODS, NPZ, PRIVATE, RING, SGT, TABLE, N, arrays, frame, on, run, write
+from support.runs import prepared_run
 
 import fedsim
 from fedsim.errors import InputError
@@ -267,3 +268,21 @@ def test_a_study_of_variants_resumes_until_a_file_changes():
     shutil.copy("test3.csv", "3.csv")
     with pytest.raises(InputError, match=r"3\.csv changed since the run started"):
         fedsim.resume("saved", overrides={"schedule.horizon": 8})
+
+
+def test_the_star_of_a_pattern_names_the_node():
+    """Each node gets its own training and test file, although the graph has another order than the files."""
+    for size, site in enumerate(["east", "north", "west"], start=2):
+        for split in ("train", "test"):
+            pd.DataFrame({"a": range(size), "y": np.arange(size) + 0.5}).to_csv(f"{site}_{split}.csv", index=False)
+    data = {"kind": "csv", "file": "*_train.csv", "test_file": "{node}_test.csv", "label": "y"}
+    p = prepared_run(
+        {
+            "topology": nx.path_graph(["west", "east", "north"]),
+            "problem": {"kind": "least_squares", "data": data},
+            "algorithm": {"kind": "nids"},
+            "schedule": {"horizon": 1},
+        }
+    )
+    assert dict(zip(p.topology.names, p.problem.records, strict=True)) == {"east": 2, "north": 3, "west": 4}
+    assert [len(records) for records in p.problem.data.own_tests] == p.problem.records.tolist()
