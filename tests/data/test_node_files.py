@@ -49,8 +49,9 @@ def by_pandas(table, training=None):
 
 
 def by_sklearn(X, y):
-    model = LogisticRegression(C=1 / (0.1 * len(y)), fit_intercept=False, solver="newton-cg", tol=1e-12)
-    return model.fit(X, y).coef_.ravel()
+    model = LogisticRegression(fit_intercept=False, solver="newton-cg", tol=1e-12)
+    # The weights stand for the penalty, whose argument differs between versions of scikit-learn.
+    return model.fit(X, y, sample_weight=np.full(len(y), 1 / (0.1 * len(y)))).coef_.ravel()
 
 
 JOINED = pd.concat(map(frame, range(N)))
