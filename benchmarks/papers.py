@@ -20,17 +20,30 @@ FASHION_RECORDS = 60_000
 
 
 class Experiment(NamedTuple):
-    """A figure, and the columns that it needs, either of all observations or of the last one of each run."""
+    """A figure, and the columns that it needs, either of all observations or of the last one of each run.
+
+    `constants` computes further columns from the settings of a run.
+    """
 
     draw: Callable[..., None]
     n_panels: int
     columns: list[str]
     only_last: bool = False
+    constants: Callable[[Any], dict[str, Any]] = lambda _: {}
+
+
+def conditioning(settings: Any) -> dict[str, Any]:
+    curvatures = np.array(settings["problem"]["curvatures"])
+    return {"method": settings["algorithm"]["kind"].upper(), "condition": curvatures.max() / curvatures.min()}
+
+
+def batches(settings: Any) -> dict[str, Any]:
+    # The column `samples` does not give the epochs, because DEEPSTORM evaluates each batch at two points.
+    return {"records_per_round": settings["topology"]["n"] * settings["algorithm"]["batch"]["size"]}
 
 
 def condition(curves: Any, axis: Any) -> None:
-    parts = curves["variant"].str.extract(r"(?P<method>\w+).* (?P<condition>\d+)").astype({"condition": int})
-    medians = curves["gradients"].groupby([parts["condition"], parts["method"]]).median().unstack()
+    medians = curves.groupby(["condition", "method"])["gradients"].median().unstack()
     for method, colour, marker in zip(medians, COLOURS, MARKERS, strict=False):
         slope, _ = np.polyfit(np.log(medians.index), np.log(medians[method]), 1)
         axis.loglog(medians[method], color=colour, marker=marker, label=f"{method}, slope {slope:.2f}")
@@ -38,14 +51,26 @@ def condition(curves: Any, axis: Any) -> None:
     axis.legend()
 
 
+def epochs(curve: Any) -> Any:
+    return curve["round"] * curve["records_per_round"] / FASHION_RECORDS
+
+
 def accuracy(curves: Any, of_nodes: Any, of_mean: Any) -> None:
     for (variant, curve), colour in zip(curves.groupby("variant", sort=False), COLOURS, strict=False):
-        epochs = curve["samples"] / FASHION_RECORDS
-        of_nodes.plot(epochs, 100 * curve["node_test_accuracy"], color=colour, label=variant)
-        of_mean.plot(epochs, 100 * curve["test_accuracy"], color=colour)
+        of_nodes.plot(epochs(curve), 100 * curve["node_test_accuracy"], color=colour, label=variant)
+        of_mean.plot(epochs(curve), 100 * curve["test_accuracy"], color=colour)
     of_nodes.set(title="each node's own model", xlabel="epochs", ylabel="test accuracy, %", ylim=(0, 100))
     of_mean.set(title="mean of the models", xlabel="epochs", ylim=(0, 100))
     of_nodes.figure.legend(loc="outside upper center", ncols=3)
+
+
+def close_accuracies(curves: Any, whole: Any, detail: Any) -> None:
+    for (variant, curve), colour in zip(curves.groupby("variant", sort=False), COLOURS, strict=False):
+        whole.plot(epochs(curve), 100 * curve["node_test_accuracy"], color=colour, linewidth=1.2, label=variant)
+        detail.plot(epochs(curve), 100 * curve["node_test_accuracy"], color=colour, linewidth=1.2)
+    whole.set(title="each node's own model", xlabel="epochs", ylabel="test accuracy, %", ylim=(0, 100))
+    detail.set(title="the same, enlarged", xlabel="epochs", ylim=(84, 92))
+    whole.figure.legend(loc="outside upper center", ncols=3)
 
 
 def attack(curves: Any, axis: Any) -> None:
@@ -86,9 +111,11 @@ def band(curves: Any, of_lagrangian: Any, of_loads: Any) -> None:
     of_loads.legend()
 
 
+ACCURACIES = ["round", "node_test_accuracy", "test_accuracy"]
 EXPERIMENTS = {
-    "dadao-condition": Experiment(condition, 1, ["gradients", "distance"], only_last=True),
-    "cdproxsgt-fashion": Experiment(accuracy, 2, ["samples", "node_test_accuracy", "test_accuracy"]),
+    "dadao-condition": Experiment(condition, 1, ["gradients", "distance"], only_last=True, constants=conditioning),
+    "cdproxsgt-fashion": Experiment(accuracy, 2, ACCURACIES, constants=batches),
+    "dproxsgt-fashion": Experiment(close_accuracies, 2, ACCURACIES, constants=batches),
     "fzoos-fashion": Experiment(attack, 1, ["round", "queries", "bytes", "success"], only_last=True),
     "diff2-california": Experiment(privacy, 3, ["round", "loss", "test_loss", "stationarity"]),
     "router-band": Experiment(band, 2, ["round", "gap", *(f"load.0.{expert}" for expert in range(4))]),
@@ -101,7 +128,8 @@ def publish(name: str, runs: list[Any]) -> None:
     tables = []
     for run in runs:
         rows = run.metrics.tail(1) if experiment.only_last else run.metrics
-        tables.append(rows[experiment.columns].assign(variant=run.variant or run.name, seed=run.seed))
+        constants = experiment.constants(run.settings)
+        tables.append(rows[experiment.columns].assign(**constants, variant=run.variant or run.name, seed=run.seed))
     curves: Any = pd.concat(tables, ignore_index=True)
     file = RESULTS / f"{name}.csv"
     if file.exists():

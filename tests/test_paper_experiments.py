@@ -6,6 +6,7 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
+import yaml
 
 import fedsim
 from fedsim.runtime.build import prepare
@@ -47,3 +48,22 @@ def test_a_study_can_be_published_in_parts(tmp_path, papers):
         papers.publish("cdproxsgt-fashion", [run])
     stored = pd.read_csv(tmp_path / "cdproxsgt-fashion.csv")
     assert stored["variant"].value_counts().to_dict() == {"CDProxSGT": 3, "CHOCO-SGD": 3}
+
+
+def test_epochs_count_each_batch_once(tmp_path, papers):
+    """Five nodes read four records in each of two rounds, even if DEEPSTORM evaluates them at two points."""
+    papers.publish("dproxsgt-fashion", fedsim.run("paper/dproxsgt-fashion", short=True, folder=tmp_path / "run").runs)
+    last = pd.read_csv(tmp_path / "dproxsgt-fashion.csv").groupby("variant").last()
+    assert papers.epochs(last)[["DProxSGT", "DEEPSTORM"]].tolist() == [40 / 60_000] * 2
+
+
+def test_the_condition_numbers_come_from_the_problems(papers):
+    """They are the four that the stored curves have."""
+    stored = pd.read_csv(ROOT / "docs" / "papers" / "dadao-condition.csv")
+    problems = yaml.safe_load((ROOT / "scenarios" / "paper" / "dadao-condition.yaml").read_text())["report"]
+    settings = [
+        {"algorithm": {"kind": "nids"}, "problem": {"curvatures": 3 * np.array(curvatures)}}
+        for curvatures in problems["problem.curvatures"].values()
+    ]
+    conditions = [papers.conditioning(each)["condition"] for each in settings]
+    assert conditions == pytest.approx(sorted(stored["condition"].unique()))
