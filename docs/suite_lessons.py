@@ -14,7 +14,7 @@ ADVICE = [
         "private D-SGD; DIFF2 ties",
         "epsilon",
     ),
-    ("The same for a non-convex problem", "private D-SGD with a decaying step; DIFF2 is not clearly better", "private"),
+    ("The same for a non-convex problem", "private D-SGD with a decaying step; DIFF2 ties", "private"),
     ("The same with few or many records for each parameter", "private D-SGD with a decaying step; DIFF2 ties", "records"),
     ("A classifier is attacked with few queries", "FZooS, which is ahead", "attack"),
     ("Only slow function values are known, with a server", "`fd_sgd` along coordinates", "query-time"),
@@ -165,9 +165,9 @@ LESSONS = {
     "federated": """FedDyn and a server with momentum are ahead of FedAvg. The searches of FedProx and MOON set their
         additional terms to 0, so both are FedAvg with another step. EF21 and DIANA have no local steps, so a comparison
         after equally many rounds does not suit them. Twelve rounds only show the early phase of a training.""",
-    "private": """DIFF2 has the lower median at the same epsilon, with twice the traffic, but five seeds do not prove a
-        difference. **Its tuning has selected the period 1, so it uses no differences,** and only its tracking of the
-        mean gradient sets it apart. `dp_gossip` keeps its dagger after twice the trials, so it may be as good.
+    "private": """**DIFF2 ties with private D-SGD,** and sends twice its bytes. It has the lower median on these five seeds,
+        and the higher one on nine others. Its tuning selects the period 1, so it uses no differences, and only its tracking
+        of the mean gradient sets it apart.
 
         Both methods start with steps that are too large to converge, and only settle as these decay. The values
         therefore suit no other horizon. This epsilon does not cover the tuning.""",

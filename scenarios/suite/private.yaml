@@ -15,7 +15,7 @@ baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
   # the command, or a list of methods.
   tuned:
-    diff2_gossip: {algorithm.eta: 32.6, algorithm.clip_grad: 0.22, algorithm.clip_diff: 0.0793, algorithm.restart_period: 1, algorithm.eta.decay: cosine}
-    dp_gossip: {algorithm.eta: 4530.0, algorithm.clip_grad: 0.000422, algorithm.eta.decay: cosine}
-  unsettled: [dp_gossip]
+    diff2_gossip: {algorithm.eta: 54.4, algorithm.clip_grad: 0.158, algorithm.clip_diff: 0.578, algorithm.restart_period: 1, algorithm.eta.decay: cosine}
+    dp_gossip: {algorithm.eta: 517.0, algorithm.clip_grad: 0.0102, algorithm.eta.decay: cosine}
+  unsettled: [diff2_gossip, dp_gossip]
   task: x9bfc02c19c
