@@ -101,13 +101,13 @@ LESSONS = {
         None of them compresses: LEAD and BEER have no proximal step, and CHOCO-SGD is not exact. The compressor, top-k
         with a fifth of the numbers, is not tuned.""",
     "epsilon": """**DIFF2 has no win on this task.** On the graph, it ties with `dp_gossip` at every epsilon, and sends
-        twice its bytes. In five of its six rows, it has the period 1, which uses no differences.
+        twice its bytes. At epsilon 3 and 10, both of its forms have the period 1, which uses no differences.
         DIFF2's gain in theory is for non-convex problems and many rounds, whereas
         this problem is convex and has 100 rounds. [`records`](records.md) has a non-convex one.
 
-        The noise between seeds is as large as most differences. At epsilon 3, `diff2_gd` and `dp_gd` are the same
-        method with the same values, and still differ by a third. Several methods have the values of a rival or of another
-        epsilon, which beat those of their own search.
+        The noise between seeds is as large as most differences, and can mislead the search. Four rows keep the values of
+        version 0.8.0, which are two to three times as good on nine other seeds: `diff2_gd` at epsilon 3 and 10, and `dp_gd`
+        and `diff2_gossip` at 10.
 
         The rivals are private D-SGD, which is the only other private method on a graph, and the baselines of the DIFF2
         paper with a server. These epsilons do not cover the tuning.""",

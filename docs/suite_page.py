@@ -51,13 +51,13 @@ again.
 ## How the numbers were made
 
 All methods of a panel had the same budget and the same search. Its table is followed by the numbers of trials and tuning
-seeds, and by any exception. Tasks with random data, values or times have at least three tuning seeds. Most others have
+seeds, and its page names any exception. Tasks with random data, values or times have at least three tuning seeds. Most others have
 one, even for methods with random clocks. No task was adjusted to make a method win, but `attack` was chosen because it
 suits FZooS.
 
 Tuned steps often exceed those that theory permits. Accelerated methods are tuned by the L and mu that they assume.
 The reference explains when a method [wins](../reference/tuning.md#winner-or-ahead).
-`make suite` computes everything again.
+`make suite` tunes everything again, and also replaces the values that a task has kept from an earlier version.
 
 Numbers are medians and quartiles on seeds that the tuning has not seen. The other costs are those up to the answer. A
 dual gradient is the exact solution of a local problem, and costs many gradients. A communication is an exchange of two

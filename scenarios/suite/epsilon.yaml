@@ -31,26 +31,26 @@ baselines:
   tuned:
     - report: {privacy.epsilon: 1}
       values:
-        diff2_gd with a server: {algorithm.eta: 6.91, algorithm.clip_grad: 0.0757, algorithm.clip_diff: 0.00589, algorithm.restart_period: 1, algorithm.eta.decay: none}
-        dp_gd with a server: {algorithm.eta: 4.88, algorithm.clip_grad: 0.0972, algorithm.eta.decay: none}
-        dp_srm with a server: {algorithm.eta: 17.8, algorithm.clip_grad: 0.0592, algorithm.clip_diff: 0.0201, algorithm.momentum: 1.0, algorithm.eta.decay: cosine}
-        diff2_gossip: {algorithm.eta: 2.51, algorithm.clip_grad: 0.233, algorithm.clip_diff: 0.0104, algorithm.restart_period: 13, algorithm.eta.decay: none}
-        dp_gossip: {algorithm.eta: 6.91, algorithm.clip_grad: 0.0757, algorithm.eta.decay: none}
-      unsettled: [diff2_gd with a server, dp_srm with a server]
+        diff2_gd with a server: {algorithm.eta: 4.77, algorithm.clip_grad: 0.251, algorithm.clip_diff: 0.0405, algorithm.restart_period: 4, algorithm.eta.decay: cosine}
+        dp_gd with a server: {algorithm.eta: 15.2, algorithm.clip_grad: 0.0471, algorithm.eta.decay: none}
+        dp_srm with a server: {algorithm.eta: 5.01, algorithm.clip_grad: 0.267, algorithm.clip_diff: 0.0406, algorithm.momentum: 0.3, algorithm.eta.decay: cosine}
+        diff2_gossip: {algorithm.eta: 5.27, algorithm.clip_grad: 0.274, algorithm.clip_diff: 0.0526, algorithm.restart_period: 2, algorithm.eta.decay: cosine}
+        dp_gossip: {algorithm.eta: 4.36, algorithm.clip_grad: 0.114, algorithm.eta.decay: none}
+      unsettled: []
     - report: {privacy.epsilon: 3}
       values:
         diff2_gd with a server: {algorithm.eta: 2.69, algorithm.clip_grad: 0.264, algorithm.clip_diff: 0.116, algorithm.restart_period: 1, algorithm.eta.decay: none}
-        dp_gd with a server: {algorithm.eta: 2.69, algorithm.clip_grad: 0.264, algorithm.eta.decay: none}
-        dp_srm with a server: {algorithm.eta: 2.69, algorithm.clip_grad: 0.264, algorithm.clip_diff: 0.116, algorithm.momentum: 0.279, algorithm.eta.decay: none}
-        diff2_gossip: {algorithm.eta: 2.69, algorithm.clip_grad: 0.264, algorithm.clip_diff: 0.116, algorithm.restart_period: 1, algorithm.eta.decay: none}
-        dp_gossip: {algorithm.eta: 8.49, algorithm.clip_grad: 0.114, algorithm.eta.decay: cosine}
-      unsettled: [diff2_gd with a server, dp_gd with a server, diff2_gossip]
+        dp_gd with a server: {algorithm.eta: 5.22, algorithm.clip_grad: 0.266, algorithm.eta.decay: cosine}
+        dp_srm with a server: {algorithm.eta: 12.8, algorithm.clip_grad: 0.0785, algorithm.clip_diff: 0.0929, algorithm.momentum: 1.0, algorithm.eta.decay: cosine}
+        diff2_gossip: {algorithm.eta: 4.84, algorithm.clip_grad: 0.311, algorithm.clip_diff: 0.0351, algorithm.restart_period: 1, algorithm.eta.decay: cosine}
+        dp_gossip: {algorithm.eta: 6.3, algorithm.clip_grad: 0.0782, algorithm.eta.decay: none}
+      unsettled: [diff2_gd with a server, dp_srm with a server, diff2_gossip]
     - report: {privacy.epsilon: 10}
       values:
         diff2_gd with a server: {algorithm.eta: 5.53, algorithm.clip_grad: 0.461, algorithm.clip_diff: 0.0876, algorithm.restart_period: 1, algorithm.eta.decay: cosine}
         dp_gd with a server: {algorithm.eta: 5.53, algorithm.clip_grad: 0.461, algorithm.eta.decay: cosine}
-        dp_srm with a server: {algorithm.eta: 2.69, algorithm.clip_grad: 0.264, algorithm.clip_diff: 0.116, algorithm.momentum: 0.279, algorithm.eta.decay: none}
+        dp_srm with a server: {algorithm.eta: 6.63, algorithm.clip_grad: 0.75, algorithm.clip_diff: 0.0373, algorithm.momentum: 0.0934, algorithm.eta.decay: cosine}
         diff2_gossip: {algorithm.eta: 5.53, algorithm.clip_grad: 0.461, algorithm.clip_diff: 0.156, algorithm.restart_period: 1, algorithm.eta.decay: cosine}
-        dp_gossip: {algorithm.eta: 5.53, algorithm.clip_grad: 0.461, algorithm.eta.decay: cosine}
-      unsettled: [dp_srm with a server, diff2_gossip, diff2_gd with a server, dp_gd with a server]
+        dp_gossip: {algorithm.eta: 7.54, algorithm.clip_grad: 0.591, algorithm.eta.decay: cosine}
+      unsettled: [diff2_gossip]
   task: x81a2422c23
