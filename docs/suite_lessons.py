@@ -18,7 +18,7 @@ ADVICE = [
     ("The same with few or many records for each parameter", "private D-SGD with a decaying step; DIFF2 ties", "records"),
     ("A classifier is attacked with few queries", "FZooS, which is ahead", "attack"),
     ("Only slow function values are known, with a server", "`fd_sgd` along coordinates", "query-time"),
-    ("Only function values are known, on a graph", "FZooS, which is ahead; FedZO along coordinates for far fewer bytes", "black-box"),
+    ("Only function values are known, on a graph", "FedZO along coordinates; FZooS may save queries, but sends far more bytes", "black-box"),
     ("A training must balance its experts", "a bias or an auxiliary loss; both need a tuned strength", "bias-or-loss"),
     ("Hosts balance their experts", "a global sum, or else gossip on a well-connected graph", "experts"),
     ("The same if the latency limits their steps", "gossip on a ring, which loses some score on many hosts", "experts-seconds"),
@@ -123,17 +123,17 @@ LESSONS = {
         and SCAFFOLD from its paper, and single steps with finite differences along random directions or coordinates.
         Methods that are made for attacks, such as a greedy search over the pixels, are missing and may be better.""",
     "query-time": """The key `gradient_seconds` is the time of a query. **FZooS wins nowhere on this task.** With the
-        slowest queries, it needs a fifth of the queries of SCAFFOLD and FedZO, the rivals in its paper. But `fd_sgd`,
+        slowest queries, it needs 36 % of the queries of SCAFFOLD and 24 % of those of FedZO, the rivals in its paper. But `fd_sgd`,
         which takes one step with finite differences in each round, is faster in all panels if its differences follow
         the coordinates.
 
         **One exact gradient step solves this quadratic,** because the mean Hessian is a multiple of the identity. So
-        `fd_sgd` with the step 0.375 and differences of 0.02 along all 30 coordinates needs only 310 queries. SciPy's
+        `fd_sgd` with differences along all 30 coordinates needs only 310 queries. SciPy's
         central solver COBYQA needs 320, if it pays five queries for each value of the mean (`python -m
         benchmarks.central_solver`). But it waits for the clients 64 times.
 
-        The rows with † have their values from another panel. SCAFFOLD's time depends strongly on the seed: in the first two panels, its medians on five other seeds
-        are 18 and 40 s, so FZooS has no reliable lead over it there.
+        In the first panel, FZooS keeps the values of version 0.8.0, which are 2.6 times as fast on nine other seeds as those
+        of its search. SCAFFOLD's time depends strongly on the seed. In the second panel, FZooS is faster than it on those nine.
 
         The seconds leave out the time in which FZooS fits its Gaussian processes. It has 1,000 features instead of
         10,000, which makes the task affordable.""",
@@ -171,8 +171,8 @@ LESSONS = {
 
         Both methods start with steps that are too large to converge, and only settle as these decay. The values
         therefore suit no other horizon. This epsilon does not cover the tuning.""",
-    "black-box": """FZooS is ahead after these 2,500 queries, and its curve passes that of its best rival after about
-        half of them. It sends 2,800 times the bytes, and fits Gaussian processes, so it only suits expensive
+    "black-box": """**FZooS has the lowest median after these 2,500 queries, but five seeds do not prove a lead.** Its curve
+        passes that of its best rival after about half of the queries. It sends 1,600 times the bytes, and fits Gaussian processes, so it only suits expensive
         functions. A smooth quadratic with ten variables is easy for a surrogate, and FZooS loses on the larger one of
         [`query-time`](query-time.md).
 

@@ -17,8 +17,8 @@ baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
   # the command, or a list of methods.
   tuned:
-    fedzo_gossip along coordinates: {algorithm.optimiser.step: 0.00913, algorithm.estimator.directions: 6, algorithm.estimator.smoothing: 0.00467}
+    fedzo_gossip along coordinates: {algorithm.optimiser.step: 0.00517, algorithm.estimator.directions: 3, algorithm.estimator.smoothing: 0.00774}
     fzoos_gossip: {algorithm.optimiser.step: 0.00434, algorithm.active: 1, algorithm.server_active: 1, algorithm.radius: 0.206}
-    fedzo_gossip: {algorithm.optimiser.step: 0.0223, algorithm.estimator.directions: 1, algorithm.estimator.smoothing: 0.0116}
-  unsettled: [fedzo_gossip]
+    fedzo_gossip: {algorithm.optimiser.step: 0.0212, algorithm.estimator.directions: 2, algorithm.estimator.smoothing: 0.000767}
+  unsettled: []
   task: x896c24245d

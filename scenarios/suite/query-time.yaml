@@ -29,25 +29,25 @@ baselines:
     - report: {cluster.compute.gradient_seconds: 0.003}
       values:
         fzoos with 1000 features: {algorithm.optimiser.step: 0.0158, algorithm.local_steps: 11, algorithm.active: 2, algorithm.server_active: 7, algorithm.radius: 0.00751}
-        fd_sgd along coordinates: {algorithm.step: 0.338, algorithm.estimator.directions: 26, algorithm.estimator.smoothing: 0.0191}
-        fedzo: {algorithm.optimiser.step: 0.00648, algorithm.local_steps: 32, algorithm.estimator.directions: 2, algorithm.estimator.smoothing: 0.00726}
-        scaffold_zo: {algorithm.optimiser.step: 0.0115, algorithm.local_steps: 32, algorithm.estimator.directions: 5, algorithm.estimator.smoothing: 0.0385, algorithm.option: 2}
-        fd_sgd: {algorithm.step: 0.264, algorithm.estimator.directions: 43, algorithm.estimator.smoothing: 0.00311}
-      unsettled: [fzoos with 1000 features]
+        fd_sgd along coordinates: {algorithm.step: 0.373, algorithm.estimator.directions: 30, algorithm.estimator.smoothing: 0.0232}
+        fedzo: {algorithm.optimiser.step: 0.0267, algorithm.local_steps: 4, algorithm.estimator.directions: 13, algorithm.estimator.smoothing: 0.0135}
+        scaffold_zo: {algorithm.optimiser.step: 0.0188, algorithm.local_steps: 13, algorithm.estimator.directions: 49, algorithm.estimator.smoothing: 0.0284, algorithm.option: 2}
+        fd_sgd: {algorithm.step: 0.269, algorithm.estimator.directions: 41, algorithm.estimator.smoothing: 0.004}
+      unsettled: []
     - report: {cluster.compute.gradient_seconds: 0.03}
       values:
         fzoos with 1000 features: {algorithm.optimiser.step: 0.0158, algorithm.local_steps: 11, algorithm.active: 2, algorithm.server_active: 7, algorithm.radius: 0.00751}
-        fd_sgd along coordinates: {algorithm.step: 0.338, algorithm.estimator.directions: 26, algorithm.estimator.smoothing: 0.0191}
-        fedzo: {algorithm.optimiser.step: 0.0221, algorithm.local_steps: 7, algorithm.estimator.directions: 6, algorithm.estimator.smoothing: 0.00337}
-        scaffold_zo: {algorithm.optimiser.step: 0.0187, algorithm.local_steps: 11, algorithm.estimator.directions: 11, algorithm.estimator.smoothing: 0.00205, algorithm.option: 2}
-        fd_sgd: {algorithm.step: 0.235, algorithm.estimator.directions: 36, algorithm.estimator.smoothing: 0.00928}
-      unsettled: [fd_sgd along coordinates]
+        fd_sgd along coordinates: {algorithm.step: 0.395, algorithm.estimator.directions: 26, algorithm.estimator.smoothing: 0.0192}
+        fedzo: {algorithm.optimiser.step: 0.0254, algorithm.local_steps: 4, algorithm.estimator.directions: 11, algorithm.estimator.smoothing: 0.00791}
+        scaffold_zo: {algorithm.optimiser.step: 0.0417, algorithm.local_steps: 3, algorithm.estimator.directions: 22, algorithm.estimator.smoothing: 0.00978, algorithm.option: 2}
+        fd_sgd: {algorithm.step: 0.233, algorithm.estimator.directions: 37, algorithm.estimator.smoothing: 0.00312}
+      unsettled: []
     - report: {cluster.compute.gradient_seconds: 0.3}
       values:
-        fzoos with 1000 features: {algorithm.optimiser.step: 0.0222, algorithm.local_steps: 5, algorithm.active: 2, algorithm.server_active: 3, algorithm.radius: 0.0177}
-        fd_sgd along coordinates: {algorithm.step: 0.338, algorithm.estimator.directions: 26, algorithm.estimator.smoothing: 0.0191}
-        fedzo: {algorithm.optimiser.step: 0.0307, algorithm.local_steps: 3, algorithm.estimator.directions: 6, algorithm.estimator.smoothing: 0.00259}
-        scaffold_zo: {algorithm.optimiser.step: 0.0318, algorithm.local_steps: 6, algorithm.estimator.directions: 6, algorithm.estimator.smoothing: 0.00343, algorithm.option: 2}
-        fd_sgd: {algorithm.step: 0.166, algorithm.estimator.directions: 18, algorithm.estimator.smoothing: 0.00664}
+        fzoos with 1000 features: {algorithm.optimiser.step: 0.0236, algorithm.local_steps: 5, algorithm.active: 2, algorithm.server_active: 3, algorithm.radius: 0.00744}
+        fd_sgd along coordinates: {algorithm.step: 0.386, algorithm.estimator.directions: 30, algorithm.estimator.smoothing: 0.0193}
+        fedzo: {algorithm.optimiser.step: 0.0408, algorithm.local_steps: 2, algorithm.estimator.directions: 7, algorithm.estimator.smoothing: 0.00589}
+        scaffold_zo: {algorithm.optimiser.step: 0.0535, algorithm.local_steps: 2, algorithm.estimator.directions: 13, algorithm.estimator.smoothing: 0.0071, algorithm.option: 2}
+        fd_sgd: {algorithm.step: 0.168, algorithm.estimator.directions: 19, algorithm.estimator.smoothing: 0.00579}
       unsettled: [fd_sgd along coordinates]
   task: x1c3ab710d3
