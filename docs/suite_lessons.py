@@ -69,8 +69,8 @@ LESSONS = {
         quartiles, so this task has no separate tuning seeds or stored baselines.""",
     "experts": """The key is the number of hosts. **After equal steps, gossip balances about as well as the global
         sum,** and sends 2 to 11 times its bytes. One token changes MaxVio by 0.004, so the medians of a panel differ by
-        at most four tokens. The global sum is last on 16 hosts, where it has only one tuning. Local loads have the rate of 4 hosts
-        there. On 64 hosts, an exponential graph still keeps the score of the optimum, whereas a ring loses
+        at most four tokens. The global sum is last on 16 hosts, where it has only one tuning. There, `local loads` has the update
+        rate that was tuned for 4 hosts. On 64 hosts, an exponential graph still keeps the score of the optimum, whereas a ring loses
         1.4 % of it within these 150 steps. Local loads can balance the experts, too, but they lose up to 4 % of the
         score, which MaxVio does not show. They need no messages.
 
@@ -107,7 +107,8 @@ LESSONS = {
 
         The noise between seeds is as large as most differences, and can mislead the search. Four rows keep the values of
         version 0.8.0, which are two to three times as good on nine other seeds: `diff2_gd` at epsilon 3 and 10, and `dp_gd`
-        and `diff2_gossip` at 10.
+        and `diff2_gossip` at 10. These values come from searches with 128 trials, partly those of their rivals. So the four
+        rows had more effort than the others.
 
         The rivals are private D-SGD, which is the only other private method on a graph, and the baselines of the DIFF2
         paper with a server. These epsilons do not cover the tuning.""",
@@ -124,7 +125,7 @@ LESSONS = {
         Methods that are made for attacks, such as a greedy search over the pixels, are missing and may be better.""",
     "query-time": """The key `gradient_seconds` is the time of a query. **FZooS wins nowhere on this task.** With the
         slowest queries, it needs 36 % of the queries of SCAFFOLD and 24 % of those of FedZO, the rivals in its paper. But `fd_sgd`,
-        which takes one step with finite differences in each round, is faster in all panels if its differences follow
+        which takes one step with finite differences in each round, is faster for every query time if its differences follow
         the coordinates.
 
         **One exact gradient step solves this quadratic,** because the mean Hessian is a multiple of the identity. So
@@ -132,8 +133,8 @@ LESSONS = {
         central solver COBYQA needs 320, if it pays five queries for each value of the mean (`python -m
         benchmarks.central_solver`). But it waits for the clients 64 times.
 
-        In the first panel, FZooS keeps the values of version 0.8.0, which are 2.6 times as fast on nine other seeds as those
-        of its search. SCAFFOLD's time depends strongly on the seed. In the second panel, FZooS is faster than it on those nine.
+        At 0.003 s, FZooS keeps the values of version 0.8.0, which are 2.6 times as fast on nine other seeds as those
+        of its search. SCAFFOLD's time depends strongly on the seed. At 0.03 s, FZooS is faster than it on those nine.
 
         The seconds leave out the time in which FZooS fits its Gaussian processes. It has 1,000 features instead of
         10,000, which makes the task affordable.""",

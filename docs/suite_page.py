@@ -89,7 +89,7 @@ def page(task: str) -> str:
             paragraphs.append(wrapped(effort(panel, trials, n_seeds)))
     for name, gain in facts["random_gains"].items():
         if gain > NOTABLE_GAIN:
-            paragraphs.append(f"Random values improve the result of `{name}` by {100 * gain:.0f}\N{NO-BREAK SPACE}%.")
+            paragraphs.append(f"A random search improves the tuned `{name}` by {100 * gain:.0f}\N{NO-BREAK SPACE}%.")
     paragraphs.append("[Which method when](README.md#how-the-numbers-were-made) explains the numbers and the mark †.")
     return "\n\n".join(filter(None, paragraphs)) + "\n"
 

@@ -70,9 +70,9 @@ class DIFF2GD(PrivateAlgorithm):
     needs 15-25 % less noise than the paper's closed form (`privacy.calibration: paper`). With T = 1, the method is
     DP-GD.
 
-    fedsim computes whether DIFF2 can help: it cannot if the reported `stable period` is below 2. DIFF2 reduces the norm
-    of the gradient, which is the paper's measure of utility. For small networks with a tuned step size, its loss is
-    often no better than that of DP-GD.
+    fedsim computes whether DIFF2 can help: it cannot if the reported `stable period` is below 2. DIFF2 aims at a small
+    norm of the gradient, which is the paper's measure of utility. For small networks with a tuned step size, it is
+    often no better than DP-GD.
 
     Attributes:
         eta: step size, a number or a schedule. `auto` is 1/L.

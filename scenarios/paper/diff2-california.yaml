@@ -1,9 +1,9 @@
 # yaml-language-server: $schema=../../fedsim/schema.json
 name: diff2-california
 claim: >-
-  With the paper's network on California Housing, DIFF2-GD and DP-GD tie at epsilon 3. At epsilon 5, DIFF2-GD has a
-  smaller gradient, but the same training loss. Each selects from eight cells of the paper's grid. (Murata & Suzuki,
-  ICML 2023; one hour on one core.) It needs `fedsim data get california_housing`.
+  With the paper's network on California Housing, DIFF2-GD has no reliable lead over DP-GD at epsilon 3 and 5. Each
+  selects from eight cells of the paper's grid. (Murata & Suzuki, ICML 2023; one hour on one core.) It needs
+  `fedsim data get california_housing`.
 seeds: 5
 data_seed: 0
 topology: {kind: server, n: 10}

@@ -2,7 +2,8 @@
 # Rank your method: `fedsim run suite/private algorithm.kind=mine.py:Mine`
 name: suite-private
 claim: >-
-  A non-convex problem with differential privacy on a ring of 8 nodes.
+  A non-convex problem with differential privacy on a ring of 8 nodes. The metric `stationarity` is the squared
+  gradient mapping.
 topology: {kind: ring, n: 8}
 problem: {kind: shared_curvature, records: 2000, dim: 10}
 privacy: {epsilon: 3, delta: 1.0e-5, trust: local}
