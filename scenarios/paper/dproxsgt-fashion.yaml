@@ -4,7 +4,7 @@ claim: >-
   LeNet5 on Fashion-MNIST on a ring of five workers with two classes each, in the size of Yan et al. (ICML 2023):
   100 epochs with batches of 8, step size 0.01 and clipping at 10. Four variants have l1 1e-4, and two send the largest
   30 % of each tensor. Test accuracies of the workers' own models, read off their figures: all-reduce 90.4, DProxSGT
-  90.1, DEEPSTORM 89.9, large batches 88.0 %; compressed: CDProxSGT 89.8, CHOCO-SGD 45 %. A variant takes one or two
+  90.1, DEEPSTORM 89.9, large batches 88.0 %; compressed: CDProxSGT 89.8, CHOCO-SGD 45 %. A variant takes up to two
   hours on one core. It needs `fedsim data get fashion_mnist`; the short form uses synthetic images.
 topology: {kind: ring, n: 5}
 problem:
