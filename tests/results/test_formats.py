@@ -20,8 +20,14 @@ INTERRUPTED = [
 
 @pytest.fixture
 def saved(tmp_path):
-    """Return a copy of a folder that an earlier version wrote."""
-    return lambda *parts: Path(shutil.copytree(FORMATS.joinpath(*parts), tmp_path / parts[-1]))
+    """Return a copy of a folder that an earlier version wrote, next to the data files of this version."""
+
+    def copy(version, *parts):
+        if (FORMATS / version / "data").exists():
+            shutil.copytree(FORMATS / version / "data", tmp_path / "data")
+        return Path(shutil.copytree(FORMATS.joinpath(version, *parts), tmp_path / parts[-1]))
+
+    return copy
 
 
 def assert_ends_as(result, expected):

@@ -20,6 +20,8 @@ from fedsim.errors import Stopped
 RIDGE = {"kind": "ridge", "l2": 0.5, "data": {"kind": "synthetic_regression", "samples": 12, "dim": 4}}
 CLASSES = {"kind": "synthetic_classification", "samples": 12, "dim": 4, "classes": 3}
 NETWORK = {"kind": "module", "model": "mlp", "hidden": [3], "data": {**CLASSES, "samples": 16}}
+# One raw table for each node, with categories and missing cells.
+SITES = {"kind": "csv", "file": "data/{node}.csv", "label": "y", "missing": "mean", "categorical": ["ward"]}
 LOCAL_STEPS = {"local_steps": 2, "batch": {"size": 4}, "optimiser": {"kind": "sgd", "step": 0.05}}
 # Messages are still on their way when the run is interrupted.
 UNEQUAL = {"compute": {"gradient_seconds": 0.1, "speed": [1, 2, 0.5, 1, 1]}, "links": {"upload": 1, "latency": 0.2}}
@@ -76,6 +78,12 @@ RUNS = {
         "algorithm": {"kind": "ditto", "participants": 3, **LOCAL_STEPS},
         "schedule": {"horizon": 12},
     },
+    "sites": {
+        "topology": {"kind": "server", "n": 7},
+        "problem": {"kind": "logistic", "l2": 0.1, "data": SITES},
+        "algorithm": {"kind": "scaffold", "participants": 4, **LOCAL_STEPS},
+        "schedule": {"horizon": 12},
+    },
 }
 COMMON = {"record": {"every": 2}, "checkpoint": {"every": 5}}
 STUDY = {
@@ -125,16 +133,20 @@ def _kill_in_the_middle(folder: Path) -> None:
 
 def main(root: Path) -> None:
     """Write all folders."""
+    data = shutil.copytree(Path(__file__).parents[2] / "search" / "sites", root / "data")
     expected = {}
     for name, sections in RUNS.items():
         scenario = {"name": name, **sections, **COMMON}
+        # Results contain the path of the working directory. Once it is gone, they find their data in `root`.
         with tempfile.TemporaryDirectory() as scratch:
-            result = fedsim.run(scenario, folder=Path(scratch, name))
-            last = result.metrics.iloc[-1].to_dict()
+            shutil.copytree(data, Path(scratch, "data"))
+            os.chdir(scratch)
+            last = fedsim.run(scenario, folder=name).metrics.iloc[-1].to_dict()
+            with suppress(Stopped):
+                fedsim.run(scenario, folder=root / "interrupted" / name, progress=interrupt)
+            os.chdir("/")
         del last["wall_seconds"]
         expected[name] = {key: value for key, value in last.items() if isinstance(value, int | float)}
-        with suppress(Stopped):
-            fedsim.run(scenario, folder=root / "interrupted" / name, progress=interrupt)
         assert fedsim.load(root / "interrupted" / name).status == "interrupted"
     _kill_in_the_middle(root / "killed")
     fedsim.run(STUDY, folder=root / "study")
@@ -148,6 +160,4 @@ def main(root: Path) -> None:
 if __name__ == "__main__":
     target = Path(sys.argv[1]).resolve()
     shutil.rmtree(target, ignore_errors=True)
-    # Results contain the path of the working directory.
-    os.chdir("/")
     main(target)
