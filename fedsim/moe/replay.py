@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Annotated, Any, ClassVar, Literal
@@ -18,7 +17,7 @@ from fedsim.errors import InputError
 from fedsim.moe import rules, theory
 from fedsim.moe.gossip import gossiped, require_graph, sums_loads
 from fedsim.moe.host_routing import SUM_NAMES, HostRouting
-from fedsim.moe.replay_metrics import View
+from fedsim.moe.replay_metrics import View, metrics_of_all_biases
 from fedsim.moe.router_scores import Batch, RouterScores
 from fedsim.moe.rules import Balancing
 
@@ -226,14 +225,16 @@ class RouterReplay(Balancing, SyncAlgorithm):
 
         The engine averages the vectors over the hosts, and `View` unpacks the mean for the metrics.
         """
-        # The mean must not mix the biases of different hosts. So with two hosts, a and b become `[a, 0]` and `[0, b]`.
-        n_rows = len(s.bias)
-        padded_biases = torch.zeros(n_rows, f.n, *s.bias.shape[1:], dtype=torch.float64)
-        padded_biases[torch.arange(n_rows), torch.from_numpy(f.nodes)] = s.bias
-        parts = [padded_biases.flatten(1), s.own.flatten(1).double(), s.sums, s.optimum.expand(n_rows, 1)]
-        return torch.cat(parts, dim=1)
+        bias = s.bias.flatten(1)
+        of_host_0 = bias.where(torch.from_numpy(f.nodes == 0)[:, None], 0.0)
+        return torch.cat([of_host_0, bias, s.own.flatten(1).double(), s.sums, s.optimum.expand(len(bias), 1)], dim=1)
 
-    def metrics(self, setting: Setting) -> dict[str, Callable[[torch.Tensor], float]]:
+    @property
+    def _stored_slot(self) -> int:
+        """The number of a host's biases. Saved models have a slot of this length for every host."""
+        return self._problem.dim
+
+    def metrics(self, setting: Setting) -> dict[str, Any]:
         """Return all metrics that have a meaning for this rule and these scores."""
         problem = self._problem
         has_dual = self._selects_by_common_added_bias
@@ -259,7 +260,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
         names = list(theory.load_metrics(np.ones((1, problem.experts)), hosts=1))  # Any loads give the names.
         names += [name for name in applies if applies[name]]
         names += theory.names_by_expert(problem.layers, problem.experts)
-        return {name: partial(self._metric, name) for name in names}
+        return {name: partial(self._metric, name) for name in names} | metrics_of_all_biases(problem)
 
     def _metric(self, name: str, mean: torch.Tensor) -> float:
         """Compute a metric from the mean of the hosts' vectors of `local_model`, which is the first row of `mean`."""

@@ -1,4 +1,4 @@
-"""Metrics of `router_replay`, computed from the mean of all hosts' output vectors."""
+"""Metrics of `router_replay`, computed from the hosts' output vectors."""
 
 from __future__ import annotations
 
@@ -11,10 +11,25 @@ from fedsim.data.holding import has_all_records
 from fedsim.moe import theory
 from fedsim.moe.host_routing import SUM_NAMES
 from fedsim.moe.oracle import dual_value
-from fedsim.system.rank_parts import RankPart
+from fedsim.system.rank_parts import OfExtremes, RankPart
 
 if TYPE_CHECKING:
     from fedsim.moe.router_scores import RouterScores
+
+
+def metrics_of_all_biases(problem: RouterScores) -> dict[str, OfExtremes]:
+    """Return the largest difference of the biases between hosts (`bias_spread`) and between experts (`bias_range`)."""
+
+    def biases(terms: NDArray) -> NDArray:
+        return terms[:, problem.dim : 2 * problem.dim] * problem.n
+
+    def ranges(terms: NDArray) -> NDArray:
+        return np.ptp(biases(terms).reshape(-1, problem.layers, problem.experts), axis=2)
+
+    return {
+        "bias_spread": OfExtremes(biases, lambda lowest, highest: float((highest - lowest).max())),
+        "bias_range": OfExtremes(ranges, lambda _, highest: float(highest.max())),
+    }
 
 
 class View:
@@ -23,26 +38,22 @@ class View:
     def __init__(self, mean: NDArray[np.float64], problem: RouterScores) -> None:
         """Unpack the mean of the vectors that the hosts report.
 
-        A host's vector has four parts, in this order:
+        A host's vector has five parts, in this order:
 
-        - biases `[hosts, layers, E]`: only its own are filled in, so the sum of `[a, 0]` and `[0, b]` is `[a, b]`.
+        - its biases `[layers, E]` if it is host 0, and otherwise zeros.
+        - its biases, for `metrics_of_all_biases` and the saved models.
         - loads `[layers, E]` of its own tokens.
         - totals `[SUM_NAMES, layers]` over its own tokens.
         - the optimum, a single number.
         """
         self.problem = problem
-        n_hosts = problem.n
-        n_biases = n_hosts * problem.layers * problem.experts
-        n_loads = problem.layers * problem.experts
-        sum_over_hosts = mean[:-1] * n_hosts  # without the optimum
-        biases = sum_over_hosts[:n_biases]
-        loads = sum_over_hosts[n_biases : n_biases + n_loads]
-        totals = sum_over_hosts[n_biases + n_loads :]
+        sum_over_hosts = mean[:-1] * problem.n  # without the optimum
+        of_host_0, _, loads = sum_over_hosts[: 3 * problem.dim].reshape(3, problem.layers, problem.experts)
+        totals = sum_over_hosts[3 * problem.dim :]
 
-        self.biases_by_host = biases.reshape(n_hosts, problem.layers, problem.experts)
-        self.bias_of_host_0 = self.biases_by_host[0]
+        self.bias_of_host_0 = of_host_0
         # The loads are whole numbers, but taking the mean may have caused rounding errors.
-        self.loads = np.round(loads).reshape(problem.layers, problem.experts)
+        self.loads = np.round(loads)
         totals_by_layer = totals.reshape(len(SUM_NAMES), problem.layers)
         self.sums: dict[str, NDArray[np.float64]] = dict(zip(SUM_NAMES, totals_by_layer, strict=True))
         # The largest total score under balanced loads. Every host reports the same, so it is read from the mean.
@@ -74,7 +85,7 @@ class View:
             case "maxvio_floor":
                 return theory.sampling_floor(self.problem.tokens, self.problem.experts, self.problem.top_k)
             case _:
-                return theory.balance_metric(name, self.loads, self.bias_of_host_0, self.biases_by_host)
+                return theory.balance_metric(name, self.loads, self.bias_of_host_0, self.problem.n)
 
     def _metric_of_sum(self, name: str) -> float:
         """Return a sum over tokens as a metric.

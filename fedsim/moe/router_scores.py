@@ -88,28 +88,23 @@ class RouterScoresParameters(Parameters):
         return RouterScores(self, n, seed if self.seed is None else self.seed, base)
 
 
+@dataclass(eq=False)
 class Batch:
     """One global batch, and the tokens of each host.
 
     Attributes:
-        logits: `[layers, T, E]`, or None for recorded scores.
-        scores: `[layers, T, E]`.
-        hosts: tokens of each host.
+        logits: the router's raw outputs `[layers, T, E]`, or None if only scores were recorded.
+        scores: the logits after the score function, such as a sigmoid, in the same shape.
+        hosts: the token indices of each host.
+        recorded_step: its place in the recording, or None for random scores.
         optimum: largest total score, once it has been computed.
     """
 
-    def __init__(self, logits: NDArray | None, scores: NDArray, hosts: list[NDArray[np.int64] | slice]) -> None:
-        """Store a batch.
-
-        Args:
-            logits: the router's raw outputs `[layers, tokens, experts]`, or None if only scores were recorded.
-            scores: the logits after the score function, such as a sigmoid, in the same shape.
-            hosts: the token indices of each host, as an array or a slice.
-        """
-        self.logits = logits
-        self.scores = scores
-        self.hosts = hosts
-        self.optimum: float | None = None  # caches the largest total score under balanced loads
+    logits: NDArray | None
+    scores: NDArray
+    hosts: list[NDArray[np.int64] | slice]
+    recorded_step: int | None = None
+    optimum: float | None = None
 
 
 class RouterScores(Problem):
@@ -141,6 +136,7 @@ class RouterScores(Problem):
         if not self._holding:
             self.records = self._tokens_per_host()  # Tokens are this problem's records.
         self._last: tuple[Any, Batch] | None = None  # (cache key, batch) of the last call of `batch`
+        self._optimum_by_recorded_step: dict[int, float] = {}
 
     def _recordings_of_hosts(self) -> NDArray:
         """Return the scores of this rank's hosts as one recording, and set the numbers of all hosts' tokens."""
@@ -254,6 +250,8 @@ class RouterScores(Problem):
             else:
                 best = (exact_assignment(s, self.top_k) for s in batch.scores)
             batch.optimum = sum(assignment.value for assignment in best)
+            if batch.recorded_step is not None:
+                self._optimum_by_recorded_step[batch.recorded_step] = batch.optimum
         return batch.optimum
 
     def sample(self, tokens: int) -> NDArray:
@@ -388,14 +386,11 @@ class RouterScores(Problem):
         if self._recording is None:
             logits = self._draw_logits(step, noise_rng)
             scores = to_scores(logits, options.score_func)
-        elif options.file_holds == "logits":
-            logits = self._recording[step % self.steps]
-            scores = to_scores(logits, options.score_func)
-        else:
-            logits = None
-            scores = self._recording[step % self.steps]
-        token_indices_by_host = self._tokens_of_hosts(scores)
-        return Batch(logits, scores, token_indices_by_host)
+            return Batch(logits, scores, self._tokens_of_hosts(scores))
+        step %= self.steps
+        logits = self._recording[step] if options.file_holds == "logits" else None
+        scores = self._recording[step] if logits is None else to_scores(logits, options.score_func)
+        return Batch(logits, scores, self._tokens_of_hosts(scores), step, self._optimum_by_recorded_step.get(step))
 
     def _draw_logits(self, step: int, rng: np.random.Generator | None) -> NDArray[np.float64]:
         """Return random logits `[layers, T, E]`. Without a generator, every step has the same noise."""

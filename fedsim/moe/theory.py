@@ -62,21 +62,14 @@ def names_by_expert(layers: int, experts: int) -> list[str]:
     return [f"{what}.{layer}.{e}" for layer, e in np.ndindex(layers, experts) for what in ("load", "bias")]
 
 
-def balance_metric(name: str, loads: Floats, reported_bias: Floats, biases_by_host: Floats) -> float:
-    """Return a metric of the experts' loads `[layers, E]` or of their biases.
-
-    Hosts may have different biases, `[n, layers, E]`. A metric of a single expert's bias reads `reported_bias`.
-    """
+def balance_metric(name: str, loads: Floats, reported_bias: Floats, hosts: int) -> float:
+    """Return a metric of the experts' loads `[layers, E]`, or the load or bias of a single expert."""
     # Names such as `load.0.3` or `bias.0.3` ask for the value of one layer and expert.
     quantity, *layer_and_expert = name.split(".")
     if layer_and_expert:
         values = loads if quantity == "load" else reported_bias
         return float(values[tuple(map(int, layer_and_expert))])
-    if name == "bias_spread":  # the largest difference between hosts
-        return float(np.ptp(biases_by_host, axis=0).max())
-    if name == "bias_range":  # the largest difference between experts
-        return float(np.ptp(biases_by_host, axis=2).max())
-    return load_metrics(loads, hosts=len(biases_by_host))[name]
+    return load_metrics(loads, hosts)[name]
 
 
 def first_experts_of_hosts(experts: int, hosts: int) -> list[int]:

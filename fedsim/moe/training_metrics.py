@@ -83,8 +83,12 @@ class TrainingView:
             return theory.load_metrics(self._validation()["loads"].astype(float), problem.n)["maxvio"]
         if name == "maxvio_floor":
             return theory.sampling_floor(self.settings.tokens(problem), problem.shape.experts, problem.shape.top_k)
+        if name == "bias_spread":  # the largest difference between hosts
+            return float(np.ptp(self.bias, axis=0).max())
+        if name == "bias_range":  # the largest difference between experts
+            return float(np.ptp(self.bias, axis=2).max())
         if name.startswith("bias"):
-            return theory.balance_metric(name, self.loads, self.mean_bias, self.bias)
+            return theory.balance_metric(name, self.loads, self.mean_bias, hosts=len(self.bias))
         has_trained = self.loads.any()
         return self._metric_of_last_step(name) if has_trained else None
 
@@ -101,7 +105,7 @@ class TrainingView:
             return self._bytes_per_exchange()
         if name == "modelled_seconds":
             return self._modelled_seconds()
-        return theory.balance_metric(name, self.loads, reported_bias=self.mean_bias, biases_by_host=self.bias)
+        return theory.balance_metric(name, self.loads, self.mean_bias, hosts=len(self.bias))
 
     def _bytes_per_exchange(self) -> float:
         """Return the mean bytes that go to other hosts when the tokens of one layer and micro-batch are sent."""

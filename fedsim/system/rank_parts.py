@@ -11,3 +11,15 @@ class RankPart(NamedTuple):
 
     own: Any
     finish: Callable[[list[Any]], float | None]
+
+
+class OfExtremes(NamedTuple):
+    """A metric of an algorithm that compares its nodes, which the mean of their models does not allow.
+
+    Attributes:
+        values: returns `[rows, k]`, given the term `[rows, width]` that each node adds to the mean model.
+        finish: returns the metric, given the minima `[k]` and the maxima `[k]` of these values over all nodes.
+    """
+
+    values: Callable[[Any], Any]
+    finish: Callable[[Any, Any], float]

@@ -23,8 +23,9 @@ from fedsim.api.problem import goal_of, refuse_step, smooth_part
 from fedsim.api.rows import alike, repeated
 from fedsim.columns import MAIN, OVER_NODES, TABLE, column_of, direction_note, on_test_records, score_in
 from fedsim.engine.row_blocks import Models, as_tensor
-from fedsim.engine.sums import total, totals_and_columns
+from fedsim.engine.sums import is_gathered, total, totals_and_columns
 from fedsim.errors import InputError, did_you_mean, few
+from fedsim.parallel.collectives import gather_rows
 from fedsim.problems.black_boxes.base import BlackBox
 from fedsim.problems.held_out import HeldOut, TestScore, TrainingScore
 from fedsim.runtime.long_waits import announced_if_slow
@@ -34,7 +35,7 @@ from fedsim.runtime.observing.quantities import Quantities
 from fedsim.runtime.observing.scores import PREDICTION, Cache, Scores
 from fedsim.system.annotations import signature
 from fedsim.system.authors import is_of_fedsim
-from fedsim.system.rank_parts import RankPart
+from fedsim.system.rank_parts import OfExtremes, RankPart
 
 if TYPE_CHECKING:
     from fedsim.api.byzantine import Attack
@@ -247,6 +248,10 @@ class Observer(Formulas):
         """Return the server's model if the algorithm names one, and otherwise the mean of x, `[1, dim + buffers]`."""
         return self.mean_of(self._rows_of("server") if "server" in self._model_names else x)
 
+    def terms_of_mean(self, x: Models) -> NDArray:
+        """Return the term `[rows, dim + buffers]` that each node of this rank adds to the mean of x."""
+        return self._only_counted(as_tensor(x).numpy(force=True)) / self._n_counted
+
     @property
     def client_metrics(self) -> list[str]:
         """The problem's metrics that test each node's model on its own records."""
@@ -458,6 +463,20 @@ class Observer(Formulas):
         value = name.function(models.common)
         return value if value is None or isinstance(value, RankPart) else float(value)
 
+    def _of_extremes(self, name: _Name, models: _Models) -> RankPart:
+        metric: OfExtremes = name.function
+
+        def finish(values: NDArray) -> float:
+            return metric.finish(values.min(axis=0), values.max(axis=0))
+
+        values = metric.values(self.terms_of_mean(models.rows))
+        extremes = np.stack([values.min(axis=0), values.max(axis=0)])
+        if is_gathered(extremes.nbytes, self._layout.size):
+            return RankPart(extremes, lambda by_rank: finish(np.concatenate(by_rank)))
+        # Every rank receives all parts, so their traffic would grow like the square of the ranks.
+        of_all_nodes = gather_rows(values, self._layout)
+        return RankPart(None if of_all_nodes is None else finish(of_all_nodes), lambda by_rank: by_rank[0])
+
     def _of_each_model(self, name: _Name, models: _Models) -> float | None:
         nodes = self._layout.nodes
         x = as_tensor(models.rows)
@@ -558,6 +577,8 @@ class Observer(Formulas):
         """Return the entry for a function of the problem or the algorithm."""
         if isinstance(function, TestScore):
             return _Metric(source, self._by_scores, function)
+        if isinstance(function, OfExtremes):
+            return _Metric(source, self._of_extremes, function)
         return _Metric(source, self._of_common_model if source == "mean" else self._of_each_model, function)
 
     def _resolve(self, name: str) -> _Name:

@@ -20,6 +20,7 @@ from fedsim.problems.held_out import records_of
 from fedsim.results.client_metrics import write_clients
 from fedsim.results.models import BEST_FILE, NODES_FILE, cache_module, write_mean, write_points, write_rows
 from fedsim.results.recorder import read_metrics
+from fedsim.runtime.observing.padded_models import padded_mean, padded_width, write_padded_rows
 
 if TYPE_CHECKING:
     from fedsim.engine.runner import Runner
@@ -44,6 +45,7 @@ class ModelSaver:
         self._prepared = prepared
         self._observer = observer
         self._folder = folder
+        self._slot: int = getattr(prepared.algorithm, "_stored_slot", 0)  # See `padded_models.py`.
         self._metric = (prepared.scenario.keep or {}).get("best")
         # Values are multiplied by this sign, so that higher is better. Without a metric, it is never used.
         self._sign = 1.0 if prepared.scenario.higher_is_better(str(self._metric)) else -1.0
@@ -78,9 +80,9 @@ class ModelSaver:
         if has_earlier_model and score <= self._best_score:
             return
         self._best_score = score
-        mean = self._observer.server_or_mean_model(observation.models)
-        if self._prepared.layout.rank == 0:
-            write_rows(self._folder / BEST_FILE, self._without_private_variables(mean[0].numpy()))
+        mean = self._observer.server_or_mean_model(observation.models)[0].numpy()
+        if (stored := self._as_stored(mean, observation.models)) is not None:
+            write_rows(self._folder / BEST_FILE, stored)
 
     def save_final(self, runner: Runner) -> None:
         """Write the final models and the clients' metrics, unless the user's code holds the models, as in Flower.
@@ -103,17 +105,22 @@ class ModelSaver:
         tensor_layout, shared_tensors = p.problem.tensors()
         # Every rank caches the module: under a launcher, each runs the user's script, which may use it at its end.
         cache_module(self._folder, p.problem.module, p.problem.node_states)
-        if p.layout.rank == 0:
-            parameters = self._without_private_variables(common)
+        if (parameters := self._as_stored(common, models)) is not None:
             n_nodes_using_common = p.layout.n if are_equal else 0
             write_mean(self._folder, parameters, tensor_layout, shared_tensors, n_nodes_using_common)
         del shared_tensors  # They may be large, and so may the gathered rows.
 
-        are_too_large = p.layout.n * common.nbytes > MOST_NODE_MODEL_BYTES
+        # Holes count, because some file systems and most copies fill them.
+        width = padded_width(len(common), self._slot, p.layout.n)
+        are_too_large = p.layout.n * width * common.itemsize > MOST_NODE_MODEL_BYTES
         if not self._wants_node_models() or are_equal or are_too_large:
             return
         rows = gather_rows(as_tensor(models).numpy(), p.layout)
-        if rows is not None:  # Only rank 0 gets them.
+        if rows is None:  # Only rank 0 gets them.
+            return
+        if self._slot:
+            write_padded_rows(self._folder / NODES_FILE, rows, p.topology.position, self._slot)
+        else:
             write_rows(self._folder / NODES_FILE, rows, p.topology.position)
 
     def _wants_node_models(self) -> bool:
@@ -179,9 +186,12 @@ class ModelSaver:
         n_tests = RecordLists.of(own_tests).all_sizes if own_tests else np.zeros(p.layout.n, dtype=int)
         write_clients(self._folder, {"records": p.problem.records, "tests": n_tests, **scores}, data)
 
-    def _without_private_variables(self, mean: NDArray[Any]) -> NDArray[Any]:
-        """Return the mean model without the private variables of the nodes, whose mean has no meaning."""
-        return mean[: len(mean) - private_dim(self._prepared.problem)]
+    def _as_stored(self, mean: NDArray[Any], models: Models) -> NDArray[Any] | None:
+        """Return on rank 0 the mean of the models for a file. It lacks private variables, whose mean has no meaning."""
+        p = self._prepared
+        if self._slot:
+            return padded_mean(mean, self._observer.terms_of_mean(models), self._slot, p.layout)
+        return mean[: len(mean) - private_dim(p.problem)] if p.layout.rank == 0 else None
 
 
 def _all_rows_equal(block: torch.Tensor, reference: torch.Tensor) -> bool:
