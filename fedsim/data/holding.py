@@ -7,8 +7,8 @@ fact is combined from one summary for each node, in the order of the nodes, so t
 from __future__ import annotations
 
 import platform
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -22,7 +22,7 @@ from fedsim.errors import InputError, RunError
 
 T = TypeVar("T")
 
-BYTES_PER_GATHER = 1 << 24  # of the terms of a sum
+FEW_BYTES = 1 << 15  # Up to this size of all nodes' terms together, every rank gets them, which saves an exchange.
 MOST_NOTES = 5  # on single nodes
 
 
@@ -35,12 +35,16 @@ class Placement:
             clients of this rank.
         gather_objects: that of the job's transport, or None in a single process.
         needs_all: a part of the run that needs the records of all nodes, if there is one.
+        exchange_objects: that of the job's transport.
+        total_in_order: that of `engine/sums.py`, for the job's transport.
         holding: the result of `hold`, once the data have asked for it.
     """
 
     place: Callable[[Sequence[str]], tuple[Sequence[str], Nodes]]
     gather_objects: Callable[[Any], list[Any]] | None = None
     needs_all: str = ""
+    exchange_objects: Callable[[dict[int, Any], Collection[int]], list[Any]] | None = None
+    total_in_order: Callable[..., NDArray[Any]] | None = None
     holding: Holding | None = None
     _is_meeting: bool = field(default=False, init=False)
 
@@ -55,6 +59,7 @@ class Placement:
         self.holding = Holding(tuple(names), tuple(clients), held, reason, hashes=hashes)
         if self.holding.is_partial:
             self.holding.gather = self.gather
+            self.holding.job = self
         self._is_meeting = True
         return self.holding
 
@@ -66,6 +71,11 @@ class Placement:
                 self._is_meeting = False
                 raise error
         return values
+
+    def raise_errors_of_others(self) -> None:
+        """Call this before any other exchange than a gather, in which a rank that has failed to load would wait."""
+        if self._is_meeting:
+            self.gather(None)
 
 
 # A `ProblemSpec` has no argument for the placement.
@@ -89,6 +99,7 @@ def placing(placement: Placement) -> Iterator[None]:
         for rank, hashes in enumerate(by_rank := placement.gather(holding.hashes)):
             if other := [name for name in hashes if hashes[name] != by_rank[0].get(name)]:
                 raise InputError(f"data: {other[0]} has another content on rank {rank} than on rank 0. Copy it again")
+    placement._is_meeting = False
 
 
 def placement_for(n: int) -> Placement:
@@ -113,6 +124,7 @@ class Holding:
         files: for each key of the scenario that names a file for each node, these files.
         hashes: the SHA-256 of each of these files.
         built_for: the facts of a run on which all this depends. Runs with equal ones can share their problem.
+        job: the connections to the ranks that hold the other nodes, if there are such ranks.
     """
 
     names: tuple[str, ...]
@@ -123,11 +135,13 @@ class Holding:
     files: dict[str, Sequence[str]] = field(default_factory=dict)
     hashes: dict[str, str] = field(default_factory=dict)
     built_for: Any = None
+    job: Placement | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
         self.n = len(self.names)
         self.is_held = np.isin(np.arange(self.n), self.nodes)
         self.is_partial = len(self.nodes) < self.n
+        self._rank_of_node: NDArray[np.int64] | None = None
 
     def of_all(self, values: Iterable[T]) -> list[T]:
         """Return a value for every node, given one for each held node."""
@@ -137,14 +151,64 @@ class Holding:
         """Return the value of the process that holds node 0."""
         return self._in_order({0: value} if self.is_held[0] else {})[0]
 
-    def total(self, start: NDArray[Any], term: Callable[[int], Any]) -> NDArray[Any]:
-        """Return `start + term(0) + term(1) + ...` over all nodes. Each process only computes its own terms."""
+    def total(self, start: NDArray[Any], term: Callable[[int], Any], combine: np.ufunc = np.add) -> NDArray[Any]:
+        """Return `start + term(0) + term(1) + ...` over all nodes. Each process only computes its own terms.
+
+        `combine` may replace the addition, for example by `np.minimum`.
+        """
+        if self.job and self.job.total_in_order and self.n * start.nbytes > FEW_BYTES:
+            self.job.raise_errors_of_others()
+            return self.job.total_in_order(start, term, self._owners(), combine=combine)
         total = start.copy()
-        step = max(1, BYTES_PER_GATHER // start.nbytes)
-        for nodes in np.split(self.nodes, self.nodes.searchsorted(np.arange(step, self.n, step))):
-            for value in self._in_order({node: term(node) for node in nodes.tolist()}):
-                total += value
+        terms = map(term, self.nodes.tolist())
+        for value in self.of_all(terms) if self.is_partial else terms:
+            combine(total, value, out=total)
         return total
+
+    def merged(self, values: Iterable[T], merge: Callable[[T, T], T]) -> dict[int, T]:
+        """Merge the values of all nodes in pairs, along a fixed binary tree, given one for each held node.
+
+        The first node of a subtree's right half merges it, so no node does this twice, or gets more than two values.
+
+        Returns:
+            `{node: result}` on the process that holds the node of the last merge, and an empty dictionary on others.
+        """
+        own = dict(zip(self.nodes.tolist(), values, strict=True))
+        keepers = list(range(self.n))  # the node that has the value of each subtree
+        half = 1
+        while len(keepers) > 1:
+            pairs = {(k + 1) * half: keepers[k : k + 2] for k in range(0, len(keepers) - 1, 2)}
+            self._move(own, {keeper: merger for merger, pair in pairs.items() for keeper in pair})
+            for merger, (left, right) in pairs.items():
+                if self.is_held[merger]:
+                    own[merger] = merge(own.pop(left), own.pop(right))
+            keepers = [*pairs, *keepers[2 * len(pairs) :]]
+            half *= 2
+        return own
+
+    def _move(self, by_node: dict[int, Any], targets: dict[int, int]) -> None:
+        """Move the entry of each node in `targets` to the dictionary of the rank that holds its target."""
+        if not (self.job and self.job.exchange_objects):
+            return
+        self.job.raise_errors_of_others()
+        owners = self._owners().tolist()
+        sends: dict[int, dict[int, Any]] = defaultdict(dict)
+        sources = set()
+        for node, target in targets.items():
+            if self.is_held[node] and not self.is_held[target]:
+                sends[owners[target]][node] = by_node.pop(node)
+            elif self.is_held[target] and not self.is_held[node]:
+                sources.add(owners[node])
+        for arrived in self.job.exchange_objects(sends, sorted(sources)):
+            by_node.update(arrived)
+
+    def _owners(self) -> NDArray[np.int64]:
+        """Return the rank of each node. Only the first call asks the other ranks."""
+        if self._rank_of_node is None:
+            self._rank_of_node = np.empty(self.n, np.int64)
+            for rank, nodes in enumerate(self.gather(self.nodes.tolist())):
+                self._rank_of_node[nodes] = rank
+        return self._rank_of_node
 
     def _in_order(self, by_node: dict[int, T]) -> list[T]:
         merged = {node: value for of_rank in self.gather(by_node) for node, value in of_rank.items()}

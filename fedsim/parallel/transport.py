@@ -94,6 +94,11 @@ class Transport(Protocol):
         """Send and receive as `start` does, and wait until all transfers are complete."""
         self.start(sends, receives)()
 
+    def exchange_objects(self, sends: dict[int, Any], sources: Collection[int]) -> list[Any]:
+        """Send an object to each peer in `sends`, and return that of each of the `sources`."""
+        messages = self.start_any({peer: pickled(value) for peer, value in sends.items()}, sources)()
+        return [pickle.loads(message.data) for message in messages.values()]
+
     def keep_sending(self) -> None:
         """Let buffered messages leave while this process waits for something else."""
         return None

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from fedsim.data.holding import Placement, holding_of
+from fedsim.engine.sums import total_in_order
 from fedsim.errors import Unavailable, few
 from fedsim.parallel.layout import Layout
 from fedsim.runtime.runners import kind_of
@@ -27,7 +29,9 @@ def placement_of(scenario: Scenario, topology: Topology, changes: Changes | None
 
     if transport.size == 1:
         return Placement(place)
-    return Placement(place, transport.gather_objects, part_needing_all_records(scenario, changes))
+    needs_all = part_needing_all_records(scenario, changes)
+    total = partial(total_in_order, transport=transport)
+    return Placement(place, transport.gather_objects, needs_all, transport.exchange_objects, total)
 
 
 def part_needing_all_records(scenario: Scenario, changes: Changes | None) -> str:

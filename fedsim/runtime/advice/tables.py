@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from functools import cached_property
+from functools import cached_property, partial, reduce
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -14,6 +14,7 @@ from fedsim.data.files import Arrays, FileSource
 from fedsim.data.known import Bundled, PackagedTable
 from fedsim.data.readers.categories import DROP
 from fedsim.data.records import as_stored
+from fedsim.engine.sums import add_rows_of_all_ranks
 from fedsim.problems.build import OnArrays
 from fedsim.problems.held_out import records_of
 from fedsim.problems.parameters import (
@@ -80,7 +81,14 @@ class Table:
         self.options = options
         self.curvature = CURVATURES.get(type(options))
         self._prepared = p
-        self._gather = p.layout.transport.gather_objects
+
+    def _combined(self, own: NDArray[np.float64], combine: np.ufunc = np.add) -> NDArray[np.float64]:
+        """Return the sum of the arrays of all ranks, or another combination of their entries."""
+        transport = self._prepared.layout.transport
+        if transport.size == 1:
+            return own
+        row = add_rows_of_all_ranks(own.reshape(1, -1), [1] * transport.size, partial(reduce, combine), transport)
+        return row.reshape(own.shape)
 
     def leaves_open(self, key: str) -> bool:
         """Return whether the user has not decided a key of the problem or of its data."""
@@ -154,10 +162,10 @@ class Table:
         The size is the root mean square, and the spread half of the range, so rare values do not inflate the ratio.
         """
         a = self.data.features
-        own = len(a), np.einsum("ij,ij->j", a, a, dtype=float), a.min(0, initial=np.inf), a.max(0, initial=-np.inf)
-        counts, squares, lows, highs = zip(*self._gather(own), strict=True)
-        sizes = np.sqrt(np.sum(squares, axis=0) / sum(counts))
-        low, high = np.min(lows, axis=0), np.max(highs, axis=0)
+        squares_and_count = self._combined(np.append(np.einsum("ij,ij->j", a, a, dtype=float), len(a)))
+        sizes = np.sqrt(squares_and_count[:-1] / squares_and_count[-1])
+        extremes = self._combined(np.array([-a.min(0, initial=np.inf), a.max(0, initial=-np.inf)], float), np.maximum)
+        low, high = -extremes[0], extremes[1]
         spreads = np.where(high > low, (high - low) / 2, np.inf)
         large, small = int(sizes.argmax()), int(spreads.argmin())
 
@@ -179,7 +187,7 @@ class Table:
             targets = (labels == np.arange(n_classes)) - 1 / n_classes if n_classes else labels
             z = np.hstack([data.features[rows], np.ones_like(labels, float), targets])
             total += z.T @ z
-        total = np.sum(self._gather(total), axis=0)
+        total = self._combined(total)
         return total / total[d, d]
 
     def _fit(self, columns: slice) -> float:
