@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+from collections import Counter
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -19,10 +20,12 @@ from fedsim.data.draws import generator, generators
 from fedsim.data.node_files import has_node, hold_files, read_each
 from fedsim.errors import InputError, Unsupported
 from fedsim.moe.selection import Selected, refuse_impossible, select
-from fedsim.moe.streams import MOVING_WORKLOADS, ScoreFunc, Workload, offsets, recorded, to_scores
+from fedsim.moe.streams import MOVING_WORKLOADS, ScoreFunc, Workload, expert_names, offsets, recorded, to_scores
 from fedsim.problems.parameters import Parameters, Seed
+from fedsim.system.earlier_inputs import keeps_earlier_reading
 
 if TYPE_CHECKING:
+    from fedsim.data.holding import Holding
     from fedsim.moe.theory import Curvature
 
 MAX_SAMPLED_SCORES = 2**23  # largest number of scores from which the best fixed bias is computed
@@ -48,7 +51,8 @@ class RouterScoresParameters(Parameters):
         fresh: sample a new batch in every step. By default, all steps use the same batch, unless the workload changes.
         file: file with recorded scores (.npy, .npz or .parquet). Its steps are used in order, and repeated from the
             first one. The options workload, skew, period, fresh and noise then have no effect. With `{node}` in its
-            name, each host has its own file, with any number of tokens.
+            name, each host has its own file, with any number of tokens. Columns of Parquet are then matched by their
+            names, and the experts have the order of most files.
         file_holds: content of the file: scores, or logits to which fedsim applies `score_func`.
         score_func: function that computes scores from logits: sigmoid, softmax or sqrtsoftplus.
         noise: distribution of the logits around their means: normal, or uniform on [-1, 1].
@@ -125,6 +129,7 @@ class RouterScores(Problem):
             self._recording = None if p.file is None else recorded(base / p.file)
         if self._recording is not None and p.file_holds == "scores" and (self._recording < 0).any():
             self.notes = (
+                *self.notes,
                 "problem.file has negative numbers, but is read as scores. For logits, set problem.file_holds: logits",
             )
         self.steps, self.layers, self.tokens, self.experts = self._sizes()
@@ -148,7 +153,30 @@ class RouterScores(Problem):
             [f"{one.dtype} for [steps, layers, experts] = {[*one.shape[:2], one.shape[3]]}" for one in parts]
         )
         self.records = np.array(holding.of_all(one.shape[2] for one in parts), np.int64)
+        orders = self._orders_of_experts(holding)
+        for place, node in enumerate(holding.nodes.tolist()):
+            if node in orders:
+                parts[place] = parts[place].take(orders[node], axis=3)
         return np.concatenate(parts, axis=2)
+
+    def _orders_of_experts(self, holding: Holding) -> dict[int, list[int]]:
+        """Return the column of each expert for the hosts with an unusual order, and note those with other names."""
+        names_by_host = holding.of_all(read_each(holding, "problem.file", self._base, expert_names))
+        [(usual_set, _)] = Counter(map(frozenset, names_by_host)).most_common(1)
+        [(usual, _)] = Counter(names for names in names_by_host if {*names} == usual_set).most_common(1)
+        unusual = {node: names for node, names in enumerate(names_by_host) if names != usual}
+        orders = {node: [*map(names.index, usual)] for node, names in unusual.items() if {*names} == usual_set}
+        if keeps_earlier_reading():
+            orders = {}
+
+        if unmatched := [node for node in unusual if node not in orders]:
+            own, expected = next((a, b) for a, b in zip(unusual[unmatched[0]], usual, strict=True) if a != b)
+            self.notes = (
+                f"problem.file: {holding.title(unmatched[0])} has the column {own!r}, where"
+                f" {holding.title(names_by_host.index(usual))} has {expected!r}. The experts of {len(unmatched)} of"
+                f" {self.n} hosts are matched by position. Give all files the same columns",
+            )
+        return orders
 
     def _tokens_per_host(self) -> NDArray[np.int64]:
         """Return the number of tokens of each host. Raise an InputError if a host would have none."""

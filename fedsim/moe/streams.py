@@ -104,6 +104,15 @@ def recorded(file: Path) -> NDArray:
     return np.ascontiguousarray(array.reshape(four_axes), dtype=dtype)
 
 
+def expert_names(file: Path) -> tuple[str, ...]:
+    """Return the names of the experts in a file that `recorded` has read. Only Parquet tables have any."""
+    if file.suffix != ".parquet":
+        return ()
+    import pyarrow.parquet as pq
+
+    return tuple(name for name in pq.read_schema(file).names if name not in INDEX_COLUMNS)
+
+
 def _check_scores(array: NDArray, file: Path) -> None:
     """Raise an InputError unless the array of a file has two to four axes of finite floats."""
     if array.ndim not in (2, 3, 4) or 0 in array.shape:

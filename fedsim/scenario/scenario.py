@@ -84,6 +84,7 @@ class Scenario:
         predates_0_8: True for a run that a version before 0.8.0 started. It keeps the inputs that
             `system/earlier_inputs.py` lists. Its gossip has a unit that ignores slow links, weights that ignore
             absences, and schedules that count each node's gradients.
+        predates_0_10: True for a run that a version before 0.10.0 started. It keeps its reading of files.
     """
 
     name: str
@@ -114,6 +115,7 @@ class Scenario:
     pairs_by_name: bool = True
     equalises_speeds: bool = True
     predates_0_8: bool = False
+    predates_0_10: bool = False
     sets_timeout: bool = False
     node_hashes: Mapping[str, str] = field(default_factory=dict)
 
@@ -148,6 +150,7 @@ class Scenario:
             sets_timeout=sets_timeout,
             node_hashes=facts.get("node_files", {}),
             predates_0_8=facts.get("predates_0_8", True),
+            predates_0_10=facts.get("predates_0_10", True),
             pairs_by_name=facts["topology"].get("pairs_by_name", False),
             equalises_speeds=facts.get("equalises_speeds", False),
         )

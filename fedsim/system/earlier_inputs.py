@@ -1,6 +1,7 @@
-"""Lets a run that a version before 0.8.0 has started keep its inputs, so that it can be resumed or computed again.
+"""Lets a run that an earlier version has started keep its inputs, so that it can be resumed or computed again.
 
-These are its spanning tree, the bounds of a large graph's constants, and the held-out text and messages of experts.
+Before 0.8.0, these are its spanning tree, the bounds of a large graph's constants, and the held-out text and messages
+of experts. A run from before 0.10.0 keeps its reading of files, which matches the columns of router scores by position.
 """
 
 from __future__ import annotations
@@ -9,13 +10,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-_are_kept = ContextVar("keeps_earlier_inputs", default=False)
+_are_kept = ContextVar("keeps_earlier_inputs", default=(False, False))
 
 
 @contextmanager
-def earlier_inputs(are_kept: bool) -> Iterator[None]:
+def earlier_inputs(predates_0_8: bool, predates_0_10: bool = False) -> Iterator[None]:
     """Build the objects of a run in this context."""
-    token = _are_kept.set(are_kept)
+    token = _are_kept.set((predates_0_8, predates_0_10))
     try:
         yield
     finally:
@@ -23,5 +24,10 @@ def earlier_inputs(are_kept: bool) -> Iterator[None]:
 
 
 def keeps_earlier_inputs() -> bool:
-    """Return whether the objects that are being built belong to a run of an earlier version."""
-    return _are_kept.get()
+    """Return whether the objects that are being built belong to a run from before 0.8.0."""
+    return _are_kept.get()[0]
+
+
+def keeps_earlier_reading() -> bool:
+    """Return whether the files that are being read belong to a run from before 0.10.0."""
+    return _are_kept.get()[1]
