@@ -1,4 +1,8 @@
-"""Minimiser of a strongly convex problem without a closed form, by accelerated proximal gradient steps."""
+"""Minimiser of a strongly convex problem without a closed form, by accelerated proximal gradient steps.
+
+If the data come node by node, each gradient is a sum over all ranks. Proximal Newton steps then come first, which need
+few sums. A single process takes them, too, so that the result does not depend on the ranks.
+"""
 
 from __future__ import annotations
 
@@ -9,11 +13,17 @@ from typing import Any
 import numpy as np
 import torch
 
-from fedsim.api.problem import Nodes, Problem
-from fedsim.data.holding import holding_of
+from fedsim.api.problem import Nodes, Problem, smooth_part
+from fedsim.components.registry import comes_with_fedsim
+from fedsim.data.holding import has_all_records, holding_of
 
 TOLERANCE = 1e-15  # the iteration ends when a step is at most this long, relative to the size of x
 MAX_ITERATIONS = 200_000
+MAX_NEWTON_DIM = 1024  # Each rank multiplies by the whole Hessian thousands of times.
+MAX_NEWTON_STEPS = 40
+MAX_HALVINGS = 10
+
+Gradient = Callable[[torch.Tensor], torch.Tensor]
 
 
 def minimiser(problem: Problem, nodes: Nodes, pooled: Callable[[Any], Any] | None = None) -> torch.Tensor | None:
@@ -27,26 +37,55 @@ def minimiser(problem: Problem, nodes: Nodes, pooled: Callable[[Any], Any] | Non
         pooled: a faster function for the mean gradient of these nodes, on NumPy arrays `[dim]`. With it, the momentum
             also restarts whenever it points uphill.
     """
+    constants = _constants(problem, nodes)
+    if constants is None:
+        return None
+    L, mu = constants
+    gradient = _mean_gradient_function(problem, np.asarray(nodes), pooled)
+    x = torch.zeros(1, problem.dim, dtype=torch.float64)
+    if _takes_newton_steps(problem):
+        x = _newton_steps(problem, nodes, gradient, x, L, mu)
+    restarts = pooled is not None or holding_of(problem) is not None
+    return _accelerated_descent(problem, gradient, x, L, mu, restarts)
+
+
+def sums_of_wide_optimum(problem: Problem) -> int:
+    """Return the estimated sums over nodes for a composite optimum that is too wide for Newton steps, or else 0."""
+    if holding_of(problem) is None or not problem.has_composite or problem.dim <= MAX_NEWTON_DIM:
+        return 0
+    is_convex = getattr(getattr(problem, "term", None), "convex", False)
+    constants = _constants(problem, np.arange(problem.n)) if is_convex and problem.smallest_mu else None
+    return math.ceil(_needed_steps(*constants)) if constants else 0
+
+
+def notes_on_wide_optimum(problem: Problem) -> list[str]:
+    """Return a note if all processes of this job must meet many times to find the optimum."""
+    if has_all_records(problem) or not (n_sums := sums_of_wide_optimum(problem)):
+        return []
+    megabytes = math.ceil(n_sums * 2 * 8 * problem.dim / 1e6)  # A node sends its term, and its share of the sum.
+    return [
+        f"record.metrics: the model has over {MAX_NEWTON_DIM:,} parameters, so its optimum with the composite term may"
+        f" take {n_sums:,} sums over all processes before the first round, and {megabytes:,} MB from each node. To run"
+        " without it, set record.metrics: [loss, consensus]"
+    ]
+
+
+def _constants(problem: Problem, nodes: Nodes) -> tuple[float, float] | None:
+    """Return L and mu of the mean of these nodes' `f_i`, or None if they promise no minimiser in time."""
     if problem.L is None or problem.mu is None or not problem.has_gradient:
         return None
     L = float(problem.L[nodes].mean())
     mu = float(problem.mu[nodes].mean())
-    if mu <= 0:
-        return None
-    inverse_root_kappa = math.sqrt(mu / L)
-    # The bound on the error falls by the factor `exp(-inverse_root_kappa / 2)` per step.
+    return None if mu <= 0 or _needed_steps(L, mu) > MAX_ITERATIONS else (L, mu)
+
+
+def _needed_steps(L: float, mu: float) -> float:
+    # The bound on the error falls by the factor `exp(-sqrt(mu / L) / 2)` per step.
     needed_log_reduction = 35  # exp(-35) is near the rounding error
-    needed_steps = 2 * needed_log_reduction / inverse_root_kappa
-    if needed_steps > MAX_ITERATIONS:
-        return None
-    momentum = (1 - inverse_root_kappa) / (1 + inverse_root_kappa)
-    gradient = _mean_gradient_function(problem, np.asarray(nodes), pooled)
-    return _accelerated_descent(problem, gradient, L, momentum, restarts=pooled is not None)
+    return 2 * needed_log_reduction / math.sqrt(mu / L)
 
 
-def _mean_gradient_function(
-    problem: Problem, nodes: Nodes, pooled_gradient: Callable[[Any], Any] | None
-) -> Callable[[torch.Tensor], torch.Tensor]:
+def _mean_gradient_function(problem: Problem, nodes: Nodes, pooled_gradient: Callable[[Any], Any] | None) -> Gradient:
     """Return a function from a point `[1, dim]` to the mean gradient of these nodes.
 
     It uses `pooled_gradient` if there is one, which computes the same for NumPy arrays `[dim]`, but faster.
@@ -55,24 +94,70 @@ def _mean_gradient_function(
         return lambda x: torch.from_numpy(pooled_gradient(x[0].numpy()))[None]
 
     holding = holding_of(problem)
+    if holding is None:
+        return lambda x: problem.gradient(x.expand(len(nodes), -1).contiguous(), nodes).mean(dim=0, keepdim=True)
+    is_counted = np.isin(holding.nodes, nodes)[:, None]
 
     def mean_of_nodes(x: torch.Tensor) -> torch.Tensor:
-        if holding is None or not holding.is_partial:
-            return problem.gradient(x.expand(len(nodes), -1).contiguous(), nodes).mean(dim=0, keepdim=True)
         of_held = problem.gradient(x.expand(len(holding.nodes), -1).contiguous(), holding.nodes)
-        return torch.from_numpy(np.array(holding.of_all(of_held.numpy()))[nodes]).mean(dim=0, keepdim=True)
+        by_node = dict(zip(holding.nodes.tolist(), np.where(is_counted, of_held.numpy(), 0.0), strict=True))
+        return torch.from_numpy(holding.total(np.zeros(x.shape), by_node.__getitem__) / len(nodes))
 
     return mean_of_nodes
 
 
+def _takes_newton_steps(problem: Problem) -> bool:
+    smooth = smooth_part(problem)
+    has_hessian = comes_with_fedsim(smooth) and getattr(smooth, "_has_hessian", False)
+    return has_hessian and holding_of(problem) is not None and problem.dim <= MAX_NEWTON_DIM
+
+
+def _newton_steps(
+    problem: Problem, nodes: Nodes, gradient: Gradient, x: torch.Tensor, L: float, mu: float
+) -> torch.Tensor:
+    """Return a point `[1, dim]` near the minimiser. The caller's descent confirms it, or continues from it.
+
+    Each step minimises a quadratic model of f plus the composite term, which every rank does by itself.
+    """
+    smooth: Any = smooth_part(problem)
+    g = gradient(x)
+    for _ in range(MAX_NEWTON_STEPS):
+        if _is_negligible(float((problem.prox(x - g / L, 1.0 / L) - x).abs().max()), x):
+            break
+        # The copy is aligned in the same way on all ranks, so that its products round in the same way.
+        H = torch.tensor(smooth._mean_hessian(x[0].numpy(), nodes))
+        least, largest = torch.linalg.eigvalsh(H)[[0, -1]].clamp(min=mu).tolist()
+        target = _accelerated_descent(problem, lambda y, x=x, g=g, H=H: g + (y - x) @ H, x, largest, least, True)
+        if target is None:
+            break
+        # A full step overshoots if the slope of f grows much more along it than that of the model.
+        step = target - x
+        tolerated_growth = 1.5 * float((step @ H * step).sum())
+        for halvings in range(MAX_HALVINGS):
+            trial = x + step / 2**halvings
+            trial_gradient = gradient(trial)
+            if float(((trial_gradient - g) * step).sum()) <= tolerated_growth:
+                x, g = trial, trial_gradient
+                break
+        else:
+            break
+    return x
+
+
+def _is_negligible(step_length: float, x: torch.Tensor) -> bool:
+    return step_length <= TOLERANCE * max(1.0, float(x.abs().max()))
+
+
 def _accelerated_descent(
-    problem: Problem, gradient: Callable[[torch.Tensor], torch.Tensor], L: float, momentum: float, restarts: bool
+    problem: Problem, gradient: Gradient, x: torch.Tensor, L: float, mu: float, restarts: bool
 ) -> torch.Tensor | None:
-    """Take accelerated proximal gradient steps from 0. Return the limit `[dim]`, or None if they do not converge.
+    """Take accelerated proximal gradient steps from x. Return the limit `[dim]`, or None if they do not converge.
 
     With `restarts`, a step has no momentum if the move before it went uphill.
     """
-    x = previous = torch.zeros(1, problem.dim, dtype=torch.float64)
+    inverse_root_kappa = math.sqrt(mu / L)
+    momentum = (1 - inverse_root_kappa) / (1 + inverse_root_kappa)
+    previous = x
     for _ in range(MAX_ITERATIONS):
         y = x + momentum * (x - previous)
         previous = x
@@ -80,7 +165,7 @@ def _accelerated_descent(
         step_length = float((x - y).abs().max())
         if not math.isfinite(step_length):
             return None
-        if step_length <= TOLERANCE * max(1.0, float(x.abs().max())):
+        if _is_negligible(step_length, x):
             return x[0]
         if restarts:
             # The gradient step went from y down to x, so `y - x` points uphill.

@@ -9,6 +9,7 @@ function of the problem, the algorithm or the scenario (`model_metrics.py`). One
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
@@ -25,9 +26,10 @@ from fedsim.columns import MAIN, OVER_NODES, TABLE, column_of, direction_note, o
 from fedsim.engine.row_blocks import Models, as_tensor
 from fedsim.engine.sums import is_gathered, total, totals_and_columns
 from fedsim.errors import InputError, did_you_mean, few
-from fedsim.parallel.collectives import gather_rows
+from fedsim.parallel.collectives import gather_rows, leads
 from fedsim.problems.black_boxes.base import BlackBox
 from fedsim.problems.held_out import HeldOut, TestScore, TrainingScore
+from fedsim.problems.minimiser import notes_on_wide_optimum, sums_of_wide_optimum
 from fedsim.runtime.long_waits import announced_if_slow
 from fedsim.runtime.observing.formulas import Formulas
 from fedsim.runtime.observing.metric_times import MetricTimes
@@ -186,6 +188,8 @@ class Observer(Formulas):
         self._models_of_prediction = _further_arguments(evaluation.prediction, evaluation.models)
         self._scores = evaluation.scores or Scores(problem, layout, custom={}, base=Path())
         super().__init__(problem, layout, attack, _optimum_if_needed(problem, names, evaluation.tuned_on))
+        if self.optimum is not None:
+            self._notes += notes_on_wide_optimum(problem)
 
         self._has_algorithm_metrics = own is not None
         of_mean = problem.metrics() if own is None else own
@@ -777,7 +781,7 @@ def _training_metrics(problem: Problem) -> list[str]:
 
 
 def _is_small(problem: Problem) -> bool:
-    return problem.dim * int(problem.records.sum()) <= SMALL_PROBLEM_SIZE
+    return problem.dim * int(problem.records.sum()) <= SMALL_PROBLEM_SIZE and not sums_of_wide_optimum(problem)
 
 
 def _further_arguments(prediction: Callable[..., Any] | None, models: Sequence[str]) -> tuple[str, ...]:
@@ -798,5 +802,8 @@ def _optimum_if_needed(problem: Problem, names: Sequence[str] | None, tuned_on: 
         return problem.optimum()
     if names is not None and not any(name.rpartition(".")[2] in METRICS_NEEDING_OPTIMUM for name in (*names, tuned_on)):
         return None
+    for note in notes_on_wide_optimum(problem):
+        if leads() and "_optimum" not in vars(problem):  # The runs of a study share a cached optimum.
+            print(f"fedsim: {note}", file=sys.stderr, flush=True)
     with announced_if_slow("the optimum, for the metric distance", "set record.metrics: [loss, consensus]"):
         return problem.optimum()
