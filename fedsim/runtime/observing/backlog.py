@@ -47,6 +47,8 @@ JOB_METRIC_SECONDS = 3.0
 JOB_WAITING_NUMBERS = 1 << 21  # on one rank
 JOB_WAITING_ROWS = 128
 
+UNDECLARED_METHOD = "a custom method"
+
 
 def backlog_of(
     p: Prepared,
@@ -89,6 +91,7 @@ def reasons_to_observe_at_once(p: Prepared, n_ranks: int) -> list[str]:
     # The privacy guard enforces its budget without the rows.
     conditions = [f"stop.{name}" for name in scenario.stop or {} if name not in (*CLOCKS, "epsilon")]
     is_shared_simulation = algorithm.pools_records or not (p.kind.has_models and (p.kind.in_rounds or p.kind.gossips))
+    is_custom = not comes_with_fedsim(algorithm)
     applies = {
         # These act on each row, or need all ranks to make it.
         "keep.best": (scenario.keep or {}).get("best"),
@@ -103,8 +106,10 @@ def reasons_to_observe_at_once(p: Prepared, n_ranks: int) -> list[str]:
         "the problem's custom code": has_user_code(problem) or isinstance(smooth, OwnBlackBox),
         "a network that may change its Python attributes": problem.node_states is not None,
         "records that are read on demand": isinstance(features, Batches),
-        # It may raise an error in the rounds after a divergence, which would end the whole job, and not only its run.
-        "a custom method": not comes_with_fedsim(algorithm),
+        "the method's own metrics of the mean model": is_custom and p.algorithm_metrics(),
+        # It may raise an error on one rank in the rounds after a divergence. The others then wait in their rounds, and
+        # cannot complete the rows that would show the divergence.
+        UNDECLARED_METHOD: is_custom and not algorithm.may_run_ahead,
         # Only one small model of each node is kept, on the CPU.
         "the method's further models": algorithm.models() or callable(getattr(algorithm, "prediction", None)),
         "engine.device": p.device.name != "cpu",

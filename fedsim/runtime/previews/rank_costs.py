@@ -9,8 +9,9 @@ import numpy as np
 
 from fedsim.columns import COUNTS
 from fedsim.parallel.layout import Layout
-from fedsim.runtime.observing.backlog import reasons_to_observe_at_once
+from fedsim.runtime.observing.backlog import UNDECLARED_METHOD, reasons_to_observe_at_once
 from fedsim.runtime.previews.state_memory import StateSize, in_units
+from fedsim.runtime.shutdown import LIVE_PIECE_SECONDS
 from fedsim.runtime.unused_keys import ALL_SIMULATE_ALL
 from fedsim.runtime.user_hooks import Progress, has_user_hook
 from fedsim.scenario.combinations import needs_server
@@ -150,10 +151,19 @@ def notes_on_waiting(p: Prepared, n_ranks: int | None = None, progress: Progress
     remedies = [f"{verb} {' and '.join(keys)}" for verb, keys in (("increase", too_short), ("remove", others)) if keys]
     when = "in every round" if p.kind.in_rounds else "again and again"
     cause = f" Observations cannot be postponed with {' or '.join(reasons)}." if "record.every" in too_short else ""
-    return [
+    aim = "wait only for neighbours"
+    if scenario.schedule["kind"] == "live":
+        aim = f"let them meet less often, but still every {LIVE_PIECE_SECONDS:g} seconds"
+    note = (
         f"{', '.join([*too_short, *others])}: all processes wait for each other {when}, so a slow one delays all of"
-        f" them.{cause} To wait only for neighbours, {', and '.join(remedies)}"
-    ]
+        f" them.{cause} To {aim}, {', and '.join(remedies)}"
+    )
+    if cause and reasons == [UNDECLARED_METHOD]:
+        note += (
+            ". If the method raises no error on huge or infinite values, you can keep all rows instead: write"
+            " `may_run_ahead = True` in its class"
+        )
+    return [note]
 
 
 def _models_sent_and_receivers(ends: np.ndarray, owners: np.ndarray, n_ranks: int) -> tuple[np.ndarray, np.ndarray]:
