@@ -6,6 +6,7 @@ fact is combined from one summary for each node, in the order of the nodes, so t
 
 from __future__ import annotations
 
+import hashlib
 import platform
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -95,11 +96,16 @@ def placing(placement: Placement) -> Iterator[None]:
         raise
     finally:
         _CURRENT_PLACEMENT.reset(token)
-    if holding := placement.holding:
+    # Each rank has the hashes of all nodes, so it only sends them if their common hash differs.
+    if (holding := placement.holding) and len({*placement.gather(_hash_of(holding.hashes))}) > 1:
         for rank, hashes in enumerate(by_rank := placement.gather(holding.hashes)):
             if other := [name for name in hashes if hashes[name] != by_rank[0].get(name)]:
                 raise InputError(f"data: {other[0]} has another content on rank {rank} than on rank 0. Copy it again")
     placement._is_meeting = False
+
+
+def _hash_of(hashes: dict[str, str]) -> bytes:
+    return hashlib.sha256(ascii(hashes).encode()).digest()
 
 
 def placement_for(n: int) -> Placement:
