@@ -148,10 +148,18 @@ def _add_clipped_gradients(
     if must_drop_records:
         if not is_finite.any():
             return
-        # Compute the gradients again without these records. A weight of 0 would not remove a nan from the sum.
-        per_record = gradients_of(records[is_finite.numpy(force=True)])
-        squared_norms = squared_norms[is_finite]
-        weights = weights[is_finite]
+        # A weight of 0 would not remove a nan from the sum. So another record stands in with this weight, and the rest
+        # keep their places, and with them their rounding. Norms are only valid for the pass that has measured them.
+        is_kept = is_finite.numpy(force=True)
+        if weights[~is_finite].any():
+            records = np.where(is_kept, records, records[is_kept][0])
+            weights = weights * is_finite[:, None]
+        else:  # Even a stand-in has overflowed.
+            records = records[is_kept]
+            weights = weights[is_finite]
+        del per_record
+        _add_clipped_gradients(total, gradients_of, records, weights, clip)
+        return
     clipped_weights = weights * _clipping_factors(squared_norms, clip, total.dtype)
     total += per_record.sum(clipped_weights.expand(-1, n_groups).contiguous())
 

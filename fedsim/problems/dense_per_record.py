@@ -1,15 +1,7 @@
-"""Per-record gradients of linear layers, from the inputs and output gradients of each layer ("ghost" norms).
+"""Per-record gradients of linear models and perceptrons, by formulas without autograd.
 
-For a single record, the gradient of a layer is `s a'`, where a is the input of the layer (with a 1 for the bias) and s
-the gradient of its output. At an older model, the gradient is `s_ a_'`. The difference of the two is `u a' + s_ w'`
-with `u = s - s_` and `w = a - a_`. Its squared norm is
-
-    ||u a' + s_ w'||^2 = ||u||^2 ||a||^2 + ||s_||^2 ||w||^2 + 2 (u . s_)(a . w),
-
-which does not suffer from cancellation when the two points are close. An expansion into three norms of gradients could
-be too small in float32, and a record could exceed its radius (a stable variant of Murata & Suzuki, ICML 2023). If the
-two parts cancel each other, no order of summation helps. Norms of differences are therefore increased by the possible
-rounding error. All norms are summed in double precision.
+For a single record, the gradient of a layer's matrix is `s a'`, where a is the input of the layer and s the gradient of
+its output. `record_forms.py` computes norms, sums and differences from these factors.
 """
 
 from __future__ import annotations
@@ -22,17 +14,11 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.per_record import Gradients, Signals
+from fedsim.api.per_record import CHUNK_BYTES
 from fedsim.api.rows import row_sums
+from fedsim.problems.record_forms import ByLayer, Factors, Whole
 
-ROUNDING = 4
-SUMMATION_ERROR = 1e-14
-"""Bounds for the rounding error of a difference whose two parts cancel each other.
-
-`ROUNDING` is the number of roundings in an entry of the sum (u, w, a product, and the sum), in units of the last bit.
-`SUMMATION_ERROR` is the relative error of summing squares in double precision.
-"""
-
+MOST_RECORDS = 1 << 16  # of one pass
 KEPT_BYTES = 1 << 26  # for the latest gradients of all nodes together
 
 Activation = Literal["tanh", "softplus", "none"]
@@ -61,137 +47,19 @@ class LayerSignals:
     output_gradients: torch.Tensor
 
 
-class DenseSignals(Gradients):
-    """Per-record gradients `s a'` of every layer. Each layer is a group."""
+class DenseSignals(ByLayer):
+    """Per-record gradients `s a'` of every layer. The input of the first one is the record itself."""
 
     def __init__(self, layers: Sequence[Layer], parts: Sequence[LayerSignals]) -> None:
         self.layers = layers
         self.parts = parts
-
-    def squared_norms(self) -> torch.Tensor:
-        """Return the squared norms `[records, layers]`, as `|s a'|^2 = |s|^2 |a|^2`. A bias is a further input of 1."""
-        by_layer = [
-            _squared_norms(signals.output_gradients) * (_squared_norms(signals.inputs) + layer.bias)
-            for layer, signals in zip(self.layers, self.parts, strict=True)
-        ]
-        return torch.stack(by_layer, dim=1)
-
-    def sum(self, weights: torch.Tensor) -> torch.Tensor:
-        """Return the sum `[dim]` of the records' gradients, with `weights [records, layers]`.
-
-        A record's gradient in a layer is the outer product of the gradient of the layer's output and the layer's input.
-        The sum is therefore one matrix product per layer.
-        """
-        sums = []
-        for layer_index, (layer, signals) in enumerate(zip(self.layers, self.parts, strict=True)):
-            record_weights = weights[:, layer_index, None].to(signals.output_gradients.dtype)
-            weighted_gradients = signals.output_gradients * record_weights
-            sums.append((weighted_gradients.T @ signals.inputs).reshape(-1))
-            if layer.bias:
-                sums.append(weighted_gradients.sum(dim=0))
-        return torch.cat(sums)
-
-    def scaled(self, factors: torch.Tensor) -> DenseSignals:
-        """Return the gradients multiplied by `factors [records, layers]`."""
-        scaled = []
-        for layer_index, signals in enumerate(self.parts):
-            record_factors = factors[:, layer_index, None].to(signals.output_gradients.dtype)
-            scaled.append(LayerSignals(signals.inputs, signals.output_gradients * record_factors))
-        return DenseSignals(self.layers, scaled)
-
-    def minus(self, other: DenseSignals) -> DenseDifference:
-        return DenseDifference(self, other)
-
-
-class _LayerDifference(NamedTuple):
-    """The factors of one layer's gradient differences `u a' + s_ w'`, with one row for each record."""
-
-    signal_change: torch.Tensor  # u
-    new_input: torch.Tensor  # a
-    old_signal: torch.Tensor  # s_
-    input_change: torch.Tensor | None  # w, or None in the first layer, whose input is the record itself
-
-    def squared_norm_bounds(self, has_bias: bool) -> torch.Tensor:
-        """Return an upper bound of the squared norm of each record's gradient difference in this layer, `[m]`.
-
-        A signal is the gradient of the layer's output, and a bias counts as a further input of 1. The difference is
-        `first + second`, with
-
-            first = outer(signal_change, new_input)
-            second = outer(old_signal, input_change)
-            |first + second|^2 = |first|^2 + |second|^2 + cross_term
-        """
-        first_squared = _squared_norms(self.signal_change) * (_squared_norms(self.new_input) + has_bias)
-        if self.input_change is None:
-            return first_squared  # A single term has nothing to cancel against, so it needs no allowance for rounding.
-        second_squared = _squared_norms(self.old_signal) * _squared_norms(self.input_change)
-        cross_term = (
-            2 * _row_products(self.signal_change, self.old_signal) * _row_products(self.new_input, self.input_change)
-        )
-
-        # A negative cross term can cancel the squares, so rounding could make their sum too small. Allow for that.
-        error_of_float64_sum = SUMMATION_ERROR * (first_squared + second_squared)
-        squared_norm = first_squared + second_squared + cross_term + error_of_float64_sum
-
-        # The entries of both terms are rounded too. This can change the norm by a multiple of `|first| + |second|`.
-        error_of_entries = (
-            ROUNDING * torch.finfo(self.signal_change.dtype).eps * (first_squared.sqrt() + second_squared.sqrt())
-        )
-        return (squared_norm.clamp(min=0).sqrt() + error_of_entries).square()
-
-
-class DenseDifference(Signals):
-    """Each record's gradient at a new model minus that at an old one, stored as factors for each linear layer."""
-
-    def __init__(self, new: DenseSignals, old: DenseSignals) -> None:
-        """Store the difference between the per-record gradients at two models, as factors for each layer.
-
-        A layer's gradient is `outer(s, a)`, for its input a and the gradient s of its output (the signal). The product
-        rule splits the difference into two terms with these factors:
-
-            outer(s_new, a_new) - outer(s_old, a_old) = outer(s_new - s_old, a_new) + outer(s_old, a_new - a_old)
-        """
-        self.layers = new.layers
-        self._parts: list[_LayerDifference] = []
-        for place, (after, before) in enumerate(zip(new.parts, old.parts, strict=True)):
-            # The first layer's input is the record itself, which does not change.
-            input_change = None if place == 0 else after.inputs - before.inputs
-            difference = _LayerDifference(
-                signal_change=after.output_gradients - before.output_gradients,
-                new_input=after.inputs,
-                old_signal=before.output_gradients,
-                input_change=input_change,
-            )
-            self._parts.append(difference)
-
-    def squared_norms(self) -> torch.Tensor:
-        """Return the squared norm of each record's gradient difference in each layer, `[records, layers]`.
-
-        The values include an allowance for rounding errors, so they are upper bounds.
-        """
-        pairs = zip(self.layers, self._parts, strict=True)
-        return torch.stack([part.squared_norm_bounds(layer.bias) for layer, part in pairs], dim=1)
-
-    def sum(self, weights: torch.Tensor) -> torch.Tensor:
-        """Return the weighted sum `[dim]` of the records' gradient differences, for `weights [records, layers]`.
-
-        A layer's signal is the gradient with respect to its output. For the layer's matrix, one record's difference is
-
-            outer(signal_change, new_input) + outer(old_signal, input_change)
-
-        Each term takes one matrix product for all records. The first layer has no second term, as its input is fixed.
-        """
-        sums = []
-        for layer_index, (layer, part) in enumerate(zip(self.layers, self._parts, strict=True)):
-            record_weights = weights[:, layer_index, None].to(part.signal_change.dtype)
-            weighted_change = record_weights * part.signal_change
-            matrix = weighted_change.T @ part.new_input
-            if part.input_change is not None:
-                matrix = matrix + (record_weights * part.old_signal).T @ part.input_change
-            sums.append(matrix.reshape(-1))
-            if layer.bias:
-                sums.append(weighted_change.sum(dim=0))
-        return torch.cat(sums)
+        forms = []
+        for place, (layer, part) in enumerate(zip(layers, parts, strict=True)):
+            matrix = Factors(part.output_gradients[:, None], part.inputs[:, None], has_fixed_inputs=place == 0)
+            if place > 0 and layer.outputs == 1:  # The factors of a difference would be twice as long as itself.
+                matrix = Whole(matrix.whole())
+            forms.append([matrix, Whole(part.output_gradients)] if layer.bias else [matrix])
+        super().__init__(forms)
 
 
 class _Evaluation(NamedTuple):
@@ -214,8 +82,6 @@ class DenseRecords:
         output_gradient: gradient of the loss with respect to the output of the last layer, `[m, outputs]`.
     """
 
-    chunk = 1 << 16
-
     def __init__(
         self,
         layers: Sequence[Layer],
@@ -234,11 +100,14 @@ class DenseRecords:
         self._records = records
         self._latest: dict[tuple[int, torch.dtype], _Evaluation] = {}
         self._kept_bytes = 0
+        width = sum(layer.inputs + layer.outputs for layer in self.layers)
+        width += sum(layer.inputs for layer in self.layers[1:] if layer.outputs == 1)  # explicit gradients
+        self._record_bytes = (width + 2) * 8
+        self.chunk = min(MOST_RECORDS, max(1, CHUNK_BYTES // self._record_bytes))
 
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> DenseSignals:
         """Return the inputs and output gradients of every layer, for records of a node at `x [dim]`."""
-        width = sum(layer.inputs + layer.outputs for layer in self.layers)
-        n_bytes = x.nbytes + len(records) * (width + 2) * 8
+        n_bytes = x.nbytes + len(records) * self._record_bytes
         latest = self._latest.get((node, x.dtype))
         kept_bytes = self._kept_bytes + n_bytes - (latest.n_bytes if latest else 0)
         if kept_bytes > KEPT_BYTES or not x.is_cpu:
@@ -365,11 +234,3 @@ def logistic_slope(output: torch.Tensor, sign: torch.Tensor) -> torch.Tensor:
 
 
 SLOPES: dict[str, OutputGradient] = {"cross_entropy": cross_entropy_slope, "mean_square": square_slope}
-
-
-def _squared_norms(v: torch.Tensor) -> torch.Tensor:
-    return torch.linalg.vector_norm(v, dim=1, dtype=torch.float64).square()
-
-
-def _row_products(v: torch.Tensor, w: torch.Tensor) -> torch.Tensor:
-    return (v.double() * w.double()).sum(dim=1)

@@ -16,14 +16,19 @@ from fedsim.problems import dense_per_record
 from fedsim.problems.analytic.shared_curvature import SharedCurvature
 from fedsim.problems.dense_per_record import DenseRecords, DenseSignals, Layer, LayerSignals, cross_entropy_slope
 from fedsim.problems.models.mlp import mlp
+from fedsim.problems.networks.layer_records import LayerRecords
 from fedsim.problems.networks.module import ModuleProblem
 
 INFINITE = Clip(math.inf)
 
 
+def record_loss(p):
+    return lambda x, inputs, label: p._gradient_engine.step.loss_at(p._layout.named(x), inputs[None], label[None])
+
+
 def explicit(p):
     """Return a module problem's per-record gradients by `vmap(grad)`."""
-    return ModuleRecords(p._records_of, p._gradient_engine.record_loss, p.tensor_sizes)
+    return ModuleRecords(p._records_of, record_loss(p), p.tensor_sizes)
 
 
 def points(p, far):
@@ -128,7 +133,7 @@ def test_norms_of_cancelling_differences_are_not_too_small(dtype, near):
         assert float((norms / length).max()) < 1 + 1e-3
 
 
-OVERFLOWING = {"dense": "softplus", "vmap": "relu"}
+OVERFLOWING = {"dense": "softplus", "layers": "relu"}
 
 
 @pytest.mark.parametrize("activation", OVERFLOWING.values(), ids=OVERFLOWING)
@@ -165,7 +170,7 @@ def test_layers_are_the_same_by_factors_and_written_down():
     """Per layer a weight matrix and its biases are one group, whichever way the gradients are computed."""
     p = problem({**NETWORK, "hidden": [9, 7]})
     (x, y), records, weights = points(p, 0.1), np.arange(20), np.full(20, 0.05)
-    written = ModuleRecords(p._records_of, p._gradient_engine.record_loss, p._layout.layer_sizes)
+    written = ModuleRecords(p._records_of, record_loss(p), p._layout.layer_sizes)
     assert p._layout.layer_sizes == [layer.size for layer in p.per_record().layers]
     for before in (None, y):
         one, other = (
@@ -174,7 +179,7 @@ def test_layers_are_the_same_by_factors_and_written_down():
         )
         assert torch.allclose(one, other, rtol=1e-10, atol=1e-14)
     odd = problem({"kind": "module", "model": f"{__name__}:Odd", "data": {"kind": "iris"}})
-    assert odd.per_record()._sizes == [4 * 4 + 4, 4 * 3 + 3]
+    assert odd.per_record().at(0, np.arange(3), odd.initial).squared_norms().shape == (3, 2)
 
 
 def in_double(signals):
@@ -268,11 +273,11 @@ class Odd(torch.nn.Module):
 
 
 def test_any_module_has_per_record_gradients_in_chunks_of_bounded_memory():
-    """Custom models use vmap, and the mean is the gradient for every size of the chunks."""
+    """Custom models are clipped layer by layer, and the mean is the gradient for every size of the chunks."""
     p = problem({"kind": "module", "model": f"{__name__}:Odd", "data": {"kind": "iris"}, "l2": 0.1, "dtype": "float64"})
     assert isinstance(p, ModuleProblem)
     gradients = p.per_record()
-    assert isinstance(gradients, ModuleRecords)
+    assert isinstance(gradients, LayerRecords)
     x, m = p.initial + 0.1, int(p.records[2])
     means = [clipped_sum(gradients, 2, np.arange(m), np.full(m, 1 / m), x, INFINITE, chunk=c) for c in (4, m)]
     exact = p.gradient(x.expand(2, -1).contiguous(), np.array([2, 2]))[0] - p.regular_gradient(x)
@@ -333,7 +338,7 @@ def _by_hand(p, x, before, weights, radii, clip):
     def gradient(node, record, point):
         point = point.clone().requires_grad_()
         features, labels = p._records_of(node, np.array([record]))
-        p._gradient_engine.record_loss(point, features[0], labels[0]).backward()
+        record_loss(p)(point, features[0], labels[0]).backward()
         return point.grad.numpy()
 
     def cut(g, radius):

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from copy import copy
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -15,7 +17,10 @@ from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from fedsim.api.per_record import CHUNK_BYTES, Explicit, RecordGradients
 from fedsim.errors import Unsupported
+from fedsim.problems.dense_per_record import SLOPES, DenseRecordsOfManyNodes
+from fedsim.problems.models.mlp import stack
 from fedsim.problems.networks.comparison import RELATIVE_STEP_LENGTH, close
+from fedsim.problems.networks.layer_records import LayerRecords, Records
 from fedsim.problems.networks.loop import Loop
 from fedsim.problems.networks.losses import FAILURES
 from fedsim.problems.networks.node_records import NodeRecords
@@ -149,8 +154,38 @@ def _test_point_near_initial_model(loop: Loop) -> torch.Tensor:
     return noise.mul_(NOISE_SCALE).to(layout.initial).add_(layout.initial)
 
 
-def first_that_agrees(shortcuts: Iterable[RecordGradients], plain: PlainRecords, node: int) -> RecordGradients:
-    """Return the first faster method whose gradients of single records agree with `plain`, or else `plain`.
+def proved_shortcut(loop: Loop, loss: Any, records: Records) -> RecordGradients | None:
+    """Return the fastest way for a model with a proof, or None if a trial vetoes all of them.
+
+    The trial has made-up records. So no private record decides, and ranks with different records take the same way.
+    """
+    trial = copy(loop)
+    trial.feed = feed = copy(loop.feed)
+    assert feed.inputs is not None
+    # Whole numbers become 0, which is a valid token and a valid class.
+    uniform = partial(torch.rand, generator=torch.Generator().manual_seed(0))
+    feed.inputs = uniform((2, *feed.inputs.shape[1:])).to(feed.inputs)
+    feed.labels = uniform((2, *feed.labels.shape[1:])).to(feed.labels)
+    plain = PlainRecords(trial, NodeRecords([np.arange(2)]))
+
+    # The formulas for a perceptron also serve many small nodes in one call. They need all its tensors in x, in order.
+    ways: list[Callable[[Records], RecordGradients]] = []
+    model = loop.layout.model
+    perceptron = stack(model) if type(model).forward is torch.nn.Sequential.forward else None
+    all_names = [name for name, _ in model.named_parameters(remove_duplicate=False)]
+    if perceptron and isinstance(loss, str) and loss in SLOPES and loop.layout.names == all_names:
+        ways.append(partial(DenseRecordsOfManyNodes, *perceptron, SLOPES[loss]))
+    ways.append(partial(LayerRecords, loop, feed(torch.arange(1))))
+
+    for way in ways:
+        with suppress(*FAILURES):
+            if agrees(way(lambda _, chosen: feed(torch.from_numpy(chosen))), plain, node=0):
+                return way(records)
+    return None
+
+
+def agrees(shortcut: RecordGradients, plain: PlainRecords, node: int) -> bool:
+    """Return whether a faster way gives the same gradients of single records as `plain`.
 
     They are compared on the first and last record of a node, at the initial model and after one gradient step.
     """
@@ -163,18 +198,15 @@ def first_that_agrees(shortcuts: Iterable[RecordGradients], plain: PlainRecords,
     expected = [at_start, after_step]
     tolerance = plain.loop.effects.epsilon**0.5
 
-    for shortcut in shortcuts:
-        try:
-            with warnings.catch_warnings(action="ignore"):  # torch warns that recurrent layers are slow with vmap
-                if isinstance(shortcut, MappedRecords):
-                    # This call only shows whether vmap fails. `shortcut.at` would hide that by using the slow loop.
-                    shortcut.vmapped_gradients(plain.table.of(node)[records], start)
-                actual = [_result_at(shortcut, node, records, result.x) for result in expected]
-        except FAILURES:
-            continue
-        if all(one.agrees_with(other, tolerance) for one, other in zip(expected, actual, strict=True)):
-            return shortcut
-    return plain
+    try:
+        with warnings.catch_warnings(action="ignore"):  # torch warns that recurrent layers are slow with vmap
+            if isinstance(shortcut, MappedRecords):
+                # This call only shows whether vmap fails. `shortcut.at` would hide that by using the slow loop.
+                shortcut.vmapped_gradients(plain.table.of(node)[records], start)
+            actual = [_result_at(shortcut, node, records, result.x) for result in expected]
+    except FAILURES:
+        return False
+    return all(one.agrees_with(other, tolerance) for one, other in zip(expected, actual, strict=True))
 
 
 class _TrialResult(NamedTuple):
