@@ -8,6 +8,7 @@ do not change the times of the gradients, and a process that simulates only some
 from __future__ import annotations
 
 import math
+from copy import copy
 from typing import NamedTuple
 
 import numpy as np
@@ -124,6 +125,13 @@ class Clocks:
         first_row = self._row_of_node[self._first_node_by_clock[clock]]
         second_row = np.where(is_gradient, NO_PEER, self._row_of_node[self._second_node_by_clock[clock]])
         return Batch(time, first_row, second_row, edge)
+
+    def preview(self, end: float) -> Batch:
+        """Return the events of `until`, without advancing the clocks."""
+        twin = copy(self)
+        twin.next_tick_time = self.next_tick_time.copy()
+        twin.next_tick_index = self.next_tick_index.copy()
+        return twin.until(end)
 
     def _all_ticks_until(self, end: float) -> tuple[Reals, Ints]:
         """Advance the clocks to the time `end`, and return the time and the clock of each tick, unsorted."""

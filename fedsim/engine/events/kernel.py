@@ -262,6 +262,25 @@ class Nodes(NamedTuple):
     buffers: Scratch
 
 
+class _GradientAddress(types.WrapperAddressProtocol):
+    """A compiled gradient whose type and address numba does not have to look up in every call."""
+
+    _numba_type_ = GRADIENT
+
+    def __init__(self, gradient: Any) -> None:
+        self._address = address_of(gradient, GRADIENT.signature)
+
+    def __wrapper_address__(self) -> int:
+        return self._address
+
+    def signature(self) -> Any:
+        return GRADIENT.signature
+
+
+# The cache also keeps each gradient alive, and so its address valid.
+_with_address = cache(_GradientAddress)
+
+
 def with_gradient(function: Callable[..., Any], gradient: Any, *arguments: Any) -> Any:
     """Call `function(gradient, *arguments)` as compiled code, and compile it first if necessary.
 
@@ -269,7 +288,8 @@ def with_gradient(function: Callable[..., Any], gradient: Any, *arguments: Any) 
     `function` is compiled once for all problems.
     """
     kernel = compiled(function)  # This is numba's wrapper, which may not have machine code yet.
-    has_machine_code = bool(kernel.signatures)
+    has_machine_code = bool(kernel.overloads)
+    gradient = _with_address(gradient)
     if has_machine_code:
         try:
             return kernel(gradient, *arguments)

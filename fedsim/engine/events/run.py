@@ -481,6 +481,26 @@ class Events(Runner):
 
     # The budget
 
+    @property
+    def window(self) -> float:
+        """The length of time whose events are sampled at once."""
+        return self._clocks.window
+
+    def time_before_reaching(self, cost: str, amount: float, end: float) -> float:
+        """Return a time before which the count `cost` stays below `amount`, and all counts below their limits.
+
+        It is that of an event up to `end` which adds to this count, or else `now`. This needs Poisson clocks, and a
+        single process.
+        """
+        events = self._clocks.preview(end)
+        bounds = [(cost, amount), *self.limits.bounds.items()]
+        costs = self._costs(events, samples_of=self._gradients.most_samples if "samples" in dict(bounds) else None)
+        n_below = min(
+            int(np.searchsorted(getattr(self.counts, name) + np.cumsum(costs[name]), bound)) for name, bound in bounds
+        )
+        costly = np.flatnonzero(costs[cost][: n_below + 1])
+        return float(events.time[costly[-1]]) if len(costly) else self._now
+
     def _within_budget(self, batch: Batch, end: float) -> tuple[Batch, float]:
         """Return the events that the budget allows, and the time at which they end.
 

@@ -8,6 +8,7 @@ from time import perf_counter
 from typing import TYPE_CHECKING
 
 from fedsim.columns import CLOCKS, COUNTS
+from fedsim.engine.limits import BUDGET_NAMES
 from fedsim.errors import InputError
 from fedsim.parallel.collectives import broadcast_scalar, compute_on_root, reduce_counts
 from fedsim.results.recorder import read_metrics
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
     from fedsim.runtime.prepared import Prepared
 
 MOST_IDLE_TIME = 1000  # rounds or units of time without any spending, after which a run needs a horizon
+# Looking ahead samples events twice. It pays if it saves this many pauses, each after a small share of a window.
+LEAST_SAVED_PAUSES, MOST_WINDOW_SHARE = 3, 1 / 64
 # If observations stop real clocks for more than the first share of the time, they are reduced to the second one.
 MOST_STOPPED_SHARE, REDUCED_SHARE = 0.2, 0.08
 FREE_SECONDS = 1.0  # They may always take this time in total, so that a short run keeps all its rows.
@@ -45,6 +48,7 @@ class Spacing:
         self.last_observed = -math.inf
         self._level = math.nan  # of the cost at the latest observation
         self._last_growth = 0.0, -math.inf  # the round or time at which a limited cost has last grown, and their sum
+        self._quiet_until = -math.inf  # Nothing can happen at a pause before this time.
 
     def resume(self, folder: Path, n_observed: int) -> None:
         """Continue after the first `n_observed` rows in the folder."""
@@ -59,7 +63,7 @@ class Spacing:
 
     def stops_at(self, target: float, is_at_horizon: bool) -> bool:
         """Return whether the runner pauses at the next multiple of `record.every`, so that `is_due` can decide."""
-        return target > self.last_observed
+        return target > self.last_observed and (target >= self._quiet_until or is_at_horizon)
 
     def notes(self) -> list[str]:
         return []
@@ -90,7 +94,35 @@ class Spacing:
         level = self._level_of(spent)
         is_due = level != self._level
         self._level = level
+        if not self._prepared.kind.in_rounds:
+            self._quiet_until = self._end_of_quiet_time(now)
         return is_due
+
+    def _end_of_quiet_time(self, now: float) -> float:
+        """Return a time before which `is_due` would neither ask for a row nor raise its error."""
+        from fedsim.engine.events.run import Events
+
+        runner = self._runner
+        scenario = self._prepared.scenario
+        # Only Poisson clocks know their events in advance, and a rank of a job only its own ones.
+        if type(runner) is not Events or self._prepared.layout.size > 1:
+            return now
+        last_safe_pause = math.inf
+        every = float(scenario.record.get("every", 1.0))
+        if scenario.horizon == math.inf:
+            if self._cost not in scenario.limited_costs:
+                return now
+            last_safe_pause = self._last_growth[0] + MOST_IDLE_TIME
+
+        next_level = self._factor ** (self._level + 1) * (1 - 1e-9)  # allows for the rounding of the logarithm
+        if self._cost in CLOCKS:
+            return now if runner.limits.bounds else next_level
+        # Costs grow about like the time, so the next level usually lies within this span.
+        span = min(1.25 * (self._factor - 1) * now, runner.window, last_safe_pause - now)
+        is_worthwhile = span > LEAST_SAVED_PAUSES * every and every < MOST_WINDOW_SHARE * runner.window
+        if self._cost not in BUDGET_NAMES or not is_worthwhile:
+            return now
+        return runner.time_before_reaching(self._cost, next_level, now + span)
 
     def _level_of(self, spent: float) -> float:
         return math.floor(math.log(spent, self._factor)) if spent > 0 else -math.inf
