@@ -9,6 +9,7 @@ from fedsim.surrogate.length_scale import N_LENGTH_SCALES, likelihoods, most_lik
 from fedsim.surrogate.posterior import Posterior
 
 MISSING_VALUE = torch.finfo(torch.float64).max  # replaces nan, because states must contain finite numbers
+CACHED_ENTRIES = 1 << 15  # differences that stay in the cache of a CPU
 
 
 class History:
@@ -51,6 +52,7 @@ class History:
         self._fixed_noise_variance = noise
         self._function_noise_std = noise_level
         self._has_missing_values = bool((values[:count] == MISSING_VALUE).any())
+        self._centre = self._squared_distances = points.new_empty(0)  # of the latest search for nearest queries
         self._posterior: Posterior | None = None
         self._last_query_indices = torch.empty(0, dtype=torch.int64)
         self.value_range = 0.0  # the range of the values that the last surrogate was fitted to
@@ -85,11 +87,16 @@ class History:
         usable = self._indices_with_values()
         if count is None or len(usable) <= count:
             return usable
-        # If no value is missing, a slice selects the same points without a copy.
-        difference = (self.points[usable] if self._has_missing_values else self.points[: self.count]) - x
-        squared_distances = torch.linalg.vecdot(difference, difference)
-        closest = squared_distances.sort(stable=True).indices[:count]
+        closest = self._squared_distances_to(x)[usable].sort(stable=True).indices[:count]
         return usable[closest.sort().values]
+
+    def _squared_distances_to(self, x: torch.Tensor) -> torch.Tensor:
+        """Return those of all queries. A local step asks twice for one point, and only appends queries in between."""
+        known = self._squared_distances if torch.equal(x, self._centre) else x.new_empty(0)
+        parts = self.points[len(known) : self.count].split(max(1, CACHED_ENTRIES // len(x)))
+        self._squared_distances = torch.cat([known, *((part - x).square_().sum(dim=1) for part in parts)])
+        self._centre = x.clone()
+        return self._squared_distances
 
     def _indices_with_values(self) -> torch.Tensor:
         """Return the indices of the queries that have a function value."""

@@ -229,6 +229,19 @@ def test_the_nearest_are_kept_and_ties_go_to_the_older():
     assert made.nearest(torch.zeros(1).double(), None).tolist() == [0, 1, 2, 3, 4]
 
 
+def test_the_nearest_follow_new_queries_and_a_moved_point():
+    """Kept distances give the answer of a plain search, also across parts, with missing values, and after `x += 1`."""
+    points = torch.randn(90, 1000, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+    values = torch.arange(90.0).double().masked_fill(torch.arange(90) % 7 == 0, torch.nan)
+    queries = History(torch.zeros_like(points), torch.zeros_like(values), 0, None, 1e-6)
+    x = points[60].clone()
+    for end, move in ((50, 0), (70, 0), (70, 0), (90, 1)):
+        queries.add(points[queries.count : end], values[queries.count : end])
+        x += move
+        by_distance = sorted((j for j in range(end) if j % 7), key=lambda j: float(points[j].dist(x)))
+        assert queries.nearest(x, 9).tolist() == sorted(by_distance[:9])
+
+
 def gradient(phi: Features, x: torch.Tensor, scale: float, weights: torch.Tensor) -> torch.Tensor:
     """Return the gradient of one client's features at a point."""
     return phi.gradients(x[None], torch.tensor([scale], dtype=torch.float64), weights[None])[0]
