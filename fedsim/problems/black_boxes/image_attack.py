@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
@@ -17,6 +18,10 @@ from fedsim.errors import InputError
 from fedsim.problems.black_boxes import tanh_network
 from fedsim.problems.black_boxes.base import BlackBox
 from fedsim.problems.parameters import OnRecords
+
+KEPT_BYTES = 1 << 28  # Beyond this size, a process forgets the classifiers that it has not used for the longest time.
+# Attacks on other images need the same classifiers. The key is everything that the training depends on.
+_classifiers: dict[tuple[Any, ...], torch.Tensor] = {}
 
 
 @dataclass(frozen=True)
@@ -74,7 +79,10 @@ class Attack(BlackBox):
         # The images are `[records, pixels]`, scaled to [0, 1].
         images = (data.features - self._lowest_pixel) / (self._highest_pixel - self._lowest_pixel)
         labels = np.asarray(data.labels, dtype=np.int64)
-        self._models = [self._train_classifier(node, images[part], labels[part]) for node, part in enumerate(parts)]
+        self._models = [self._classifier(node, images[part], labels[part]) for node, part in enumerate(parts)]
+        kept_bytes = sum(model.nbytes for model in _classifiers.values())
+        while kept_bytes > KEPT_BYTES and len(_classifiers) > len(parts):
+            kept_bytes -= _classifiers.pop(next(iter(_classifiers))).nbytes
         self._classes_by_client = [sorted({data.classes[c] for c in labels[part]}) for part in parts]
 
         image_tensor = torch.from_numpy(np.ascontiguousarray(images))
@@ -82,9 +90,17 @@ class Attack(BlackBox):
         self._image_pixels = image_tensor[self._record].clone()  # A view would keep all images in memory.
         self._true_label = int(labels[self._record])
 
-    def _train_classifier(self, node: int, pixels: np.ndarray, labels: np.ndarray) -> torch.Tensor:
-        rng = generator(self._p.seed, "classifier", node)
-        return tanh_network.trained(self._layer_widths, pixels, labels, rng, l2=1e-4, iterations=60)
+    def _classifier(self, node: int, pixels: np.ndarray, labels: np.ndarray) -> torch.Tensor:
+        """Return a client's weights, and train them unless this process has done so."""
+        records = hashlib.sha256(np.ascontiguousarray(pixels).data)
+        records.update(labels.tobytes())
+        key = self._p.seed, node, self._layer_widths, records.digest(), torch.get_num_threads()
+        weights = _classifiers.pop(key, None)
+        if weights is None:
+            rng = generator(self._p.seed, "classifier", node)
+            weights = tanh_network.trained(self._layer_widths, pixels, labels, rng, l2=1e-4, iterations=60)
+        _classifiers[key] = weights
+        return weights
 
     def _choose_record(self, images: torch.Tensor, true_labels: torch.Tensor, position: int) -> int:
         """Return the number of the record to attack, among those that the clients classify correctly on average.

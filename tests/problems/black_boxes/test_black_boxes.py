@@ -4,6 +4,7 @@ import json
 import sys
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -20,6 +21,7 @@ from fedsim.engine.features.queries import FunctionValues
 from fedsim.engine.oracle import BlockOracle
 from fedsim.engine.streams import Streams
 from fedsim.errors import InputError, RunError, Unsupported
+from fedsim.problems.black_boxes import image_attack, tanh_network
 from fedsim.problems.black_boxes.base import BlackBox
 from fedsim.problems.black_boxes.functions import STANDARD
 from fedsim.problems.black_boxes.metric_objective import score
@@ -122,6 +124,23 @@ def test_an_attack_starts_at_an_image_that_is_classified_rightly(attack):
     assert len({tuple(c) for c in attack.facts()["classes"]}) > 1
     with pytest.raises(InputError, match="Use images with classes"):
         problem(kind="attack", data={"kind": "diabetes"})
+
+
+@pytest.mark.slow
+def test_no_classifier_is_trained_twice(monkeypatch):
+    """Further images reuse the classifiers, also after other attacks. Other seeds, widths and records do not."""
+    training = Mock(wraps=tanh_network.trained)
+    monkeypatch.setattr(tanh_network, "trained", training)
+    monkeypatch.setattr(image_attack, "_classifiers", {})
+
+    def n_trained(n=1, **keys):
+        training.reset_mock()
+        problem(n, **{"kind": "attack", "hidden": [3], "data": {"kind": "iris"}, **keys})
+        return training.call_count
+
+    assert [n_trained(), n_trained(seed=1), n_trained(hidden=[2]), n_trained(2), n_trained(image=4)] == [1, 1, 1, 2, 0]
+    monkeypatch.setattr(image_attack, "KEPT_BYTES", 0)
+    assert [n_trained(2), n_trained(2), n_trained()] == [0, 0, 1]
 
 
 @pytest.mark.slow
