@@ -6,6 +6,7 @@ same name.
 
 from golden.cases import CASES as GOLDEN
 from search.scenarios import SITES
+from torch import nn
 
 from fedsim.testing import device_cases
 from fedsim.testing.device_cases import DATA, MLP, RING, SERVER, UNEQUAL, case, network, normed
@@ -29,6 +30,12 @@ def of_golden_cases():
             yield name, {**sections, "problem": problem}
 
 
+def with_all_forms():
+    """Return a network whose gradients of single records are rows, whole tensors and factors."""
+    first = nn.Embedding(5, 8, padding_idx=0), nn.Conv1d(3, 4, 3), nn.GroupNorm(2, 4), nn.Flatten()
+    return nn.Sequential(*first, nn.Linear(24, 16), nn.ReLU(), nn.Linear(16, 5))
+
+
 CASES = {
     **dict(of_golden_cases()),
     **{
@@ -44,5 +51,6 @@ CASES = {
         SERVER,
         MLP | {"data": SITES, "partition": {"kind": "node", "held_out": 0.2}},
     ),
+    "diff2_gd-forms": case(device_cases.DIFF2, problem=network(with_all_forms, "tokens"), privacy=device_cases.RECORD),
     **device_cases.CASES,
 }
