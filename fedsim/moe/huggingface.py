@@ -24,16 +24,9 @@ import torch
 from fedsim.components.factory import make
 from fedsim.errors import InputError, few
 from fedsim.moe.balancer import LoadBalancer, keeping_precision
+from fedsim.moe.families import DECODERS, FAMILY_BY_ROUTER, Form
 from fedsim.moe.rules import Balancing
 
-# The class of each supported router, and that of the decoder around it, which gets the attention mask.
-DECODER_BY_ROUTER = {
-    "DeepseekV3TopkRouter": "DeepseekV3Model",
-    "Glm4MoeTopkRouter": "Glm4MoeModel",
-    "Qwen3MoeTopKRouter": "Qwen3MoeModel",
-    "MixtralTopKRouter": "MixtralModel",
-    "OlmoeTopKRouter": "OlmoeModel",
-}
 ROUTER_BIAS = "e_score_correction_bias"
 FILE = "balancers.pt"
 _STATE = ("bias", "velocity", "steps")
@@ -67,7 +60,8 @@ def balance(model: torch.nn.Module, **rule: Any) -> Balancers:
     its adapters are switched off, the model routes with the biases that it had before them, and counts no load.
 
     Args:
-        model: DeepseekV3, GLM4-MoE, Qwen3-MoE, Mixtral or OLMoE, with any head, and possibly with adapters.
+        model: of a family in `fedsim.moe.families`, such as DeepSeek-V3, Qwen3-MoE, Mixtral, Granite or GPT-OSS, with
+            any head, and possibly with adapters.
         rule: the keys of the balancing rule, as for `LoadBalancer`.
 
     Raises:
@@ -80,9 +74,10 @@ def balance(model: torch.nn.Module, **rule: Any) -> Balancers:
     if len(Balancers(model)):
         raise InputError("balance: this model already has balancers. Use the result of the first call")
     for router in routers:
-        if not hasattr(router, "top_k"):
+        has_bias = FAMILY_BY_ROUTER[type(router).__name__].form is Form.OWN_BIAS
+        if not hasattr(router, "top_k") or not hasattr(router, "weight") or has_bias != hasattr(router, ROUTER_BIAS):
             raise InputError(_OTHER_VERSION)
-        if checked_rule.bias_rule == "mult" and hasattr(router, ROUTER_BIAS):
+        if checked_rule.bias_rule == "mult" and has_bias:
             raise InputError(f"balance: bias_rule mult multiplies, but {type(router).__name__} adds its bias. Use sign")
 
     for router in routers:
@@ -244,20 +239,24 @@ class _RouterBalancer(LoadBalancer):
 
     Attributes:
         is_counting: whether the decoder is in its forward pass. Activation checkpointing repeats layers outside of it.
+        has_routed: whether the router has been called in this pass.
         attention_mask: that of this pass, `[sequences, tokens]`, or None.
         base_bias: the bias of the model without its adapters, or None if it has none.
     """
 
     def __init__(self, router: Any, rule: dict[str, Any]) -> None:
-        has_bias = hasattr(router, ROUTER_BIAS)
+        _, form, normalises = FAMILY_BY_ROUTER[type(router).__name__]
+        has_bias = form is Form.OWN_BIAS
         super().__init__(
             len(router.weight),
             router.top_k,
             score_func="sigmoid" if has_bias else "softmax",
-            route_norm=getattr(router, "norm_topk_prob", True),
+            route_norm=getattr(router, "norm_topk_prob", True) if normalises is None else normalises,
             **rule,
         )
+        self.selects_by_logits = form is Form.TOP_LOGITS
         self.is_counting = False
+        self.has_routed = False
         self.attention_mask: torch.Tensor | None = None
         self.base_bias: torch.Tensor | None = None
         self._trained_bias: torch.Tensor | None = None  # It waits here during a pass of the base model.
@@ -296,11 +295,14 @@ class _RouterBalancer(LoadBalancer):
         if self.score_func == "softmax":
             scores = logits.softmax(dim=-1, dtype=torch.float32)
             if not torch.compiler.is_compiling() and self not in _checked_balancers:
-                self._refuse_other_gates(scores, gates, experts)
-            experts = self._select(scores.detach().clone())
-            gates = self._gates(scores, experts).to(gates.dtype)
+                self._refuse_other_gates(self._gates(logits.detach(), scores.detach(), experts), gates)
+            selected = self._select(scores.detach().clone())
+            # Different logits can round to the same score, so the router's own choice holds while there is no bias.
+            experts = selected.where(self.bias.any(), experts) if self.selects_by_logits else selected
+            gates = self._gates(logits, scores, experts).to(gates.dtype)
         else:
             scores = logits.detach().float().sigmoid()
+        self.has_routed = self.is_counting
         if self.training and self.is_counting:
             mask = self.attention_mask
             if mask is not None:
@@ -310,13 +312,15 @@ class _RouterBalancer(LoadBalancer):
             self._count(experts, mask)
         return logits, gates, experts
 
-    def _gates(self, scores: torch.Tensor, experts: torch.Tensor) -> torch.Tensor:
+    def _gates(self, logits: torch.Tensor, scores: torch.Tensor, experts: torch.Tensor) -> torch.Tensor:
+        if self.selects_by_logits:
+            return logits.gather(-1, experts).softmax(dim=-1)
         chosen = scores.gather(-1, experts)
         return chosen / chosen.sum(dim=-1, keepdim=True) if self.route_norm else chosen
 
     @torch.no_grad()
-    def _refuse_other_gates(self, scores: torch.Tensor, gates: torch.Tensor, experts: torch.Tensor) -> None:
-        if not torch.allclose(self._gates(scores, experts).to(gates.dtype), gates, equal_nan=True):
+    def _refuse_other_gates(self, expected: torch.Tensor, gates: torch.Tensor) -> None:
+        if not torch.allclose(expected.to(gates.dtype), gates, equal_nan=True):
             raise InputError(_OTHER_VERSION)
         _checked_balancers.add(self)
 
@@ -348,12 +352,19 @@ def _begin_pass(decoder: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> 
             balancer.use_bias(of_base_model=True)
 
 
-def _end_pass(decoder: Any, _inputs: Any, _output: Any) -> None:
-    for layer in decoder.modules():
-        if isinstance(layer, _RouterBalancer):
-            layer.is_counting = False
-            layer.attention_mask = None
-            layer.use_bias(of_base_model=False)
+def _end_pass(decoder: Any, _inputs: Any, output: Any) -> None:
+    balancers = [layer for layer in decoder.modules() if isinstance(layer, _RouterBalancer)]
+    is_bypassed = any(each.is_counting for each in balancers) and not any(each.has_routed for each in balancers)
+    for balancer in balancers:
+        balancer.is_counting = balancer.has_routed = False
+        balancer.attention_mask = None
+        balancer.use_bias(of_base_model=False)
+    if is_bypassed and output is not None:  # A pass that has failed has no output.
+        warnings.warn(
+            "balance: the layers do not call their routers, so nothing is balanced. Load the model without fused"
+            " kernels for whole layers, such as those of MXFP4",
+            stacklevel=1,
+        )
 
 
 def _ready_balancers(decoder: torch.nn.Module, adapters: list[Any]) -> list[_RouterBalancer]:
@@ -400,7 +411,7 @@ def _keep_buffers_loaded(layer: torch.nn.Module) -> None:
 
 
 def _decoders(model: torch.nn.Module) -> list[torch.nn.Module]:
-    return [layer for layer in model.modules() if _library_names(layer) & {*DECODER_BY_ROUTER.values()}]
+    return [layer for layer in model.modules() if _library_names(layer) & DECODERS]
 
 
 def _library_names(layer: torch.nn.Module) -> set[str]:
@@ -410,7 +421,7 @@ def _library_names(layer: torch.nn.Module) -> set[str]:
 
 def _is_supported_router(layer: torch.nn.Module) -> bool:
     """Return whether a layer is of exactly one of the supported classes. A subclass may route in another way."""
-    return type(layer).__name__ in DECODER_BY_ROUTER and type(layer).__module__.startswith("transformers.models.")
+    return type(layer).__name__ in FAMILY_BY_ROUTER and type(layer).__module__.startswith("transformers.models.")
 
 
 def _refuse_other_routers(model: torch.nn.Module, routers: list[Any]) -> None:
@@ -424,6 +435,6 @@ def _refuse_other_routers(model: torch.nn.Module, routers: list[Any]) -> None:
     if others or not routers:
         fault = f"routes with {', '.join(sorted(others))}" if others else "has no router that fedsim knows"
         raise InputError(
-            f"balance: {type(model).__name__} {fault}. Use a whole DeepseekV3, GLM4-MoE, Qwen3-MoE, Mixtral or OLMoE of"
-            " transformers 5, or put a fedsim.LoadBalancer into the layer"
+            f"balance: {type(model).__name__} {fault}. Use a whole model of transformers 5.27 whose router is listed"
+            " in fedsim.moe.families, or put a fedsim.LoadBalancer into the layer"
         )

@@ -103,7 +103,7 @@ def test_other_routers_and_wrong_calls_are_rejected(tmp_path):
     """The error names the router or the key, and leaves the model as it was."""
     model = tiny("DeepseekV3")
     for wrong, rule, message in (
-        (tiny("GptOss", num_local_experts=4), {}, "GptOssTopKRouter"),
+        (tiny("Phimoe", num_local_experts=4), {}, "PhimoeTopKRouter"),
         (tiny("Llama"), {}, "LlamaForCausalLM has no router"),
         (model, {"bias_rule": "mult"}, "adds its bias"),
         (model, {"groups": 2}, "groups"),
