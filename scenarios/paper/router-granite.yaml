@@ -1,0 +1,21 @@
+# yaml-language-server: $schema=../../fedsim/schema.json
+# The logits are those of the layers 3, 11 and 19 of ibm-granite/granite-3.1-1b-a400m-instruct, by IBM's Granite team
+# (Apache 2.0). `python -m benchmarks.granite record` has written them. In each of five batches, the hosts have 128 tokens
+# each: an English manual, licences, French, Japanese, numbers, C, Python and LaTeX.
+name: router-granite
+claim: >-
+  On the routers of a pretrained Granite, with another kind of text on each host, balancing lowers MaxVio from 1.44 to
+  0.25 or less, as a mean of the last 100 steps. A global sum and gossip on a ring both lose 9 % of the selected scores,
+  as does the optimum with equal loads. Gossip sends twice the bytes. Hosts that follow their own loads send nothing,
+  and lose 14 %. (Half a minute.)
+topology: {kind: server, n: 8}
+problem: {kind: router_scores, file: granite-logits.npz, file_holds: logits, score_func: softmax, moe_top_k: 8}
+algorithm: {kind: router_replay, bias_rule: sign, bias_update_rate: 1e-3}
+schedule: {horizon: 400}
+record: {metrics: [maxvio, score_ratio, bias_spread]}
+variants:
+  no balancing: {algorithm: {kind: router_replay, bias_rule: none, bias_sync: local}}
+  global sum: {}
+  gossip, ring: {topology: {kind: ring, n: 8}, algorithm.bias_sync: gossip}
+  own loads: {algorithm.bias_sync: local}
+short: {schedule.horizon: 1}
