@@ -9,6 +9,7 @@ otherwise later. Waits follow the direction of edges, so they cannot form a cycl
 from __future__ import annotations
 
 import threading
+import time
 from collections import deque
 from collections.abc import Callable
 from itertools import islice
@@ -87,6 +88,18 @@ class Gossip:
         self.n_planned = 0  # the exchanges that the latest `serve` has made or dropped, without those it has postponed
         self.is_finite = True  # whether all exchanges have given finite values
         self.is_cancelled = False  # makes `serve` stop at once
+        self._offered_at = [0.0] * layout.rows
+        self.restart_timing()
+
+    def restart_timing(self) -> None:
+        """Set `busy_seconds` to 0."""
+        self._waiting_seconds = [0.0] * len(self._nodes)
+        self._cpu_seconds = 0.0
+
+    @property
+    def busy_seconds(self) -> float:
+        """The least time that the exchanges needed: all round trips of one node, or the CPU time of `serve`."""
+        return max(self._cpu_seconds, *self._waiting_seconds)
 
     def serve(self, ticks: Batch, now: Callable[[], float], until: float, unit: float) -> None:
         """Exchange messages until the time is up, and then until no node waits for another one.
@@ -100,6 +113,7 @@ class Gossip:
             unit: seconds of one unit.
         """
         self._now = now
+        cpu_at_start = time.thread_time()
         quiet_peers = set()
         next_tick = 0  # an index into `ticks`
         is_quiet = False
@@ -121,6 +135,7 @@ class Gossip:
                 is_quiet = self._try_to_become_quiet()
             if is_quiet and quiet_peers.issuperset(self._mesh.peers):
                 self.n_planned = len(postponed) + len(ticks.time) - len(self.postponed_edges)
+                self._cpu_seconds += time.thread_time() - cpu_at_start
                 return
 
             # Wait for messages, at most until the next tick, and handle them.
@@ -169,6 +184,7 @@ class Gossip:
     def _send_offer(self, row: int, edge: int) -> None:
         """Send a row's message to the other end of an edge. The row joins no other exchange until the answer."""
         self._awaits_answer[row] = True
+        self._offered_at[row] = time.perf_counter()
         number = int(self._next_offer_number[edge])
         self._next_offer_number[edge] += 1
         with self._lock:
@@ -248,6 +264,7 @@ class Gossip:
             t = self._now()
             self._finish_exchange(row, t, own_side, sent=self._outgoing_buffer(row, edge), received=answer)
             self._log.add(int(self._nodes[row]), ANSWER, t, edge, answer.number)
+        self._waiting_seconds[row] += time.perf_counter() - self._offered_at[row]
 
         # First answer the offers of other nodes, then make the node's own next offer. An answer within this rank is
         # handled at once and may set off further exchanges, so `_awaits_answer` is checked again each time.

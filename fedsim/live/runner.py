@@ -23,6 +23,7 @@ from fedsim.live.mesh import Mesh
 from fedsim.live.node_events import APPLY, READ, Moves, gradient_of
 from fedsim.live.replay import replay
 from fedsim.live.trace import Log, Trace, write
+from fedsim.live.unit import Recovery, Shortfall
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -30,12 +31,8 @@ if TYPE_CHECKING:
 
 # Largest fraction of a rank's CPU time that gossip may take. If it would take more, the unit of time is increased.
 MAX_GOSSIP_SHARE = 0.5
-# Minimal number of exchanges for a meaningful rate.
-MIN_PLANNED_EXCHANGES = 200
-# If a smaller fraction of the planned exchanges is completed, the unit of time is increased from then on.
-MIN_ACHIEVED_SHARE = 0.9
-# Largest factor by which one such increase lengthens the unit.
-_MAX_STRETCH_AT_ONCE = 4.0
+# A note appears if the run ends with a unit that is this many times as long as at its start.
+_NOTABLE_STRETCH = 1.25
 # Seconds that take the place of the gradients' time, which is 0 for a method without gradients.
 _UNIT_SECONDS_WITHOUT_GRADIENTS = 1e-3
 # Number of times that a node's update is timed. The fastest time counts, which excludes compilation.
@@ -56,23 +53,6 @@ class LinkTimes(NamedTuple):
     unit: float
     round_trip: float
     cpu: float
-
-
-class Shortfall:
-    """Compares the completed exchanges of a job with the planned ones, whenever these are enough for a rate."""
-
-    def __init__(self) -> None:
-        self._n_completed = self._n_planned = 0.0
-
-    def stretch(self, n_completed: float, n_planned: float) -> float:
-        """Add further exchanges, and return the factor by which the unit must grow so that all would fit."""
-        self._n_completed += n_completed
-        self._n_planned += n_planned
-        if self._n_planned <= MIN_PLANNED_EXCHANGES:
-            return 1.0
-        achieved = max(self._n_completed, 1.0) / self._n_planned
-        self._n_completed = self._n_planned = 0.0
-        return min(1 / achieved, _MAX_STRETCH_AT_ONCE) if achieved < MIN_ACHIEVED_SHARE else 1.0
 
 
 class LiveEvents(Events):
@@ -116,6 +96,10 @@ class LiveEvents(Events):
         self._warning_on_unit = ""
         self._has_outrun_schedule = False
         self._shortfall = Shortfall()
+        self._recovery = Recovery()
+        self._unit_at_start = self._unit
+        self._window_start = 0.0  # the time since which the gossip has measured its `busy_seconds`
+        self._lasting_stretch = 1.0  # of the unit at the start
         # This is the time of the last comparison of speeds, and each node's gradients until then.
         self._compared_at = 0.0, np.zeros(self._layout.n)
         self.total_stretch = 1.0  # the factor by which the unit was lengthened, so that gossip can keep up
@@ -166,6 +150,7 @@ class LiveEvents(Events):
             self.set_weights(self._rule.weights(speeds, self._unit))
         elif self._rule and self._has_gradient_events and layout.size > 1 and not self._is_unit_given:
             self._trial()
+        self._unit_at_start = self._unit
 
     def _own_edges(self) -> NDArray[np.int64]:
         """Return the edges whose exchanges a node of this rank starts."""
@@ -198,15 +183,21 @@ class LiveEvents(Events):
         exchanges_by_edge = self._take_exchanges()
         self._charge(exchanges_by_edge)
         # The clocks stand still during a collective, so a single one carries everything.
-        own = [exchanges_by_edge.sum(), self._gossip.n_planned, self._gossip.is_finite, self.state.gradients.mean()]
-        n_exchanges, n_planned, is_finite, gradients = self._layout.transport.gather_alike(np.array(own, float)).T
+        gossip = self._gossip
+        own = [exchanges_by_edge.sum(), gossip.n_planned, gossip.busy_seconds, gossip.is_finite]
+        by_rank = self._layout.transport.gather_alike(np.array([*own, self.state.gradients.mean()], float))
+        n_exchanges, n_planned, busy_seconds, is_finite, gradients = by_rank.T
         if not is_finite.all():
             raise Diverged(f"at time {until:g}, a value is not finite")
+        unit = self._unit
         if not self._is_unit_given:
-            self._stretch_unit_if_behind(float(n_exchanges.sum()), float(n_planned.sum()))
+            self._adapt_unit(float(n_exchanges.sum()), float(n_planned.sum()), float(busy_seconds.max()))
         self._has_outrun_schedule = gradients.max() > _OUTRUN_SCHEDULE * self._algorithm._rounds_planned
-        if self._rule and not self._warning_on_speeds:
-            self._compare_speeds(self._rule, gradients[self._layout.owner(self._layout.topology.position)])
+        gradients_of_nodes = gradients[self._layout.owner(self._layout.topology.position)]
+        if self._unit > _NOTABLE_STRETCH * unit:  # A rank may have paused, which says nothing about its speed.
+            self._compared_at = self._now, gradients_of_nodes
+        elif self._rule and not self._warning_on_speeds:
+            self._compare_speeds(self._rule, gradients_of_nodes)
 
     def _take_exchanges(self) -> NDArray[np.int64]:
         """Return the exchanges of each edge since the last call."""
@@ -318,6 +309,24 @@ class LiveEvents(Events):
         factor = self._shortfall.stretch(n_exchanges, n_planned)
         self._unit *= factor
         self.total_stretch *= factor
+
+    def _adapt_unit(self, n_exchanges: float, n_planned: float, busy_seconds: float) -> None:
+        """Stretch the unit if the job is behind. Otherwise, return to an earlier unit if the exchanges fit again."""
+        unit = self._unit
+        self._stretch_unit_if_behind(n_exchanges, n_planned)
+        if not self._shortfall.has_compared:
+            return
+        if self._unit > unit:
+            self._recovery.leave(unit)
+        else:
+            self._unit = self._recovery.unit_after(unit, busy_seconds / (self._now - self._window_start))
+            self.total_stretch *= self._unit / unit
+        self._lasting_stretch = min(unit, self._unit) / self._unit_at_start
+        self._start_window()
+
+    def _start_window(self) -> None:
+        self._window_start = self._now
+        self._gossip.restart_timing()
 
     def _time_links(self, mesh: Mesh) -> LinkTimes:
         """Time real exchanges with the ranks to which this one makes offers. All ranks call this."""
@@ -471,6 +480,11 @@ class LiveEvents(Events):
 
     def notes(self) -> list[str]:
         notes = [note for note in (self._warning_on_unit, self._warning_on_speeds) if note]
+        if self._lasting_stretch > _NOTABLE_STRETCH:
+            notes.append(
+                f"schedule: exchanges were dropped, so the unit of time has grown by the factor"
+                f" {self._lasting_stretch:.2g} since the start. Look for a slow link or an overloaded process"
+            )
         if self._has_outrun_schedule and not self._schedule_follows_time and (keys := self._algorithm.varying):
             advice = (
                 "Set algorithm.equalise_speeds: true, with which it follows the time"
@@ -507,6 +521,8 @@ class LiveEvents(Events):
         self.set_weights(np.array(weights) if len(weights) else None)
         self._compared_at = self._now, self._for_each_node(self.state.gradients.mean())
         self._gossip.postponed_edges.clear()
+        self._shortfall = Shortfall()
+        self._start_window()
         # Trace files are numbered by this counter, so files from after the checkpoint will be overwritten.
         self._n_trace_parts = int(saved["trace_parts"])
         if "exchanges_by_edge" not in saved:  # Older checkpoints lack both of the following entries.
@@ -514,9 +530,10 @@ class LiveEvents(Events):
         # The saved exchanges are totals over all ranks. Only rank 0 restores them, so that later sums count them once.
         if self._layout.rank == 0:
             self._exchanges_by_edge = np.array(saved["exchanges_by_edge"])
-        # The run may have lengthened its unit so that gossip could keep up. Keep at least that factor. A checkpoint
+        # The run may have lengthened its unit so that gossip could keep up. Start with that factor. A checkpoint
         # stores the factor and not the seconds, since a run may resume on other ranks or machines.
         stretch = float(saved["stretch"])
         if not self._is_unit_given and stretch > self.total_stretch:
+            self._recovery.leave(self._unit)
             self._unit *= stretch / self.total_stretch
             self.total_stretch = stretch

@@ -54,9 +54,10 @@ class Log:
 
 def write(root: Path, part: int, mine: Trace, layout: Layout) -> None:
     """Write the events of all ranks as one part of the trace. All ranks call this, and rank 0 writes."""
-    merged = Trace(*(np.concatenate(layout.transport.gather(column)) for column in mine))
-    if layout.rank > 0:
+    by_rank = layout.transport.gather_on_root(mine)
+    if by_rank is None:
         return
+    merged = Trace(*map(np.concatenate, zip(*by_rank, strict=True)))
     (root / FOLDER).mkdir(exist_ok=True)
     with whole(root / FOLDER / f"{part:06d}.npz") as file:
         np.savez(file, **merged._asdict())

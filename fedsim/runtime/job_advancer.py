@@ -235,6 +235,8 @@ class JobAdvancer(Advancer):
 
     def _fit_length(self, pace: float) -> None:
         """Set the length of the next pieces from a pace on which all ranks agree."""
+        if self._runner.seconds_per_unit:  # A live run may have changed its unit.
+            self._length = LIVE_PIECE_SECONDS / self._runner.seconds_per_unit
         if self._has_fixed_length or pace <= 0:
             return
         length = min(shutdown.PIECE_SECONDS / pace, self._length * MOST_GROWTH)
