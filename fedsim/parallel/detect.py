@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 
 from fedsim.errors import InputError
 from fedsim.parallel.local import LocalTransport
@@ -13,6 +14,9 @@ from fedsim.parallel.transport import Transport
 # Variables in which launchers give the number of processes that they started.
 MPI_SIZES = ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "MV2_COMM_WORLD_SIZE")
 TORCH = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
+# A rank has up to five connections to each other one: three of Gloo, and those of the watch and of live gossip.
+FILES_PER_RANK = 5
+OTHER_FILES = 256
 
 
 def launcher_sizes(environment: Mapping[str, str] | None = None) -> dict[str, int]:
@@ -111,7 +115,9 @@ def connect(wanted: str = "auto", timeout: float = 120.0) -> Transport:
         raise InputError("on Windows, fedsim runs in a single process. Use WSL for mpirun and torchrun")
     if kind == "torch" and wanted == "auto":
         _refuse_stale_variables()
+    allow_open_files(launcher_sizes().get(kind, 0))
     transport = _transport_of(kind, timeout)
+    allow_open_files(transport.size)  # Some launchers do not tell the size.
     # A plain srun that starts torchrun on each host offers no MPI to choose.
     has_mpi = any(name in os.environ for name in (*MPI_SIZES, "PMIX_RANK"))
     if has_mpi and len(launcher_sizes()) > 1 and transport.rank == 0:
@@ -121,6 +127,20 @@ def connect(wanted: str = "auto", timeout: float = 120.0) -> Transport:
             file=sys.stderr,
         )
     return transport
+
+
+def allow_open_files(n_ranks: int) -> None:
+    """Raise the soft limit of open files to the needs of a job, as far as the hard limit allows."""
+    if n_ranks < 2 or sys.platform == "win32":
+        return
+    import resource
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    needed = OTHER_FILES + FILES_PER_RANK * n_ranks
+    allowed = needed if hard == resource.RLIM_INFINITY else min(needed, hard)
+    if soft != resource.RLIM_INFINITY and soft < allowed:
+        with suppress(ValueError, OSError):  # macOS has a further limit. The job may still fit.
+            resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
 
 
 def _transport_of(kind: str, timeout: float) -> Transport:

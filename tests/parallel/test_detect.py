@@ -12,6 +12,7 @@ from fedsim.parallel import launchers, sockets
 from fedsim.parallel.detect import (
     _refuse_stale_variables,
     _refuse_unconnected_processes,
+    allow_open_files,
     choose,
     connect,
     launcher_sizes,
@@ -165,3 +166,17 @@ def test_addresses_come_from_cards_and_routes(tmp_path, monkeypatch):
     )
     assert sockets._cards_of_default_routes() == ["eth7", "wlan7"]
     assert "127.0.0.1" not in sockets._addresses("localhost")
+
+
+@pytest.mark.parametrize(
+    ("ranks", "soft", "hard", "expected"),
+    [(4, 1024, 9000, 1024), (512, 1024, 9000, 2816), (512, 1024, 2000, 2000), (512, 5000, 9000, 5000)],
+)
+def test_a_large_job_raises_the_soft_limit_of_open_files(monkeypatch, ranks, soft, hard, expected):
+    """The limit never falls, and stays within the hard one."""
+    resource = pytest.importorskip("resource")
+    limits = {resource.RLIMIT_NOFILE: (soft, hard)}
+    monkeypatch.setattr(resource, "getrlimit", limits.get)
+    monkeypatch.setattr(resource, "setrlimit", limits.__setitem__)
+    allow_open_files(ranks)
+    assert limits == {resource.RLIMIT_NOFILE: (expected, hard)}
