@@ -13,7 +13,7 @@ import pytest
 import torch
 from support import node_cases
 from support.launching import command, needs_mpi
-from support.postponed_cases import BASE, CASES, DIVERGING, POSTPONED, ROUNDS, everything
+from support.postponed_cases import BASE, CASES, DIVERGING, POSTPONED, ROUNDS, Custom, WithMetric, everything
 from support.runs import prepared_run
 
 import fedsim
@@ -137,13 +137,20 @@ def test_the_waits_of_observations_do_not_grow_with_their_number(job, case):
     assert waits <= 7 * len(groups)
 
 
-def test_a_target_the_best_model_and_a_hook_get_each_row_at_once(job):
+def test_a_declared_custom_method_waits_once_more_for_its_own_column(job):
+    """Beyond the waits of a built-in method, each of its three groups needs one sum for `state_metrics`."""
+    _, results, _ = job
+    assert results["custom"][0] <= results["networkx"][0] + 3
+
+
+def test_a_target_the_best_model_a_hook_and_an_undeclared_method_get_each_row_at_once(job):
     """The note on waiting names each of them, and no other case has one."""
     _, results, printed = job
-    for case, reason in {"target": "stop.distance", "best model": "keep.best", "hook": "a hook"}.items():
+    reasons = {"target": "stop.distance", "best model": "keep.best", "hook": "a hook"}
+    for case, reason in (reasons | {"error after the divergence": "a custom method"}).items():
         assert {*results[case][1]} == {1}
         assert f"cannot be postponed with {reason}." in printed
-    assert printed.count("all processes wait for each other") == 3
+    assert printed.count("all processes wait for each other") == 4
 
 
 class Counting(torch.utils.data.Dataset):
@@ -164,6 +171,9 @@ class Counting(torch.utils.data.Dataset):
         ({"record": {"scores": {"first": lambda models: models[0, 0]}}}, "record.scores"),
         ({"problem": fedsim.Network("softmax", clients=[Counting() for _ in range(7)])}, "read on demand"),
         ({"stop": {"seconds": 5}}, "stop.seconds"),
+        ({"algorithm": Custom()}, "`may_run_ahead = True`"),
+        ({"algorithm": WithMetric()}, "the method's own metrics"),
+        ({"algorithm": {"kind": "dadao"}, "schedule": {"kind": "live", "horizon": 9}}, "but still every 10 seconds"),
     ],
 )
 def test_check_names_the_reason_why_observations_cannot_wait(sections, reason):

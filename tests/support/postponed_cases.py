@@ -1,11 +1,48 @@
 """Scenarios for jobs that postpone their observations."""
 
+from dataclasses import dataclass
+
 import networkx as nx
 import numpy as np
 
 import fedsim
 from fedsim.results.frames import read_frames
 from support import node_cases
+
+
+@dataclass
+class State:
+    x: fedsim.Rows
+
+
+@dataclass(frozen=True)
+class Custom(fedsim.SyncAlgorithm):
+    eta: float = 0.01
+
+    async def start(self, x0, f, rng):
+        return State(x0)
+
+    async def round(self, s, k, f, rng):
+        return State(await fedsim.Mix(s.x - self.eta * f.gradient(s.x)))
+
+    def state_metrics(self, s, f):
+        return {"first": s.x[:, 0]}
+
+
+class Declared(Custom):
+    may_run_ahead = True
+
+
+class WithMetric(Declared):
+    def metrics(self, setting):
+        return {"largest": lambda mean: float(mean.max())}
+
+
+class Fragile(Custom):
+    async def round(self, s, k, f, rng):
+        assert s.x.abs().max() < 1e100
+        return await super().round(s, k, f, rng)
+
 
 ROUNDS = 40
 BASE = {
@@ -43,6 +80,7 @@ POSTPONED = {
     "network": {"problem": {"kind": "module", "hidden": [3], **TABLE}, "start": {"kind": "problem"}},
     "server": {"topology": SERVER, "algorithm": {"kind": "fedavg", "lr": 0.01, "participants": 3}},
     "byzantine": {"adversary": {"nodes": [4], "kind": "sign_flip"}},
+    "custom": {"algorithm": Declared()},
     "only distance": {"record": {"metrics": ["distance"]}},
 }
 OWN_FILES = {name: node_cases.CASES[name] for name in ("dadao", "compressed", "diff2", "ridge", "router")}
@@ -62,6 +100,8 @@ OTHERS = {
 DIVERGING = {
     "huge metrics": {"algorithm": {"kind": "extra", "eta": 1e3}},
     "infinite state": {"algorithm": {"kind": "extra", "eta": 1e20}, "record": {"intervals": {"*": 100}}},
+    "declared": {"algorithm": Declared(1e9)},
+    "error after the divergence": {"algorithm": Fragile(1e9)},
     "both": {"algorithm": COMPRESSED | {"eta": 1e12}},
     "events": {"algorithm": {"kind": "a2cid2", "step": 1e6}},
     "private": PRIVATE | {"algorithm": DIFF2 | {"eta": 1e9, "restart_period": 40}},
