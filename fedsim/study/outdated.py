@@ -10,6 +10,7 @@ from fedsim.components import user_code
 from fedsim.errors import Unavailable, few
 from fedsim.results.folder import RunFolder
 from fedsim.results.result import STUDY, StudyResult
+from fedsim.study.earlier_versions import SPENT_PRIVACY
 from fedsim.study.pending import reset_run
 from fedsim.study.plan import say
 
@@ -45,6 +46,8 @@ def reset_outdated_runs(runs: Sequence[Scenario], root: Path, known: Container[s
                 reset_run(run, folder)
         changed_files_by_run.append(changed_files)
     _announce_repeated_runs(changed_files_by_run)
+    if any(run.privacy and files for run, files in zip(new_runs, changed_files_by_run, strict=True)):
+        say("privacy", f"the earlier runs {SPENT_PRIVACY}")
 
 
 def _announce_repeated_runs(changed_files_by_run: Sequence[Sequence[str]]) -> None:

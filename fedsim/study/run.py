@@ -40,6 +40,7 @@ from fedsim.scenario.load import Study, load_study
 from fedsim.scenario.overrides import as_plain_data, parse_overrides
 from fedsim.scenario.selection import PER_SEED_KEY
 from fedsim.study.driver import end_study, final_row_reporter, run_study, simulate, write_digests
+from fedsim.study.earlier_versions import other_version
 from fedsim.study.extend import extend_run, finish_swaps, longer_scenario, mention_unfinished_extension
 from fedsim.study.folder import attach_folder_to_errors, readable_everywhere, refuse_unwritable, usable_folder
 from fedsim.study.loading import found, study_of
@@ -162,7 +163,8 @@ def resume(
 ) -> Result | StudyResult:
     """Resume a run, or the unfinished runs of a study, from the last checkpoint.
 
-    The result is identical bit for bit to that of an uninterrupted run.
+    The result is identical bit for bit to that of an uninterrupted run. Without `overrides`, a finished run or study
+    stays unchanged, whichever version of fedsim has computed it.
 
     Args:
         folder: the folder of the run or study.
@@ -328,11 +330,33 @@ def _resume(
         on_root(lambda: mention_unfinished_extension(saved.results.runs, root))
         if saved.is_single_run and saved.results.status == "finished":
             return Result(root)
+        if not changes and _is_complete_study(saved.results):
+            return StudyResult(root)
         pending_runs = [] if arguments_to_load_sweep else saved.pending()
     # Everything has been read from `readable`, so the simulation does not need the temporary copy.
     if arguments_to_load_sweep:
         return continue_sweep(arguments_to_load_sweep, root, progress)
     return _continue_runs(pending_runs, root, progress, saved.is_single_run)
+
+
+def _is_complete_study(results: Result | StudyResult) -> bool:
+    """Return whether these are the results of a study in which `resume` has nothing to continue."""
+    if isinstance(results, Result) or not results.runs:
+        return False
+    facts = results.facts
+    if "sweep" not in facts:  # Such a study reports its failed runs as an error.
+        return results.status == "finished" and "digest" in facts
+    try:
+        if other_version(results):  # This version would reuse none of the runs.
+            return all(run.ending.has_ended for run in results.runs)
+        if not all(run.ending.has_ended for run in results.cells):
+            return False
+    except (InputError, FileNotFoundError):  # The user has removed a run.
+        return False
+    # A command may have been killed before it wrote the totals.
+    lacks_digest = results.status == "finished" and "digest" not in facts
+    lacks_epsilon = "privacy" not in facts and any(run.facts.get("privacy") for run in results.runs)
+    return all(run.ending.is_final for run in results.runs) and not (lacks_digest or lacks_epsilon)
 
 
 def _load_saved_runs(
@@ -348,6 +372,8 @@ def _load_saved_runs(
     `variant_objects` for single ones. `changes` are the overrides that extend the horizon.
     """
     results = load(readable)
+    if not (changes or common_objects or variant_objects) and _is_complete_study(results):
+        return _SavedRuns(results, root, readable, objects={})
     _check_sweep_can_resume(results, changes)
     is_unfinished = any(run.status != "finished" for run in results.runs)
     will_simulate = bool(changes) or is_unfinished

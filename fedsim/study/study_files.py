@@ -18,6 +18,7 @@ from fedsim.results.comparison.tuning import Choice, as_facts
 from fedsim.results.folder import RUN, SCENARIO, RunFolder, from_json, to_json, write_facts, write_pending_trials
 from fedsim.results.result import STUDY, TUNING, Result, StudyResult
 from fedsim.scenario.grid import UNSETTLED_CAVEAT, Choices, Range, as_written, count_values
+from fedsim.study.earlier_versions import keep_earlier_study, notes_on_earlier_studies
 from fedsim.study.folder import refuse_results, write_study_digest
 from fedsim.study.outdated import reset_outdated_runs
 from fedsim.study.pending import write_pending_run
@@ -41,6 +42,7 @@ def create_folders(study: Study, root: Path, known: Container[str] = ()) -> None
         if not study.is_sweep:
             # Another command may have started in this folder since it was chosen.
             refuse_results(root)
+        is_replaced = not known and keep_earlier_study(root, {run.folder for run in (*study.tuning, *study.runs)})
         if not study.select:
             _write_pending_runs(study.runs, root, keep=study.is_sweep)
             _write_study(study, root, study.runs, choices={})
@@ -52,9 +54,9 @@ def create_folders(study: Study, root: Path, known: Container[str] = ()) -> None
         if study.reported:
             facts["reported"] = study.reported
         write_facts(root / TUNING / STUDY, {**facts, "sweep": {"axes": _axes_as_written(study)}})
-        # An existing file of the same scenario and overrides stays, and keeps its selection.
+        # An existing file of the same version, scenario and overrides stays, and keeps its selection.
         earlier = StudyResult(root).facts if (root / STUDY).exists() else {}
-        if from_json(to_json(earlier.get("source"))) != from_json(to_json(study.source)):
+        if is_replaced or from_json(to_json(earlier.get("source"))) != from_json(to_json(study.source)):
             if earlier.get("select", {}).get("per_seed") and not study.select.per_seed:
                 say("warning", "this folder has tunings for each seed. To report them again, add select.per_seed")
             _write_study(study, root, runs=[], choices={})
@@ -116,7 +118,7 @@ def _write_study(study: Study, root: Path, runs: Sequence[Scenario], choices: Ma
             "sweep": {"axes": _axes_as_written(study), "open": study.uses_builtin_search},
             "source": dict(study.source),
         }
-    if notes := study_notes(study):
+    if notes := [*study_notes(study), *notes_on_earlier_studies(root)]:
         facts["notes"] = notes
     if study.tuned:
         facts["tuned"] = dict(study.tuned)

@@ -1,0 +1,98 @@
+"""Keeps a sweep of another version of fedsim readable when a command computes it again in the same folder.
+
+The version is part of the names of a sweep's runs, so the old runs stay. But `study.json`, which lists them and has the
+selection, is replaced. The whole study therefore first gets a copy in the subfolder `earlier-VERSION`.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+from collections.abc import Container
+from contextlib import suppress
+from itertools import chain, count
+from pathlib import Path
+
+from fedsim import __version__
+from fedsim.errors import InputError
+from fedsim.privacy.ledger import FILE as LEDGER
+from fedsim.results.result import STUDY, TUNING, StudyResult
+from fedsim.results.trials import TABLE
+from fedsim.results.versions import has_started, version_of
+from fedsim.study.plan import say
+
+PREFIX = "earlier-"
+SPENT_PRIVACY = "have spent privacy, too. The epsilon of the new runs does not include theirs"
+
+
+def other_version(study: StudyResult, reused: Container[str] = ()) -> str | None:
+    """Return the version that has computed a study, unless it is this one. The `reused` runs are not read."""
+    for part in filter(None, (study, study.tuning)):
+        for run in part.runs:
+            with suppress(InputError, FileNotFoundError):  # The user may have removed the run.
+                if run.folder.name not in reused and has_started(run.facts):
+                    return None if version_of(run.facts) == __version__ else version_of(run.facts)
+    return None
+
+
+def keep_earlier_study(root: Path, reused: Container[str]) -> bool:
+    """If another version has computed the study in `root`, copy it, tell the user, and return True."""
+    study = StudyResult(root)
+    try:
+        version = other_version(study, reused)
+    except (InputError, FileNotFoundError):  # There is no readable study.
+        return False
+    if version is None:
+        return False
+
+    name = PREFIX + re.sub(r"[^\w.+-]", "_", version)
+    places = chain([root / name], (root / f"{name}-{number}" for number in count(2)))
+    # A command that was killed may have made the copy already.
+    copy = next(place for place in places if not place.exists() or _has_same_study(place, root))
+    if not copy.exists():
+        incomplete = root / f".{copy.name}"
+        shutil.rmtree(incomplete, ignore_errors=True)
+        _copy_study(study, incomplete)
+        incomplete.rename(copy)
+    say(
+        "repeat",
+        f"fedsim {version} has computed this study, and {__version__} may give other numbers, so all runs are repeated."
+        f" The earlier results and their selection stay in {copy}",
+    )
+    if _is_private(copy):
+        say("privacy", f"the earlier runs {SPENT_PRIVACY}")
+    return True
+
+
+def notes_on_earlier_studies(root: Path) -> list[str]:
+    """Return a note if the folder has private studies of earlier versions."""
+    names = [file.parent.name for file in sorted(root.glob(f"{PREFIX}*/{STUDY}")) if _is_private(file.parent)]
+    return [f"privacy: the runs in {' and '.join(names)} {SPENT_PRIVACY}"] if names else []
+
+
+def _is_private(folder: Path) -> bool:
+    return any(folder.rglob(LEDGER))
+
+
+def _has_same_study(copy: Path, root: Path) -> bool:
+    return (copy / STUDY).exists() and (copy / STUDY).read_bytes() == (root / STUDY).read_bytes()
+
+
+def _copy_study(study: StudyResult, target: Path) -> None:
+    target.mkdir()
+    for name in (STUDY, TABLE):
+        if (study.folder / name).exists():
+            shutil.copy2(study.folder / name, target / name, follow_symlinks=False)
+    for folder in {run.folder for run in study.runs if run.folder.is_dir()}:
+        shutil.copytree(folder, target / folder.name, symlinks=True, copy_function=_link_or_copy)
+    if study.tuning:
+        _copy_study(study.tuning, target / TUNING)
+
+
+def _link_or_copy(source: str, target: str) -> None:
+    """Share the file if the file system can, because the models of a study may fill most of a disk."""
+    try:
+        os.link(source, target)
+    except OSError:
+        shutil.copy2(source, target)

@@ -1,0 +1,84 @@
+"""No command replaces a finished study of an earlier version without keeping it."""
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+import fedsim
+from fedsim.results.versions import version_of
+from fedsim.study import driver
+
+FORMATS = Path(__file__).parents[1] / "results/formats"
+STORED = sorted(str(file.parent.relative_to(FORMATS)) for file in FORMATS.glob("*/*/study.json"))
+
+
+def files_in(folder):
+    return {file: file.read_bytes() for file in folder.rglob("*") if file.is_file()}
+
+
+def content(folder):
+    study = fedsim.load(folder)
+    return study.facts, [(run.folder.name, run.facts, run.metrics.to_json()) for run in study.cells]
+
+
+@pytest.mark.parametrize("name", STORED)
+def test_resume_changes_no_file_of_a_finished_study(tmp_path, name):
+    folder = shutil.copytree(FORMATS / name, tmp_path / "study")
+    before = files_in(folder)
+    assert fedsim.resume(folder).digest == fedsim.load(FORMATS / name).digest
+    assert files_in(folder) == before
+
+
+def refuse(*_, **__):
+    raise OSError("refused")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "has_links"), [("0.8.0/tuned", True), ("0.6.0/search", False), ("0.9.0/sweep", True)])
+def test_a_repeated_study_says_so_first_and_keeps_the_earlier_one(tmp_path, monkeypatch, capsys, name, has_links):
+    """If the repetition is interrupted, `resume` continues it, and makes no further copy."""
+    folder = shutil.copytree(FORMATS / name, tmp_path / "study")
+    version = Path(name).parent.name
+    source = fedsim.load(folder).facts["source"]
+    with monkeypatch.context() as patch:
+        patch.setattr(driver, "simulate", refuse)
+        patch.setattr(os, "link", os.link if has_links else refuse)
+        with pytest.raises(OSError, match="refused"):
+            fedsim.run(source["source"], overrides=source["overrides"], folder=folder)
+    said = " ".join(capsys.readouterr().err.split())
+    assert f"fedsim {version} has computed this study" in said
+    assert "spent privacy" not in said
+
+    study = fedsim.resume(folder)
+    assert {version_of(run.facts) for run in study.cells} == {fedsim.__version__}
+    assert "has computed" not in capsys.readouterr().err
+    assert [*folder.glob("*earlier*")] == [folder / f"earlier-{version}"]
+    assert content(folder / f"earlier-{version}") == content(FORMATS / name)
+
+
+@pytest.mark.slow
+def test_a_repeated_private_study_says_that_the_earlier_runs_have_spent_privacy(tmp_path, monkeypatch, capsys):
+    """The note stays with the new results, and the earlier epsilon stays readable."""
+    sections = {
+        "topology": fedsim.Topology.server(3),  # With an object, all runs stay in this process.
+        "problem": {"kind": "shared_curvature", "records": 60, "dim": 2},
+        "algorithm": {"kind": "diff2_gd", "restart_period": 2, "clip_grad": 1.5, "clip_diff": 1.0},
+        "privacy": {"epsilon": 3, "delta": 1e-5},
+        "schedule": {"horizon": 2},
+        "sweep": {"algorithm.eta": [0.1, 0.2]},
+        "select": {"metric": "loss", "seeds": 1},
+    }
+    earlier = fedsim.run(**sections, folder=tmp_path).facts
+    for module in ("scenario.scenario", "study.earlier_versions"):
+        monkeypatch.setattr(f"fedsim.{module}.__version__", "99.0.0")
+    kept = f"earlier-{fedsim.__version__}"
+    assert fedsim.resume(tmp_path).facts == earlier
+    assert "spent privacy" not in capsys.readouterr().err
+
+    for is_repeated in (True, False):
+        study = fedsim.run(**sections, folder=tmp_path)
+        assert ("the earlier runs have spent privacy, too" in capsys.readouterr().err) == is_repeated
+        assert f"the runs in {kept} have spent privacy, too" in study.facts["notes"][-1]
+    assert fedsim.load(tmp_path / kept).facts["privacy"] == earlier["privacy"]
