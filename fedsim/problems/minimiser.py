@@ -21,6 +21,7 @@ TOLERANCE = 1e-15  # the iteration ends when a step is at most this long, relati
 MAX_ITERATIONS = 200_000
 MAX_NEWTON_DIM = 1024  # Each rank multiplies by the whole Hessian thousands of times.
 MAX_NEWTON_STEPS = 40
+NEWTON_TOLERANCE = 4 * TOLERANCE  # A model's minimiser meets `TOLERANCE`, but the true gradient rounds differently.
 MAX_HALVINGS = 10
 
 Gradient = Callable[[torch.Tensor], torch.Tensor]
@@ -45,6 +46,7 @@ def minimiser(problem: Problem, nodes: Nodes, pooled: Callable[[Any], Any] | Non
     x = torch.zeros(1, problem.dim, dtype=torch.float64)
     if _takes_newton_steps(problem):
         x = _newton_steps(problem, nodes, gradient, x, L, mu)
+        return _accelerated_descent(problem, gradient, x, L, mu, restarts=True, tolerance=NEWTON_TOLERANCE)
     restarts = pooled is not None or holding_of(problem) is not None
     return _accelerated_descent(problem, gradient, x, L, mu, restarts)
 
@@ -122,7 +124,7 @@ def _newton_steps(
     smooth: Any = smooth_part(problem)
     g = gradient(x)
     for _ in range(MAX_NEWTON_STEPS):
-        if _is_negligible(float((problem.prox(x - g / L, 1.0 / L) - x).abs().max()), x):
+        if _is_negligible(float((problem.prox(x - g / L, 1.0 / L) - x).abs().max()), x, NEWTON_TOLERANCE):
             break
         # The copy is aligned in the same way on all ranks, so that its products round in the same way.
         H = torch.tensor(smooth._mean_hessian(x[0].numpy(), nodes))
@@ -144,12 +146,18 @@ def _newton_steps(
     return x
 
 
-def _is_negligible(step_length: float, x: torch.Tensor) -> bool:
-    return step_length <= TOLERANCE * max(1.0, float(x.abs().max()))
+def _is_negligible(step_length: float, x: torch.Tensor, tolerance: float) -> bool:
+    return step_length <= tolerance * max(1.0, float(x.abs().max()))
 
 
 def _accelerated_descent(
-    problem: Problem, gradient: Gradient, x: torch.Tensor, L: float, mu: float, restarts: bool
+    problem: Problem,
+    gradient: Gradient,
+    x: torch.Tensor,
+    L: float,
+    mu: float,
+    restarts: bool,
+    tolerance: float = TOLERANCE,
 ) -> torch.Tensor | None:
     """Take accelerated proximal gradient steps from x. Return the limit `[dim]`, or None if they do not converge.
 
@@ -165,7 +173,7 @@ def _accelerated_descent(
         step_length = float((x - y).abs().max())
         if not math.isfinite(step_length):
             return None
-        if _is_negligible(step_length, x):
+        if _is_negligible(step_length, x, tolerance):
             return x[0]
         if restarts:
             # The gradient step went from y down to x, so `y - x` points uphill.

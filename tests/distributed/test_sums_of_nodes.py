@@ -2,13 +2,17 @@
 
 from functools import partial, reduce
 
+import cvxpy as cp
 import numpy as np
 import pytest
+from support.runs import prepared_run
 from support.threads import in_ranks
 
 from fedsim.data import holding
 from fedsim.engine import sums
 from fedsim.errors import InputError
+from fedsim.problems import minimiser
+from fedsim.runtime.observing.gauge import observer_of
 
 
 def placement(transport, owners):
@@ -77,3 +81,85 @@ def test_the_error_of_one_rank_reaches_those_that_start_a_large_sum():
         return True
 
     assert all(in_ranks(3, of_rank))
+
+
+def on_files(folder, kind, width, problem=None, **sections):
+    """Return a run on five unequal files with badly scaled columns, and their records."""
+    rng = np.random.default_rng(1)
+    records = []
+    for node in range(5):
+        X = rng.normal(node / 5, np.geomspace(0.2, 4, width), (12 + 9 * node, width))
+        y = (X[:, -3:] + rng.normal(size=(len(X), 3)))[:, : 2 if kind == "logistic" else 3].argmax(axis=1)
+        np.savez(folder / f"{node}.npz", X=X, y=y)
+        records.append((X, y))
+    task = "regression" if kind == "ridge" else "classification"
+    data = {"kind": "npz", "file": str(folder / "{node}.npz"), "task": task}
+    scenario = {
+        "topology": {"kind": "ring", "n": 5},
+        "problem": {"kind": kind, "l2": 0.02, "weights": "samples", "data": data, **(problem or {})},
+        "algorithm": {"kind": "dproxsgt", "eta": 0.01},
+        "schedule": {"horizon": 1},
+    }
+    return prepared_run(scenario | sections), records
+
+
+L1 = {"composite": {"kind": "l1", "weight": 0.08}}
+
+
+@pytest.fixture
+def totals(monkeypatch):
+    """The sums over nodes so far."""
+    calls = []
+    total = holding.Holding.total
+    monkeypatch.setattr(holding.Holding, "total", lambda *arguments: calls.append(1) or total(*arguments))
+    return calls
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["ridge", "logistic", "multinomial"])
+@pytest.mark.parametrize("n_honest", [5, 4])
+def test_the_optimum_with_l1_is_that_of_cvxpy_after_few_sums(tmp_path, totals, kind, n_honest):
+    """So is the optimum of the honest nodes, which comes after that of all nodes."""
+    attack = {"adversary": {"nodes": [4], "kind": "sign_flip"}} if n_honest < 5 else {}
+    p, records = on_files(tmp_path, kind, 6, L1, **attack)
+    optimum = observer_of(p).optimum.numpy()
+    assert len(totals) <= (8 if kind == "ridge" else 24) * (1 + bool(attack))
+
+    X, y = map(np.concatenate, zip(*records[:n_honest], strict=True))
+    x = cp.Variable((3, 6) if kind == "multinomial" else 6)
+    if kind == "multinomial":
+        losses = cp.log_sum_exp(X @ x.T, axis=1) - (X @ x.T)[np.arange(len(y)), y]
+    else:
+        losses = cp.square(X @ x - y) if kind == "ridge" else cp.logistic(cp.multiply(1 - 2 * y, X @ x))
+    objective = cp.sum(losses) / len(y) + 0.01 * cp.sum_squares(x) + 0.08 * cp.sum(cp.abs(x))
+    cp.Problem(cp.Minimize(objective)).solve(cp.CLARABEL, tol_gap_abs=1e-10, tol_gap_rel=1e-10)
+    assert optimum == pytest.approx(x.value.ravel(), abs=2e-5)
+    assert 0 < np.count_nonzero(optimum) < len(optimum)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("width", [40, 200])
+def test_merged_factors_give_the_solution_of_the_normal_equations(tmp_path, width):
+    """Some nodes, or all of them together, have fewer records than features."""
+    p, records = on_files(tmp_path, "ridge", width)
+    X, y = map(np.concatenate, zip(*records, strict=True))
+    expected = np.linalg.solve(X.T @ X + 0.01 * len(y) * np.eye(width), X.T @ y)
+    assert p.problem.optimum().numpy() == pytest.approx(expected, abs=1e-11)
+
+
+@pytest.mark.slow
+def test_a_wide_optimum_has_a_note_whose_advice_avoids_it(tmp_path, monkeypatch, capsys, totals):
+    """The note bounds the sums, and the optimum equals that of Newton's method."""
+    expected = on_files(tmp_path, "logistic", 6, L1)[0].problem.optimum().numpy()
+    monkeypatch.setattr(minimiser, "MAX_NEWTON_DIM", 5)
+    monkeypatch.setattr(minimiser, "has_all_records", lambda _: False)
+    totals.clear()
+    observer = observer_of(on_files(tmp_path, "logistic", 6, L1, record={"metrics": ["loss", "consensus"]})[0])
+    assert (observer.notes, totals, capsys.readouterr().err) == ([], [], "")
+
+    p, _ = on_files(tmp_path, "logistic", 6, L1)
+    (note,) = observer_of(p).notes
+    assert observer_of(p).optimum.numpy() == pytest.approx(expected, abs=1e-11)
+    assert capsys.readouterr().err.count(note) == 1
+    assert note.endswith("set record.metrics: [loss, consensus]")
+    assert 50 < len(totals) <= int(note.partition("may take ")[2].split()[0].replace(",", ""))
