@@ -1,11 +1,20 @@
-"""What one rank sends in a round and in an observation, in jobs of 4, 64 and 1,000 ranks."""
+"""What one rank sends in the phases of a run, in jobs of 4, 64 and 1,000 ranks."""
+
+import json
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from support.launching import run_helper
+from support.node_cases import outcome
 from support.runs import prepared_run
 from support.threads import in_ranks
 
+import fedsim
+from fedsim.columns import Counts
 from fedsim.engine import sums
+from fedsim.engine.runner import Unchecked
+from fedsim.errors import Diverged
 from fedsim.parallel.layout import Layout
 from fedsim.parallel.transport import COLLECTIVE, PLAIN, Transport
 from fedsim.runtime import build
@@ -174,3 +183,67 @@ def test_check_names_the_setting_for_which_all_ranks_wait(sections, key):
     p = prepared_run(SCENARIO | sections)
     assert [note.partition(":")[0] for note in notes_on_waiting(p)] == ([key] if key else [])
     assert ("wait for each other" in rank_cost_lines(costs_by_rank(p, 4, models_size(p)))[-1]) == bool(key)
+
+
+@pytest.mark.parametrize(("n", "gossip", "has_note"), [(25, "auto", False), (26, "auto", True), (26, 2, False)])
+def test_fzoos_has_a_note_on_over_a_hundred_exchanges_in_a_round(n, gossip, has_note):
+    """A round mixes twice, and the gap of a ring is `(2 - 2 cos(2 pi / n)) / 3`. That gives 96 and 104 exchanges."""
+    sections = {"topology": {"kind": "ring", "n": n}, "problem": {"kind": "synthetic_quadratic", "dim": 2}}
+    p = prepared_run(SCENARIO | sections | {"algorithm": {"kind": "fzoos_gossip", "gossip": gossip}})
+    assert any("algorithm.gossip: auto is" in note for note in p.algorithm.notes(p.setting)) == has_note
+
+
+def test_a_meeting_only_completes_the_rows_before_a_divergence(monkeypatch, tmp_path):
+    """The ranks pass four observations, and then learn that the third round has diverged."""
+
+    def refuse():
+        raise Diverged("not finite")
+
+    def advance_unchecked(end):
+        runner.now = end
+        runner.counts.gradients += 5
+        return Unchecked(end >= 3, refuse)
+
+    monkeypatch.setattr(build, "_transport", lambda scenario: Counting(2))
+    p = prepared_run(SCENARIO)
+    runner = SimpleNamespace(now=0, counts=Counts(), checksum=0, advance_unchecked=advance_unchecked, start_seconds=0)
+    runner.seconds_per_unit = runner.reached_limit = runner.reason = None
+    advancer = JobAdvancer(p, runner, tmp_path, 0.0, lambda: False)
+    # No rank calls a meeting in time.
+    run_piece = advancer._run_piece
+    monkeypatch.setattr(advancer, "_run_piece", lambda end: run_piece(end) and False)
+    for until in range(1, 5):
+        advancer.advance(until, meets=False)
+    with pytest.raises(Diverged):
+        advancer.advance(5)
+    assert [row["gradients"] for row in advancer.passed] == [10, 20]
+
+
+FIVE_METHODS = ["dadao", "cdproxsgt", "fzoos", "diff2", "balancing"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("size", "cases"),
+    [
+        (8, [*FIVE_METHODS, "ridge"]),
+        *(pytest.param(64, [case], marks=pytest.mark.long) for case in [*FIVE_METHODS, "logistic", "ridge"]),
+    ],
+)
+def test_no_phase_of_a_run_grows_beyond_short_messages(tmp_path, size, cases):
+    """The job has the results of one process. A further Hessian for each rank would have 80 kB."""
+    few, many = json.loads(run_helper("local", 1, "imitated_job", tmp_path, f"4,{size}", *cases)).values()
+    for case in cases:
+        assert outcome(fedsim.load(tmp_path / f"{case}-{size}")) == outcome(fedsim.load(tmp_path / f"{case}-alone"))
+        small, large = few[case], many[case]
+        for direction in ("sent", "received"):
+            assert large["start"][direction] < 1.5 * small["start"][direction] + 4000 * size, case
+        if case != "dadao":  # Its rates depend on the graph.
+            assert large["rounds"] == small["rounds"], case
+        # Short rows go to every rank: the models of each group, and the extreme biases of each observation.
+        n_gathers = 11 if case == "balancing" else 2
+        assert large["observations"]["sent"] < n_gathers * sums.GATHERED + 2000 * size, case
+        assert large["end"]["sent"] < small["end"]["sent"] + 4000 * size, case
+        # Beyond 16 ranks, a gather of objects takes four steps.
+        for phase in ("start", "observations", "end"):
+            assert large[phase]["waits"] <= (4 if size > 16 else 1.2) * small[phase]["waits"], (case, phase)
