@@ -78,7 +78,8 @@ def test_a_sweep_computes_its_cells_again_in_a_new_version(version, saved):
     """A correction may have changed the numbers. The old cells are kept, and only the same version reuses them."""
     folder = saved(version, "sweep")
     before = {file: file.read_bytes() for file in folder.glob("*/metrics.parquet")}
-    fedsim.resume(folder)
+    source = fedsim.load(folder).facts["source"]
+    fedsim.sweep(source["source"], overrides=source["overrides"], folder=folder)
     after = {file: file.read_bytes() for file in folder.glob("*/metrics.parquet")}
     assert len(after) == len(before) * (1 if version == fedsim.__version__ else 2)
     assert {file: after[file] for file in before} == before
