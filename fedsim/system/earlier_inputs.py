@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-_are_kept = ContextVar("keeps_earlier_inputs", default=(False, False))
+_are_kept = ContextVar[tuple[bool, bool]]("keeps_earlier_inputs", default=(False, False))
 
 
 @contextmanager
