@@ -202,6 +202,9 @@ def test_runs_are_reused_only_for_equal_objects(tmp_path):
     first = folders(used)
     assert folders(network()) == folders(used) == first
     assert not set(folders(network(seed=1))) & set(first)
+    # Only an unfinished sweep needs its objects.
+    run = fedsim.resume(tmp_path).runs[0]
+    RunFolder(run.folder).write_run(run.facts | {"status": "interrupted"})
     with pytest.raises(InputError, match=r"repeat its call of fedsim\.sweep"):
         fedsim.resume(tmp_path)
 

@@ -91,7 +91,7 @@ def test_every_variant_has_the_same_budget_and_the_best_third_continues(searched
 
 
 def test_a_repeated_search_needs_neither_runs_nor_optuna(searched, monkeypatch):
-    """Proposals are saved, and `resume` does not continue pruned runs."""
+    """Proposals are saved, and pruned runs do not continue."""
 
     def times_of_writing():
         files = [*searched.folder.rglob("run.json"), searched.folder / "tuning" / "trials.jsonl"]
@@ -100,7 +100,7 @@ def test_a_repeated_search_needs_neither_runs_nor_optuna(searched, monkeypatch):
     before = outcome(searched), times_of_writing()
     monkeypatch.setitem(sys.modules, "optuna", None)
     calls = []
-    again = fedsim.resume(searched.folder, progress=lambda *call: calls.append(call))
+    again = fedsim.sweep(SEARCH, folder=searched.folder, progress=lambda *call: calls.append(call))
     assert (outcome(again), times_of_writing()) == before
     assert calls[-1][:3] == ("cells", 18, 18)
     assert calls[-1][3]["best"] == {c["variant"]: (c["cell"], c["value"]) for c in again.facts["select"]["choices"]}
