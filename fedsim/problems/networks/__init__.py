@@ -9,6 +9,7 @@ architectures of fedsim are in `problems.models`.
 | Without the user's `step`, the other arguments write a default one. | `forms.py`, `objective.py`, `losses.py` |
 | One loop calls the step for each node. It defines the result. | `loop.py` |
 | A shortcut needs a proof, and a trial can only veto it. | `proof.py`, `row_gradients.py`, `comparison.py` |
+| Private methods clip the gradients of single records. | `single_records.py`, `layer_records.py` |
 
 A node owns a row `[x | buffers]` of a module (`layout.py`). Algorithms see x, which contains the trained parameters.
 Personal parameters, which stay on their node, are the last ones. Buffers are numbers that the module itself changes
