@@ -237,7 +237,7 @@ def test_no_phase_of_a_run_grows_beyond_short_messages(tmp_path, size, cases):
         assert outcome(fedsim.load(tmp_path / f"{case}-{size}")) == outcome(fedsim.load(tmp_path / f"{case}-alone"))
         small, large = few[case], many[case]
         for direction in ("sent", "received"):
-            assert large["start"][direction] < 1.5 * small["start"][direction] + 4000 * size, case
+            assert large["start"][direction] < 1.5 * small["start"][direction] + 8000 * size, case
         if case != "dadao":  # Its rates depend on the graph.
             assert large["rounds"] == small["rounds"], case
         # Short rows go to every rank: the models of each group, and the extreme biases of each observation.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from functools import cached_property, partial, reduce
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -14,7 +14,7 @@ from fedsim.data.files import Arrays, FileSource
 from fedsim.data.known import Bundled, PackagedTable
 from fedsim.data.readers.categories import DROP
 from fedsim.data.records import as_stored
-from fedsim.engine.sums import add_rows_of_all_ranks
+from fedsim.engine.sums import total_in_order
 from fedsim.problems.build import OnArrays
 from fedsim.problems.held_out import records_of
 from fedsim.problems.parameters import (
@@ -83,12 +83,12 @@ class Table:
         self._prepared = p
 
     def _combined(self, own: NDArray[np.float64], combine: np.ufunc = np.add) -> NDArray[np.float64]:
-        """Return the sum of the arrays of all ranks, or another combination of their entries."""
+        """Return the sum of the arrays of all ranks, or with `np.maximum` their largest entries."""
         transport = self._prepared.layout.transport
         if transport.size == 1:
             return own
-        row = add_rows_of_all_ranks(own.reshape(1, -1), [1] * transport.size, partial(reduce, combine), transport)
-        return row.reshape(own.shape)
+        start = np.full_like(own, -np.inf if combine is np.maximum else 0.0)
+        return total_in_order(start, lambda _: own, np.arange(transport.size), transport, combine)
 
     def leaves_open(self, key: str) -> bool:
         """Return whether the user has not decided a key of the problem or of its data."""
